@@ -1069,6 +1069,11 @@ class Plan(_AdaptiveSettings):
         return isinstance(self.privacy, ExamplePrivacy) and self.privacy.noise == "shared"
 
     @property
+    def noises_sum(self) -> bool:
+        """True if the sites add noise inside a masked sum, so that each attempt at a round costs privacy budget."""
+        return self.shares_noise or self.secure.noise != "none"
+
+    @property
     def site_privacy(self) -> SitePrivacy | None:
         """Central DP settings, if the plan uses central DP."""
         return self.privacy if isinstance(self.privacy, SitePrivacy) else None

@@ -210,6 +210,8 @@ class SecAggSettings(Settings):
             server not to choose models that isolate one update. Under the committee, it is also consent to unequal
             staleness weights.
         min_noise_multiplier: The minimum distributed DP noise in a sum, relative to the clip norm.
+        shared_noise: Allow DP-SGD with shared noise, and charge the ledger as if the other sites' shares were secret.
+            This needs a pinned roster key, and trusts secure aggregation and the bound on colluding sites.
         smallest_clip_norm: The smallest clip norm that a run may use.
         largest_clip_norm: The largest clip norm that a run may use.
     """
@@ -228,6 +230,7 @@ class SecAggSettings(Settings):
     dp_sgd_epsilon: Annotated[float, Field(ge=0)] = 10.0
     mixed_models: bool = False
     min_noise_multiplier: Annotated[float, Field(ge=0)] = 0.0
+    shared_noise: bool = False
     smallest_clip_norm: Annotated[float, Field(gt=0)] = 1e-6
     largest_clip_norm: Annotated[float, Field(gt=0)] = 1e6
 
@@ -343,7 +346,7 @@ class Policy(Settings):
     @property
     def needs_roster_key(self) -> bool:
         """Whether the site refuses plain updates or sets a limit, which invented participants would defeat."""
-        return "none" not in self.protections or not self.secure.model_fields_set <= {"repeat_starts"}
+        return "none" not in self.protections or not self.secure.model_fields_set <= {"repeat_starts", "shared_noise"}
 
     def has_budget(self, task: str) -> bool:
         """Return whether the task's dataset has a ``max_epsilon``."""
@@ -616,6 +619,17 @@ def check_split(policy: Policy, task: str, split: SplitLearning) -> PolicyRefusa
             f'the site sets split_learning = "{needed}" under [tasks.{quote_toml(task)}] in its policy.toml',
         )
     return None
+
+
+def check_shared_noise(policy: Policy) -> PolicyRefusal | None:
+    """Check whether the site may add only a share of DP-SGD's noise. Return None if allowed."""
+    if policy.secure.shared_noise:
+        return None
+    return _refuse(
+        SiteVeto,
+        "with shared noise, the site's ε depends on secure aggregation and on the other sites; to accept that, the "
+        "site sets shared_noise = true under [secure] in its policy.toml",
+    )
 
 
 def check_hours(policy: Policy, local_time: time) -> PolicyRefusal | None:

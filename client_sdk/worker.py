@@ -37,7 +37,7 @@ from .home import SiteHome
 from .isolation.site_tasks import SiteTask, cancel_loads, read_layout, refresh_task, retire_workers
 from .ledger.entries import Use
 from .policy import Policy
-from .protection.interface import SiteProtection
+from .protection.interface import SiteProtection, UpdateSpent
 from .protection.registry import SiteProtections, SiteServices
 from .protection.session.client import SecAggClient
 from .rounds.budget import PrivacyBudgets
@@ -205,10 +205,16 @@ class SiteWorker(BaseWorker):
             await super()._execute(job)
             return
         # Only the training waits for the site's other jobs. With staleness, it took place earlier, in PREPARE.
-        if not job.assignment.staleness and find_update(self._outbox, job.assignment) is None:
-            await super()._execute(job)
-        if not job.stop.is_set():
-            await protection.deliver(job)
+        while True:
+            if not job.assignment.staleness and find_update(self._outbox, job.assignment) is None:
+                await super()._execute(job)
+            try:
+                if not job.stop.is_set():
+                    await protection.deliver(job)
+                return
+            except UpdateSpent:
+                job.check()  # a job that has replaced this one owns the round's entry in the outbox
+                self._outbox.discard(job.work.run, job.work.round)
 
     async def _train(self, job: Job) -> None:
         work, model_sha256, protection = job.work, job.assignment.model_sha256, self._get_protection(job.assignment)
@@ -238,7 +244,7 @@ class SiteWorker(BaseWorker):
         assignment, work = executor.job.assignment, executor.job.work
         buffers = LocalBuffers(self._home.checkpoints, work) if assignment.local_buffers else None
         with self._home.open_scratch_file() as update:
-            result = await executor.train_update(use, received, update, buffers)
+            result = await self._get_protection(assignment).train(executor, use, received, update, buffers)
             metadata = UpdateMetadata(
                 layout_sha256=assignment.layout_sha256,
                 num_examples=result.num_examples,

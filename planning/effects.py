@@ -137,7 +137,10 @@ CONDITIONS = {
         lambda plan: plan.training.schedule != "constant" or plan.training.warmup_steps,
         "training.schedule or training.warmup_steps",
     ),
-    "aggregator.max_examples": Condition(_weights_by_examples, 'the mean or aggregator.weighting = "examples"'),
+    "aggregator.max_examples": Condition(
+        lambda plan: _weights_by_examples(plan) and not plan.shares_noise,
+        'the mean or aggregator.weighting = "examples", without shared noise',
+    ),
     "aggregator.buckets": Condition(
         lambda plan: "bucketing" in plan.aggregator.pre, '"bucketing" in aggregator.pre', protects=_always
     ),

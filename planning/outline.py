@@ -100,7 +100,7 @@ def choose_default_limits(session: SessionDescriptor) -> SumPolicy:
     limits = replace(STRICT_LIMITS, repeats="always", mixed_models=True, example_weights=True)
     if session.mode is not Mode.MASKS:
         return limits
-    percent = 0 if session.noise is Noise.NONE else limits.colluding_percent
+    percent = 0 if session.noise is Noise.NONE and not session.shares_noise else limits.colluding_percent
     fewest = MIN_MASKED_SITES
     return replace(limits, min_sites=fewest, min_survivors=fewest, min_honest=2, colluding_percent=percent)
 

@@ -59,7 +59,7 @@ class RunSpec:
         plan = self.plan
         if plan.site_privacy is not None:
             return plan.site_privacy.clip_norm
-        if not plan.mode.uses_session:
+        if not plan.mode.uses_session or plan.shares_noise:
             return plan.aggregator.clip_norm
         return plan.secure.explicit_clip_norm if supports_fixed_point(plan) else plan.secure.clip_norm
 

@@ -9,6 +9,77 @@ from ..plan import Plan
 
 
 def list_shared_noise_conflicts(plan: Plan) -> Iterator[Conflict]:
-    """Refuse shared noise, which sites cannot add yet."""
-    if plan.shares_noise:
-        yield Conflict("shared-noise/unavailable", 'privacy.noise = "shared" is not available: remove the key')
+    """Refuse the settings that need more from a site than one masked sum of clipped gradients per round."""
+    if plan.example_privacy is None or not plan.shares_noise:
+        return
+    training, secure = plan.training, plan.secure
+    has_schedule = training.schedule != "constant" or training.warmup_steps > 0
+    after_sum = "can only act on the sum over all sites"
+    checks = {
+        "coordinator": (
+            plan.coordinator != "synchronous",
+            "all sites must compute their gradients at the same model",
+            'set coordinator = "synchronous"',
+        ),
+        "rule": (plan.aggregator.name != "mean", "no rule can compare the sites' gradients", "remove [aggregator]"),
+        "protection": (
+            plan.protection != "masks" and plan.aggregator.name == "mean",
+            "a site's share protects nothing unless the server sees only the sum",
+            'set protection = "masks"',
+        ),
+        "steps": (
+            training.steps != 1,
+            "a round is one step, because a second one would start from a gradient without noise",
+            "set training.steps = 1 and rounds to the number of steps",
+        ),
+        "optimizer": (
+            training.optimizer != "sgd",
+            f"Adam {after_sum}",
+            'replace training.optimizer with server_optimizer.name = "fedadam"',
+        ),
+        "momentum": (
+            training.momentum > 0,
+            f"momentum {after_sum}",
+            'replace training.momentum with server_optimizer = { name = "fedavgm", '
+            f"momentum = {training.momentum:g} }}",
+        ),
+        "schedule": (
+            has_schedule and training.schedule_span == "round",
+            "a schedule would restart after every step",
+            'set training.schedule_span = "run"',
+        ),
+        "proximal-term": (training.proximal_mu > 0, "FedProx has no effect on one step", "remove training.proximal_mu"),
+        "time-limit": (training.max_seconds is not None, "a step cannot end early", "remove training.max_seconds"),
+        "adaptive-clipping": (
+            plan.example_privacy.clipping == "adaptive",
+            "all sites need the same clip norm",
+            'set privacy.clipping = "flat"',
+        ),
+        "gradient-bound": (
+            training.max_gradient_norm is not None,
+            "only the gradients of single examples are clipped",
+            "remove training.max_gradient_norm",
+        ),
+        "update-bound": (
+            secure.explicit_clip_norm is not None,
+            "clipping a site's sum would void the accounting",
+            "remove secure.clip_norm and aggregator.clip_norm",
+        ),
+        "scale": (secure.scale is not None, "the quantisation follows from the noise", "remove secure.scale"),
+        "site-level-noise": (secure.noise != "none", "a sum has only one kind of noise", "remove secure.noise"),
+        "weighting": (
+            plan.aggregator.weighting == "uniform",
+            "the mean is over examples, not over sites",
+            "remove aggregator.weighting",
+        ),
+        "algorithm": (plan.algorithm is not None, "sites do not train a local model", "remove [algorithm]"),
+        "compression": (
+            plan.upload_compression is not None,
+            "the noise must cover every value of the sum",
+            "remove compression.name",
+        ),
+    }
+    for rule, (unsupported, reason, fix) in checks.items():
+        if unsupported:
+            text = f'with shared noise, {reason}: {fix}, or set privacy.noise = "local"'
+            yield Conflict(f"shared-noise/{rule}", text)

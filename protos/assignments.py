@@ -321,6 +321,7 @@ def _privacy_to_pb(privacy: ExamplePrivacy) -> session_pb2.ExamplePrivacy:
         quantile=privacy.quantile,
         clip_learning_rate=privacy.clip_learning_rate,
         clipper=privacy.clipper,
+        shares_noise=privacy.noise == "shared",
         tune=privacy.tune == "auto",
         tuned=privacy.tuned,
     )
@@ -337,6 +338,7 @@ def _privacy_from_pb(message: session_pb2.ExamplePrivacy) -> ExamplePrivacy:
             quantile=message.quantile,
             clip_learning_rate=message.clip_learning_rate,
             clipper=message.clipper,  # type: ignore[arg-type]  # pydantic checks it
+            noise="shared" if message.shares_noise else "local",
             tune="auto" if message.tune else "none",
             tuned=tuple(message.tuned) if message.tune else None,  # type: ignore[arg-type]  # pydantic checks it
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..plan import Plan
-from .messages import SPLIT_LEARNING, Assignment, Hello
+from .messages import SHARED_NOISE, SPLIT_LEARNING, Assignment, Hello
 
 COLLUDING_ALL_BUT = "colluding-all-but:"  # followed by that key's value in the site's policy
 
@@ -13,6 +13,8 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
     required = {}
     if settings.algorithm is not None:
         required[f"algorithm:{settings.algorithm.name}"] = f"the algorithm {settings.algorithm.name!r}"
+    if settings.shares_noise:
+        required[SHARED_NOISE] = "shared noise"
     if settings.split is not None:
         required[SPLIT_LEARNING] = "split learning"
     if settings.compression is not None and settings.compression.name != "none":  # patches are optional

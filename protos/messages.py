@@ -25,6 +25,7 @@ from ..plan import (
 from ..plan import Evaluation as EvaluationPlan
 
 COMMITTEE_VERSION: Final = 2  # version of the committee protocol
+SHARED_NOISE: Final = "shared-noise"  # the feature of a site that can add a share of DP-SGD's noise
 SPLIT_LEARNING: Final = "split-learning"  # the feature of a site that can take part in split learning
 BATCHES: Final = "batches"  # the feature of a site that reads several messages from one ``ServerMessage``
 INLINE_MODELS: Final = "inline-models"  # the feature of a site that takes a small model from its assignment
@@ -328,6 +329,11 @@ class Assignment:
     def evaluation_settings(self) -> EvaluationPlan:
         """The part of the plan's ``[evaluation]`` table that a site needs, whether or not metrics are protected."""
         return self.evaluation or EvaluationPlan(metric=self.metric)
+
+    @property
+    def shares_noise(self) -> bool:
+        """Whether the run uses DP-SGD with shared noise."""
+        return self.privacy is not None and self.privacy.noise == "shared"
 
 
 @dataclass(frozen=True, slots=True)

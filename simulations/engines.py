@@ -70,6 +70,7 @@ def find_need_for_secure_aggregation(plan: Plan) -> str | None:
         return None
     secure = plan.secure
     needs = {
+        "shared noise": plan.shares_noise,
         "distributed DP": secure.noise != "none",
         f'protection = "{plan.protection}"': not plan.mode.matches_plain_rule,
         "asynchronous secure aggregation": plan.coordinator != "synchronous",

@@ -6,6 +6,7 @@ import re
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from typing import Any
 
 from ..algorithms.personalised import find_personal, personalise_all
 from ..client_sdk.algorithm.consent import ORDINARY
@@ -33,13 +34,15 @@ _SITE_NAME = re.compile(r"(?!server$)[a-z0-9][a-z0-9._-]{0,62}")
 
 
 def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> History:
-    """Run a resolved plan with a real server, and the given sites in threads. They have default policies.
+    """Run a resolved plan with a real server, and the given sites in threads. They consent to the plan.
 
     Raises:
         RoundFailed: The run failed. The error of a task is in this process's log.
     """
     sites = _name_members(tasks)
-    policy = {"algorithms": [ORDINARY, plan.algorithm.name]} if plan.algorithm else None  # some need consent
+    policy: dict[str, Any] = {"secure": {"shared_noise": True}} if plan.shares_noise else {}
+    if plan.algorithm:  # some need consent
+        policy["algorithms"] = [ORDINARY, plan.algorithm.name]
     with local_federation({member: tasks[site] for member, site in sites.items()}, policy=policy) as federation:
         client = federation.client
         submitted = client.submit(_remove_time_limits(plan), initial)

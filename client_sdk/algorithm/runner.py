@@ -22,6 +22,7 @@ from ...models.modelfile import Model
 from ...plan import LocalTraining
 from ..task import DpSgdParameters, LocalResult, Task, TrainingJob, as_private, get_layout
 from .examples import open_training_set
+from .shared_noise import USE_LOCAL_NOISE, require_shared_noise
 
 Train = Callable[[Task, Model, TrainingJob], LocalResult]
 
@@ -32,6 +33,8 @@ def train_model(task: Task, received: Model, job: TrainingJob) -> LocalResult:
     Raises:
         ConfigError: the task does not support the job's algorithm or DP-SGD.
     """
+    if job.privacy is not None and job.privacy.noise == "shared":
+        raise ConfigError("shared noise needs the secure aggregation of a foedus site", hint=USE_LOCAL_NOISE)
     with use_parameters(job.training.parameters):
         return run_site_half(_train_once, task, received, _share_budget(task, job))
 
@@ -47,6 +50,8 @@ def dp_sgd_parameters(task: Task, job: TrainingJob) -> DpSgdParameters | None:
     with use_parameters(job.training.parameters):
         if job.privacy is None:
             return None
+        if job.privacy.noise == "shared":
+            require_shared_noise(task)
         parameters = as_private(task).private_terms(_share_budget(task, job))
         if (algorithm := algorithm_for(job.algorithm)) is not None:  # an unsuitable task must cost no budget
             validate_task(algorithm, task)

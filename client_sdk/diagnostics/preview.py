@@ -43,6 +43,7 @@ from ...protos.messages import (
 )
 from ..algorithm.features import list_features
 from ..algorithm.runner import train_model
+from ..algorithm.shared_noise import compute_clipped_sum
 from ..config import SiteConfig
 from ..frozen import with_own_base
 from ..home import SiteHome
@@ -55,6 +56,7 @@ from ..policy import (
     check_parameters,
     check_plain_metrics,
     check_round,
+    check_shared_noise,
     check_split,
     check_task_round,
 )
@@ -66,7 +68,7 @@ from ..rounds.budget import PrivacyBudgets, open_ledger
 from ..rounds.encoding import encode_upload
 from ..rounds.evaluation import evaluate_task
 from ..rounds.validation import validate_result
-from ..task import TrainingJob, job_seed
+from ..task import LocalResult, TrainingJob, job_seed
 from ..tasks.interchange.description import describe_task
 from ..tasks.interchange.importing import import_model
 from .preview_gossip import describe_peer_message, preview_exchange
@@ -140,7 +142,12 @@ def preview(
         _check_policy(run_plan, policy, task)
         use = budgets.plan_use(tasks[task], job, Phase.TRAIN, protection)
         uploads = begin_preview(PreviewRound(run_plan, received.layout, task, policy, budgets, use))
-    result = validate_result(train_model(installed, received, job), [run_plan.evaluation.metric] if run_plan else [])
+    clipped = compute_clipped_sum(installed, received, job) if run_plan and run_plan.shares_noise else None
+    if clipped is None:
+        result = train_model(installed, received, job)
+    else:
+        result = LocalResult(model=received, num_examples=clipped.num_examples, num_steps=1)
+    result = validate_result(result, [run_plan.evaluation.metric] if run_plan else [])
     model_sha256 = ModelFile.open(model).digest() if model and is_foedus_model(model) else _hash_model(received, home)
     work, gossip = Work(RUN, 1, Phase.TRAIN), run_plan.gossip if run_plan else None
     peer_record, peers, upload, details = b"", None, None, {}
@@ -151,7 +158,7 @@ def preview(
     else:
         compressor = UpdateCompressor.for_plan(run_plan) if run_plan else None
         chunks = encode_upload(received, result, compressor, job.state, job.seed)
-        disclosed = uploads.write(PreviewUpdate(work, model_sha256, result, chunks), folder)
+        disclosed = uploads.write(PreviewUpdate(work, model_sha256, result, chunks, clipped), folder)
         upload, holds, details, use = disclosed.upload, disclosed.holds, disclosed.details, disclosed.use or use
     evaluates = policy.evaluate and (run_plan is None or run_plan.evaluation.every > 0)
     evaluation_phase = Phase.MIX if gossip else Phase.EVALUATE
@@ -269,6 +276,8 @@ def _check_policy(plan: Plan, policy: Policy, task: str) -> None:
     if refusal := check_parameters(policy, task, plan.training.parameters):
         raise SiteVeto(refusal.reason)
     if refusal := check_algorithm(policy, task, plan.algorithm, dp_sgd=plan.example_privacy is not None):
+        raise SiteVeto(refusal.reason)
+    if plan.shares_noise and (refusal := check_shared_noise(policy)):
         raise SiteVeto(refusal.reason)
     if plan.gossip is not None and not policy.peers:
         raise SiteVeto("the site's policy allows no peers: list them under [peers] in policy.toml")

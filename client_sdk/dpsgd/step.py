@@ -18,7 +18,7 @@ from ..training.loading import Load, Prefetcher
 from ..training.precision import needs_loss_scale
 from ..training.rng import isolated_randomness, seed_everything
 from ..training.schedule import Indices, step_seed
-from ..training.trainer import Batches, Loss
+from ..training.trainer import Batches, Loss, closing_steps, module_mode
 from .accumulator import accumulate
 from .clipper import Clipper, trainable_parameters
 from .clipping import ClipBound, ClippedSums
@@ -98,6 +98,12 @@ class DpSgd:
             parameter.grad = gradient.to(parameter.dtype)
         self._mechanism.adapt(step, within, len(indices))
         return 0.0
+
+    def sum_first_step(self) -> dict[str, Tensor]:
+        """Return the clipped sums of one Poisson sample, without noise. Shared noise is added when they are masked."""
+        _, steps = self.begin(Progress())
+        with module_mode(self.module, training=True), closing_steps(steps):
+            return self._clipped_sums(*next(steps), trainable_parameters(self.module))[0]
 
     def clip_norm(self) -> float:
         return self._mechanism.clip_norm

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Protocol
 from ...algorithms.compression.stream import Chunk
 from ...models.layout import Layout
 from ...plan import Plan
+from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ...protos.messages import Assignment, UploadHeader, Work
 from ..isolation.site_tasks import read_layout
 from ..ledger.entries import Use
@@ -19,6 +20,7 @@ from ..policy import Policy
 from ..rounds.budget import PrivacyBudgets
 from ..rounds.executor import JobExecutor
 from ..rounds.job import Job
+from ..rounds.task_calls import LocalBuffers, StoredModel, Summary
 from ..rounds.task_thread import run_task_code
 from ..storage.layouts import LayoutStore
 from ..task import LocalResult
@@ -26,12 +28,16 @@ from ..task import LocalResult
 Admit = Callable[[], Awaitable[Layout]]  # checks a job against the policy and the budget, and returns its task's layout
 
 
+class UpdateSpent(Exception):
+    """Raised by ``deliver`` if the stored update cannot enter the current attempt, so that the site trains again."""
+
+
 class SiteProtection(ABC):
     """The way in which a site's updates reach the server. One object serves all runs of its mode.
 
     The worker checks the policy, charges the ledger, trains and stores the update in the outbox. It calls ``accept``,
-    ``before_training``, ``deliver`` and ``forget``, in this order. An exception from a coroutine refuses the job.
-    After a crash the server repeats the assignment, and the worker skips the training if the update is stored.
+    ``before_training``, ``train``, ``deliver`` and ``forget``, in this order. An exception from a coroutine refuses the
+    job. After a crash the server repeats the assignment, and the worker skips the training if the update is stored.
 
     Attributes:
         waits_for_others: ``deliver`` depends on other sites, so it runs outside the queue of jobs. Otherwise, two
@@ -56,12 +62,19 @@ class SiteProtection(ABC):
         """Make the checks that should precede the download and the charge of ``use``."""
         return
 
+    async def train(
+        self, executor: JobExecutor, use: Use, received: StoredModel, output: Path, buffers: LocalBuffers | None
+    ) -> Summary:
+        """Charge ``use``, train, and write to ``output`` what the outbox keeps for ``deliver``."""
+        return await executor.train_update(use, received, output, buffers)
+
     @abstractmethod
     async def deliver(self, job: Job) -> None:
         """Send the job's stored update, retrying after transient failures.
 
         Raises:
             Interrupted: the job was cancelled.
+            UpdateSpent: a mode that ``waits_for_others`` needs a new update.
         """
 
     def forget(self, run: str, through: int) -> None:
@@ -96,12 +109,13 @@ class PreviewRound:
 
 @dataclass(frozen=True, slots=True)
 class PreviewUpdate:
-    """A trained update. ``chunks`` is its plain encoding, which can be read once."""
+    """A trained update. ``chunks`` is its plain encoding, which can be read once; ``clipped`` replaces it if set."""
 
     work: Work
     model_sha256: str
     result: LocalResult
     chunks: Iterable[Chunk]
+    clipped: ClippedSum | None = None
 
 
 @dataclass(frozen=True, slots=True)

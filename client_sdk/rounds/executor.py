@@ -7,13 +7,14 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TypeVar
 
 from ...core.logs import log_event
 from ...errors import BaseUnavailable
 from ...models.modelfile import Model, ModelFile, write_round_model
 from ...plan import Protection
 from ...protos.messages import ActivityKind
-from ..isolation.call import Control
+from ..isolation.call import Call, Control
 from ..isolation.site_tasks import SiteTask, call_task
 from ..ledger.entries import Use
 from ..storage.state_store import StateStore
@@ -28,6 +29,8 @@ from .task_calls import Evaluate, JobSettings, LocalBuffers, StoredModel, Summar
 from .task_thread import run_task_code
 
 log = logging.getLogger(__name__)
+
+R = TypeVar("R")
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +83,12 @@ class JobExecutor:
             model = await asyncio.to_thread(lambda: ModelFile.open(output).read())
         return LocalResult(model=model, num_examples=done.num_examples, num_steps=done.num_steps, metrics=done.metrics)
 
+    async def run_step(self, use: Use, received: StoredModel, build_call: Callable[[JobSettings], Call[R]]) -> R:
+        """Charge ``use``, and make a call that trains for a single step. Its progress counts seconds."""
+        call = build_call(await self._charge(use))
+        with self.job.timer.measure(ActivityKind.TRAIN):
+            return await self._call(call, received, self._control_pass())
+
     async def evaluate(self, use: Use, model: Model | StoredModel) -> Measurement:
         """Charge ``use`` and evaluate a model on the site's held-out data.
 
@@ -103,25 +112,28 @@ class JobExecutor:
             dp_sgd=assignment.privacy is not None,
         )
         with self.job.timer.measure(ActivityKind.EVALUATE):
-            result = await self._call(call, self._control_pass())
+            result = await self._call(call, call.model, self._control_pass())
         self.accounts.require_examples(use, result.num_examples)
         return Measurement(num_examples=result.num_examples, metrics=result.metrics)
 
     async def _train(self, use: Use, call: TrainUpdate | TrainModel) -> Summary:
-        use, control = await self._attach_split(use), self.job.control
-        charge = self.accounts.charge_training
-        rate = await run_task_code(charge, use, self.task, self.training, self._protection, control)
-        call = replace(call, job=replace(call.job, charged_rate=rate))
-        await self.reporter.report(use.run)
+        call = replace(call, job=await self._charge(use))
         with self.job.timer.measure(ActivityKind.TRAIN):
-            return await self._call(call, replace(control, report=self.training.report))
+            return await self._call(call, call.model, replace(self.job.control, report=self.training.report))
 
-    async def _call(self, call: TrainUpdate | TrainModel | Evaluate, control: Control) -> Summary:
+    async def _charge(self, use: Use) -> JobSettings:
+        """Charge a training, and return its settings with the sampling rate that was charged for."""
+        use, charge = await self._attach_split(use), self.accounts.charge_training
+        rate = await run_task_code(charge, use, self.task, self.training, self._protection, self.job.control)
+        await self.reporter.report(use.run)
+        return replace(JobSettings.from_job(self.training), charged_rate=rate)
+
+    async def _call(self, call: Call[R], model: StoredModel, control: Control) -> R:
         try:
             result = await run_task_code(call_task, self.task, call, control)
         except BaseUnavailable as error:  # the failed call has released nothing, so its charge covers the next one
             log_event(log, "base_changed", logging.WARNING, work=str(self.job.work), reason=str(error))
-            await self.bases.complete(call.model, again=True)
+            await self.bases.complete(model, again=True)
             result = await run_task_code(call_task, self.task, call, control)
         self.job.check()
         return result

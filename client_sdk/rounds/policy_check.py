@@ -10,9 +10,9 @@ from ...errors import SiteVeto
 from ...plan import Protection
 from ...protos.messages import Assignment, Phase
 from ..approval import load_policy
-from ..home import SiteHome
+from ..home import PIN_ROSTER_KEY, SiteHome
 from ..isolation.site_tasks import SiteTask
-from ..policy import PolicyRefusal, WorkRequest, check
+from ..policy import PolicyRefusal, WorkRequest, check, check_shared_noise
 
 
 def get_protection(assignment: Assignment) -> Protection:
@@ -27,6 +27,8 @@ def check_assignment(
     secure = MODES[assignment.protection].hides_updates
     if assignment.compression is not None and secure and (obstacle := find_secagg_obstacle(assignment.compression)):
         return PolicyRefusal(SiteVeto.__name__, ": ".join(obstacle))
+    if assignment.shares_noise and trains and (refusal := _check_shared_step(home, assignment)):
+        return refusal
     request = WorkRequest(
         task=assignment.task,
         code_sha256=task.code_sha256,
@@ -44,3 +46,19 @@ def check_assignment(
         dp_sgd=assignment.privacy is not None,
     )
     return check(load_policy(home), request)
+
+
+def _check_shared_step(home: SiteHome, assignment: Assignment) -> PolicyRefusal | None:
+    """Check, before anything is charged, that a step with shared noise can only end in one masked sum."""
+    training, privacy = assignment.training, assignment.privacy
+    has_other_route = assignment.algorithm or assignment.compression or assignment.split or assignment.staleness
+    is_masked = get_protection(assignment) == "masks" and assignment.work.phase is Phase.TRAIN
+    if has_other_route or not is_masked or training.steps != 1 or (privacy and privacy.clipping == "adaptive"):
+        reason = "shared noise needs one step per synchronous round, a fixed clip norm, masks and nothing else"
+        return PolicyRefusal(SiteVeto.__name__, f"{reason}: run 'foedus plan check'")
+    if refusal := check_shared_noise(load_policy(home)):
+        return refusal
+    if home.pinned_roster_key() is None:  # the server could invent the sites whose shares this one relies on
+        reason = f"this site has pinned no roster key, which shared noise needs: {PIN_ROSTER_KEY}"
+        return PolicyRefusal(SiteVeto.__name__, reason)
+    return None

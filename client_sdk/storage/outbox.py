@@ -237,6 +237,14 @@ class Outbox:
         with storage_errors(f"removing the update for round {round} of run {run}"):
             self._path(run, round).unlink(missing_ok=True)
 
+    def discard(self, run: str, round: int) -> None:
+        """Delete a round's stored update without a tombstone, so that the round can be trained again."""
+        _require_name(run)
+        with self._transaction() as db:
+            db.execute("DELETE FROM work WHERE run = ? AND round = ? AND state != 'released'", (run, round))
+        with storage_errors(f"removing the update for round {round} of run {run}"):
+            self._path(run, round).unlink(missing_ok=True)
+
     def list_unreleased(self, run: str, through: int) -> list[int]:
         """Return a run's unreleased rounds, up to and including ``through``."""
         with self._locked():

@@ -7,6 +7,9 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, Literal, get_args
 
+import numpy as np
+import numpy.typing as npt
+
 from ...core.extras import explain_imports
 
 with explain_imports():
@@ -16,7 +19,7 @@ with explain_imports():
 
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
-from ...models.layout import Layout
+from ...models.layout import Layout, Role
 from ...models.modelfile import Model
 from ..algorithm.runner import with_proximal_term
 from ..cluster_settings import Precision
@@ -262,28 +265,39 @@ class TorchTask:
         Raises:
             ConfigError: ``private_terms`` fails, or the task keeps state between examples that cannot be restored.
         """
-        terms = self.private_terms(job)
+        return self._train(received, job, partial(self._build_dp_sgd, self.private_terms(job), job))
 
-        def dp_sgd(module: nn.Module, data: Batches, people: People | None) -> GradientMethod:
-            require_charged(terms, job, len(data.examples if people is None else people))
-            losses = infer_example_losses(Losses(self.loss, self.example_losses), lambda: module)
-            runner = AutocastRunner(module, self.precision, data.device)
-            path = choose_path(module, data, losses, self.examples_at_once or self.micro_batch_size, runner)
-            return DpSgd(
-                module,
-                data,
-                self.loss,
-                losses.example_losses,
-                terms,
-                path.build(module),
-                path.at_once,
-                seed=job.seed,
-                writes_frozen=path.writes_frozen,
-                precision=self.precision,
-                people=people,
-            )
+    def sum_clipped_gradients(
+        self, received: Model, job: TrainingJob
+    ) -> tuple[npt.NDArray[np.float32], DpSgdParameters]:
+        """Take this site's part in a step with shared noise; see ``SharedNoiseTask``."""
+        terms, module = self.private_terms(job), self._load_module(received)
+        data = self.training_batches(job, self.checked_device, private=True)
+        people = self.find_people(data.examples, data.check)
+        sums = self._build_dp_sgd(terms, job, module, data, people).sum_first_step()
+        parts = [sums[tensor.name].flatten().float().cpu() for tensor in received.layout.of(Role.TRAINABLE)]
+        return torch.cat(parts).numpy(), terms
 
-        return self._train(received, job, dp_sgd)
+    def _build_dp_sgd(
+        self, terms: DpSgdParameters, job: TrainingJob, module: nn.Module, data: Batches, people: People | None
+    ) -> DpSgd:
+        require_charged(terms, job, len(data.examples if people is None else people))
+        losses = infer_example_losses(Losses(self.loss, self.example_losses), lambda: module)
+        runner = AutocastRunner(module, self.precision, data.device)
+        path = choose_path(module, data, losses, self.examples_at_once or self.micro_batch_size, runner)
+        return DpSgd(
+            module,
+            data,
+            self.loss,
+            losses.example_losses,
+            terms,
+            path.build(module),
+            path.at_once,
+            seed=job.seed,
+            writes_frozen=path.writes_frozen,
+            precision=self.precision,
+            people=people,
+        )
 
     def open_training_set(self, _received: Model, job: TrainingJob, check: Callable[[], None]) -> TorchSet:
         """Return the single training examples, for EWC and replay. Raise ConfigError if they are a stream."""

@@ -6,7 +6,6 @@ Batches depend only on the seed and step number, so a resumed job sees the same 
 from __future__ import annotations
 
 import hashlib
-import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 
@@ -15,6 +14,7 @@ import numpy.typing as npt
 
 from ...errors import ConfigError
 from ...plan import UNLIMITED_STEPS, LocalTraining
+from ...planning.learning_rate import learning_rate as learning_rate
 from ..task import TrainingJob
 
 Indices = npt.NDArray[np.int64]
@@ -45,18 +45,6 @@ def batches(seed: int, num_examples: int, batch_size: int, first: int, last: int
         if epoch != shuffled:
             shuffled, order = epoch, epoch_order(seed, epoch, num_examples)
         yield step, order[position * batch_size : (position + 1) * batch_size]
-
-
-def learning_rate(training: LocalTraining, step: int, num_steps: int) -> float:
-    """Return the learning rate of ``step``, counted from 0, in a round of ``num_steps``.
-
-    A linear warm-up is followed by a constant rate, linear decay or cosine decay (Loshchilov and Hutter 2017, eq. 5).
-    """
-    if step < training.warmup_steps:
-        return training.learning_rate * (step + 1) / training.warmup_steps
-    t = (step - training.warmup_steps) / max(1, num_steps - training.warmup_steps)
-    shape = {"constant": 1.0, "linear": 1.0 - t, "cosine": (1.0 + math.cos(math.pi * t)) / 2}
-    return training.learning_rate * shape[training.schedule]
 
 
 def scheduled_rate(job: TrainingJob, step: int, num_steps: int) -> float:

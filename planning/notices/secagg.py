@@ -27,6 +27,14 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
         yield from describe_committee(plan)
     elif plan.mode.uses_session:
         yield from _describe_sums(plan)
+    if plan.shares_noise:
+        yield Notice(
+            "shared_noise",
+            "Each site adds a share of DP-SGD's noise, so its ε holds only if secure aggregation does, within that "
+            "bound on colluding sites. Every site needs a pinned roster key, and shared_noise = true under [secure] in "
+            "its policy.toml. An attempt at a round that fails after the uploads have begun is charged as a step.",
+            "info",
+        )
     visible = ["the aggregate and the models", "who took part", "each site's step count"]
     if is_example_weighted(plan):
         visible.append(
@@ -90,7 +98,7 @@ def _check_sums(plan: Plan) -> Iterator[Notice]:
 
 def check_plan_precision(plan: Plan) -> Iterator[Notice]:
     """Report the differences from plain FedAvg that follow from the plan alone."""
-    if not plan.mode.uses_session or plan.site_privacy is not None:
+    if not plan.mode.uses_session or plan.site_privacy is not None or plan.shares_noise:
         return
     if plan.aggregator.name == "mean" and plan.aggregator.weighting is None and not is_example_weighted(plan):
         cause = "secure.noise" if plan.protection == "masks" else f"protection {plan.protection!r}"

@@ -359,6 +359,7 @@ def build_local_context(
         config_digest=config_sha256(request),
         prepared=prepared,
         num_buffers=num_extras + (0 if request.local_buffers else num_buffers),
+        shares_noise=request.shares_noise,
     )
 
 

@@ -39,6 +39,7 @@ from ....privacy.secagg.frozen.protocol.share_messages import SumDigest, detach_
 from ....privacy.secagg.frozen.server.share_phases import SharingServer
 from ....privacy.secagg.frozen.sharing.sums import make_column_reader
 from ....privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
+from ....privacy.secagg.parameters.shared_noise import ClippedSum
 from ....privacy.secagg.planning.session import build_session
 from ....privacy.secagg.server.state_machine import MaskingServer, encode_offer
 from .frozen.dry_run_files import DryRunFiles
@@ -74,6 +75,8 @@ def describe_payload(session: SessionDescriptor) -> str:
     """Describe the payload that is uploaded separately from the protocol messages."""
     noise = "" if session.noise is Noise.NONE else f" and {session.noise.name.lower().replace('_', '-')} noise"
     content = "counts and totals" if session.whole else "update"  # whole: the inputs are integers
+    if session.shares_noise:
+        content = "sum of clipped gradients with its share of the noise, its weight and its number of examples"
     if session.fixed_point is not None:
         if session.weighted:
             content += ", its weight" if session.max_weight > 1 else " (the run falls back to equal weights)"
@@ -84,7 +87,7 @@ def describe_payload(session: SessionDescriptor) -> str:
     return f"this site's {content}{noise}, masked: indistinguishable from random without all other sites' masks"
 
 
-Update: TypeAlias = npt.NDArray[Any]  # float32 updates or int64 counters
+Update: TypeAlias = npt.NDArray[Any] | ClippedSum  # an array is a float32 update or int64 counters
 
 FEDERATION = "preview"
 RUN = "preview"
@@ -108,7 +111,7 @@ class DryRun:
 
 
 def dry_run_plan(
-    update_D: npt.NDArray[np.float32],
+    update_D: npt.NDArray[np.float32] | ClippedSum,
     weight: int | None,
     plan: Plan,
     policy: SumPolicy,
@@ -130,6 +133,8 @@ def dry_run_plan(
         secure = plan.secure.model_copy(update={"colluders": policy.colluders(num_sites)})
         plan = plan.model_copy(update={"secure": secure})
 
+    num_values = len(update_D.sum_D if isinstance(update_D, ClippedSum) else update_D)
+
     def describe(roster: Roster) -> SessionDescriptor:
         return build_session(
             plan,
@@ -139,7 +144,7 @@ def dry_run_plan(
             attempt=1,
             roster=roster,
             participants=tuple(roster.by_id),
-            num_coordinates=len(update_D) - num_buffers,
+            num_coordinates=num_values - num_buffers,
             num_buffers=num_buffers,
             layout_digest=digest,
             model_digest=digest,
@@ -218,6 +223,7 @@ class _LocalSession:
             layout_digest=descriptor.layout_digest,
             model_digest=descriptor.model_digest,
             config_digest=descriptor.config_digest,
+            shares_noise=descriptor.shares_noise,
         )
         for site, member in self.members.items():
             self._apply_step(site, join(offer, member, local))
@@ -233,7 +239,7 @@ class _LocalSession:
             mine = site == self.me
             step = _encode_input(
                 self._states[site],
-                update_D if mine else np.zeros_like(update_D),
+                update_D if mine else _make_zero(update_D),
                 member,
                 weight if mine else weight and 1,
             )
@@ -299,11 +305,17 @@ def _create_server(session: SessionDescriptor, roster: Roster) -> MaskingServer 
     return MaskingServer(session, roster)
 
 
+def _make_zero(update_D: Update) -> Update:
+    if isinstance(update_D, ClippedSum):
+        return replace(update_D, sum_D=np.zeros_like(update_D.sum_D))
+    return np.zeros_like(update_D)
+
+
 def _encode_input(state: SiteState, update_D: Update, member: Member, weight: int | None) -> Step | None:
     match state.descriptor.mode, state.stage:
-        case Mode.SHARES, Stage.SETTLED:  # the set of dealers is fixed
+        case Mode.SHARES, Stage.SETTLED if not isinstance(update_D, ClippedSum):  # the set of dealers is fixed
             return share_update(state, update_D, member)
-        case Mode.SKETCH, Stage.SETTLED:
+        case Mode.SKETCH, Stage.SETTLED if not isinstance(update_D, ClippedSum):
             return share_sketch(state, update_D, member)
         case _, Stage.DELIVERED:  # the other sites' mask shares have arrived
             return mask(state, update_D, member, weight=weight)

@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from pathlib import Path
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout, require_maskable
@@ -19,11 +20,13 @@ from ...rounds.budget import log_spent
 from ...rounds.executor import JobExecutor
 from ...rounds.job import Interrupted, Job
 from ...rounds.privacy_report import PrivacyReporter
+from ...rounds.task_calls import LocalBuffers, StoredModel, Summary
 from ...rounds.upload import Uploader, find_update, require_prepared
 from ...storage.layouts import LayoutStore
 from ...transport.payload import UploadPayload
 from ..interface import Admit, SiteProtection, store_layout
 from .client import SecAggClient, build_local_context, compute_weight, read_update
+from .shared_noise import HeldSums, sum_gradients
 from .steps import Update
 
 
@@ -45,6 +48,7 @@ class SessionProtection(SiteProtection):
         self._plan_use = plan_use
         self._budgets = uploader.accounts
         self._layouts = LayoutStore(secagg.home.layouts)
+        self._sums = HeldSums()
 
     def accept(self, job: Job, assignment: Assignment, admit: Admit) -> Awaitable[None]:
         self._secagg.announce(assignment)
@@ -53,10 +57,18 @@ class SessionProtection(SiteProtection):
     async def before_training(self, executor: JobExecutor, use: Use) -> None:
         await store_layout(self._layouts, executor)
 
+    async def train(
+        self, executor: JobExecutor, use: Use, received: StoredModel, output: Path, buffers: LocalBuffers | None
+    ) -> Summary:
+        if not executor.job.assignment.shares_noise:
+            return await super().train(executor, use, received, output, buffers)
+        return self._sums.put(executor.job.work, await sum_gradients(executor, use, received), output)
+
     async def deliver(self, job: Job) -> None:
         await self._uploader.deliver(job, self._mask)
 
     def forget(self, run: str, through: int) -> None:
+        self._sums.forget(run, through)
         self._secagg.forget(run, through)
 
     async def _join(self, job: Job, assignment: Assignment, admit: Admit) -> None:
@@ -76,7 +88,7 @@ class SessionProtection(SiteProtection):
     async def _forecast_epsilon(self, job: Job, update: UploadPayload | None) -> float:
         """Return the run's total ε if the site's consent to unequal weights depends on it, or else infinity."""
         assignment = job.assignment
-        if assignment.privacy is None:
+        if assignment.privacy is None or assignment.shares_noise:
             return math.inf
         if (
             load(Policy, self._secagg.home.policy)
@@ -102,6 +114,8 @@ class SessionProtection(SiteProtection):
                     "this site's update was trained from another model than it declared for secure aggregation"
                 )
             repeated = joined.sent
+            if job.assignment.shares_noise:
+                return self._sums.take(payload.header, session)
             if job.assignment.privacy is None:  # DP-SGD updates were charged at training time
                 self._budgets.charge(self._budgets.plan_secagg_use(job.assignment.task, session))
             return read_update(payload.path, session.num_values)
@@ -111,7 +125,7 @@ class SessionProtection(SiteProtection):
             raise Interrupted  # the site has already refused, or the server has the update
         if not repeated:
             log_spent(step.state)
-        if job.assignment.privacy is None:
+        if job.assignment.privacy is None or job.assignment.shares_noise:
             await self._reporter.report(job.work.run)
         # A prepared update counts for the current round, whichever round it was trained in.
         header = replace(payload.header, round=job.work.round, model_sha256=job.assignment.model_sha256)

@@ -47,7 +47,7 @@ class SessionPreview:
         round, plan, layout = self.round, self.round.plan, self.round.layout
         num_buffers = count_averaged_buffers(plan, build_update_layout(plan.algorithm, layout))
         num_values = shrink_layout(layout, plan.upload_compression).num_trainable + num_buffers
-        floats = np.frombuffer(b"".join(update.chunks), "<f4", num_values)
+        values = update.clipped or np.frombuffer(b"".join(update.chunks), "<f4", num_values)
         weight = None
         if is_example_weighted(plan):
             weight = compute_weight(update.result.num_examples, plan.secure.examples_per_weight)
@@ -57,8 +57,8 @@ class SessionPreview:
         limits = round.policy.for_training(
             round.task,
             Mode[plan.protection.upper()],
-            noised=plan.secure.noise != "none",
+            noised=plan.noises_sum,
             dp_sgd=dp_sgd,
             epsilon=epsilon,
         )
-        return dry_run_plan(floats, weight, to_round_plan(plan), limits, round.budgets.home.path, num_buffers)
+        return dry_run_plan(values, weight, to_round_plan(plan), limits, round.budgets.home.path, num_buffers)

@@ -32,14 +32,15 @@ from ....privacy.secagg.frozen.client.share_update import share_update
 from ....privacy.secagg.frozen.client.sketching import share_sketch
 from ....privacy.secagg.frozen.protocol.share_sizes import is_out_of_band
 from ....privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
+from ....privacy.secagg.parameters.shared_noise import ClippedSum
 from ....privacy.secagg.protocol.messages import Offer, unframe
 from ....protos.messages import Phase, Work
 from ...home import PIN_ROSTER_KEY, SiteHome
-from ...policy import Policy
+from ...policy import Policy, check_shared_noise
 from ...storage.secagg_store import SecAggStore
 from .frozen.files import SecAggFiles
 
-Update: TypeAlias = npt.NDArray[np.float32] | npt.NDArray[np.int64]
+Update: TypeAlias = npt.NDArray[np.float32] | npt.NDArray[np.int64] | ClippedSum
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,11 +105,13 @@ class SecAggSteps:
             ConfigError: as ``load_member``, or the session needs a roster key and none is pinned.
         """
         member, policy = self.load_member(summed.task), load(Policy, self.home.policy)
-        query, noised = summed.query, session.noise is not Noise.NONE
+        query, noised = summed.query, session.noise is not Noise.NONE or session.shares_noise
         # Invented participants would expose an answer that never leaves in plain, or void the ε in the ledger.
         if member.operator_key is None and (query or noised):
             use = "federated analytics" if query else "distributed DP"
             raise ConfigError(f"this site has pinned no roster key, which {use} needs: {PIN_ROSTER_KEY}")
+        if session.shares_noise and (refusal := check_shared_noise(policy)):
+            raise ConfigError(refusal.reason)
         if query:
             return replace(member, policy=policy.for_queries(query.columns, session.num_sites))
         if not summed.trains:
@@ -186,7 +189,9 @@ class SecAggSteps:
         if refusal := self._recheck(state, summed):
             step = Step(state.to_aborted(refusal), refusal=refusal)
         elif session.mode is Mode.SHARES:
-            step = share_update(state, update(session), self.load_member())
+            update_D = update(session)
+            assert not isinstance(update_D, ClippedSum)  # noqa: S101  (``HeldSums.take`` refuses this mode)
+            step = share_update(state, update_D, self.load_member())
         else:
             step = mask(state, update(session), self.load_member(), weight=weight)
         return self._save(step, state)
@@ -228,7 +233,7 @@ class SecAggSteps:
         policy = self._load_member_for(session, summed).policy
         needs_roster_key = load(Policy, self.home.policy).for_task(summed.task).needs_roster_key
         try:
-            if state.roster_version == UNVERIFIED_ROSTER and needs_roster_key:
+            if state.roster_version == UNVERIFIED_ROSTER and (needs_roster_key or session.shares_noise):
                 raise abort(
                     AbortCode.POLICY,
                     "this site joined secure aggregation without verifying the roster of site keys, "

@@ -110,6 +110,9 @@ def _require_same_work(session: SessionDescriptor, local: LocalContext) -> None:
                 f"the secure aggregation session uses another {what} ({theirs.hex()[:12]}) than this site was given"
             )
             raise abort(AbortCode.POLICY, f"{reason} ({ours.hex()[:12]})")
+    if session.shares_noise != local.shares_noise:
+        reason = "the secure aggregation session and this site's assignment disagree on whether the noise is shared"
+        raise abort(AbortCode.POLICY, reason)
     if session.num_buffers not in (0, local.num_buffers):
         reason = (
             f"the secure aggregation session sums {session.num_buffers} buffer values, the assignment asks for "

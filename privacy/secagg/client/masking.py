@@ -23,6 +23,7 @@ from ..crypto.quantise import MAX_WEIGHT, encode_integers, quantise
 from ..crypto.signing import Kind, sign
 from ..parameters.descriptor import Mode, SessionDescriptor
 from ..parameters.noise import add_noise
+from ..parameters.shared_noise import ClippedSum, encode_clipped_sum
 from ..protocol.checks import session_graph
 from ..protocol.messages import Keys
 from ..protocol.vectors import apply_session_masks, encode_vector
@@ -32,7 +33,7 @@ from .state import SharingState, SiteState, Stage, Step
 
 def mask(
     state: SiteState,
-    update_D: npt.NDArray[np.float32] | npt.NDArray[np.int64],
+    update_D: npt.NDArray[np.float32] | npt.NDArray[np.int64] | ClippedSum,
     member: Member,
     *,
     weight: int | None = None,
@@ -43,7 +44,8 @@ def mask(
 
     Args:
         state: the state after the shares were delivered.
-        update_D: the float32 update followed by the session's floating buffers, or int64 values for an integer sum.
+        update_D: the float32 update followed by the session's floating buffers, int64 values for an integer sum,
+            or a ``ClippedSum`` for a session with shared noise.
         weight: a positive integer if the session is weighted. It is capped at the limit of the session.
 
     Raises:
@@ -56,8 +58,8 @@ def mask(
             f"cannot mask an update while secure aggregation is in stage {state.stage.name.lower()}",
         )
         return Step(state, refusal=state.refusal or refusal)
-    if len(update_D) != session.num_values:
-        raise InvalidUpdate(f"the update has {len(update_D)} coordinates, expected {session.num_values}")
+    if (length := len(update_D.sum_D if isinstance(update_D, ClippedSum) else update_D)) != session.num_values:
+        raise InvalidUpdate(f"the update has {length} coordinates, expected {session.num_values}")
     if (weight is not None) != session.weighted:
         raise InvalidUpdate(
             f"the update's weight is {weight}, but the secure aggregation session is "
@@ -82,7 +84,7 @@ def mask(
 
 def encode_input(
     session: SessionDescriptor,
-    update_D: npt.NDArray[Any],
+    update_D: npt.NDArray[Any] | ClippedSum,
     seed: Secret,
     weight: int | None = None,
     discount: float = 1.0,
@@ -97,6 +99,10 @@ def encode_input(
     Raises:
         InvalidUpdate: see ``encode_vector``, ``quantise`` and ``encode_integers``.
     """
+    if isinstance(update_D, ClippedSum) != session.shares_noise:
+        raise InvalidUpdate("the update and the secure aggregation session disagree on whether the noise is shared")
+    if isinstance(update_D, ClippedSum):
+        return encode_clipped_sum(session, update_D, seed)
     if session.fixed_point is not None:
         weight = 1 if weight is None else weight
         return encode_vector(session, update_D, seed, weight=weight, discount=discount, site_clip_norm=site_clip_norm)

@@ -95,6 +95,7 @@ class LocalContext:
         group: with fixed groups, the group in which it has already masked an update in this run; otherwise empty.
         prepared: the update, if it was trained before the session.
         num_buffers: floating buffer values that the assignment asks it to contribute.
+        shares_noise: whether the assignment is a step of DP-SGD with shared noise.
     """
 
     num_coordinates: int
@@ -106,6 +107,7 @@ class LocalContext:
     group: tuple[bytes, ...] = ()
     prepared: BufferedUpdate | None = None
     num_buffers: int = 0
+    shares_noise: bool = False
 
     @property
     def base_digest(self) -> bytes:

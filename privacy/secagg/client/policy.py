@@ -12,7 +12,7 @@ from typing import Literal
 from ....errors import ConfigError
 from ..abort import AbortCode, abort, require_all
 from ..frozen.client.policy import require_frozen_session
-from ..parameters.descriptor import INTEGER_SUM, Mode, Noise, SessionDescriptor
+from ..parameters.descriptor import GRADIENT_SUM, INTEGER_SUM, Mode, Noise, SessionDescriptor
 from ..parameters.graph import num_holders
 from ..parameters.noise import check_noise
 from ..parameters.staleness import is_balanced
@@ -131,7 +131,7 @@ class SumPolicy:
             *self._noise_conditions(session),
             (c >= expected, f"secure aggregation tolerates {c} colluding sites, this site expects {expected} of {n}"),
             (
-                session.whole or self.clip_norms[0] <= session.clip_norm <= self.clip_norms[1],
+                session.whole or session.shares_noise or self.clip_norms[0] <= session.clip_norm <= self.clip_norms[1],
                 f"the clip norm {session.clip_norm:g} is outside this site's allowed range, {self.clip_norms[0]:g} "
                 f"to {self.clip_norms[1]:g}",
             ),
@@ -151,7 +151,7 @@ class SumPolicy:
             return
         require_all(
             (
-                session.rule in ("mean", INTEGER_SUM),
+                session.rule in ("mean", INTEGER_SUM, GRADIENT_SUM),
                 f"the rule {session.rule!r} needs more than a sum of masked updates",
             )
         )

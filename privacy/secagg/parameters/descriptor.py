@@ -32,6 +32,7 @@ FIXED_POINT_VERSION = 3  # adds the fixed-point format
 FRESH_WEIGHT = MAX_WEIGHT  # staleness weight of an update trained from the newest model
 MAX_SITES = 10_000
 INTEGER_SUM = "sum"  # rule name of sessions that sum integers, as federated analytics does
+GRADIENT_SUM = "gradient-sum"  # rule name of sessions that sum clipped gradients with shared noise
 NUM_DEADLINES = 5  # for Keys, Shares, Masked, Ack, Unmask
 
 
@@ -71,7 +72,8 @@ class SessionDescriptor:
         config_digest: SHA-256 of the run's configuration for the sites.
         ring: the ring in which vectors are summed.
         clip_norm: C, the L2 bound on each update. With the rule "sum", the largest magnitude of an input integer.
-        scale: s, quantisation steps per unit; 1 with the rule "sum".
+            With the rule "gradient-sum" it is 1, and unused.
+        scale: s, quantisation steps per unit; 1 with the rules "sum" and "gradient-sum".
         weighted: whether each update is multiplied by an integer weight, which is also summed.
         degree: k, the number of neighbours in the masking graph; 0 for the complete graph.
         threshold: t, the Shamir threshold if every participant sends keys. In groups mode, that of the smallest group.
@@ -199,6 +201,14 @@ class SessionDescriptor:
                 self.fixed_point is not None and self.fixed_point.ring is not self.ring,
                 "the integer width does not match the fixed-point format",
             ),
+            (
+                self.shares_noise
+                and (
+                    (self.mode, self.ring, self.noise) != (Mode.MASKS, Ring.W64, Noise.NONE)
+                    or bool(self.weighted or self.staleness or self.fixed_point)
+                ),
+                "shared noise needs one masked sum of 64-bit integers, without weights or other noise",
+            ),
         ):
             if wrong:
                 raise ConfigError(f"invalid secure aggregation parameters: {reason}")
@@ -215,6 +225,8 @@ class SessionDescriptor:
         """Length of a masked or shared vector, including any padding, weight or trailer."""
         if self.fixed_point is not None:
             return self.fixed_point.count_words(self.num_coordinates)
+        if self.shares_noise:
+            return self.num_coordinates + 2  # the weight and the number of examples
         return self.num_coordinates + self.num_blinds + self.weighted
 
     @property
@@ -278,6 +290,11 @@ class SessionDescriptor:
         return self.rule == INTEGER_SUM
 
     @property
+    def shares_noise(self) -> bool:
+        """Whether the sites send clipped gradient sums, each with a share of DP-SGD's noise; see ``shared_noise``."""
+        return self.rule == GRADIENT_SUM
+
+    @property
     def honest_survivors(self) -> int:
         """Minimum number of survivors whose noise the server does not know."""
         return self.needed_survivors - self.colluders
@@ -285,7 +302,7 @@ class SessionDescriptor:
     @property
     def fits(self) -> bool:
         """Whether the sum of all participants, with their noise, cannot wrap around."""
-        if self.fixed_point is not None:
+        if self.fixed_point is not None or self.shares_noise:
             return True  # each site keeps within its share of the ring
         noise = self.noise_multiplier * self.scale * self.clip_norm  # of the honest survivors
         noise *= math.sqrt(self.num_sites / max(self.honest_survivors, 1))

@@ -78,7 +78,8 @@ def supports_fixed_point(plan: Plan) -> bool:
 
     Distributed and central DP cannot: their guarantee needs a norm bound after rounding and does not cover the trailer.
     """
-    return plan.protection in ("masks", "groups") and plan.secure.noise == "none" and plan.site_privacy is None
+    is_noised = plan.secure.noise != "none" or plan.site_privacy is not None or plan.shares_noise
+    return plan.protection in ("masks", "groups") and not is_noised
 
 
 def choose_fixed_point(

@@ -99,10 +99,13 @@ def add_noise(words_D: Words, session: SessionDescriptor, seed: Secret) -> None:
     The noise is determined by ``seed`` and the session, so a restarted site adds the same noise. Fresh noise on the
     same update would be a second release.
     """
-    table = noise_table(session)
-    if table is None:
-        return
-    stream, ties = (Keystream(derive(session.sid, seed, label)) for label in ("noise", "noise/ties"))
+    if (table := noise_table(session)) is not None:
+        add_samples(words_D, table, session.sid, seed, "noise")
+
+
+def add_samples(words_D: Words, table: InverseTable, sid: bytes, seed: Secret, label: str, factor: int = 1) -> None:
+    """Add ``factor`` times a sample to each word, in place and modulo 2^w. Each label gives independent samples."""
+    stream, ties = (Keystream(derive(sid, seed, name)) for name in (label, f"{label}/ties"))
     buffer, tie_buffer = make_keystream_buffer(), make_keystream_buffer()
 
     def tie_words(count: int) -> Words:
@@ -113,4 +116,4 @@ def add_noise(words_D: Words, session: SessionDescriptor, seed: Secret) -> None:
         words_B = words_D[start : start + _CHUNK_WORDS]
         stream.read_into(buffer, 8 * len(words_B))
         noise_B = table.values(buffer[: 8 * len(words_B)].view("<u8"), tie_words)
-        np.add(words_B, noise_B.astype(words_D.dtype), out=words_B)
+        np.add(words_B, (factor * noise_B).astype(words_D.dtype), out=words_B)

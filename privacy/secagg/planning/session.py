@@ -20,7 +20,7 @@ from ..frozen.parameters.sketch import choose_sketch_scale
 from ..frozen.planning.session import choose_frozen_parameters
 from ..frozen.protocol.share_sizes import choose_shares_scale
 from ..parameters.colluders import MIN_HONEST, resolve_colluders
-from ..parameters.descriptor import FIXED_POINT_VERSION, Mode, Noise, SessionDescriptor
+from ..parameters.descriptor import FIXED_POINT_VERSION, GRADIENT_SUM, Mode, Noise, SessionDescriptor
 from ..parameters.fixed_point import choose_fixed_point, supports_fixed_point
 from ..parameters.graph import COMPLETE_UP_TO
 from ..parameters.mode_parameters import ModeParameters
@@ -94,14 +94,14 @@ def build_session(
         config_digest=config_digest,
         ring=fixed_point.ring if fixed_point else _select_ring(plan, params, n, scale),
         fixed_point=fixed_point,
-        clip_norm=secure.clip_norm,
+        clip_norm=1.0 if plan.shares_noise else secure.clip_norm,
         scale=scale,
         weighted=weighted,
         degree=params.degree,
         threshold=params.threshold,
         dropouts=params.dropouts,
         colluders=colluders,
-        rule=plan.aggregator.name,
+        rule=GRADIENT_SUM if plan.shares_noise else plan.aggregator.name,
         min_sites=max(secure.min_sites, params.min_sites),
         min_survivors=params.min_survivors,
         deadlines_seconds=(deadline,) * 5,
@@ -135,13 +135,15 @@ def choose_masking_parameters(num_sites: int, colluders: int, least: int) -> Mod
 
 
 def is_example_weighted(plan: Plan) -> bool:
-    """Return whether updates are weighted by example counts, which are then masked too."""
+    """Return whether updates are multiplied by example counts, which are then masked too."""
     uniform = plan.aggregator.weighting == "uniform" or plan.secure.noise != "none" or plan.site_privacy is not None
-    return plan.protection == "masks" and not uniform
+    return plan.protection == "masks" and not uniform and not plan.shares_noise
 
 
 def count_averaged_buffers(plan: Plan, layout: Layout) -> int:
     """Return the number of floating buffer values that a plan's sums carry, counting the extras of ``layout``."""
+    if plan.shares_noise:  # DP-SGD changes no buffer
+        return 0
     return layout.num_buffers if plan.aggregator.buffers == "average" else layout.num_extras
 
 
@@ -164,6 +166,8 @@ def _noise_deviation(plan: Plan, params: ModeParameters, num_sites: int, scale: 
 def _select_ring(plan: Plan, params: ModeParameters, num_sites: int, scale: float) -> Ring:
     if plan.protection in ("sketch", "shares"):
         return Ring.W32
+    if plan.shares_noise:
+        return Ring.W64
     clip_norm, weighted, noise = (
         plan.secure.clip_norm,
         is_example_weighted(plan),
@@ -178,6 +182,8 @@ def _select_scale(plan: Plan, params: ModeParameters, num_sites: int, num_coordi
         return choose_sketch_scale(secure.clip_norm, num_coordinates)
     if plan.protection == "shares":
         return choose_shares_scale(secure.clip_norm, num_coordinates, params.packing)
+    if plan.shares_noise:  # each site scales its own sum
+        return 1.0
     if secure.noise != "none":
         honest = _count_honest(plan, params, num_sites)
         return choose_noisy_scale(num_sites, honest, secure.clip_norm, secure.noise_multiplier)

@@ -87,7 +87,7 @@ async def collect_masked_updates(fed: Federation, run: Run, round: Round, on_fai
         require_no_repeat_refused(fed, round)
         parts = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
         shortfall = diagnose(fed, parts, silent, spare=len(parts) - count_required_sites(session) if session else -1)
-        charged = session.masked if session is not None and run.plan.secure.noise != "none" else ()
+        charged = session.masked if session is not None and run.plan.noises_sum else ()
         on_failure(silent)
         return await retry_attempt(fed, run, round, reason, shortfall, charged)
     warn_of_changed_cohort(fed, round, [session.names[id] for id in get_contributors(session.state)])

@@ -128,6 +128,6 @@ def leave_session(run: Run, round: Round, session: SecAggSession, involved: set[
         return leaving, False
     if not allows_new_attempt(round, session):  # the round can finish only with these sites
         return set(), False
-    if session.masked and run.plan.secure.noise != "none":  # the session fails by itself, and reports the extra charge
+    if session.masked and run.plan.noises_sum:  # the session fails by itself, and reports the extra charge
         return leaving, False
     return involved, True

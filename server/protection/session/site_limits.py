@@ -135,6 +135,6 @@ def raise_colluders(fed: Federation, run: Run, plan: Plan, sites: Collection[str
         f"masks withstand the server with {colluders} of the roster's {len(roster.public_keys)} sites, as a site's "
         "policy requires (secure.colluding_all_but); fewer sites may therefore drop out after their upload"
     )
-    text += ", and each site adds more noise" * (plan.secure.noise != "none")
+    text += ", and each site adds more noise" * plan.noises_sum
     record_notice(fed, run.id, Notice("secagg_colluders_raised", text, "info"))
     return plan.model_copy(update={"secure": plan.secure.model_copy(update={"colluders": colluders})})

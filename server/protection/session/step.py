@@ -10,6 +10,7 @@ from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
 from ....privacy.secagg.client.dp_events import max_update_norm
 from ....privacy.secagg.parameters.descriptor import FRESH_WEIGHT, Mode, SessionDescriptor
+from ....privacy.secagg.server.state_machine import MaskingServer
 from ....protos.messages import Phase, Work
 from ...federation import Federation
 from ...model_update.aggregate import Aggregate
@@ -19,6 +20,7 @@ from ...rounds.closed_round import ClosedRound
 from ...rounds.compression.updates import open_update
 from ...rounds.dp_step import account_secagg_release
 from ...storage.records import UpdateScore
+from .shared_noise import unmask_gradient_step
 from .state import SecAggState, get_contributors, snapshot_state
 from .unmasking import unmask_means
 
@@ -47,7 +49,10 @@ def _unmask(
 
     layout = build_update_layout(plan.algorithm, round.context.model.layout)
     sent, scale = shrink_layout(layout, plan.upload_compression), _compute_step_scale(weights, state, names)
-    unmasked = unmask_means(state, plan, number, locate_upload, sent, round.temporary.add, scale)
+    if isinstance(state, MaskingServer) and session.shares_noise:
+        unmasked = unmask_gradient_step(state, round, locate_upload)
+    else:
+        unmasked = unmask_means(state, plan, number, locate_upload, sent, round.temporary.add, scale)
     scores = {names[id]: score for id, score in unmasked.scores.items()}
     reweighted = len({session.discount(id) / weights[names[id]] for id in get_contributors(state) if weights}) > 1
     return Aggregate(
@@ -60,14 +65,14 @@ def _unmask(
         total_weight=unmasked.total_weight,
         norm_bound=_find_norm_bound(session),
         clipped=unmasked.clipped,
-        equal_weights=session.max_weight == 1,
+        equal_weights=session.max_weight == 1 and not session.shares_noise,
         notices=(*unmasked.notices, STALENESS_CAPPED) if reweighted else unmasked.notices,
     )
 
 
 def _find_norm_bound(session: SessionDescriptor) -> float | None:
     """Return the bound on each site's update if the session yields one sum of clipped, equally weighted updates."""
-    if session.mode is not Mode.MASKS or session.weighted or session.staleness:
+    if session.mode is not Mode.MASKS or session.weighted or session.staleness or session.shares_noise:
         return None
     # The fixed-point format does not bound the norm after rounding.
     return max_update_norm(session) if session.fixed_point is None else None

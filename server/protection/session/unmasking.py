@@ -27,6 +27,7 @@ from ....privacy.secagg.frozen.server.share_reconstruction import (
     recover_selected_masks,
     unmask_selected,
 )
+from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....privacy.secagg.parameters.fixed_point import Limit
 from ....privacy.secagg.server.unmasking import UnmaskedSum, recover_masks, unmask_sum
 from ...model_update.combine import map_trainable_rows
@@ -107,7 +108,7 @@ def unmask_means(
     def write(name: str, total: UnmaskedSum) -> UpdateFile:
         weights.append(total.total_weight)
         limits.update(total.trailer.limits if total.trailer else ())
-        mean, norm = _write_mean(total, layout, out(name))
+        mean, norm = write_mean(total, layout, out(name))
         notices.extend(check_sum(plan, state.descriptor, total, norm))
         return mean
 
@@ -126,16 +127,15 @@ def _unmask(
 ) -> UnmaskedAggregate:
     session = state.descriptor
 
-    def read_vector(site: bytes) -> Words:
-        with storage_errors(f"reading {row(site)}"):
-            return np.memmap(row(site), session.ring.unsigned, "r", shape=(session.num_words,))
+    def read(site: bytes) -> Words:
+        return read_vector(session, row(site))
 
     unscored = {site: UpdateScore(round, weight=None, score=None) for site in get_uploaders(state)}
     match state:
         case GroupServer():
             groups = {
                 group_id: (write(f"group-{group_id}", total), total.survivors)
-                for group_id, total in unmask_groups(state, recover_group_masks(state), read_vector)
+                for group_id, total in unmask_groups(state, recover_group_masks(state), read)
             }
             digests = [one.body.hex() for group in state.left.values() for _, one in sorted(group.masked.items())]
             return _aggregate_groups(plan, round, groups, unscored, draw_seed(session.run, round, digests))
@@ -147,11 +147,11 @@ def _unmask(
             scores = unscored | _score_candidates(state, plan, round, decision, scale)
         case SharingServer():
             masks = recover_selected_masks(state)
-            total = unmask_selected(state, masks, ((site, read_vector(site)) for site in masks.survivors))
+            total = unmask_selected(state, masks, ((site, read(site)) for site in masks.survivors))
             scores = unscored | _score_candidates(state, plan, round, _decide(state, plan), scale)
         case _:
             masks = recover_masks(state)
-            total = unmask_sum(session, masks, ((site, read_vector(site)) for site in masks.survivors))
+            total = unmask_sum(session, masks, ((site, read(site)) for site in masks.survivors))
             scores = unscored
             if plan.site_privacy is not None:  # central DP divides by the expected, public number of sites
                 scale = total.total_weight / expected_sites(plan)
@@ -218,7 +218,13 @@ def _score_candidates(
     return found
 
 
-def _write_mean(total: UnmaskedSum, layout: Layout, out: Path) -> tuple[UpdateFile, float]:
+def read_vector(session: SessionDescriptor, path: Path) -> Words:
+    """Map a site's masked vector into memory."""
+    with storage_errors(f"reading {path}"):
+        return np.memmap(path, session.ring.unsigned, "r", shape=(session.num_words,))
+
+
+def write_mean(total: UnmaskedSum, layout: Layout, out: Path) -> tuple[UpdateFile, float]:
     """Write the mean of a sum as an update file; return it and the norm of its trainable part."""
     divisor, squared = total.scale * total.total_weight, 0.0
     with atomic_write(out, durable=False) as file:

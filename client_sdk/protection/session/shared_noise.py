@@ -1,0 +1,109 @@
+"""The clipped gradient sums of DP-SGD with shared noise, between their computation and their masking.
+
+A sum has no noise yet, so it stays in memory, where no other upload can read it. The outbox holds a random token in its
+place. A sum enters only one session: the accounting assumes that every release has a sample of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import secrets
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from ....core.files import atomic_write, storage_errors
+from ....errors import InvalidUpdate
+from ....privacy.secagg.parameters.descriptor import SessionDescriptor
+from ....privacy.secagg.parameters.shared_noise import ClippedSum
+from ....protos.messages import UploadHeader, Work
+from ...algorithm.shared_noise import compute_clipped_sum
+from ...frozen import guard_base
+from ...isolation.call import Call, Control, Interrupted
+from ...ledger.entries import Use
+from ...rounds.executor import JobExecutor
+from ...rounds.task_calls import JobSettings, StoredModel, Summary
+from ...task import Task
+from ..interface import UpdateSpent
+
+
+@dataclass(frozen=True, slots=True)
+class SumTerms:
+    """The fields of a ``ClippedSum`` other than the sum."""
+
+    clip_norm: float
+    noise_multiplier: float
+    batch_size: int
+    num_examples: int
+
+
+@dataclass(frozen=True, slots=True)
+class SumGradients(Call[SumTerms]):
+    """Take a step with shared noise, and write its clipped sum to ``output`` as float32 values."""
+
+    model: StoredModel
+    job: JobSettings
+    output: Path
+
+    def perform(self, task: Task, control: Control) -> SumTerms:
+        job = self.job.to_job(replace(control, report=lambda _: control.check()))
+        with guard_base(self.model.read(), task) as model:
+            clipped = compute_clipped_sum(task, model, job)
+        if job.should_stop():  # the sum may be partial
+            raise Interrupted
+        with atomic_write(self.output, mode=0o600, durable=False) as file:
+            file.write(clipped.sum_D.astype("<f4", copy=False).data)
+        return SumTerms(clipped.clip_norm, clipped.noise_multiplier, clipped.batch_size, clipped.num_examples)
+
+
+async def sum_gradients(executor: JobExecutor, use: Use, received: StoredModel) -> ClippedSum:
+    """Charge ``use``, and return the clipped sum of the executor's job."""
+    with executor.accounts.home.open_scratch_file() as output:
+        terms = await executor.run_step(use, received, partial(SumGradients, received, output=output))
+        with storage_errors(f"reading {output}"):
+            return ClippedSum(sum_D=await asyncio.to_thread(np.fromfile, output, "<f4"), **asdict(terms))
+
+
+@dataclass(slots=True)
+class _HeldSum:
+    token_sha256: str
+    clipped: ClippedSum
+    sid: bytes | None = None  # the session that it has entered
+
+
+@dataclass(slots=True)
+class HeldSums:
+    """The latest clipped sum of each open round."""
+
+    _held: dict[Work, _HeldSum] = field(default_factory=dict)
+
+    def put(self, work: Work, clipped: ClippedSum, token_path: Path) -> Summary:
+        """Keep a round's sum, and write the token that stands for it. Return the token's entry for the outbox."""
+        token = secrets.token_bytes(32)
+        with storage_errors(f"writing {token_path}"):
+            token_path.write_bytes(token)
+        held = self._held[work] = _HeldSum(hashlib.sha256(token).hexdigest(), clipped)
+        return Summary(clipped.num_examples, {}, 1, held.token_sha256)
+
+    def take(self, token: UploadHeader, session: SessionDescriptor) -> ClippedSum:
+        """Return the sum that a token stands for, and bind it to the session.
+
+        Raises:
+            InvalidUpdate: the session has no shared noise.
+            UpdateSpent: the sum has entered another session, or the site has restarted.
+        """
+        if not session.shares_noise:
+            raise InvalidUpdate("the plan has shared noise, but the secure aggregation session has none")
+        held = self._held.get(token.work)
+        if held is None or held.token_sha256 != token.sha256 or held.sid not in (None, session.sid):
+            raise UpdateSpent
+        held.sid = session.sid
+        return held.clipped
+
+    def forget(self, run: str, through: int) -> None:
+        """Discard a run's sums up to and including round ``through``."""
+        for work in [work for work in self._held if work.run == run and work.round <= through]:
+            del self._held[work]
