@@ -18,6 +18,11 @@ def list_needing_consent(algorithm: Algorithm) -> list[str]:
     return [*(f"also sends {extra.description}" for extra in uploads), *stored]
 
 
+def has_only_noised_uploads(algorithm: Algorithm) -> bool:
+    """Return whether every extra vector that a site sends is differentially private."""
+    return all(extra.noised for extra in algorithm.uploads(_ANY_LAYOUT))
+
+
 def describe_algorithm(plan: AlgorithmPlan) -> str:
     """Return the name and the options, such as "fedprox (mu = 0.01)"."""
     options = ", ".join(f"{key} = {to_json(value)}" for key, value in plan.options.items())

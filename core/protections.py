@@ -23,6 +23,7 @@ class Access(StrEnum):
     MASKED_SUM = "a masked sum of all updates"
     ONE_SUM = "one sum as the only result"
     EXTRAS = "further sums beside the update"
+    NOISED_EXTRAS = "differentially private statistics beside the update"
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +53,7 @@ class ProtectionMode:
 
 
 MODES: dict[str, ProtectionMode] = {}
+_ALL_EXTRAS = (Access.EXTRAS, Access.NOISED_EXTRAS)
 
 
 def register_mode(mode: ProtectionMode) -> None:
@@ -72,7 +74,7 @@ register_mode(
 register_mode(
     ProtectionMode(
         "masks",
-        {Access.CLIPPING, Access.EXAMPLE_WEIGHTS, Access.MASKED_SUM, Access.ONE_SUM, Access.EXTRAS},
+        {Access.CLIPPING, Access.EXAMPLE_WEIGHTS, Access.MASKED_SUM, Access.ONE_SUM, *_ALL_EXTRAS},
         "protection 'masks' reveals only the sum",
         hides_updates=True,
         uses_session=True,
@@ -83,7 +85,7 @@ register_mode(
 register_mode(
     ProtectionMode(
         "committee",
-        {Access.COMPARISON},
+        {Access.COMPARISON, Access.NOISED_EXTRAS},
         "protection 'committee' computes only the rule, with equal weights",
         hides_updates=True,
         bounds_updates=True,
@@ -93,7 +95,7 @@ register_mode(
 register_mode(
     ProtectionMode(
         "groups",
-        {Access.COMPARISON, Access.VECTORS, Access.NORMS, Access.CLIPPING, Access.MASKED_SUM, Access.EXTRAS},
+        {Access.COMPARISON, Access.VECTORS, Access.NORMS, Access.CLIPPING, Access.MASKED_SUM, *_ALL_EXTRAS},
         "protection 'groups' reveals an equally weighted sum for each group",
         hides_updates=True,
         uses_session=True,

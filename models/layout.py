@@ -106,10 +106,15 @@ class Layout:
         """Number of integer counters, C."""
         return self.count(Role.COUNTER)
 
+    @property
+    def extras(self) -> tuple[TensorSpec, ...]:
+        """The leading buffers that are an algorithm's extras. The layout of a model has none."""
+        return tuple(tensor for tensor in self.of(Role.BUFFER) if tensor.name.startswith(EXTRA_PREFIX))
+
     @cached_property
     def num_extras(self) -> int:
-        """Number of leading buffer values that are an algorithm's extras. It is 0 in the layout of a model."""
-        return sum(tensor.size for tensor in self.of(Role.BUFFER) if tensor.name.startswith(EXTRA_PREFIX))
+        """Number of values in ``extras``."""
+        return sum(tensor.size for tensor in self.extras)
 
     @property
     def update_bytes(self) -> int:

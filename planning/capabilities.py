@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from ..aggregators.registry import aggregator_for
+from ..algorithms.description import has_only_noised_uploads
 from ..algorithms.registry import algorithm_for
 from ..core.conflict import Conflict
 from ..core.protections import Access, ProtectionMode
@@ -81,9 +82,9 @@ def _samples_sites(plan: Plan) -> bool:
     return plan.cohort.fraction < 1 or plan.cohort.count is not None or plan.cohort.over_selection > 0
 
 
-def _has_server_half(plan: Plan) -> bool:
+def _has_server_half(plan: Plan, *, noised: bool) -> bool:
     algorithm = algorithm_for(plan.algorithm)
-    return algorithm is not None and algorithm.has_server_half()
+    return algorithm is not None and algorithm.has_server_half() and has_only_noised_uploads(algorithm) == noised
 
 
 SETTINGS = (
@@ -202,9 +203,16 @@ SETTINGS = (
     Setting(
         "server-half",
         "an algorithm's server half",
-        _has_server_half,
+        lambda plan: _has_server_half(plan, noised=False),
         {Access.EXTRAS},
         'set protection to "masks" or "groups", or choose another algorithm',
+    ),
+    Setting(
+        "noised-server-half",
+        "a server half whose uploads all have DP noise",
+        lambda plan: _has_server_half(plan, noised=True),
+        {Access.NOISED_EXTRAS},
+        'set protection = "auto"',
     ),
     Setting(
         "central-dp",

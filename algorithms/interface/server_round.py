@@ -29,6 +29,7 @@ class Extra:
         sensitive: It reveals more about a site's data than the site's updates do, so the site must opt in.
         maskable: False if its sum and the sum of the updates together can reveal one site's update, as when it is a
             site-dependent multiple of the update. Server and sites then refuse secure aggregation.
+        noised: It is already differentially private when it leaves the site. A committee aggregates no others.
     """
 
     name: str
@@ -36,6 +37,7 @@ class Extra:
     description: str
     sensitive: bool = False
     maskable: bool = True
+    noised: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,8 +48,8 @@ class ServerRound:
         number: Round number, starting at 1.
         received_D: The trainable values that the sites received.
         update_D: The aggregated update.
-        extras: The mean of each uploaded vector, weighted like the updates. A robust rule takes their median.
-        sites: The names of the sites in the aggregate.
+        extras: The mean of each uploaded vector, weighted like the updates. A robust rule combines them like buffers.
+        sites: The names of the sites whose updates are in the aggregate.
         total_weight: The sum of their weights.
         max_weight: A site's weight is its number of examples, up to this cap. It is 1 for equal weights.
         clipped: Some site scaled its update down to fit secure aggregation or its own policy.

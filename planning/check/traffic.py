@@ -9,15 +9,14 @@ from ...aggregators.gossip.topology import build_graph
 from ...algorithms.compression.downloads import max_patch_bytes
 from ...algorithms.compression.uploads import UpdateCompressor, shrink_layout
 from ...algorithms.extras import build_update_layout, list_downloads
-from ...models.layout import Role
 from ...models.modelfile import round_bytes
 from ...plan import Gossip
+from ...privacy.committee.protocol.descriptor import tensor_sizes
 from ...privacy.committee.protocol.traffic import estimate_traffic
 from ...privacy.committee.roster import NUM_MEMBERS
 from ...privacy.secagg.frozen.protocol.share_sizes import max_share_bytes, proof_width, shared_length
 from ...privacy.secagg.frozen.sharing.field import ELEMENT_BYTES
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
-from ...privacy.secagg.planning.session import count_averaged_buffers
 from ..outline import RoundOutline
 
 
@@ -49,16 +48,13 @@ def estimate_round_traffic(outline: RoundOutline) -> RoundTraffic:
     if plan.download_compression is not None:
         model = min(model, max_patch_bytes(plan.download_compression, layout))
     model += sum(4 * extra.size for extra in list_downloads(plan.algorithm, layout))
+    sent = build_update_layout(plan.algorithm, layout)
     if plan.protection == "committee":
-        layout = shrink_layout(layout, plan.upload_compression)
-        num_tensors = len(layout.of(Role.TRAINABLE))
-        found = estimate_traffic(
-            plan.aggregator, n, layout.num_trainable, count_averaged_buffers(plan, layout), num_tensors
-        )
+        trainable, buffers = tensor_sizes(shrink_layout(sent, plan.upload_compression), plan.aggregator)
+        found = estimate_traffic(plan.aggregator, n, sum(trainable), sum(buffers), len(trainable) + len(buffers))
         sends, receives = found.member_sent + found.member_output, found.member_sent + found.member_download
         total = n * (found.site_upload + model) + NUM_MEMBERS * (sends + receives)
         return RoundTraffic(found.site_upload, model, total, sends, receives)
-    sent = build_update_layout(plan.algorithm, layout)
     plain = sent.update_bytes if compressor is None else compressor.max_bytes(sent)
     sends, receives = (plain, 0) if outline.session is None else _estimate_session(outline.session)
     return RoundTraffic(sends, receives + model, n * (sends + receives + model))

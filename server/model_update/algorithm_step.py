@@ -99,4 +99,23 @@ class AlgorithmStep:
                 )
         sent = validate_extras(algorithm.name, algorithm.downloads(context.model.layout), sent)
         written = write_algorithm_state(context.scratch("algorithm"), state, sent) if state or sent else None
+        if self._needs_new_digest(round, update_D):
+            update_D = _build_negligible_update(round.received_D)
         return AlgorithmResult(update_D, written, tuple(notices))
+
+    def _needs_new_digest(self, round: ServerRound, update_D: Vector) -> bool:
+        """Return whether a securely aggregated round only measured, and would leave the model as it is.
+
+        Strict sites train from a model once, so that two aggregates cannot be subtracted. They would refuse the next
+        round, although an aggregate of zero and differentially private extras leave nothing to subtract.
+        """
+        uploads = self.algorithm.uploads(self.context.model.layout)
+        measures = bool(uploads) and all(extra.noised for extra in uploads)
+        return self.plan.mode.hides_updates and measures and not round.update_D.any() and not update_D.any()
+
+
+def _build_negligible_update(received_D: Vector) -> Vector:
+    """Change the smallest weight by at least 128 float32 spacings, which survives a small server learning rate."""
+    update_D, index = np.zeros(received_D.size, np.float32), np.abs(received_D).argmin()
+    update_D[index] = max(abs(received_D[index]) * 2**-16, 1e-12)
+    return update_D

@@ -62,6 +62,9 @@ MUTATIONS = {
     "committee-downgrade": Mutation(
         "checks.require_unchecked_round", "test_claim_of_an_old_release_does_not_strip_a_strict_site"
     ),
+    "unnoised-extras": Mutation(
+        "checks.require_same_work", "test_descriptor_must_name_the_sites_own_work", "extra.noised and", "True and"
+    ),
     "delayed-message-checks": Mutation(
         "Messenger._receive", "test_no_message_is_used_before_it_is_checked", "self._check(", "step < 9 or self._check("
     ),

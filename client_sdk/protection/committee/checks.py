@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
 from ....algorithms.compression.uploads import shrink_layout
-from ....algorithms.extras import list_uploads
+from ....algorithms.extras import build_update_layout, list_uploads
 from ....errors import SiteVeto
 from ....models.layout import Layout
 from ....privacy.committee.limits import count_fewest_sites, count_tolerated, find_exposure
@@ -33,17 +33,21 @@ def require_same_work(descriptor: RoundDescriptor, assignment: Assignment, layou
     All contributors sign the same descriptor, so the server cannot isolate one by giving the others different work.
 
     Raises:
-        SiteVeto: it does not.
+        SiteVeto: it does not, or the algorithm sends an extra vector that a committee must not aggregate.
     """
-    if list_uploads(assignment.algorithm, layout):  # they would be shared in the place of the buffers
-        raise SiteVeto("the assignment's algorithm sends extra vectors, which a committee cannot aggregate")
-    sent = shrink_layout(layout, assignment.compression)
+    # The limits on exposure consider only the rule. Extras go through a median, which can show single sites' values.
+    if not all(extra.noised and extra.maskable for extra in list_uploads(assignment.algorithm, layout)):
+        raise SiteVeto(
+            "the assignment's algorithm sends extra vectors, which a committee aggregates only if they are "
+            "differentially private and maskable"
+        )
+    sent = shrink_layout(build_update_layout(assignment.algorithm, layout), assignment.compression)
     for what, matches in (
         ("round", (descriptor.run, descriptor.round) == (assignment.work.run, assignment.work.round)),
         ("model", descriptor.model_digest.hex() == assignment.model_sha256),
         ("model architecture", descriptor.matches(layout, sent) and layout.digest == assignment.layout_sha256),
         ("training configuration", descriptor.training_digest.hex() == training_sha256(assignment)),
-        ("treatment of buffers", not (assignment.local_buffers and descriptor.buffer_sizes)),
+        ("treatment of buffers", not (assignment.local_buffers and len(descriptor.buffer_sizes) > len(sent.extras))),
         ("coordinator", bool(descriptor.staleness) == bool(assignment.staleness)),
     ):
         if not matches:

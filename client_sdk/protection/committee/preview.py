@@ -12,6 +12,7 @@ import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ....algorithms.compression.uploads import shrink_layout
+from ....algorithms.extras import build_update_layout
 from ....core.files import atomic_write, private_folder
 from ....errors import SiteVeto
 from ....models.layout import Layout
@@ -36,7 +37,7 @@ from .contributor import build_contribution_header, share_update
 
 PAYLOAD = (
     f"this site's update in {quantise.TRAINABLE_BITS} bits per value ({quantise.DISTANCE_BITS} under a distance rule) "
-    f"and its floating-point buffers in {quantise.BUFFER_BITS}, masked with one seed per candidate; "
+    f"and its floating-point buffers and extra vectors in {quantise.BUFFER_BITS}, masked with one seed per candidate; "
     "each candidate can decrypt all seeds but one"
 )
 _RANGES = "the largest magnitude in each tensor, rounded up to a power of two and masked like the update"
@@ -124,7 +125,8 @@ def sign_member_record(home: SiteHome, config: SiteConfig, policy: Policy) -> by
 
 
 def _simulate_round(plan: Plan, layout: Layout, use: Use) -> RoundDescriptor:
-    trainable_sizes, buffer_sizes = tensor_sizes(shrink_layout(layout, plan.upload_compression), plan.aggregator)
+    sent = shrink_layout(build_update_layout(plan.algorithm, layout), plan.upload_compression)
+    trainable_sizes, buffer_sizes = tensor_sizes(sent, plan.aggregator)
     placeholder = hashlib.sha256().digest()
     return RoundDescriptor(
         federation=use.federation,

@@ -55,7 +55,7 @@ class RoundDescriptor:
         training_digest: SHA-256 of the training settings.
         roster_digest: ``CommitteeRoster.digest``, which also covers the roster of sites.
         trainable_sizes: Number of values in each trainable tensor (see ``tensor_sizes``).
-        buffer_sizes: Number of values in each aggregated floating-point buffer.
+        buffer_sizes: Number of values in each of an algorithm's extras, then in each aggregated floating-point buffer.
         min_updates: Minimum number of updates in a job, including rejected uploads and public defaults.
         candidates: Signed records of 4 to 6 candidates, in roster order. Candidate indices refer to this tuple.
         exponents: None in stage RANGES. Otherwise E for each tensor, trainable ones first; its range is ±2^E.
@@ -163,7 +163,7 @@ class RoundDescriptor:
         return None if weight is None else weight / FRESH_WEIGHT
 
     def matches(self, layout: Layout, sent: Layout | None = None) -> bool:
-        """Return whether the digest is that of ``layout``, and the sizes those of ``sent``, its compressed form."""
+        """Return whether the digest is that of ``layout``, and the sizes those of ``sent``, that of an upload."""
         sizes = (self.trainable_sizes, self.buffer_sizes)
         return self.layout_digest.hex() == layout.digest and sizes == tensor_sizes(sent or layout, self.aggregator)
 
@@ -235,8 +235,8 @@ class RoundDescriptor:
 
 
 def tensor_sizes(layout: Layout, aggregator: AggregatorPlan) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Return a descriptor's ``trainable_sizes`` and ``buffer_sizes``. Local buffers are not uploaded."""
-    buffers = () if aggregator.buffers == "local" else layout.of(Role.BUFFER)
+    """Return a descriptor's ``trainable_sizes`` and ``buffer_sizes``. Extras are uploaded, and local buffers not."""
+    buffers = layout.extras if aggregator.buffers == "local" else layout.of(Role.BUFFER)
     return tuple(tensor.size for tensor in layout.of(Role.TRAINABLE)), tuple(tensor.size for tensor in buffers)
 
 

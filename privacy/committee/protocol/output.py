@@ -92,7 +92,7 @@ def combine_update(
     """Verify a job of stage UPDATE, then write the aggregate as an update file. See ``combine_ranges`` for errors.
 
     Local buffers are written as zeros. Counters get the smallest int64, which leaves those of the model unchanged.
-    If updates are compressed, the file has their layout ``sent``.
+    If updates are compressed or carry extras, the file has their layout ``sent``.
     """
     descriptor = job.descriptor
     if descriptor.exponents is None or not descriptor.matches(layout, sent):
@@ -108,8 +108,9 @@ def combine_update(
             squared += float(np.einsum("c,c", mean_C, mean_C, dtype=np.float64))
         for mean_C in _decode(files, buffers, exponents[len(trainable) :], BUFFER_BITS, selection.buffers):
             out.write(mean_C.data)
-    for start in range(sum(buffers), layout.num_buffers, BLOCK_VALUES):
-        out.write(bytes(4 * min(BLOCK_VALUES, layout.num_buffers - start)))
+    num_buffers = (sent or layout).num_buffers
+    for start in range(sum(buffers), num_buffers, BLOCK_VALUES):
+        out.write(bytes(4 * min(BLOCK_VALUES, num_buffers - start)))
     out.write(np.full(layout.num_counters, np.iinfo(np.int64).min, "<i8").tobytes())
     decision = _index_by_upload(selection.decision, len(job.headers), agreed.dropped)
     return CommitteeAggregate(decision, agreed.dropped, math.sqrt(squared))

@@ -38,6 +38,8 @@ def estimate_traffic(
 ) -> Traffic:
     """Estimate one round without failures. The members' traffic omits stage RANGES, which is small.
 
+    ``num_buffers`` counts the uploaded values, as in ``RoundDescriptor.buffer_sizes``.
+
     Raises:
         TooFewUpdates: The rule needs more sites.
     """
@@ -48,7 +50,7 @@ def estimate_traffic(
         sent += estimate_distance_bytes(num_values, DISTANCE_BITS, num_sites)
     for count, bits, combination in (
         (num_values, count_trainable_bits(uses_distances), selection.trainable),
-        (0 if aggregator.buffers == "local" else num_buffers, BUFFER_BITS, selection.buffers),
+        (num_buffers, BUFFER_BITS, selection.buffers),
     ):
         if count:
             num_rows = len(combination.taken)

@@ -20,7 +20,7 @@ def check_ranges(plan: Plan, layout: Layout, saturated: Sequence[int], coarse: S
             f"Some site's values were much larger than the others' in {_name_tensors(layout, saturated)}, "
             "and were clipped to the quantisation range."
         )
-        if rule in DISTANCE_RULES:
+        if rule in DISTANCE_RULES and min(saturated) < len(layout.of(Role.TRAINABLE)):  # the others get a median
             effect = (
                 f"The distances were measured after clipping, so {rule} may select other updates than it would in a "
                 "plain run. The cause is a Byzantine site, or a site whose data or number of steps differs widely."

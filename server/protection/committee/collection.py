@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from ....algorithms.extras import build_update_layout
 from ....errors import InvalidUpdate, TooFewUpdates
 from ....privacy.committee.limits import count_replaceable, count_tolerated
 from ....privacy.committee.protocol.descriptor import RoundDescriptor, Stage
@@ -211,7 +212,7 @@ def _await_offline(fed: Federation, run: Run, round: Round, shortfall: Shortfall
 
 async def _compute_ranges(fed: Federation, run: Run, round: Round, stage: CommitteeStage) -> CommitteeStage:
     ranges, sites = await compute_stage(fed, run, round, stage, combine_ranges), list(stage.uploads or ())
-    layout = fed.layout(round.base_sha256)
+    layout = build_update_layout(run.plan.algorithm, fed.layout(round.base_sha256))
     for notice in check_ranges(run.plan, layout, ranges.saturated, ranges.coarse):
         record_notice(fed, run.id, notice, round.number)
     dropped = {sites[index]: DROPPED for index in ranges.dropped}

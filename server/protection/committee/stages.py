@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from ....algorithms.compression.uploads import shrink_layout
+from ....algorithms.extras import build_update_layout
 from ....privacy.committee.protocol.descriptor import RoundDescriptor, Stage, tensor_sizes
 from ....privacy.committee.protocol.header import ContributionHeader
 from ....privacy.committee.protocol.job import CHECKED_VERSION, MAX_RANGE_ATTEMPTS, NUM_WITNESSES
@@ -46,9 +47,8 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
     if version < CHECKED_VERSION:
         record_notice(fed, run.id, Notice("committee_unchecked", _describe_unchecked(fed, records)), round.number)
     layout, keys = fed.layout(round.base_sha256), fed.registry.signing_keys()
-    trainable_sizes, buffer_sizes = tensor_sizes(
-        shrink_layout(layout, run.plan.upload_compression), run.plan.aggregator
-    )
+    sent = shrink_layout(build_update_layout(run.plan.algorithm, layout), run.plan.upload_compression)
+    trainable_sizes, buffer_sizes = tensor_sizes(sent, run.plan.aggregator)
     weights = weigh_by_staleness(fed, run, round)
     descriptor = RoundDescriptor(
         federation=fed.config.federation,

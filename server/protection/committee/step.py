@@ -9,6 +9,7 @@ import numpy as np
 
 from ....aggregators.decision import WeightedSum
 from ....algorithms.compression.uploads import shrink_layout
+from ....algorithms.extras import build_update_layout
 from ....privacy.committee.protocol.job import CommitteeJob
 from ....privacy.committee.protocol.output import CommitteeAggregate, combine_update
 from ....privacy.committee.protocol.report import MemberReport
@@ -27,7 +28,8 @@ async def aggregate_by_committee(fed: Federation, round: ClosedRound) -> Aggrega
     """Have the committee evaluate the rule, and decode its result. Raises like ``compute_stage``."""
     plan, number, layout = round.run.plan, round.record.number, round.context.model.layout
     stage, path = fed.committee.current(round.run.id, number), round.temporary.add("aggregate")
-    sent = shrink_layout(layout, plan.upload_compression)
+    update_layout = build_update_layout(plan.algorithm, layout)
+    sent = shrink_layout(update_layout, plan.upload_compression)
 
     def combine(
         job: CommitteeJob, reports: Mapping[int, MemberReport], open_output: Callable[[int], BinaryIO]
@@ -36,7 +38,7 @@ async def aggregate_by_committee(fed: Federation, round: ClosedRound) -> Aggrega
             return combine_update(job, reports, open_output, layout, out, sent)
 
     result = await compute_stage(fed, round.run, round.record, stage, combine)
-    update = await round.temporary.write_in_thread(lambda: open_update(plan, number, layout, path))
+    update = await round.temporary.write_in_thread(lambda: open_update(plan, number, update_layout, path))
     sites = enumerate(stage.uploads or ())
     scores = {site: _score(plan.aggregator.name, round.record, result, index) for index, site in sites}
     counted = tuple(site for site, score in scores.items() if score.counted)
