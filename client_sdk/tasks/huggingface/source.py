@@ -19,7 +19,7 @@ with explain_imports():
     from torch import Tensor, nn
 
 from ....errors import ConfigError
-from ....models.layout import TensorSpec
+from ....models.layout import Role, TensorSpec
 from ...training.conversion import get_expected_tensors
 from .objectives import OBJECTIVES, ObjectiveName
 
@@ -51,12 +51,15 @@ class ModelSource:
     frozen_a: bool
     given_tokenizer: Any
     options: Mapping[str, Any]
+    head_only: bool = False
     _built: tuple[type[Any], Any] | None = field(default=None, init=False)
 
     def build(self) -> nn.Module:
         """Build the model and add its adapters. New weights come from torch's global random generator."""
         base, new_tensors = self._build_base()
         model: nn.Module = base if self.peft_config is None else self._add_adapters(base, new_tensors)
+        if self.head_only:
+            _freeze_base(model, new_tensors)
         if self.frozen_a:
             from .lora import freeze_lora_a
 
@@ -220,6 +223,8 @@ class ModelSource:
         known = {key: options[key] for key in ("attn_implementation", "trust_remote_code") if key in options}
         saved = (spec.name.partition(".modules_to_save.") for spec in expected)
         new_tensors = [f"{layer.removeprefix('base_model.model.')}.weight" for layer, found, _ in saved if found]
+        if self.head_only:
+            new_tensors = [spec.name for spec in expected if spec.role is Role.TRAINABLE]
         return kind.from_config(config, dtype=dtype, **known), new_tensors
 
     def _require_same_order(self, config: Any) -> None:
@@ -274,6 +279,19 @@ def _quiet_loading() -> Iterator[None]:
     finally:
         transformers.logging.set_tqdm_hook(hook)
         logger.removeFilter(is_error)
+
+
+def _freeze_base(model: Any, new_tensors: Sequence[str]) -> None:
+    """Freeze the model below its head, except for the tensors that have no pretrained values."""
+    if not isinstance(model, transformers.PreTrainedModel) or model.base_model is model:
+        raise ConfigError(
+            f"head_only needs a transformers model with a head, got a {type(model).__name__}",
+            hint="omit head_only, and freeze layers in the function that builds the model",
+        )
+    model.base_model.requires_grad_(False)
+    for name, parameter in model.named_parameters():
+        if name in new_tensors:
+            parameter.requires_grad_(True)
 
 
 def _is_encoder(config: Any) -> bool:

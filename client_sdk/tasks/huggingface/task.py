@@ -32,6 +32,7 @@ def huggingface_task(
     target: str | None = None,
     labels: Sequence[Any] | None = None,
     max_length: int | None = None,
+    head_only: bool = False,
     peft_config: Any = None,
     frozen_a: bool = False,
     tokenizer: Any = None,
@@ -70,6 +71,7 @@ def huggingface_task(
         labels: All class names, in the same order at every site. Defaults to the model's ``id2label``. A row gives
             its label by name or, unless the names are numbers, by index.
         max_length: Number of tokens to which texts are truncated. Defaults to the model's limit.
+        head_only: Freeze the pretrained base, and train the head and any layer that the checkpoint lacks.
         peft_config: Adapters to train instead of all weights, such as a ``peft.LoraConfig``.
         frozen_a: Train only LoRA's B matrices, so that the average of the sites' adapters is exact.
         tokenizer: A tokenizer, or its name or folder. Defaults to the model's.
@@ -89,7 +91,13 @@ def huggingface_task(
     _validate_columns(objective, columns, max_length)
     if labels is not None:
         labels = _validate_labels(objective, labels)
-    source = ModelSource(model, objective, labels, peft_config, frozen_a, tokenizer, dict(model_options or {}))
+    if head_only and peft_config is not None:
+        raise ConfigError("head_only would freeze the adapters of peft_config", hint="omit one of the two")
+    if head_only and not OBJECTIVES[objective].has_classes:
+        raise ConfigError(f"{objective} has no classification head", hint="pass peft_config instead of head_only")
+    source = ModelSource(
+        model, objective, labels, peft_config, frozen_a, tokenizer, dict(model_options or {}), head_only
+    )
     encoder, defaults = Encoder(source, columns, target, max_length), OBJECTIVES[objective]
     loss = loss or defaults.loss
     if not isinstance(loss, PerExampleLoss):
