@@ -104,6 +104,15 @@ class ModelState:
                 changes.append(name)
         return changes
 
+    def is_intact(self) -> bool:
+        """Return whether all attributes and copied tensors equal the snapshot, without new keys."""
+        return (
+            not any(self._empty)
+            and not any(_differs(container, saved) for _, container, saved in self._containers)
+            and all(np.array_equal(array, values) for array, values in self._arrays)
+            and all(torch.equal(local_values(tensor), saved) for _, tensor, _, saved in self._copies)
+        )
+
     def has_frozen_changes(self) -> bool:
         """Return whether a frozen parameter that was copied differs from the snapshot."""
         frozen = {id(tensor) for _, tensor in self._frozen}
