@@ -22,6 +22,7 @@ __all__ = [
     "FoedusError",
     "LocalResult",
     "MlflowTracker",
+    "PooledMetrics",
     "Site",
     "TensorBoardTracker",
     "TorchTask",
@@ -49,6 +50,7 @@ if TYPE_CHECKING:
     from .client_sdk.tasks.huggingface.task import huggingface_task
     from .client_sdk.tasks.interchange.export import export_model
     from .client_sdk.tasks.interchange.importing import import_model
+    from .client_sdk.tasks.pooled_metrics import PooledMetrics
     from .client_sdk.tasks.sklearn_task import sklearn_task
     from .client_sdk.tasks.torch_task import TorchTask
     from .client_sdk.training.conversion import needs_weights
@@ -66,6 +68,7 @@ _HOMES = {
     "FoedusError": ".errors",
     "LocalResult": ".client_sdk.task",
     "MlflowTracker": ".server.trackers",
+    "PooledMetrics": ".client_sdk.tasks.pooled_metrics",
     "Site": ".client_sdk.site",
     "TensorBoardTracker": ".server.trackers",
     "TorchTask": ".client_sdk.tasks.torch_task",

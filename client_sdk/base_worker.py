@@ -158,8 +158,8 @@ class BaseWorker(ABC):
                     await self._train(job)
                 elif assignment.peers is None:
                     result = await self._evaluate(job)
-                    metrics = dict(result.metrics)
-                    await self._reply(Evaluation(work, assignment.model_sha256, result.num_examples, metrics))
+                    count, metrics = result.num_examples, dict(result.metrics)
+                    await self._reply(Evaluation(work, assignment.model_sha256, count, metrics, counts=result.counts))
                 elif work.phase is not Phase.UNITE:
                     await self._gossip(job)
             finally:

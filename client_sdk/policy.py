@@ -295,6 +295,9 @@ class Policy(Settings):
         smallest_cohort: Refuse rounds with fewer sites, where a single update is easier to infer.
         max_rounds: The maximum number of training rounds per run; unlimited if unset.
         evaluate: Allow evaluating models and reporting the metrics to the server.
+        evaluation_counts: When the counts behind pooled metrics may leave the site. Exact ones for an AUC reveal every
+            held-out example's score and label. "protected" requires masks or noise. If unset, it is "any" for a task
+            whose plain updates are allowed and whose dataset has no ``min_examples``, and otherwise "protected".
         protections: The allowed secure aggregation modes. Omit "none" to refuse sending plain updates.
         algorithms: The allowed algorithms besides FedAvg. "*" stands for all installed ones that need no consent. One
             that stores records ("replay") or sends a sensitive vector must be named, as must a third-party one that
@@ -315,6 +318,7 @@ class Policy(Settings):
     smallest_cohort: PositiveInt = 1
     max_rounds: PositiveInt | None = None
     evaluate: bool = True
+    evaluation_counts: Literal["none", "protected", "any"] | None = None
     protections: tuple[RegisteredProtection, ...] = PROTECTIONS
     algorithms: tuple[PeerName, ...] = (ORDINARY,)
     secure: SecAggSettings = SecAggSettings()
@@ -347,6 +351,13 @@ class Policy(Settings):
     def needs_roster_key(self) -> bool:
         """Whether the site refuses plain updates or sets a limit, which invented participants would defeat."""
         return "none" not in self.protections or not self.secure.model_fields_set <= {"repeat_starts", "shared_noise"}
+
+    def allows_counts(self, task: str, *, protected: bool) -> bool:
+        """Return whether a task's evaluation counts may be sent, with or without masks or noise."""
+        if self.evaluation_counts is not None:
+            return self.evaluation_counts == "any" or (protected and self.evaluation_counts == "protected")
+        is_open = "none" in self.for_task(task).protections and not self.limits_of(self.dataset_of(task)).min_examples
+        return protected or is_open
 
     def has_budget(self, task: str) -> bool:
         """Return whether the task's dataset has a ``max_epsilon``."""
@@ -747,6 +758,7 @@ def format_policy_toml(allowed: Mapping[str, str]) -> str:
         "# smallest_cohort = 3       # refuse rounds with fewer sites",
         "# max_rounds = 100          # limit the training rounds per run",
         "# evaluate = false          # refuse to evaluate models",
+        '# evaluation_counts = "protected"   # send histograms of held-out scores only with masks or noise',
         '# protections = ["masks", "committee"]   # refuse runs in which the server would see this site\'s updates',
         '# algorithms = ["*", "replay"]   # "*" allows the algorithms that need no consent; name any others',
         "",

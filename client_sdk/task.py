@@ -162,10 +162,14 @@ class LocalResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measurement:
-    """An evaluation result: ``metrics`` averaged over ``num_examples`` held-out examples."""
+    """An evaluation result: ``metrics`` of ``num_examples`` held-out examples.
+
+    foedus sets ``counts`` to the encoded counts behind the metrics of a ``PooledMetrics``.
+    """
 
     num_examples: int
     metrics: Mapping[str, float]
+    counts: str = field(default="", repr=False, compare=False)
 
 
 class Task(Protocol):

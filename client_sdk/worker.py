@@ -11,9 +11,11 @@ import logging
 import threading
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from functools import partial
 
 from ..core.configuration import load
+from ..core.counts.layout import CountLayout
 from ..core.logs import log_event
 from ..errors import ConfigError, NotFound, StaleRound
 from ..models.layout import Layout
@@ -260,19 +262,32 @@ class SiteWorker(BaseWorker):
         """Return the metrics that may be sent unmasked. Protected results are stored, so a restart repeats them."""
         task, settings = self._require_allowed(job.assignment), job.assignment.evaluation
         if settings is None:
-            return await self._compute_metrics(job, task)
+            return self._withhold_counts(job, await self._compute_metrics(job, task))
         store, key, pooled = EvaluationStore(self._home), evaluation_sha256(job.assignment), settings.pooled_metrics
         stored = await asyncio.to_thread(store.find, key)
         if stored is None:
-            result = await self._compute_metrics(job, task)
+            result = self._withhold_counts(job, await self._compute_metrics(job, task))
             work, min_sites = job.work, load(Policy, self._home.policy).get_min_sites(job.assignment.task)
             stored = StoredEvaluation(
-                work.run, work.round, result.num_examples, dict(result.metrics), pooled, min_sites, job.assignment.task
+                work.run,
+                work.round,
+                result.num_examples,
+                dict(result.metrics),
+                pooled,
+                min_sites,
+                job.assignment.task,
+                result.counts,
             )
             await asyncio.to_thread(store.put, key, stored)
         if pooled:  # the metrics leave later, through secure aggregation
-            return Measurement(num_examples=0, metrics={})
-        return Measurement(num_examples=stored.num_examples, metrics=stored.metrics)
+            offer = CountLayout.from_text(stored.counts).to_text() if stored.counts else ""
+            return Measurement(num_examples=0, metrics={}, counts=offer)
+        return Measurement(num_examples=stored.num_examples, metrics=stored.metrics, counts=stored.counts)
+
+    def _withhold_counts(self, job: Job, result: Measurement) -> Measurement:
+        """Remove the counts of a result, unless the policy allows them."""
+        policy, protected = load(Policy, self._home.policy), job.assignment.evaluation_settings.protected
+        return result if policy.allows_counts(job.assignment.task, protected=protected) else replace(result, counts="")
 
     async def _compute_metrics(self, job: Job, task: SiteTask) -> Measurement:
         executor = self._make_executor(job, task)

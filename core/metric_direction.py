@@ -7,6 +7,7 @@ from functools import lru_cache
 from typing import Literal
 
 GLOBAL_PREFIX = "global/"  # in a personalised run, the global model's metrics, beside those of the personal model
+POOLED_PREFIX = "pooled/"  # under a robust rule, the pooled metrics, beside the medians over sites
 
 
 def _compile(names: str) -> re.Pattern[str]:

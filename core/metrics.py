@@ -13,6 +13,8 @@ from typing import Any
 
 import numpy as np
 
+from .counts.predictions import CountedMetrics
+
 log = logging.getLogger(__name__)
 
 MAX_METRICS = 1000  # in one report of a site, and in one aggregate
@@ -88,7 +90,7 @@ def flatten_metrics(values: object, num_examples: int = 0) -> dict[str, float]:
             dropped.setdefault("the value is not a real number", []).append(name)
     for text, names in dropped.items():
         warn_dropped(names, text)
-    return flat
+    return values.with_values(flat) if isinstance(values, CountedMetrics) else flat
 
 
 def limit_metrics(

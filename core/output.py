@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from .metric_direction import GLOBAL_PREFIX
+from .metric_direction import GLOBAL_PREFIX, POOLED_PREFIX
 
 JSON_SCHEMA = 1  # version of the envelope
 MAX_SHOWN_METRICS = 6  # on one line
@@ -78,11 +78,12 @@ def format_time(unix_seconds: float) -> str:
 def rank_metrics(names: Iterable[str], main: str = "loss") -> list[str]:
     """Sort metric names for display: ``main`` and "loss" first, and the entries of vectors last.
 
-    In a personalised run, the global model's value of a metric follows that of the personal models.
+    In a personalised run, the global model's value of a metric follows that of the personal models. Under a robust
+    rule, the pooled value follows the median.
     """
 
     def rank(name: str) -> tuple[bool, bool, bool, bool, str, int]:
-        bare = name.removeprefix(GLOBAL_PREFIX)
+        bare = name.removeprefix(POOLED_PREFIX).removeprefix(GLOBAL_PREFIX)
         return (
             name != main,
             bare != main.removeprefix(GLOBAL_PREFIX),

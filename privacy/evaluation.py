@@ -8,21 +8,27 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
+from ..core.counts.layout import COUNTED_NAMES, MAX_COUNT, NOISY_STEPS, CountLayout, Counts
+from ..core.counts.predictions import CountedMetrics
+from ..core.counts.summary import summarise
 from ..core.metrics import warn_dropped
 from ..errors import TaskFailed
 from ..plan import Evaluation, EvaluationPrivacy
 from .accounting.calibration import find_noise_multiplier
+from .evaluation_counts import clip_counts, compute_weights
 from .events import Gaussian
 from .mechanisms import gaussian as gaussian_noise
 from .secagg.crypto.prg import Ring
 from .secagg.parameters.descriptor import INTEGER_SUM, Mode, Noise
 
 LAYOUT_DIGEST = hashlib.sha256(b"foedus/evaluation/v1").digest()  # marks a session that aggregates metrics
+WITH_COUNTS = "+counts"  # follows the digest in the request of a session that also aggregates counts
 
 _STEPS = 1 << 30  # fixed-point steps per unit of a normalised value; integer sums have no rounding error
 _SIGNIFICANT = 5  # noise standard deviations above which the count of skipped examples is significant
@@ -31,6 +37,24 @@ _MAX_SKIPPED = 0.05  # share of examples; skipping often depends on the label, a
 _SCALE = 1 << 40  # fixed-point steps per unit of a metric's total
 _WORD = 1 << 48  # a total takes two words of this size, and 10,000 sites' words fit 64 bits
 _COUNTERS_PER_METRIC = 3  # example count, and the high and low word of the total
+_COUNTS_SHARE = 0.75  # of the squared sensitivity; a ratio of counts is noisier than a mean
+
+
+@dataclass(frozen=True, slots=True)
+class NoisyEvaluation:
+    """A site's noisy number of examples, its noisy metrics, and the noisy counts behind those that are no means."""
+
+    num_examples: int
+    metrics: dict[str, float]
+    counts: Counts | None = None
+
+
+def select_layout(available: CountLayout, evaluation: Evaluation) -> CountLayout | None:
+    """Return the counts that an evaluation releases. A protected one releases only what its named metrics need."""
+    if not evaluation.protected:
+        return None if available.noisy else available
+    names = evaluation.privacy.bounds if evaluation.privacy else evaluation.pooled_metrics
+    return available.restrict(names, noisy=evaluation.privacy is not None)
 
 
 def calibrate(evaluation: Evaluation, rounds: int) -> Gaussian:
@@ -44,62 +68,101 @@ def calibrate(evaluation: Evaluation, rounds: int) -> Gaussian:
     return Gaussian(noise_multiplier=multiplier)
 
 
-def sensitivity(privacy: EvaluationPrivacy) -> float:
+def list_mean_bounds(privacy: EvaluationPrivacy, layout: CountLayout | None) -> dict[str, tuple[float, float]]:
+    """Return the bounds of the metrics that are released as means rather than through counts, sorted by name."""
+    counted = layout.metrics if layout else ()
+    return {name: bounds for name, bounds in sorted(privacy.bounds.items()) if name not in counted}
+
+
+def sensitivity(privacy: EvaluationPrivacy, layout: CountLayout | None = None) -> float:
     """Return the largest L2 norm of one example's contribution to ``sum_clipped``."""
-    return math.sqrt(len(privacy.bounds) + 1)
+    return math.sqrt((len(list_mean_bounds(privacy, layout)) + 1) / (1 - _COUNTS_SHARE if layout else 1))
 
 
-def sum_clipped(examples: Iterable[Mapping[str, float]], privacy: EvaluationPrivacy) -> npt.NDArray[np.float64]:
-    """Sum per-example metrics to (skipped, counted, *totals, *missing), with the metrics sorted by name.
+def compute_count_noise(evaluation: Evaluation, rounds: int, layout: CountLayout) -> npt.NDArray[np.float64]:
+    """Return the standard deviation of the noise that one site adds to each counter."""
+    return calibrate(evaluation, rounds).noise_multiplier / math.sqrt(_COUNTS_SHARE) / compute_weights(layout)
+
+
+def sum_clipped(
+    examples: Iterable[Mapping[str, float]], privacy: EvaluationPrivacy, layout: CountLayout | None = None
+) -> npt.NDArray[np.float64]:
+    """Sum per-example metrics to (skipped, counted, *totals, *missing, *counts), with the metrics sorted by name.
 
     An example adds 1 to the count. For each metric, it adds either its value, clipped to the bounds and mapped to
-    [-1, 1], to the total, or 1 to the missing count if the value is absent or NaN. An example without any value adds
-    ``sensitivity`` to the first coordinate instead. Raising an error would reveal the example.
+    [-1, 1], to the total, or 1 to the missing count if the value is absent or NaN. With a ``layout``, it also adds its
+    clipped counts. An example without any value adds ``sensitivity`` to the first coordinate instead. Raising an error
+    would reveal the example.
     """
-    bounds = sorted(privacy.bounds.items())
+    bounds, norm = list_mean_bounds(privacy, layout), sensitivity(privacy, layout)
     skipped, counted, totals_M, missing_M = 0, 0, [0] * len(bounds), [0] * len(bounds)
+    counts_K = np.zeros(layout.size if layout else 0)
     for example in examples:
-        steps_M = [_quantise(example, name, low, high) for name, (low, high) in bounds]
-        if all(steps is None for steps in steps_M):
+        steps_M = [_quantise(example, name, low, high) for name, (low, high) in bounds.items()]
+        if layout and isinstance(example, CountedMetrics) and example.can_fill(layout):
+            counts_K += clip_counts(example.count(layout), layout)
+        elif all(steps is None for steps in steps_M):
             skipped += 1
             continue
         counted += 1
         totals_M = [total + (steps or 0) for total, steps in zip(totals_M, steps_M, strict=True)]
         missing_M = [missing + (steps is None) for missing, steps in zip(missing_M, steps_M, strict=True)]
-    return np.array([skipped * sensitivity(privacy), counted, *(total / _STEPS for total in totals_M), *missing_M])
+    means = [skipped * norm, counted, *(total / _STEPS for total in totals_M), *missing_M]
+    return np.concatenate([means, counts_K * norm * math.sqrt(_COUNTS_SHARE)])
 
 
 def release_means(
     examples: Iterable[Mapping[str, float]], privacy: EvaluationPrivacy, event: Gaussian
 ) -> tuple[int, dict[str, float]]:
-    """Return the noisy number of examples and the noisy means, at the cost of ``event``.
+    """Return the noisy number of examples and the noisy means, as ``release_metrics`` does without counts."""
+    released = release_metrics(examples, privacy, event)
+    return released.num_examples, released.metrics
 
-    The means may lie outside their bounds. Clamping them before they are pooled would bias the pooled mean. A metric is
-    omitted if its noisy count shows that too many examples lack it. Every such decision uses noisy values only.
+
+def release_metrics(
+    examples: Iterable[Mapping[str, float]],
+    privacy: EvaluationPrivacy,
+    event: Gaussian,
+    layout: CountLayout | None = None,
+) -> NoisyEvaluation:
+    """Release the metrics, and the counts of ``layout``, at the cost of ``event``.
+
+    The means may lie outside their bounds, and the counts may be negative. Clamping them before they are pooled would
+    bias the pooled value. A mean is omitted if its noisy count shows that too many examples lack it. Every such
+    decision uses noisy values only.
 
     Raises:
         TaskFailed: the noisy counts show that too many examples lack all metrics.
     """
-    sums_K = sum_clipped(examples, privacy)
-    deviation = gaussian_noise.deviation(event.noise_multiplier, sensitivity(privacy), len(sums_K))
+    bounds, norm = list_mean_bounds(privacy, layout), sensitivity(privacy, layout)
+    sums_K = sum_clipped(examples, privacy, layout)
+    deviation = gaussian_noise.deviation(event.noise_multiplier, norm, len(sums_K))
     gaussian_noise.to_grid(sums_K, deviation)
     gaussian_noise.add_noise(sums_K, gaussian_noise.fresh_secret(), "evaluation")
     gaussian_noise.from_grid(sums_K, deviation)
-    (skipped, counted), (totals_M, missing_M) = sums_K[:2].tolist(), sums_K[2:].reshape(2, -1).tolist()
-    if skipped > max(_SIGNIFICANT * deviation, _MAX_SKIPPED * (skipped + counted * sensitivity(privacy))):
+    head_2, totals_M, missing_M, counts_K = np.split(sums_K, [2, 2 + len(bounds), 2 + 2 * len(bounds)])
+    skipped, counted = head_2.tolist()
+    if skipped > max(_SIGNIFICANT * deviation, _MAX_SKIPPED * (skipped + counted * norm)):
         raise TaskFailed(
             f"over {_MAX_SKIPPED:.0%} of the held-out examples have no value for any of "
             f"{', '.join(sorted(privacy.bounds))}",
             hint="the task must compute every metric in evaluation.privacy.bounds for any single example",
         )
     count, means = max(1, round(counted)), {}
-    for (name, (low, high)), total, missing in zip(sorted(privacy.bounds.items()), totals_M, missing_M, strict=True):
+    for (name, (low, high)), total, missing in zip(bounds.items(), totals_M.tolist(), missing_M.tolist(), strict=True):
         if missing <= _SIGNIFICANT_MISSING * deviation:
             missing = 0  # subtracting it would add noise to every complete metric
         if missing <= _MAX_SKIPPED * count:
             means[name] = low + (high - low) * (1 + total / (count - missing)) / 2
-    warn_dropped(sorted(privacy.bounds.keys() - means.keys()), f"over {_MAX_SKIPPED:.0%} of the examples have no value")
-    return count, means
+    warn_dropped(sorted(bounds.keys() - means.keys()), f"over {_MAX_SKIPPED:.0%} of the examples have no value")
+    if layout is None:
+        return NoisyEvaluation(count, means)
+    scale_K = norm * math.sqrt(_COUNTS_SHARE) * compute_weights(layout)
+    steps_K = np.clip(np.rint(counts_K / scale_K * NOISY_STEPS), 1 - MAX_COUNT, MAX_COUNT - 1)
+    counts = Counts(layout, steps_K.astype(np.int64))
+    own = summarise(layout, counts.to_floats(), deviation / scale_K).metrics
+    means |= {name: value for name, value in own.items() if name in privacy.bounds and math.isfinite(value)}
+    return NoisyEvaluation(count, means, counts)
 
 
 def clamp_metrics(metrics: Mapping[str, float], evaluation: Evaluation) -> dict[str, float]:
@@ -110,11 +173,18 @@ def clamp_metrics(metrics: Mapping[str, float], evaluation: Evaluation) -> dict[
     return {name: min(max(metrics[name], low), high) for name, (low, high) in bounds.items() if name in metrics}
 
 
-def encode_metrics(num_examples: int, metrics: Mapping[str, float], names: Sequence[str]) -> npt.NDArray[np.int64]:
-    """Encode each named metric as its number of examples and its fixed-point total.
+def encode_metrics(
+    num_examples: int, metrics: Mapping[str, float], names: Sequence[str], counts: Counts | None = None
+) -> npt.NDArray[np.int64]:
+    """Encode each named metric as its number of examples and its fixed-point total, followed by the ``counts``.
 
-    A metric that is missing, or whose total is too large, gives zeros and so does not count in the pooled mean.
+    A metric that is missing, or whose total is too large, gives zeros and so does not count in the pooled mean. So does
+    one that follows from the counts: it may be defined at a single site, whose value the mean would reveal.
     """
+    if counts is not None:
+        counted = COUNTED_NAMES.intersection(counts.layout.metrics)
+        means = {name: value for name, value in metrics.items() if name not in counted}
+        return np.concatenate([encode_metrics(num_examples, means, names), counts.values_K])
     counters: list[int] = []
     for name in names:
         count = num_examples if name in metrics else 0
@@ -124,6 +194,14 @@ def encode_metrics(num_examples: int, metrics: Mapping[str, float], names: Seque
             count, total = 0, 0.0
         counters += [count, *divmod(round(total * _SCALE), _WORD)]
     return np.array(counters, np.int64)
+
+
+def split_sum(
+    sum_K: npt.NDArray[Any], names: Sequence[str], layout: CountLayout | None
+) -> tuple[npt.NDArray[Any], Counts | None]:
+    """Split the sum of the sites' ``encode_metrics`` into the counters of the means and the counts."""
+    means_K, counts_K = np.split(sum_K, [_COUNTERS_PER_METRIC * len(names)])
+    return means_K, Counts(layout, counts_K.astype(np.int64)) if layout else None
 
 
 def decode_metrics(sum_K: npt.NDArray[Any], names: Sequence[str]) -> dict[str, float]:
@@ -137,14 +215,16 @@ def decode_counts(sum_K: npt.NDArray[Any], names: Sequence[str]) -> dict[str, in
     return dict(zip(names, sum_K[::_COUNTERS_PER_METRIC].tolist(), strict=True))
 
 
-def session_fields(names: Sequence[str], request_sha256: str) -> dict[str, Any]:
-    """Return the ``SessionDescriptor`` fields that follow from an evaluation request."""
+def session_fields(names: Sequence[str], request_sha256: str, layout: CountLayout | None = None) -> dict[str, Any]:
+    """Return the ``SessionDescriptor`` fields that follow from an evaluation request and its counts."""
+    # The digest binds the layout, so a site never adds its counts to others of the same length.
+    config = hashlib.sha256(f"{request_sha256} {layout.to_text()}".encode()).hexdigest() if layout else request_sha256
     return {
         "mode": Mode.MASKS,
-        "num_coordinates": _COUNTERS_PER_METRIC * len(names),
+        "num_coordinates": _COUNTERS_PER_METRIC * len(names) + (layout.size if layout else 0),
         "layout_digest": LAYOUT_DIGEST,
         "model_digest": bytes.fromhex(request_sha256),
-        "config_digest": bytes.fromhex(request_sha256),
+        "config_digest": bytes.fromhex(config),
         "ring": Ring.W64,
         "clip_norm": float(_WORD),
         "scale": 1.0,

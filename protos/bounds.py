@@ -9,6 +9,7 @@ import math
 import re
 from collections.abc import Mapping
 
+from ..core.counts.layout import MAX_TEXT_LENGTH
 from ..core.metrics import is_valid_name
 from ..errors import ProtocolError
 
@@ -73,6 +74,11 @@ def filter_metrics(values: Mapping[str, float]) -> dict[str, float]:
     The message size bounds their number until the server, which knows the plan's metric, applies ``limit_metrics``.
     """
     return {name: value for name, value in sorted(values.items()) if math.isfinite(value) and is_valid_name(name)}
+
+
+def filter_counts(text: str) -> str:
+    """Return a site's encoded counts, or "" if they are too long or hold characters that no encoding has."""
+    return text if len(text) <= MAX_TEXT_LENGTH and text.isascii() and text.isprintable() else ""
 
 
 def require_round(number: int) -> int:

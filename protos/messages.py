@@ -161,6 +161,7 @@ class Evaluation:
 
     In a gossip run it also reports that the site has trained, mixed or adopted a model. ``seal`` is then the signed
     head of the site's merge ledger, and ``leaves`` means that the site leaves once its neighbours have the model.
+    ``counts`` holds the encoded counts behind the pooled metrics or, under masks, only their layout.
     """
 
     work: Work
@@ -170,6 +171,7 @@ class Evaluation:
     attempt: int = 0
     seal: str = field(default="", repr=False)
     leaves: bool = False
+    counts: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -33,6 +33,7 @@ from .bounds import (
     MAX_WATERMARK_BYTES,
     MAX_WATERMARKS,
     MAX_WORDS_BYTES,
+    filter_counts,
     filter_metrics,
     printable,
     require_digest,
@@ -132,6 +133,7 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
                 attempt=message.attempt,
                 seal=message.seal,
                 leaves=message.leaves,
+                counts=message.counts,
             )
             return session_pb2.SiteMessage(evaluation=evaluation)
         case SecureMessage():
@@ -184,6 +186,7 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
                     "the signed entry count and hash of the site's privacy ledger",
                 ).decode(),
                 evaluation.leaves,
+                filter_counts(evaluation.counts),
             )
         case "secure":
             return _secure_from_pb(message.secure)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
+from ..core.counts.labels import list_site_averages
 from ..core.frames import add_metrics, make_frame
 from ..models.modelfile import Model
 
@@ -28,6 +29,8 @@ class Round:
         upload_bytes: The part of ``num_bytes`` that was uploaded.
         metrics: Evaluation metrics on held-out examples. Empty if the round was not evaluated.
         site_metrics: Each site's own evaluation metrics. Empty under secure aggregation of the metrics.
+        pooled: The names and tables of the metrics that are computed over all sites' examples together, as in a run's
+            ``Round.pooled``, or None if there are none.
     """
 
     number: int
@@ -36,6 +39,12 @@ class Round:
     upload_bytes: int = 0
     metrics: Mapping[str, float]
     site_metrics: Mapping[str, Mapping[str, float]] = field(default_factory=dict, repr=False, compare=False)
+    pooled: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
+
+    @property
+    def site_averages(self) -> tuple[str, ...]:
+        """The names of the metrics that are means or medians of the sites' values."""
+        return list_site_averages(self.metrics, self.pooled)
 
     @property
     def download_bytes(self) -> int:

@@ -98,6 +98,7 @@ def _read_rounds(federation: RunningFederation, run: Run, sites: Mapping[str, st
                     upload_bytes=up,
                     metrics=round.evaluation_metrics,
                     site_metrics={sites[part.site]: part.metrics for part in reports},
+                    pooled=round.pooled,
                 )
             )
     return tuple(rounds)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -231,6 +232,7 @@ def run_untimed(
 
     def complete(round: Round) -> Round:
         (up, down), site_metrics = executor.traffic.get(round.number, (0, 0)), executor.site_metrics
+        round = replace(round, pooled=executor.pooled.get(round.number))
         return replace(round, num_bytes=up + down, upload_bytes=up, site_metrics=site_metrics.get(round.number, {}))
 
     return History(
@@ -259,6 +261,7 @@ def _run_in_virtual_time(plan: Plan, tasks: Mapping[str, Task], initial: Model, 
             upload_bytes=count_bytes(uploads, until=round.finished or round.started),
             metrics=round.evaluation_metrics,
             site_metrics=result.site_metrics.get(round.number, {}),
+            pooled=json.loads(round.pooled or "null"),
         )
         for round in result.rounds
     )

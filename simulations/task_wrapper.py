@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from ..client_sdk.rounds.evaluation import SplitTask, require_per_example
+from ..client_sdk.rounds.evaluation import SplitTask, find_count_layout, require_per_example
 from ..client_sdk.task import DpSgdParameters, LocalResult, Measurement, Task, TrainingJob, as_private
+from ..core.counts.layout import CountLayout
 from ..models.layout import Layout
 from ..models.modelfile import Model
 
@@ -46,6 +47,10 @@ class TaskWrapper:
     def evaluate(self, model: Model) -> Measurement:
         """Evaluate a model on the task's held-out examples."""
         return self.task.evaluate(model)
+
+    def describe_counts(self, model: Model) -> CountLayout | None:
+        """Return the layout of the task's pooled metrics, if it has them."""
+        return find_count_layout(self.task, model)
 
     def evaluate_examples(self, model: Model) -> Iterable[Mapping[str, float]]:
         """Return the task's per-example metrics."""

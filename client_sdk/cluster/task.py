@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from ...core.counts.layout import CountLayout, Counts
+from ...core.counts.predictions import CountedMetrics
 from ...core.files import private_folder, storage_errors, write_private
 from ...core.parameters import current_parameters
 from ...errors import ConfigError
@@ -122,6 +124,10 @@ class ClusterTask:
             require_charged(terms, job, result.num_examples)
         return result
 
+    def describe_counts(self, model: Model) -> CountLayout | None:
+        """Return the layout of the task's pooled metrics, if it has them."""
+        return self.task.describe_counts(model)
+
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield per-example metrics, without starting ranks."""
         return self.task.evaluate_examples(model)
@@ -217,7 +223,9 @@ class ClusterTask:
             result = self._launch(cluster_job, folder, report, never_stop)
         if result is None:
             raise AssertionError("the evaluation job ended without a result although it was not stopped")
-        return Measurement(num_examples=result.num_examples, metrics=result.metrics)
+        counts = Counts.from_text(result.counts) if result.counts else None
+        metrics = CountedMetrics(result.metrics, counts.layout, [counts]) if counts else result.metrics
+        return Measurement(num_examples=result.num_examples, metrics=metrics)
 
     def _write_received(self, folder: JobFolder, model: Model) -> str:
         """Give the ranks a model file with every tensor at hand, and return its digest. A base is stored only once."""

@@ -16,6 +16,7 @@ from ...algorithms.extras import build_update_layout
 from ...algorithms.registry import algorithm_for
 from ...core.clock import SystemClock
 from ...core.configuration import load
+from ...core.counts.layout import CountLayout
 from ...core.files import private_folder, write
 from ...errors import ConfigError, PolicyRefused, SiteVeto, TaskFailed
 from ...models.interchange.checkpoint import is_foedus_model
@@ -346,9 +347,16 @@ def _evaluate(
         budgets.require_examples(use, result.num_examples)
     except PolicyRefused:
         return None
+    policy, protected = load(Policy, budgets.home.policy), settings is not None and settings.protected
+    sends_counts = (
+        result.counts and phase is Phase.EVALUATE and policy.allows_counts(task.task.name, protected=protected)
+    )
+    counts = {"counts": CountLayout.from_text(result.counts).describe() if sends_counts else ""}
     if settings is not None and settings.pooled_metrics:
-        return asdict(Evaluation(Work(RUN, 1, phase), model_sha256, 0, {})) | {"masked": settings.pooled_metrics}
-    return asdict(Evaluation(Work(RUN, 1, phase), model_sha256, result.num_examples, result.metrics))
+        return (
+            asdict(Evaluation(Work(RUN, 1, phase), model_sha256, 0, {})) | {"masked": settings.pooled_metrics} | counts
+        )
+    return asdict(Evaluation(Work(RUN, 1, phase), model_sha256, result.num_examples, result.metrics)) | counts
 
 
 def _hash_model(model: Model, home: Path) -> str:

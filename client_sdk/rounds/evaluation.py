@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Protocol, runtime_checkable
 
+import numpy as np
+
+from ...core.counts.layout import CountLayout, Counts
+from ...core.counts.predictions import CountedMetrics
 from ...core.metrics import flatten_metrics
 from ...core.parameters import use_parameters
 from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...models.site_state import SiteState
-from ...plan import AlgorithmPlan, Evaluation, EvaluationPrivacy
-from ...privacy.evaluation import calibrate, release_means
+from ...plan import AlgorithmPlan, Evaluation
+from ...privacy.evaluation import calibrate, list_mean_bounds, release_metrics, select_layout
 from ..task import Measurement, Task, evaluate_model, no_check, unpadded_evaluation
 from ..tasks.personal.evaluation import EvaluatedModels
 from .validation import validate_measurement
@@ -40,6 +46,20 @@ class SplitTask(Protocol):
     def fingerprint_split(self, check: Callable[[], None]) -> str:
         """Return a digest of the held-out set, or "" if it overlaps the training set. Call ``check`` regularly."""
         ...
+
+
+@runtime_checkable
+class CountingTask(Protocol):
+    """A task that may have ``PooledMetrics``."""
+
+    def describe_counts(self, model: Model) -> CountLayout | None:
+        """Return the layout of its counts, or None if it has none. The result must not depend on any record."""
+        ...
+
+
+def find_count_layout(task: Task, model: Model) -> CountLayout | None:
+    """Return the layout of the task's pooled metrics, if it has them."""
+    return task.describe_counts(model) if isinstance(task, CountingTask) else None
 
 
 def require_per_example(task: Task) -> PerExampleTask:
@@ -89,25 +109,52 @@ def evaluate_task(
             yield flatten_metrics(example)
 
     with use_parameters(parameters or {}), unpadded_evaluation(enabled=dp_sgd):
+        declared = find_count_layout(task, model)
+        declared = declared and replace(declared, num_models=1 if models.beside is None else 2)
         if evaluation.privacy is None:
-            measured = models.evaluate(lambda one: evaluate_model(task, one, check))
+            measured = _attach_counts(
+                models.evaluate(lambda one: evaluate_model(task, one, check)), declared, evaluation
+            )
         else:
-            watched = _warn_of_bias(models.evaluate_examples(examples), evaluation.privacy)
-            count, means = release_means(watched, evaluation.privacy, calibrate(evaluation, rounds))
-            measured = Measurement(num_examples=count, metrics=means)
+            layout = declared and select_layout(declared, evaluation)
+            watched = _warn_of_bias(models.evaluate_examples(examples), list_mean_bounds(evaluation.privacy, layout))
+            noisy = release_metrics(watched, evaluation.privacy, calibrate(evaluation, rounds), layout)
+            counts = noisy.counts.to_text() if noisy.counts else ""
+            measured = Measurement(num_examples=noisy.num_examples, metrics=noisy.metrics, counts=counts)
     return validate_measurement(measured, (evaluation.metric, *evaluation.metrics))
 
 
-def _warn_of_bias(examples: Iterable[Mapping[str, float]], privacy: EvaluationPrivacy) -> Iterator[Mapping[str, float]]:
+def _attach_counts(measured: Measurement, declared: CountLayout | None, evaluation: Evaluation) -> Measurement:
+    """Add the exact counts that the plan releases. A site without examples adds zeros to a masked sum."""
+    metrics, counts = measured.metrics, None
+    if isinstance(metrics, CountedMetrics):
+        if (layout := select_layout(metrics.layout, evaluation)) and metrics.can_fill(layout):
+            counts = Counts(layout, metrics.count(layout))
+        # A site with one class has no AUC of its own. That needs no warning, since the pooled AUC covers it.
+        undefined = {name for name in metrics.layout.metrics if math.isnan(metrics.get(name, 0.0))}
+        metrics = {name: value for name, value in metrics.items() if name not in undefined}
+    elif (
+        evaluation.is_pooled
+        and not measured.num_examples
+        and declared
+        and (layout := select_layout(declared, evaluation))
+    ):
+        counts = Counts(layout, np.zeros(layout.size, np.int64))
+    return Measurement(num_examples=measured.num_examples, metrics=metrics, counts=counts.to_text() if counts else "")
+
+
+def _warn_of_bias(
+    examples: Iterable[Mapping[str, float]], bounds: Mapping[str, tuple[float, float]]
+) -> Iterator[Mapping[str, float]]:
     """Pass the examples on, then log the metrics that are often clipped or missing. This must stay at the site."""
     total, within = 0, Counter[str]()
     for example in examples:
         total += 1
-        for name, (low, high) in privacy.bounds.items():
+        for name, (low, high) in bounds.items():
             with suppress(KeyError, TypeError, ValueError, OverflowError):
                 within[name] += low <= float(example[name]) <= high
         yield example
-    if names := [name for name in privacy.bounds if total - within[name] > _NOTABLE_SHARE * total]:
+    if names := [name for name in bounds if total - within[name] > _NOTABLE_SHARE * total]:
         log.warning(
             "private evaluation is biased: over %.0f%% of the values of %s are missing or outside "
             "evaluation.privacy.bounds",

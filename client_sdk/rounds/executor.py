@@ -114,7 +114,7 @@ class JobExecutor:
         with self.job.timer.measure(ActivityKind.EVALUATE):
             result = await self._call(call, call.model, self._control_pass())
         self.accounts.require_examples(use, result.num_examples)
-        return Measurement(num_examples=result.num_examples, metrics=result.metrics)
+        return Measurement(num_examples=result.num_examples, metrics=result.metrics, counts=result.counts)
 
     async def _train(self, use: Use, call: TrainUpdate | TrainModel) -> Summary:
         call = replace(call, job=await self._charge(use))

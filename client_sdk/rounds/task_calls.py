@@ -101,6 +101,7 @@ class Summary:
     metrics: dict[str, float]
     num_steps: int = 0
     sha256: str = ""
+    counts: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,7 +179,7 @@ class Evaluate(Call[Summary]):
                 state,
                 dp_sgd=self.dp_sgd,
             )
-        return Summary(result.num_examples, dict(result.metrics))
+        return Summary(result.num_examples, dict(result.metrics), counts=result.counts)
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,7 +46,8 @@ def validate_measurement(measured: Measurement, keep: Collection[str] = ()) -> M
         num_examples = _validate_count(measured.num_examples, "num_examples")
     except ProtocolError as error:
         raise TaskFailed(f"invalid evaluation result: {error}") from None
-    return Measurement(num_examples=num_examples, metrics=clean_metrics(measured.metrics, num_examples, keep))
+    metrics = clean_metrics(measured.metrics, num_examples, keep)
+    return Measurement(num_examples=num_examples, metrics=metrics, counts=measured.counts)
 
 
 def _validate_count(number: Any, name: str) -> int:

@@ -22,6 +22,7 @@ class StoredEvaluation:
         pooled: The metrics for secure aggregation; none if they are sent unmasked.
         min_sites: The fewest sites with which they may be aggregated, besides the policy's general limits.
         task: The evaluated task, whose limits apply. Empty in a result that an earlier release stored.
+        counts: The encoded counts of the pooled metrics, if the task has them and the policy allows them.
     """
 
     run: str
@@ -31,6 +32,7 @@ class StoredEvaluation:
     pooled: list[str]
     min_sites: int = 0
     task: str = ""
+    counts: str = ""
 
 
 class EvaluationStore:

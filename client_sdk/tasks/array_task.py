@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from ...core.counts.layout import CountLayout
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError, InvalidUpdate, LayoutMismatch
 from ...models.layout import Layout, Role, first_not_finite, infer_layout
@@ -17,6 +18,7 @@ from ..algorithm.runner import with_proximal_term
 from ..task import LocalResult, Measurement, TrainingJob
 from ..training.schedule import track_steps
 from .continual.row_set import Rows, RowSet
+from .pooled_metrics import PooledMetrics
 
 Arrays = Mapping[str, npt.NDArray[Any]]
 Trained = tuple[Arrays, int] | tuple[Arrays, int, Mapping[Any, Any]]
@@ -55,6 +57,8 @@ class ArrayTask:
             every round, and ``train`` receives the arrays as a third argument. EWC and replay need it.
         gradient: For EWC, ``gradient(arrays, rows)`` returns the gradients of the loss by name. ``rows`` has the arrays
             of ``data``, cut to one example.
+        pooled_metrics: The ``PooledMetrics`` whose ``compute`` gives the results of ``evaluate`` and
+            ``evaluate_examples``. Private evaluation and sites without held-out data need it to know the counts.
     """
 
     def __init__(
@@ -69,7 +73,9 @@ class ArrayTask:
         fingerprint_split: Callable[[Callable[[], None]], str] | None = None,
         data: Callable[[], Sequence[npt.ArrayLike]] | None = None,
         gradient: Callable[[dict[str, npt.NDArray[Any]], Rows], Arrays] | None = None,
+        pooled_metrics: PooledMetrics | None = None,
     ) -> None:
+        self._pooled_metrics = pooled_metrics
         self._name = name
         self._initial = initial
         self._train: Callable[..., Trained] = train
@@ -161,6 +167,10 @@ class ArrayTask:
             num_steps=num_steps(),
             metrics=flatten_metrics(rest[0] if rest else {}, num_examples),
         )
+
+    def describe_counts(self, _model: Model) -> CountLayout | None:
+        """Return the layout of the pooled metrics, if the task has them."""
+        return self._pooled_metrics.layout if self._pooled_metrics else None
 
     def evaluate(self, model: Model) -> Measurement:
         """Call the evaluation function, or return an empty result if there is none."""

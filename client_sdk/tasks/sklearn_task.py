@@ -25,6 +25,7 @@ from ...plan import LocalTraining
 from ..task import LocalResult, TrainingJob
 from ..training.schedule import batches, must_stop, planned_steps
 from .array_task import ArrayTask
+from .pooled_metrics import PooledMetrics, Scores
 
 log = logging.getLogger(__name__)
 
@@ -52,8 +53,8 @@ def sklearn_task(
     ``[training.parameters]`` that name a parameter of the estimator, such as ``alpha``, override it. The gradient
     correction of ``proximal_mu`` or ``[algorithm]`` is applied after each batch.
 
-    Classifiers report "accuracy" and "loss" (log loss, or the error rate without ``predict_proba``). Regressors report
-    "loss" (mean squared error).
+    Classifiers report "loss" (log loss, or the error rate without ``predict_proba``) and the metrics of
+    ``PooledMetrics``, with the classes in sorted order. Regressors report "loss" (mean squared error).
 
     Args:
         name: Name by which plans refer to the task.
@@ -77,6 +78,7 @@ def sklearn_task(
         evaluate=None if test_data is None else lambda arrays: linear.evaluate(arrays, test_data()),
         evaluate_examples=lambda arrays: () if test_data is None else linear.evaluate_rows(arrays, test_data()),
         fingerprint_split=None if test_data is None else lambda check: linear.fingerprint(data(), test_data(), check),
+        pooled_metrics=linear.build_pooled_metrics(estimator),
     )
 
 
@@ -94,6 +96,12 @@ class _LinearAdapter:
     estimator: Any
     num_features: int
     classes: tuple[Any, ...] | None
+
+    def build_pooled_metrics(self, estimator: Any) -> PooledMetrics | None:
+        if self.classes is None or not is_classifier(estimator):
+            return None
+        scores: Scores = "probabilities" if hasattr(estimator, "predict_proba") else "margins"
+        return PooledMetrics("multiclass", len(set(self.classes)), scores=scores)
 
     def check(self) -> None:
         kind = type(self.estimator).__name__
@@ -157,7 +165,7 @@ class _LinearAdapter:
         return (
             {"coef": fitted.coef_, "intercept": fitted.intercept_},
             len(x),
-            {"loss": self.compute_metrics(fitted, x, y)["loss"]},
+            {"loss": _compute_loss(fitted, x, y)},
         )
 
     def differentiate(self, arrays: Arrays, row: Table) -> Arrays:
@@ -195,12 +203,15 @@ class _LinearAdapter:
         return hashlib.sha256(b"".join(sorted(digests))).hexdigest() if digests.isdisjoint(hash_rows(training)) else ""
 
     def compute_metrics(self, fitted: Any, x: npt.NDArray[Any], y: npt.NDArray[Any]) -> dict[str, float]:
-        if not is_classifier(fitted):
-            return {"loss": float(mean_squared_error(y, fitted.predict(x)))}
-        accuracy = float(np.mean(fitted.predict(x) == y))
-        if not hasattr(fitted, "predict_proba"):
-            return {"loss": 1.0 - accuracy, "accuracy": accuracy}
-        return {"loss": float(log_loss(y, fitted.predict_proba(x), labels=fitted.classes_)), "accuracy": accuracy}
+        loss = {"loss": _compute_loss(fitted, x, y)}
+        if (pooled := self.build_pooled_metrics(fitted)) is None:
+            return loss
+        if not np.isin(y, fitted.classes_).all():
+            raise ValueError("a held-out label is not among the task's classes")
+        margins = fitted.decision_function(x)
+        scores = margins if pooled.scores == "margins" else fitted.predict_proba(x)
+        predicted = margins > 0 if margins.ndim == 1 else margins.argmax(axis=1)
+        return loss | pooled.compute(scores, np.searchsorted(fitted.classes_, y), predicted)
 
     def override(self, parameters: Mapping[str, Any]) -> Any:
         """Return a clone with those of the plan's parameters that the estimator has."""
@@ -251,6 +262,14 @@ class _LinearAdapter:
                 f"expected (N, {self.num_features}) and (N,)"
             )
         return x, y
+
+
+def _compute_loss(fitted: Any, x: npt.NDArray[Any], y: npt.NDArray[Any]) -> float:
+    if not is_classifier(fitted):
+        return float(mean_squared_error(y, fitted.predict(x)))
+    if not hasattr(fitted, "predict_proba"):
+        return 1.0 - float(np.mean(fitted.predict(x) == y))
+    return float(log_loss(y, fitted.predict_proba(x), labels=fitted.classes_))
 
 
 def _correct(fitted: Any, terms: Mapping[str, Term], rate: float) -> None:

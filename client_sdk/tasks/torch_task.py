@@ -17,6 +17,7 @@ with explain_imports():
     from torch import nn
     from torch.utils.data import default_collate
 
+from ...core.counts.layout import CountLayout
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
 from ...models.layout import Layout, Role
@@ -66,6 +67,7 @@ from ..training.trainer import (
 from ..training.update import Updater
 from ..training.workers import WorkerOptions
 from .continual.torch_set import TorchSet
+from .pooled_metrics import PooledMetrics
 from .torch_evaluation import evaluate_separately
 from .torch_learnability import LearnabilityCheck
 from .torch_split import fingerprint_split, hash_sample
@@ -106,9 +108,10 @@ class TorchTask:
             ``DataLoader``, whose collate function, workers and sampler are used. The plan's batch size applies unless
             the loader forms its own batches. It is called in every round, so it may return new records.
         test_data: Returns the held-out set in any of these forms, or None.
-        metrics: ``metrics(model, batches)`` returns named metrics of the *whole* held-out set. It runs in evaluation
-            mode without gradients, and may iterate over ``batches`` repeatedly. If a metric is missing or NaN, such as
-            AUC on one class, the site does not count in its mean. The mean loss is always added as "loss".
+        metrics: A ``PooledMetrics``, or a function ``metrics(model, batches)`` that returns named metrics of the
+            *whole* held-out set, which are averaged over sites. It runs in evaluation mode without gradients, and may
+            iterate over ``batches`` repeatedly. If a metric is missing or NaN, the site does not count in its mean. The
+            mean loss is always added as "loss".
         collate: Merges a list of examples into a batch, like ``collate_fn`` of a ``DataLoader``.
         example_losses: ``example_losses(model, batch)`` returns one loss per example, [B], which DP-SGD uses instead of
             ``loss``. Passing it declares that neither the model nor this function mixes the examples of a batch, and
@@ -320,6 +323,10 @@ class TorchTask:
         module = self._load_module(model)
         with module_mode(module, training=False), torch.no_grad():
             return self.measured(module, examples, self.checked_device, check)
+
+    def describe_counts(self, _model: Model) -> CountLayout | None:
+        """Return the layout of the counts, if ``metrics`` is a ``PooledMetrics``."""
+        return self.metrics.layout if isinstance(self.metrics, PooledMetrics) else None
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield ``loss`` and ``metrics`` of each held-out example alone, for private evaluation."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from ...core.counts.layout import COUNTED_NAMES
 from ...core.metric_direction import infer_goal, needs_whole_dataset
 from ...core.notice import Notice
 from ...plan import Plan
@@ -25,6 +26,13 @@ def describe_evaluation(plan: Plan) -> Iterator[Notice]:
     if not evaluation.is_pooled:
         return
     text = f"The server learns {', '.join(evaluation.pooled_metrics)} and the example counts only pooled over sites."
+    if evaluation.privacy is None and (counted := COUNTED_NAMES.intersection(evaluation.pooled_metrics)):
+        what = (
+            "all scores with their labels"
+            if any(name.endswith("auc") for name in counted)
+            else "the counts behind them"
+        )
+        text += f" With PooledMetrics it also learns {what}, but not their sites."
     yield Notice("evaluation_masked", text, "info")
     if plan.aggregator.name != "mean":
         text = (
@@ -39,14 +47,19 @@ def describe_private_metrics(plan: Plan) -> Iterator[Notice]:
     privacy = plan.evaluation.privacy
     if privacy is None or not plan.evaluation.every:
         return
-    bounds = ", ".join(f"{name} to [{low:g}, {high:g}]" for name, (low, high) in privacy.bounds.items())
-    text = f"Evaluation metrics are noisy means of per-example values, after clipping {bounds}."
-    yield Notice("evaluation_private", f"{text} Values outside the bounds bias the mean.", "info")
-    if names := ", ".join(filter(needs_whole_dataset, privacy.bounds)):
+    counted = [name for name in privacy.bounds if name in COUNTED_NAMES]
+    means = {name: one for name, one in privacy.bounds.items() if not (name in counted and needs_whole_dataset(name))}
+    if bounds := ", ".join(f"{name} to [{low:g}, {high:g}]" for name, (low, high) in means.items()):
+        text = f"Evaluation metrics are noisy means of per-example values, after clipping {bounds}."
+        yield Notice("evaluation_private", f"{text} Values outside the bounds bias the mean.", "info")
+    if names := ", ".join(counted):
+        text = f"Private evaluation computes {names} from noisy counts if the task has PooledMetrics."
+        yield Notice("evaluation_private_counts", text, "info")
+    if names := ", ".join(filter(needs_whole_dataset, means)):
         text = (
             f"Private evaluation computes {names} on each example alone and averages the results, which is not the "
             "value over the dataset (RMSE, for instance, becomes the mean absolute error). Release per-example means "
-            "such as squared error, log loss or the shares of true and false positives, and convert them afterwards."
+            "such as squared error or log loss, and convert them afterwards."
         )
         yield Notice("evaluation_not_a_mean", text)
 
@@ -57,7 +70,7 @@ def check_bounds(plan: Plan, metrics: Mapping[str, float]) -> Iterator[Notice]:
     suspects = [
         f"{name} is {metrics[name]:.4g} with bounds [{low:g}, {high:g}]"
         for name, (low, high) in bounds.items()
-        if infer_goal(name) == "min" and metrics.get(name, low) > (low + high) / 2
+        if name not in COUNTED_NAMES and infer_goal(name) == "min" and metrics.get(name, low) > (low + high) / 2
     ]
     if suspects:
         text = (

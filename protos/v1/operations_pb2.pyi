@@ -125,7 +125,7 @@ class Notice(_message.Message):
     def __init__(self, code: _Optional[str] = ..., text: _Optional[str] = ..., level: _Optional[str] = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ...) -> None: ...
 
 class Round(_message.Message):
-    __slots__ = ("number", "state", "reason", "model_sha256", "started_unix_seconds", "finished_unix_seconds", "training_metrics", "evaluation_metrics", "participations", "account_json", "num_deliveries", "num_models")
+    __slots__ = ("number", "state", "reason", "model_sha256", "started_unix_seconds", "finished_unix_seconds", "training_metrics", "evaluation_metrics", "participations", "account_json", "num_deliveries", "num_models", "pooled_json")
     class TrainingMetricsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -152,6 +152,7 @@ class Round(_message.Message):
     ACCOUNT_JSON_FIELD_NUMBER: _ClassVar[int]
     NUM_DELIVERIES_FIELD_NUMBER: _ClassVar[int]
     NUM_MODELS_FIELD_NUMBER: _ClassVar[int]
+    POOLED_JSON_FIELD_NUMBER: _ClassVar[int]
     number: int
     state: str
     reason: str
@@ -164,7 +165,8 @@ class Round(_message.Message):
     account_json: str
     num_deliveries: int
     num_models: int
-    def __init__(self, number: _Optional[int] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., model_sha256: _Optional[str] = ..., started_unix_seconds: _Optional[float] = ..., finished_unix_seconds: _Optional[float] = ..., training_metrics: _Optional[_Mapping[str, float]] = ..., evaluation_metrics: _Optional[_Mapping[str, float]] = ..., participations: _Optional[_Iterable[_Union[Participation, _Mapping]]] = ..., account_json: _Optional[str] = ..., num_deliveries: _Optional[int] = ..., num_models: _Optional[int] = ...) -> None: ...
+    pooled_json: str
+    def __init__(self, number: _Optional[int] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., model_sha256: _Optional[str] = ..., started_unix_seconds: _Optional[float] = ..., finished_unix_seconds: _Optional[float] = ..., training_metrics: _Optional[_Mapping[str, float]] = ..., evaluation_metrics: _Optional[_Mapping[str, float]] = ..., participations: _Optional[_Iterable[_Union[Participation, _Mapping]]] = ..., account_json: _Optional[str] = ..., num_deliveries: _Optional[int] = ..., num_models: _Optional[int] = ..., pooled_json: _Optional[str] = ...) -> None: ...
 
 class Participation(_message.Message):
     __slots__ = ("site", "phase", "verdict", "code", "reason", "num_examples", "metrics", "weight", "score", "seal", "counted_in")
@@ -273,16 +275,18 @@ class CurvesRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ..., metric: _Optional[str] = ..., with_range: bool = ...) -> None: ...
 
 class Curves(_message.Message):
-    __slots__ = ("points", "stride", "metrics", "account_json")
+    __slots__ = ("points", "stride", "metrics", "account_json", "pooled_json")
     POINTS_FIELD_NUMBER: _ClassVar[int]
     STRIDE_FIELD_NUMBER: _ClassVar[int]
     METRICS_FIELD_NUMBER: _ClassVar[int]
     ACCOUNT_JSON_FIELD_NUMBER: _ClassVar[int]
+    POOLED_JSON_FIELD_NUMBER: _ClassVar[int]
     points: _containers.RepeatedCompositeFieldContainer[CurvePoint]
     stride: int
     metrics: _containers.RepeatedScalarFieldContainer[str]
     account_json: str
-    def __init__(self, points: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., stride: _Optional[int] = ..., metrics: _Optional[_Iterable[str]] = ..., account_json: _Optional[str] = ...) -> None: ...
+    pooled_json: str
+    def __init__(self, points: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., stride: _Optional[int] = ..., metrics: _Optional[_Iterable[str]] = ..., account_json: _Optional[str] = ..., pooled_json: _Optional[str] = ...) -> None: ...
 
 class CurvePoint(_message.Message):
     __slots__ = ("round", "started_unix_seconds", "finished_unix_seconds", "training_metrics", "evaluation_metrics", "lowest", "highest", "epsilon", "traffic")

@@ -11,6 +11,7 @@ from collections.abc import Container, Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, cast
 
+from ...core.counts.labels import list_site_averages
 from .privacy import describe_privacy, read_guarantees
 from .results import (
     AmendedRun,
@@ -156,6 +157,7 @@ def _count_shares(rounds: Sequence[Round], statuses: Mapping[str, str]) -> tuple
 
 
 def _read_round(message: operations_pb2.Round, completed: Container[int], *, gossip: bool) -> Round:
+    pooled = json.loads(message.pooled_json) if message.pooled_json else None
     return Round(
         number=message.number,
         state=message.state,
@@ -169,6 +171,8 @@ def _read_round(message: operations_pb2.Round, completed: Container[int], *, gos
         evaluation_metrics=dict(message.evaluation_metrics),
         account=json.loads(message.account_json) if message.account_json else None,
         participations=tuple(_read_participation(part, message.number, completed) for part in message.participations),
+        site_averages=list_site_averages(message.evaluation_metrics, pooled),
+        pooled=pooled,
     )
 
 

@@ -113,8 +113,11 @@ class Round:
         num_models: In a gossip run, the number of distinct models after mixing.
         started: The start time.
         finished: The end time.
-        training_metrics: Training metrics, pooled over the sites.
-        evaluation_metrics: Metrics on held-out examples, pooled over the sites.
+        training_metrics: Training metrics, averaged over the sites.
+        evaluation_metrics: Metrics on held-out examples.
+        site_averages: The evaluation metrics that are means or medians of the sites' values.
+        pooled: The names of the other "metrics", which are computed over all sites' examples together. Where they
+            apply, it also has "standard_errors", the "confusion_matrix", "per_class" metrics and a "calibration" curve.
         account: The cumulative site-level privacy account, if the model has noise.
         participations: Each site's part in each phase.
     """
@@ -131,6 +134,8 @@ class Round:
     evaluation_metrics: Mapping[str, float]
     account: Mapping[str, Any] | None = field(repr=False)
     participations: tuple[Participation, ...] = field(repr=False)
+    site_averages: tuple[str, ...] = field(default=(), repr=False)
+    pooled: Mapping[str, Any] | None = field(default=None, repr=False)
 
     @property
     def complete(self) -> bool:

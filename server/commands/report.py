@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from ... import __version__
+from ...core.counts.labels import describe_pooling
 from ...core.output import format_metrics, format_parameters, rank_metrics
 from ..dashboard.pages.axes import fit_axis
 from ..dashboard.pages.budgets import find_largest, list_spending
@@ -57,6 +58,7 @@ def render(run: Mapping[str, Any]) -> str:
     series = {"Evaluation": evaluation, "Training": _collect_series(rounds, "training_metrics", metric)}
     spending, uncounted = list_spending(plan, run.get("privacy_by_site", {})), _group_uncounted(rounds)
     finished = [round["finished"] for round in rounds if round["finished"]]
+    last = next((round for round in reversed(rounds) if round["evaluation_metrics"]), {"evaluation_metrics": {}})
     return environment.get_template("report.html").render(
         run=run,
         outcome=_describe_outcome(run, evaluation.get(metric, ())),
@@ -68,6 +70,8 @@ def render(run: Mapping[str, Any]) -> str:
         curves=[_plot_curve(name, points) for name, points in list(evaluation.items())[:MAX_CURVES]],
         series={phase: found for phase, found in series.items() if found},
         comparison=compare_latest(run),
+        pooled=last.get("pooled"),
+        pooling=describe_pooling(last["evaluation_metrics"], last.get("pooled")),
         sites=_summarise_sites(run),
         num_completed=sum(round["state"] in ("committed", "evaluated") for round in rounds),
         refusals=[row for row in uncounted if row[1]["verdict"] != UNSELECTED],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import statistics
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping
@@ -18,6 +19,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ...core.blocking import BackgroundCall
+from ...core.counts.labels import label_averages
 from ...core.output import escape, format_metrics
 from ...errors import FoedusError, ServerUnreachable
 from ...protos.v1 import common_pb2, operations_pb2
@@ -48,18 +50,20 @@ class RunView:
         progress: The latest reply of ``ShowProgress``. It is None if the server has no such call.
         starts: The numbers and start times of recent rounds.
         metrics: The latest evaluation metrics.
+        label: Their label, which names the averages over sites.
     """
 
     run: RunSummary | None = None
     progress: operations_pb2.RunProgress | None = None
     starts: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=TIMED_ROUNDS + 1))
     metrics: Mapping[str, float] = field(default_factory=dict)
+    label: str = ""
 
     def update(self, event: Event) -> None:
         """Apply an event."""
         self.run = event.run
         if event.name == "round_evaluated" and event.metrics:
-            self.metrics = event.metrics
+            self.metrics, self.label = event.metrics, event.detail
 
     def note_start(self, round: int, started: float) -> None:
         """Record the start time of a round."""
@@ -91,7 +95,8 @@ class RunView:
         bar.add_row(ProgressBar(total, run.round, width, complete_style="cyan"), _line(", ".join(counts)))
         yield bar
         if self.metrics:
-            yield _line(f"evaluation: {format_metrics(self.metrics, run.plan['evaluation']['metric'])}")
+            shown = format_metrics(self.metrics, run.plan["evaluation"]["metric"])
+            yield _line(f"evaluation: {shown}" + (f" ({self.label})" if self.label else ""), max_lines=2)
         if self.progress is not None and self.progress.round.number and not run.ended:
             yield _line(_describe_phase(self.progress))
             yield from _render_sites(self.progress, max(1, min(MAX_SITE_ROWS, console.height - 10)))
@@ -144,9 +149,11 @@ async def _poll(operator: Path, id: str, view: RunView) -> None:
 
 async def _poll_server(operator: Path, id: str, view: RunView) -> None:
     async with operations(OperatorHome(operator)) as stub:
-        for point in (await stub.ShowCurves(operations_pb2.CurvesRequest(run=id))).points:
+        curves = await stub.ShowCurves(operations_pb2.CurvesRequest(run=id))
+        for point in curves.points:
             view.note_start(point.round, point.started_unix_seconds)
             view.metrics = dict(point.evaluation_metrics) or view.metrics
+        view.label = label_averages(view.metrics, json.loads(curves.pooled_json or "null"))
         while True:
             view.progress = progress = await stub.ShowProgress(operations_pb2.RunRequest(run=id))
             view.note_start(progress.round.number, progress.round.started_unix_seconds)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from ...core.counts.labels import describe_pooling
 from ...core.output import escape, format_metrics, format_parameters, format_share, format_time, table
 from ..api.messages import read_event, read_run, read_summary
 from ..api.privacy import describe_privacy as describe_privacy
@@ -16,6 +17,8 @@ from ..monitoring.refusals import REPEATED, group_sites
 
 if TYPE_CHECKING:
     from ...protos.v1 import operations_pb2
+
+MAX_SHOWN_CLASSES = 10
 
 
 def format_run(run: Run | operations_pb2.Run) -> str:
@@ -55,6 +58,8 @@ def format_run(run: Run | operations_pb2.Run) -> str:
             ],
         ),
     ]
+    if last := next((r for r in reversed(found.rounds) if r.evaluation_metrics), None):
+        lines += ["", *_format_pooling(last)]
     if found.sites:
         lines += ["", _format_shares(found)]
     if comparison := compare_latest(found.to_json()):
@@ -71,6 +76,17 @@ def format_notice(notice: Mapping[str, Any]) -> str:
     more = f" and {notice['num_rounds'] - 1} more" if notice["num_rounds"] > 1 else ""
     when = f" (round {notice['round']}{more})" if notice["round"] else ""
     return f"{label}{when}: {notice['text']}"
+
+
+def _format_pooling(round: Round) -> list[str]:
+    """Say how a round's evaluation metrics were combined, and show a small confusion matrix."""
+    lines = [escape(sentence) for sentence in describe_pooling(round.evaluation_metrics, round.pooled)]
+    matrix = (round.pooled or {}).get("confusion_matrix", ())
+    if 0 < len(matrix) <= MAX_SHOWN_CLASSES:
+        headings = ("TRUE CLASS", *(f"PREDICTED {index}" if not index else str(index) for index in range(len(matrix))))
+        rows = [(index, *row) for index, row in enumerate(matrix)]
+        lines += ["", f"Confusion matrix in round {round.number}:", table(headings, rows)]
+    return lines
 
 
 def _format_shares(run: Run) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import groupby
 from typing import Any
 
+from ...core.counts.labels import describe_pooling
 from ...core.metric_direction import GLOBAL_PREFIX
 from ...protos.assignments import PHASES
 from ...protos.v1 import common_pb2
@@ -71,7 +72,10 @@ async def _build_learning(source: Source, progress: pb.RunProgress, plan: Values
     curves = await source.read_curves(progress, parameters.get_text("metric"), with_range=True)
     drawn = [(name, charts.specify_metric(curves, name)) for name in curves.metrics[:MAX_CURVES]]
     comparison = await _compare_models(source, progress, plan, curves)
-    return {"charts": drawn, "metrics": curves.metrics, "stride": curves.stride, "comparison": comparison}
+    pooled = json.loads(curves.pooled_json or "null")
+    latest = next((list(point.evaluation_metrics) for point in reversed(curves.points) if point.evaluation_metrics), [])
+    values = {"charts": drawn, "metrics": curves.metrics, "stride": curves.stride, "comparison": comparison}
+    return values | {"pooled": pooled, "pooling": describe_pooling(latest, pooled)}
 
 
 async def _compare_models(

@@ -19,7 +19,7 @@ from ..federation import Federation
 from ..model_update.aggregate import Aggregate
 from ..rounds.admission import Upload
 from ..rounds.closed_round import ClosedRound
-from ..rounds.metrics import Pooled
+from ..rounds.pooling.outcome import EvaluationOutcome
 from ..storage.amendments import RoundChange
 from ..storage.records import Round, RoundState, Run
 
@@ -147,7 +147,7 @@ class ServerProtection(ABC):
         """Return whether the metrics are being summed, so that no more sites can join the evaluation."""
         return False
 
-    async def pool_metrics(self, run: Run, round: Round) -> Pooled | None:
+    async def pool_metrics(self, run: Run, round: Round) -> EvaluationOutcome | None:
         """Return the means over the sites that have evaluated, or None if each site reports its own metrics."""
         return None
 

@@ -27,6 +27,7 @@ class Score:
         sites: The sites that reported the metric or, under masks, took part in its secure aggregation.
         reports: Each site's number of examples and value. Empty under masks.
         num_lacking: Under masks, the number of examples at sites that sent other metrics but not this one.
+        from_counts: Whether ``value`` is a pooled metric rather than an average. ``reports`` may then lack some sites.
     """
 
     round: int
@@ -34,6 +35,7 @@ class Score:
     sites: frozenset[str]
     reports: Mapping[str, tuple[int, float]] = field(default_factory=dict)
     num_lacking: int = 0
+    from_counts: bool = False
 
 
 class Comparison(Enum):
@@ -79,8 +81,10 @@ def compare_scores(plan: Plan, score: Score, best: Score, f: int) -> Comparison:
     """Compare two models on the sites that evaluated both."""
     evaluation, common = plan.evaluation, sorted(score.sites & best.sites)
     if evaluation.is_pooled:  # a masked sum cannot be restricted to some of its sites
-        if (score.sites, score.num_lacking) != (best.sites, best.num_lacking):
+        if (score.sites, score.num_lacking, score.from_counts) != (best.sites, best.num_lacking, best.from_counts):
             return Comparison.UNKNOWN
+    elif (score.from_counts or best.from_counts) and (score.sites, score.from_counts) != (best.sites, best.from_counts):
+        return compare_scores(plan, _average_sites(score), _average_sites(best), f)  # the counts are not kept
     elif 2 * len(common) <= len(score.sites):  # a minority would keep a model that suits only itself
         return Comparison.UNKNOWN
     if f:
@@ -114,6 +118,11 @@ def bound_median(plan: Plan, score: Score, missing: Collection[str], f: int) -> 
     values = [value for _, value in score.reports.values()] + [worst] * num_missing
     median = median_metrics((1, {"": value}) for value in values)[""]
     return median if math.isfinite(median) else None
+
+
+def _average_sites(score: Score) -> Score:
+    """Return a score that has only the sites' own values."""
+    return Score(score.round, None, frozenset(score.reports), score.reports)
 
 
 def _restrict(plan: Plan, score: Score, sites: Collection[str]) -> float:

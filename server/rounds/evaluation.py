@@ -6,18 +6,18 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from ...core.counts.labels import label_averages
 from ...errors import FoedusError
 from ...planning.notices.evaluation import check_bounds
-from ...privacy.evaluation import clamp_metrics
 from ...protos.messages import Outcome, Phase, Release, Work
 from ..collection import Collection
 from ..federation import Federation
 from ..notices import record_notice
 from ..storage.records import Round, RoundState, Run, Verdict
 from .buffer import list_aggregated, list_busy
-from .comparison import score_pooled, score_reports
 from .evaluation_retries import retry_failures
-from .metrics import Pooled, combine_evaluation
+from .metrics import combine_answers
+from .pooling.outcome import EvaluationOutcome
 from .responses import send_assignments
 from .selection_state import drop_departed, judge_evaluation
 from .stopping import is_last_round
@@ -103,7 +103,7 @@ def _finish(
     late: str = "no answer in time",
     *,
     by_all: bool = True,
-    pooled: Pooled | None = None,
+    pooled: EvaluationOutcome | None = None,
 ) -> Round:
     """Finish an evaluation with the results so far. ``late`` is the reason recorded for missing sites.
 
@@ -112,19 +112,14 @@ def _finish(
     """
     plan, work = run.plan.evaluation, Work(run.id, round.number, Phase.EVALUATE)
     parts = fed.participations.in_phase(run.id, round.number, Phase.EVALUATE)
-    answers = [(p.site, p.num_examples, p.metrics) for p in parts if p.verdict is Verdict.ACCEPTED]
-    means, counts = pooled or (combine_evaluation(fed, run, round.number, answers), {})
-    metrics = clamp_metrics(means, plan)
-    for notice in check_bounds(run.plan, metrics):
+    answers = [p for p in parts if p.verdict is Verdict.ACCEPTED]
+    outcome = pooled or combine_answers(fed, run, round.number, answers)
+    metrics, score = outcome.metrics, outcome.score
+    for notice in (*outcome.notices, *check_bounds(run.plan, metrics)):
         record_notice(fed, run.id, notice, round.number)
     best, selection = None, ""
     if by_all:
-        answered = {site for site, _, _ in answers}
-        if pooled is None:
-            score = score_reports(run.plan, round.number, metrics, answers)
-        else:
-            score = score_pooled(run.plan, round.number, metrics, answered, counts)
-        step = judge_evaluation(fed, run, round, score, parts, answered)
+        step = judge_evaluation(fed, run, round, score, parts, {part.site for part in answers})
         for notice in step.notices:
             record_notice(fed, run.id, notice, round.number)
         selection = step.selection.to_json()
@@ -132,12 +127,18 @@ def _finish(
             best = round.model_sha256, score.value
     absent = {p.site: late for p in parts if p.verdict is Verdict.ASKED}
     round = fed.rounds.finish_evaluation(
-        run.id, round.number, metrics=metrics, absent=absent, best=best, selection=selection
+        run.id, round.number, metrics=metrics, pooled=outcome.pooled, absent=absent, best=best, selection=selection
     )
     fed.protection(plan.protection).forget_evaluation(work)
     for site in absent:
         fed.sessions.send(site, Release(work, Outcome.LATE, late))
-    fed.feed.publish("round_evaluated", run=run.id, round=round.number, metrics=metrics)
+    fed.feed.publish(
+        "round_evaluated",
+        run=run.id,
+        round=round.number,
+        metrics=metrics,
+        detail=label_averages(metrics, outcome.pooled),
+    )
     return round
 
 

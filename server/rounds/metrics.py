@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
@@ -13,12 +13,11 @@ from ...protos.messages import Evaluation, UploadHeader
 from ..federation import Federation
 from ..monitoring.notice_sources.metrics import Report, check_evaluation_complete, check_training_complete
 from ..notices import record_notice
-from ..storage.records import Run
+from ..storage.records import Participation, Run
+from .pooling.outcome import EvaluationOutcome, combine_reports
 from .sampling import aggregate_metrics, weighted_mean
 
 Message = TypeVar("Message", Evaluation, UploadHeader)
-
-Pooled = tuple[dict[str, float], dict[str, int]]  # each metric's mean, and the number of examples that it covers
 
 
 def limit_report(fed: Federation, message: Message) -> Message:
@@ -43,24 +42,39 @@ def combine_training(fed: Federation, run: Run, round: int, reports: Iterable[Re
     return _limit(run, means, reports)
 
 
+def combine_answers(fed: Federation, run: Run, round: int, answers: Sequence[Participation]) -> EvaluationOutcome:
+    """Combine the sites' unmasked evaluation metrics and counts."""
+    reports: list[Report] = [(part.site, part.num_examples, part.metrics) for part in answers]
+    counts = {part.site: part.counts for part in answers}
+    outcome = combine_reports(run.plan, round, reports, counts, _list_vanished(fed, run, reports))
+    pooled = outcome.pooled["metrics"] if outcome.pooled else ()
+    return replace(outcome, metrics=_limit(run, outcome.metrics, reports, pooled))
+
+
 def combine_evaluation(
     fed: Federation, run: Run, round: int, reports: Iterable[Report], *, least_weight: int = 0
 ) -> dict[str, float]:
-    """Aggregate the sites' evaluation metrics, and record a notice if a site lacks some.
+    """Average the evaluation metrics of a gossip round, and record a notice if a site lacks some.
 
     ``least_weight`` is the weight of a site that reports metrics without having evaluated on any example.
     """
-    reports, metric = list(reports), run.plan.evaluation.metric
+    reports = list(reports)
     metrics = aggregate_metrics(run.plan, [(count or least_weight, values) for _, count, values in reports])
-    # If no site has ever reported the plan's metric, ``notices.check_metric`` says so instead.
-    vanished = (
-        metric not in metrics and any(count for _, count, _ in reports) and metric in fed.runs.list_metrics(run.id)
-    )
-    for notice in check_evaluation_complete(run.plan, reports, expected=[metric] if vanished else []):
+    expected = [name for name in _list_vanished(fed, run, reports) if name not in metrics]
+    for notice in check_evaluation_complete(run.plan, reports, expected):
         record_notice(fed, run.id, notice, round)
     return _limit(run, metrics, reports)
 
 
-def _limit(run: Run, metrics: Mapping[str, float], reports: Iterable[Report]) -> dict[str, float]:
+def _list_vanished(fed: Federation, run: Run, reports: Sequence[Report]) -> list[str]:
+    """Return the plan's metric if only earlier evaluations have it. If none has, ``notices.check_metric`` says so."""
+    metric, evaluated = run.plan.evaluation.metric, [values for _, count, values in reports if count]
+    is_absent = bool(evaluated) and all(metric not in values for values in evaluated)
+    return [metric] if is_absent and metric in fed.runs.list_metrics(run.id) else []
+
+
+def _limit(
+    run: Run, metrics: Mapping[str, float], reports: Iterable[Report], keep: Iterable[str] = ()
+) -> dict[str, float]:
     num_sites = Counter(name for _, _, values in reports for name in values)
-    return limit_metrics(metrics, [run.plan.evaluation.metric], num_sites)
+    return limit_metrics(metrics, [run.plan.evaluation.metric, *keep], num_sites)

@@ -204,7 +204,12 @@ class SessionHandler:
         if message.model_sha256 != round.model_sha256:
             raise StaleRound(f"{site} evaluated the wrong model for {work}")
         fed.participations.settle(
-            work, site, Verdict.ACCEPTED, num_examples=message.num_examples, metrics=message.metrics
+            work,
+            site,
+            Verdict.ACCEPTED,
+            num_examples=message.num_examples,
+            metrics=message.metrics,
+            counts=message.counts,
         )
         fed.collector.settle(site, work, accepted=True)
 

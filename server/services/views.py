@@ -156,6 +156,7 @@ def _round_to_pb(round: Round, parts: Iterable[operations_pb2.Participation]) ->
         evaluation_metrics=dict(round.evaluation_metrics),
         participations=parts,
         account_json=round.account,
+        pooled_json=round.pooled,
     )
 
 

@@ -42,8 +42,8 @@ _STATEMENTS = (
     "DELETE FROM rounds WHERE run = ?1 AND number < (SELECT max(number) FROM rounds WHERE run = ?1) "
     "AND number NOT IN (SELECT DISTINCT round FROM participations WHERE run = ?1)",
     "UPDATE participations SET metrics = '{}', num_examples = 0, num_steps = 0, weight = NULL, score = NULL, "
-    "contribution = NULL WHERE run = ?1",
-    "UPDATE rounds SET training_metrics = '{}', evaluation_metrics = '{}' WHERE run = ?1",
+    "contribution = NULL, counts = '' WHERE run = ?1",
+    "UPDATE rounds SET training_metrics = '{}', evaluation_metrics = '{}', pooled = '' WHERE run = ?1",
 )
 
 

@@ -183,6 +183,7 @@ class ParticipationRecords:
         seal: str = "",
         upload: UploadHeader | None = None,
         contribution: bytes | None = None,
+        counts: str = "",
     ) -> None:
         """Record and audit the result of a site's assignment. A late update overwrites the status "absent".
 
@@ -194,7 +195,8 @@ class ParticipationRecords:
         with self.store.transaction(f"recording {site} in {work}") as db:
             db.execute(
                 "UPDATE participations SET verdict = ?, code = ?, reason = ?, num_examples = ?, num_steps = ?, "
-                "sha256 = ?, metrics = ?, seal = ?, contribution = ?, allows_repeats = coalesce(?, allows_repeats) "
+                "sha256 = ?, metrics = ?, seal = ?, contribution = ?, counts = ?, "
+                "allows_repeats = coalesce(?, allows_repeats) "
                 "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
                 (
                     verdict,
@@ -206,6 +208,7 @@ class ParticipationRecords:
                     json.dumps(dict(metrics or {})),
                     seal,
                     contribution,
+                    counts,
                     upload.allows_repeats if upload else None,
                     work.run,
                     work.round,

@@ -104,6 +104,7 @@ class Round:
         account: Cumulative privacy loss of the run as JSON, or empty if the model has no noise.
         next_clip_norm: Clipping norm for the next round's updates, if the model has noise.
         opened_with: The plan's cohort settings when the attempt opened, if it had to outlast an amendment.
+        pooled: The names and tables of the pooled evaluation metrics as JSON, or empty if there are none.
     """
 
     run: str
@@ -128,6 +129,7 @@ class Round:
     account: str
     next_clip_norm: float | None
     opened_with: Cohort | None = None
+    pooled: str = ""
 
     @property
     def mode(self) -> ProtectionMode:
@@ -154,6 +156,7 @@ class Participation:
         combined_in: Round that a buffered, late or invalid update counts in, or None until that is decided.
         clock: The site's logical clock at the time of assignment, in an asynchronous run.
         seal: Signed head of the site's merge ledger, in a gossip run.
+        counts: The encoded counts of an evaluation or, under masks, their layout. Erased when the evaluation ends.
     """
 
     site: str
@@ -171,6 +174,7 @@ class Participation:
     combined_in: int | None
     clock: int
     seal: str
+    counts: str = field(default="", repr=False)
 
 
 # Participation codes that are not error classes. They are stored, so their values must not change.
@@ -274,4 +278,5 @@ def participation_from(row: Row) -> Participation:
         combined_in=row["combined_in"],
         clock=row["clock"],
         seal=row["seal"],
+        counts=row["counts"],
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from ...core.clock import Clock
 from ...core.protections import MODES, ProtectionMode
@@ -312,8 +313,9 @@ class RoundRecords:
         absent: Mapping[str, str],
         best: tuple[str, float] | None,
         selection: str = "",
+        pooled: Mapping[str, Any] | None = None,
     ) -> Round:
-        """Close a round's evaluation.
+        """Close a round's evaluation, and erase the sites' counts.
 
         ``best`` is (model digest, metric value) if the model is the best so far. ``selection``, unless empty, replaces
         ``Run.selection``.
@@ -321,9 +323,12 @@ class RoundRecords:
         with self.store.transaction(f"evaluating round {number} of run {run}") as db:
             mark_absent(db, Work(run, number, Phase.EVALUATE), absent)
             db.execute(
-                "UPDATE rounds SET state = 'evaluated', evaluation_metrics = ?, finished = ? "
+                "UPDATE rounds SET state = 'evaluated', evaluation_metrics = ?, pooled = ?, finished = ? "
                 "WHERE run = ? AND number = ? AND state = 'committed'",
-                (json.dumps(dict(metrics)), self.clock.now(), run, number),
+                (json.dumps(dict(metrics)), json.dumps(pooled) if pooled else "", self.clock.now(), run, number),
+            )
+            db.execute(
+                "UPDATE participations SET counts = '' WHERE run = ? AND round = ? AND counts <> ''", (run, number)
             )
             if best is not None:
                 db.execute("UPDATE runs SET best_sha256 = ?, best_value = ? WHERE id = ?", (*best, run))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 
@@ -14,17 +15,18 @@ from ...client_sdk.algorithm.runner import train_model
 from ...client_sdk.rounds.evaluation import evaluate_task
 from ...client_sdk.rounds.validation import validate_result
 from ...client_sdk.task import LocalResult, Task
+from ...core.counts.layout import Counts
 from ...core.parameters import use_parameters
 from ...models.modelfile import Model
 from ...models.site_state import NoSiteState, SiteState
 from ...plan import Plan
-from ...privacy.evaluation import clamp_metrics, decode_counts, decode_metrics, encode_metrics
+from ...privacy.evaluation import encode_metrics
 from ...server.model_update.optimizers import build_optimizer
 from ...server.monitoring.notice_sources.exclusion import check_exclusions
-from ...server.monitoring.notice_sources.metrics import check_evaluation_complete, check_pooled_complete
-from ...server.rounds.comparison import Score, score_pooled, score_reports
+from ...server.rounds.comparison import Score
 from ...server.rounds.model_selection import Attendance, Selection, has_reached_target, update_selection
-from ...server.rounds.sampling import aggregate_metrics
+from ...server.rounds.pooling.counts import choose_layout
+from ...server.rounds.pooling.outcome import combine_reports, combine_sum
 from ...server.storage.records import Notice
 from ..ledger import SimulatedLedger
 from .cohort import make_job, sample_cohort
@@ -41,6 +43,7 @@ class TaskExecutor:
         states: Each site's state as of its last counted update.
         traffic: The cumulative bytes uploaded and downloaded after each round. Gossip is not counted.
         site_metrics: Each site's evaluation metrics by round, unless they are masked.
+        pooled: ``Round.pooled`` by round.
     """
 
     def __init__(self, plan: Plan, tasks: Mapping[str, Task], model: Model, *, vectorised: bool = False) -> None:
@@ -49,6 +52,7 @@ class TaskExecutor:
         self.ledgers = {site: SimulatedLedger(task) for site, task in tasks.items()}
         self.states = {site: NoSiteState() if plan.gossip else SiteState() for site in tasks}
         self.site_metrics: dict[int, dict[str, Mapping[str, float]]] = {}
+        self.pooled: dict[int, Mapping[str, Any] | None] = {}
         self.traffic: dict[int, tuple[int, int]] = {}
         self._num_sent: Counter[str] = Counter()
         self._num_excluded: Counter[str] = Counter()
@@ -88,7 +92,7 @@ class TaskExecutor:
 
     def _evaluate_sites(self, number: int) -> tuple[dict[str, float], Score]:
         plan, models = self.plan, self.get_site_models()
-        reports = []
+        reports, counts = [], {}
         for site, model in models.items():
             self.ledgers[site].charge_evaluation(plan.evaluation, plan.rounds)
             result = evaluate_task(
@@ -102,17 +106,20 @@ class TaskExecutor:
                 dp_sgd=plan.example_privacy is not None,
             )
             reports.append((site, result.num_examples, result.metrics))
+            counts[site] = result.counts
         if names := plan.evaluation.pooled_metrics:  # masks cancel exactly, so only the encoding is simulated
-            sum_K = np.sum([encode_metrics(count, values, names) for _, count, values in reports], axis=0)
-            metrics, counts = clamp_metrics(decode_metrics(sum_K, names), plan.evaluation), decode_counts(sum_K, names)
-            score, notices = score_pooled(plan, number, metrics, models, counts), check_pooled_complete(plan, counts)
+            layout, lacking = choose_layout(plan.evaluation, counts)
+            layout = None if lacking else layout
+            sum_K = np.zeros(1, np.int64)
+            for site, count, values in reports:
+                sum_K = sum_K + encode_metrics(count, values, names, layout and Counts.from_text(counts[site]))
+            outcome = combine_sum(plan, number, sum_K, models, layout, lacking)
         else:
-            metrics = aggregate_metrics(plan, [(count, values) for _, count, values in reports])
-            metrics = clamp_metrics(metrics, plan.evaluation)
-            score, notices = score_reports(plan, number, metrics, reports), check_evaluation_complete(plan, reports)
+            outcome = combine_reports(plan, number, reports, counts)
             self.site_metrics[number] = {site: values for site, _, values in reports if values}
-        self._record(notices, number)
-        return metrics, score
+        self.pooled[number] = outcome.pooled
+        self._record(outcome.notices, number)
+        return outcome.metrics, outcome.score
 
     def _record(self, notices: Iterable[Notice], number: int) -> None:
         for notice in notices:

@@ -96,6 +96,7 @@ class JobResult(Settings):
     num_steps: int = 0
     planned_steps: int = 0
     metrics: dict[str, float]
+    counts: str = ""
 
 
 @dataclass(frozen=True, slots=True)

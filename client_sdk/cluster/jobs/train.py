@@ -7,6 +7,8 @@ from functools import partial
 
 import torch
 
+from ....core.counts.layout import Counts
+from ....core.counts.predictions import CountedMetrics
 from ....errors import ConfigError
 from ....models.modelfile import ModelFile
 from ....plan import LocalTraining
@@ -135,7 +137,11 @@ def _evaluate(rank: RankContext, task: TorchTask, device: torch.device) -> None:
             evaluation = evaluate(model, task, examples, rank.heartbeat.should_stop)
     except JobCancelled:
         return
-    _commit(rank, JobResult(num_examples=evaluation.num_examples, metrics=dict(evaluation.metrics)))
+    metrics = evaluation.metrics
+    counts = (
+        Counts(metrics.layout, metrics.count(metrics.layout)).to_text() if isinstance(metrics, CountedMetrics) else ""
+    )
+    _commit(rank, JobResult(num_examples=evaluation.num_examples, metrics=dict(metrics), counts=counts))
 
 
 def _load_model(

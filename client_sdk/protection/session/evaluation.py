@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+from ....core.counts.layout import Counts
 from ....errors import NotFound, SiteVeto, TaskFailed
-from ....privacy.evaluation import LAYOUT_DIGEST, decode_counts, encode_metrics, session_fields
+from ....privacy.evaluation import LAYOUT_DIGEST, WITH_COUNTS, decode_counts, encode_metrics, session_fields
 from ....privacy.secagg.client.member import LocalContext
 from ....privacy.secagg.client.state import Step
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
@@ -23,15 +24,19 @@ async def mask_metrics(secagg: SecAggClient, request: Question) -> Step:
         SiteVeto: the session is not the one that the evaluation specifies, or has too few sites.
         TaskFailed: the result has none of the metrics. Zeros would count as a site in the sum, yet hide nobody.
     """
-    # Here ``query_json`` is the hex digest of the evaluation request. ``pooled`` names the metrics to aggregate,
+    # Here ``query_json`` holds the hex digest of the evaluation request. ``pooled`` names the metrics to aggregate,
     # ``pooling`` identifies the query that does so, and ``counters_K`` is the result encoded as K integers.
-    stored = await asyncio.to_thread(EvaluationStore(secagg.home).find, request.query_json)
+    request_sha256 = request.query_json.removesuffix(WITH_COUNTS)
+    stored = await asyncio.to_thread(EvaluationStore(secagg.home).find, request_sha256)
     if stored is None or not stored.pooled or Work(stored.run, stored.round, Phase.EVALUATE).pooling != request.work:
         raise NotFound(f"this site has no evaluation result for {request.work}")
-    counters_K = encode_metrics(stored.num_examples, stored.metrics, stored.pooled)
-    if stored.num_examples and not any(decode_counts(counters_K, stored.pooled).values()):
+    if request_sha256 != request.query_json and not stored.counts:
+        raise SiteVeto("the server asks for evaluation counts that this site has not offered")
+    counts = None if request_sha256 == request.query_json else Counts.from_text(stored.counts)
+    counters_K = encode_metrics(stored.num_examples, stored.metrics, stored.pooled, counts)
+    if counts is None and stored.num_examples and not any(decode_counts(counters_K, stored.pooled).values()):
         raise TaskFailed(f"the task gave no usable value for {', '.join(map(repr, stored.pooled))}; see the site's log")
-    expected, digest = session_fields(stored.pooled, request.query_json), bytes.fromhex(request.query_json)
+    expected = session_fields(stored.pooled, request_sha256, counts.layout if counts else None)
 
     def read_counters(session: SessionDescriptor) -> Update:
         if wrong := [name for name, value in expected.items() if getattr(session, name) != value]:
@@ -47,7 +52,10 @@ async def mask_metrics(secagg: SecAggClient, request: Question) -> Step:
         return counters_K
 
     local = LocalContext(
-        num_coordinates=len(counters_K), layout_digest=LAYOUT_DIGEST, model_digest=digest, config_digest=digest
+        num_coordinates=len(counters_K),
+        layout_digest=LAYOUT_DIGEST,
+        model_digest=expected["model_digest"],
+        config_digest=expected["config_digest"],
     )
     await secagg.expect(request, local, task=stored.task)
     return await secagg.mask(request, read_counters)

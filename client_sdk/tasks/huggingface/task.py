@@ -13,7 +13,8 @@ with explain_imports():
 
 from ....core.name_lookup import nearest
 from ....errors import ConfigError
-from ...losses import PerExampleLoss
+from ...losses import ClassificationLoss, PerExampleLoss
+from ..pooled_metrics import PooledMetrics
 from ..torch_task import TorchTask
 from .batching import Collator, encode_dataset
 from .encoding import Encoder
@@ -54,8 +55,8 @@ def huggingface_task(
             peft_config=peft.LoraConfig(r=8, target_modules=["q_lin", "v_lin"]),
         )
 
-    Every example has the same weight in the loss, whatever its length. The task reports "accuracy", and for language
-    models also "perplexity".
+    Every example has the same weight in the loss, whatever its length. Text and image classification report the metrics
+    of ``PooledMetrics``. The other objectives report "accuracy", and language models also "perplexity".
 
     Args:
         name: Name by which plans refer to the task.
@@ -109,9 +110,10 @@ def huggingface_task(
         is_built_in = type(loss).__module__ == PerExampleLoss.__module__
         independent_examples = is_built_in and source.has_independent_examples()
     batch_limit = options.get("micro_batch_size") or defaults.batch_limit
+    classifies = isinstance(defaults.loss, ClassificationLoss) and isinstance(loss, ClassificationLoss)
     fields: dict[str, Any] = {
         "example_losses": loss.per_example if independent_examples else None,
-        "metrics": defaults.metrics,
+        "metrics": PooledMetrics("multiclass", lambda: len(source.class_names)) if classifies else defaults.metrics,
         "collate": Collator(source, max_length),
         "evaluation_batch_size": batch_limit,
         "examples_at_once": batch_limit,

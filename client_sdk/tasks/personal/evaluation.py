@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ....algorithms.personalised import find_personal
+from ....core.counts.predictions import CountedMetrics
 from ....core.metric_direction import GLOBAL_PREFIX
 from ....core.metrics import flatten_metrics
 from ....models.modelfile import Model
@@ -49,4 +50,7 @@ class EvaluatedModels:
 
 
 def _join(main: Metrics, beside: Metrics) -> dict[str, float]:
-    return {**main, **{GLOBAL_PREFIX + name: value for name, value in beside.items()}}
+    joined = {**main, **{GLOBAL_PREFIX + name: value for name, value in beside.items()}}
+    if isinstance(main, CountedMetrics) and isinstance(beside, CountedMetrics):
+        return CountedMetrics(joined, replace(main.layout, num_models=2), (*main.source, *beside.source))
+    return joined

@@ -45,7 +45,7 @@ def read_curves(store: Store, run: str, metric: str, *, with_range: bool) -> pb.
     stride = max(1, -(-last // MAX_POINTS))
     # Each point is the last evaluated round of its stride, or else the last round.
     rounds = store.query(
-        "SELECT number, started, finished, training_metrics, evaluation_metrics, "
+        "SELECT number, started, finished, training_metrics, evaluation_metrics, pooled, "
         "CASE WHEN account <> '' THEN CAST(json_extract(account, '$.epsilon') AS DOUBLE PRECISION) END AS epsilon "
         "FROM rounds WHERE run = ?1 AND number IN (SELECT coalesce(max(number) FILTER "
         "(WHERE evaluation_metrics <> '{}'), max(number)) FROM rounds WHERE run = ?1 GROUP BY (number - 1) / ?2) "
@@ -75,7 +75,10 @@ def read_curves(store: Store, run: str, metric: str, *, with_range: bool) -> pb.
     account = store.query(
         "SELECT account FROM rounds WHERE run = ? AND account <> '' ORDER BY number DESC LIMIT 1", run
     )
-    return pb.Curves(points=points, stride=stride, metrics=names, account_json=account[0][0] if account else "")
+    pooled = next((row["pooled"] for row in reversed(rounds) if row["evaluation_metrics"] != "{}"), "")
+    return pb.Curves(
+        points=points, stride=stride, metrics=names, account_json=account[0][0] if account else "", pooled_json=pooled
+    )
 
 
 def read_site_totals(store: Store, run: str, plan: Plan, statuses: Mapping[str, str]) -> list[pb.SiteTotals]:

@@ -61,7 +61,7 @@ def check_pooled_complete(plan: Plan, counts: Mapping[str, int]) -> Iterator[Not
         text = f"The plan's metric {partial.pop(metric)}, because some sites lack it."
         yield Notice("metric_incomplete", f"{text} {_CAUSE}")
     if partial:
-        text = f"Evaluation metrics cover only the sites that report them: {_abridge(list(partial.values()))}."
+        text = f"Evaluation metrics cover only the sites that report them: {abridge(list(partial.values()))}."
         yield Notice("evaluation_metrics_missing", f"{text} {_CAUSE}")
 
 
@@ -78,13 +78,14 @@ def _describe_missing(missing: Mapping[str, tuple[str, ...]]) -> str:
     for name, sites in missing.items():
         by_sites.setdefault(sites, []).append(repr(name))
     groups = [
-        f"{_abridge(names)} {'is' if len(names) == 1 else 'are'} missing at {_abridge(sites)}"
+        f"{abridge(names)} {'is' if len(names) == 1 else 'are'} missing at {abridge(sites)}"
         for sites, names in by_sites.items()
     ]
-    return _abridge(groups, "; ")
+    return abridge(groups, "; ")
 
 
-def _abridge(items: Sequence[str], separator: str = ", ") -> str:
+def abridge(items: Sequence[str], separator: str = ", ") -> str:
+    """Join the first few items, and count the rest."""
     more = f" and {len(items) - MAX_MISSING} more" if len(items) > MAX_MISSING else ""
     return separator.join(items[:MAX_MISSING]) + more
 

@@ -1,7 +1,8 @@
 """Secure aggregation ("pooling") of evaluation metrics, with the masked integer sums of federated analytics.
 
 Sites first evaluate, keep the result and report that they are ready. One session among the ready sites then sums the
-results. The session is recorded message by message, so a restarted server continues it.
+results, with their counts if every ready site offers the same layout. The session is recorded message by message, so a
+restarted server continues it.
 """
 
 from __future__ import annotations
@@ -10,9 +11,10 @@ import asyncio
 from collections.abc import Iterator
 from dataclasses import replace
 
+from ....core.counts.layout import CountLayout
 from ....errors import ConfigError, SecureSumFailed
 from ....plan import DEFAULT_MIN_SITES
-from ....privacy.evaluation import decode_counts, decode_metrics, session_fields
+from ....privacy.evaluation import WITH_COUNTS, session_fields
 from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.parameters.colluders import resolve_colluders
 from ....privacy.secagg.planning.session import choose_masking_parameters
@@ -21,10 +23,10 @@ from ....privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from ....protos.config_digest import evaluation_sha256
 from ....protos.messages import Outcome, Phase, Question, Release, Work
 from ...federation import Federation
-from ...monitoring.notice_sources.metrics import check_pooled_complete
 from ...notices import record_notice
 from ...rounds.assignments import build_assignment
-from ...rounds.metrics import Pooled
+from ...rounds.pooling.counts import choose_layout
+from ...rounds.pooling.outcome import EvaluationOutcome, combine_sum
 from ...storage.records import ALIVE, Notice, Round, Run, Verdict
 from .descriptor import build_integer_descriptor
 from .phases import collect_phase, run_phases
@@ -35,14 +37,14 @@ from .state import snapshot_state
 MAX_ATTEMPTS = 2
 
 
-async def pool_metrics(fed: Federation, run: Run, round: Round) -> Pooled:
-    """Return the means over the ready sites. If aggregation fails, record a warning and return no metrics."""
+async def pool_metrics(fed: Federation, run: Run, round: Round) -> EvaluationOutcome:
+    """Return the metrics of the ready sites. If aggregation fails, record a warning and return no metrics."""
     try:
         return await _aggregate(fed, run, round)
     except (SecureSumFailed, ConfigError) as error:
         text = f"No evaluation metrics, because their secure aggregation failed: {error}"
         record_notice(fed, run.id, Notice("evaluation_not_pooled", text), round.number)
-        return {}, {}
+        return combine_sum(run.plan, round.number, None, ())
 
 
 def close_session(fed: Federation, evaluation: Work) -> None:
@@ -63,7 +65,7 @@ def list_open_requests(fed: Federation, site: str) -> Iterator[Question]:
                 yield _build_request(work, session)
 
 
-async def _aggregate(fed: Federation, run: Run, round: Round) -> Pooled:
+async def _aggregate(fed: Federation, run: Run, round: Round) -> EvaluationOutcome:
     evaluation = Work(run.id, round.number, Phase.EVALUATE)
     work = evaluation.pooling
     session = fed.secagg.find(work) or _open_session(fed, run, round, work, attempt=1)
@@ -82,11 +84,9 @@ async def _aggregate(fed: Federation, run: Run, round: Round) -> Pooled:
     assert isinstance(state, MaskingServer)  # noqa: S101  (integers are summed under masks)
     total = await asyncio.to_thread(lambda: unmask_sum(state.descriptor, recover_masks(state), rows))
     _exclude(fed, evaluation, _find_ready(fed, round) - session.masked)
-    names = run.plan.evaluation.pooled_metrics
-    counts = decode_counts(total.sum_D, names)  # sum_D: the unmasked integer vector
-    for notice in check_pooled_complete(run.plan, counts):
-        record_notice(fed, run.id, notice, round.number)
-    return decode_metrics(total.sum_D, names), counts
+    layout, lacking = _choose_layout(fed, run, round)
+    layout = layout if _has_counts(session) else None
+    return combine_sum(run.plan, round.number, total.sum_D, _find_ready(fed, round), layout, lacking)
 
 
 async def _run_phases(
@@ -117,8 +117,18 @@ def _find_ready(fed: Federation, round: Round) -> set[str]:
     return {part.site for part in parts if part.verdict is Verdict.ACCEPTED}
 
 
+def _choose_layout(fed: Federation, run: Run, round: Round) -> tuple[CountLayout | None, set[str]]:
+    parts = fed.participations.in_phase(round.run, round.number, Phase.EVALUATE)
+    return choose_layout(run.plan.evaluation, {p.site: p.counts for p in parts if p.verdict is Verdict.ACCEPTED})
+
+
+def _has_counts(session: SecAggSession) -> bool:
+    return session.descriptor.config_digest != session.descriptor.model_digest  # see ``session_fields``
+
+
 def _build_request(work: Work, session: SecAggSession) -> Question:
-    return Question(work, session.descriptor.config_digest.hex(), session.descriptor.num_sites)
+    request = session.descriptor.model_digest.hex() + (WITH_COUNTS if _has_counts(session) else "")
+    return Question(work, request, session.descriptor.num_sites)
 
 
 def _open_session(fed: Federation, run: Run, round: Round, work: Work, attempt: int) -> SecAggSession:
@@ -135,7 +145,8 @@ def _open_session(fed: Federation, run: Run, round: Round, work: Work, attempt: 
     masking = choose_masking_parameters(len(ready), colluders, max(least, DEFAULT_MIN_SITES))
     masking = replace(masking, min_survivors=min(len(ready), masking.min_survivors))
     request_sha256 = evaluation_sha256(build_assignment(fed, run, round, Phase.EVALUATE))
-    fields = session_fields(plan.evaluation.pooled_metrics, request_sha256)
+    layout, lacking = _choose_layout(fed, run, round)
+    fields = session_fields(plan.evaluation.pooled_metrics, request_sha256, None if lacking else layout)
     descriptor = build_integer_descriptor(
         work, attempt, roster, ready, masking, colluders, masking.min_survivors, plan.cohort.deadline_seconds, fields
     )

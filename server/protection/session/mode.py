@@ -11,7 +11,7 @@ from ....protos.messages import Phase, UploadHeader, Work
 from ...model_update.aggregate import Aggregate
 from ...rounds.admission import Upload
 from ...rounds.closed_round import ClosedRound
-from ...rounds.metrics import Pooled
+from ...rounds.pooling.outcome import EvaluationOutcome
 from ...storage.amendments import RoundChange
 from ...storage.records import Round, RoundState, Run
 from ..interface import Attempt, CohortRequest, OnFailure, ServerProtection
@@ -86,7 +86,7 @@ class SessionProtection(ServerProtection):
     def is_pooling(self, evaluation: Work) -> bool:
         return self.fed.secagg.find(evaluation.pooling) is not None
 
-    async def pool_metrics(self, run: Run, round: Round) -> Pooled:
+    async def pool_metrics(self, run: Run, round: Round) -> EvaluationOutcome:
         return await pool_metrics(self.fed, run, round)
 
     def forget_evaluation(self, evaluation: Work) -> None:

@@ -343,4 +343,8 @@ MIGRATIONS: tuple[str, ...] = (
     ALTER TABLE committee_stages ADD COLUMN version INTEGER NOT NULL DEFAULT 1;
     ALTER TABLE committee_stages ADD COLUMN range_attempt INTEGER NOT NULL DEFAULT 0;
     """,
+    """
+    ALTER TABLE participations ADD COLUMN counts TEXT NOT NULL DEFAULT '';
+    ALTER TABLE rounds ADD COLUMN pooled TEXT NOT NULL DEFAULT '';
+    """,
 )

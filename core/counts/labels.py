@@ -1,0 +1,42 @@
+"""Labels that tell pooled metrics from averages over sites. ``pooled`` is the value of ``Round.pooled``."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from ..metric_direction import POOLED_PREFIX
+
+MAX_LISTED = 8
+
+
+def list_site_averages(metrics: Collection[str], pooled: Mapping[str, Any] | None) -> tuple[str, ...]:
+    """Return the names of the metrics that are means or medians of the sites' values."""
+    return tuple(sorted(set(metrics).difference(pooled["metrics"] if pooled else ())))
+
+
+def label_averages(metrics: Collection[str], pooled: Mapping[str, Any] | None) -> str:
+    """Return a short label for a line of metrics, or "" if none of them is an average."""
+    averages = list_site_averages(metrics, pooled)
+    if len(averages) == len(metrics):
+        return "averaged over sites" if averages else ""
+    if all(name.startswith(POOLED_PREFIX) for name in set(metrics).difference(averages)):
+        return f"averaged over sites, except {POOLED_PREFIX}*"
+    return f"{_join(averages)} averaged over sites" if averages else ""
+
+
+def describe_pooling(metrics: Collection[str], pooled: Mapping[str, Any] | None) -> list[str]:
+    """Return sentences that say which metrics are pooled and which are averages."""
+    sentences = []
+    if pooled:
+        errors = pooled.get("standard_errors", {})
+        names = [name + (f" (±{errors[name]:.2g})" if name in errors else "") for name in pooled["metrics"]]
+        noise = ", with the standard error of the noise" if errors else ""
+        sentences.append(f"Pooled over all sites' examples{noise}: {', '.join(names)}.")
+    if averages := list_site_averages(metrics, pooled):
+        sentences.append(f"Averaged over sites: {_join(averages)}.")
+    return sentences
+
+
+def _join(names: tuple[str, ...]) -> str:
+    return ", ".join(names[:MAX_LISTED]) + (f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else "")

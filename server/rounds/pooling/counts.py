@@ -1,0 +1,100 @@
+"""Add up the sites' counts, and compute the pooled metrics. Shape suffixes: K counters."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+
+from ....core.counts.layout import CountLayout, Counts
+from ....core.counts.ranks import Floats
+from ....core.counts.summary import estimate_errors, summarise
+from ....core.metric_direction import POOLED_PREFIX
+from ....core.notice import Notice
+from ....errors import ProtocolError
+from ....plan import Evaluation, Plan
+from ....privacy.evaluation import compute_count_noise, select_layout
+from ...monitoring.notice_sources import pooled as notices
+from ...monitoring.notice_sources.metrics import Report
+from ..sampling import uses_median
+
+
+@dataclass(frozen=True, slots=True)
+class Pooling:
+    """The pooled metrics of one evaluation, if it has any.
+
+    Attributes:
+        metrics: The metrics that are defined. Under a robust rule their names have a prefix, and the medians decide.
+        details: The JSON value of ``Round.pooled``.
+        sites: The sites whose counts were added, unless they were masked.
+        notices: What the operator should know.
+    """
+
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    details: Mapping[str, Any] | None = None
+    sites: frozenset[str] = frozenset()
+    notices: tuple[Notice, ...] = ()
+
+
+def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str]) -> Pooling:
+    """Pool the unmasked counts in ``texts``, if every site with examples has sent valid ones of one layout."""
+    sizes = {site: num_examples for site, num_examples, _ in reports if num_examples}
+    layout, lacking = choose_layout(plan.evaluation, {site: texts.get(site, "") for site in sizes})
+    if layout is None:
+        return Pooling()
+    total_K, squares = np.zeros(layout.size), 0.0
+    for site in sorted(sizes.keys() - lacking):
+        try:
+            values_K = Counts.from_text(texts[site]).to_floats()
+        except ProtocolError:
+            lacking.add(site)
+            continue
+        exact = not (layout.noisy or layout.is_segmentation)  # then the counts state their own size
+        size = max(sizes[site], *(one["totals"][0] if exact else 0 for one in layout.split(values_K)))
+        weight = min(1.0, plan.aggregator.max_examples / size)
+        total_K += weight * values_K
+        squares += weight**2
+    if lacking:
+        return Pooling(notices=(notices.warn_of_lacking(plan, lacking),))
+    pooling = _compute_metrics(plan, layout, total_K, squares, POOLED_PREFIX if uses_median(plan) else "")
+    return replace(pooling, sites=frozenset(sizes))
+
+
+def pool_sum(plan: Plan, counts: Counts, num_sites: int) -> Pooling:
+    """Compute the metrics of securely aggregated counts."""
+    try:
+        counts.validate()
+    except ProtocolError as error:
+        return Pooling(notices=(notices.warn_of_invalid_sum(error),))
+    return _compute_metrics(plan, counts.layout, counts.to_floats(), num_sites, "")
+
+
+def choose_layout(evaluation: Evaluation, texts: Mapping[str, str]) -> tuple[CountLayout | None, set[str]]:
+    """Return the most common layout that suits the plan, and the sites that have another one or none."""
+    layouts = {}
+    for site, text in sorted(texts.items()):
+        with suppress(ProtocolError):
+            layout = CountLayout.from_text(text)
+            if layout == select_layout(layout, evaluation):
+                layouts[site] = layout
+    chosen = next((layout for layout, _ in Counter(layouts.values()).most_common(1)), None)
+    return chosen, {site for site in texts if chosen is not None and layouts.get(site) != chosen}
+
+
+def _compute_metrics(plan: Plan, layout: CountLayout, total_K: Floats, num_noises: float, prefix: str) -> Pooling:
+    deviation_K = (
+        math.sqrt(num_noises) * compute_count_noise(plan.evaluation, plan.rounds, layout) if layout.noisy else None
+    )
+    summary = summarise(layout, total_K, deviation_K)
+    defined = {name: value for name, value in summary.metrics.items() if math.isfinite(value)}
+    errors = {} if deviation_K is None else estimate_errors(layout, total_K, deviation_K)
+    details: dict[str, Any] = {"metrics": [prefix + name for name in defined], **summary.tables}
+    if errors:
+        details["standard_errors"] = {prefix + name: errors[name] for name in defined}
+    found = notices.check_counts(plan, layout, summary, errors)
+    return Pooling({prefix + name: value for name, value in defined.items()}, details, notices=tuple(found))
