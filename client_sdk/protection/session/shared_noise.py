@@ -17,7 +17,7 @@ import numpy as np
 
 from ....core.files import atomic_write, storage_errors
 from ....errors import InvalidUpdate
-from ....privacy.secagg.parameters.descriptor import SessionDescriptor
+from ....privacy.secagg.client.state import SiteState
 from ....privacy.secagg.parameters.shared_noise import ClippedSum
 from ....protos.messages import UploadHeader, Work
 from ...algorithm.shared_noise import compute_clipped_sum
@@ -88,17 +88,21 @@ class HeldSums:
         held = self._held[work] = _HeldSum(hashlib.sha256(token).hexdigest(), clipped)
         return Summary(clipped.num_examples, {}, 1, held.token_sha256)
 
-    def take(self, token: UploadHeader, session: SessionDescriptor) -> ClippedSum:
-        """Return the sum that a token stands for, and bind it to the session.
+    def take(self, token: UploadHeader, state: SiteState) -> ClippedSum:
+        """Return the sum that a token stands for, and bind it to the session that the site has joined.
 
         Raises:
-            InvalidUpdate: the session has no shared noise.
+            InvalidUpdate: the session has no shared noise, or has received another sum.
             UpdateSpent: the sum has entered another session, or the site has restarted.
         """
+        session, held = state.descriptor, self._held.get(token.work)
         if not session.shares_noise:
             raise InvalidUpdate("the plan has shared noise, but the secure aggregation session has none")
-        held = self._held.get(token.work)
-        if held is None or held.token_sha256 != token.sha256 or held.sid not in (None, session.sid):
+        held = held if held is not None and held.token_sha256 == token.sha256 else None
+        if state.masked is not None and (held is None or held.sid != session.sid):
+            # Masking another sum would succeed only if the two were equal, which would disclose that without noise.
+            raise InvalidUpdate("this site no longer has the sum that it masked before; the round continues without it")
+        if held is None or held.sid not in (None, session.sid):
             raise UpdateSpent
         held.sid = session.sid
         return held.clipped
