@@ -13,6 +13,8 @@ from typing import Any
 import numpy as np
 
 from ...algorithms.personal.base import LAST_ROW
+from ...core.counts.layout import CountLayout
+from ...core.counts.predictions import CountedMetrics
 from ...core.parameters import current_parameters
 from ...errors import ConfigError
 from ...models.layout import Layout, Role, names
@@ -25,6 +27,7 @@ from ..algorithm.runner import with_proximal_term
 from ..dpsgd.calibration import calibrate_dp_sgd
 from ..task import DpSgdParameters, LocalResult, Measurement, TrainingJob
 from ..tasks.continual.row_set import RowSet
+from ..tasks.pooled_metrics import PooledMetrics
 from ..training.schedule import list_rates, planned_steps
 from .rows import RegisteredRows, Rows
 from .training import require_supported, train_rows
@@ -111,30 +114,40 @@ class TabularTask:
         )
 
     def evaluate(self, model: Model) -> Measurement:
-        """Return the mean metrics of the held-out rows that have a target."""
-        scores = self._score(model)
-        count = len(scores["loss"])
-        return Measurement(
-            num_examples=count, metrics={name: float(one.mean()) for name, one in scores.items() if count}
-        )
+        """Return the metrics of the held-out rows that have a target."""
+        scores, outputs_RO, targets_R = self._score(model)
+        means = {name: float(one.mean()) for name, one in scores.items() if len(targets_R)}
+        if means and (pooled := _find_pooled_metrics(model)):
+            means = means | pooled.compute(outputs_RO, targets_R)
+        return Measurement(num_examples=len(targets_R), metrics=means)
+
+    def describe_counts(self, model: Model) -> CountLayout | None:
+        """Return the layout of a classifier's pooled metrics."""
+        pooled = _find_pooled_metrics(model)
+        return pooled.layout if pooled else None
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield the metrics of each held-out row that has a target."""
-        scores = self._score(model)
-        return (
-            dict(zip(scores, values, strict=True))
-            for values in zip(*(s.tolist() for s in scores.values()), strict=True)
-        )
+        (scores, outputs_RO, targets_R), pooled = self._score(model), _find_pooled_metrics(model)
+        for row, values in enumerate(zip(*(one.tolist() for one in scores.values()), strict=True)):
+            means, alone = dict(zip(scores, values, strict=True)), slice(row, row + 1)
+            yield (
+                CountedMetrics(means, pooled.layout, [pooled.reduce(outputs_RO[alone], targets_R[alone])])
+                if pooled
+                else means
+            )
 
     def fingerprint_split(self, _check: Callable[[], None]) -> str:
         """Return a digest of the held-out rows."""
         return self._read(_list_columns(current_parameters())).split
 
-    def _score(self, received: Model) -> dict[str, Floats]:
+    def _score(self, received: Model) -> tuple[dict[str, Floats], Floats, Floats]:
+        """Return the metrics, outputs and targets of each held-out row that has a target."""
         model, inputs_RI, targets_R = self._prepare(received, held_out=True)
         known_R = ~np.isnan(targets_R)
         with np.errstate(all="ignore"):
-            return model.score_rows(inputs_RI[known_R], targets_R[known_R])
+            outputs_RO = model.compute_outputs(inputs_RI[known_R])
+            return model.score_rows(outputs_RO, targets_R[known_R]), outputs_RO, targets_R[known_R]
 
     def _prepare(self, received: Model, *, held_out: bool) -> tuple[TabularModel, Inputs, Floats]:
         """Unpack the model, and encode the training or held-out rows for it."""
@@ -154,6 +167,11 @@ class TabularTask:
 def build_task(home: str) -> TabularTask:
     """Return the task that trains on the tables registered at the site in ``home``."""
     return TabularTask(RegisteredRows(Path(home)).read)
+
+
+def _find_pooled_metrics(model: Model) -> PooledMetrics | None:
+    target = TabularModel.from_model(model).preprocessing.target
+    return PooledMetrics("multiclass", len(target.labels)) if isinstance(target, Classes) else None
 
 
 def _list_columns(parameters: Mapping[str, Any]) -> list[str]:

@@ -7,10 +7,6 @@ parameters = { hospital = "cleveland" }
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Mapping
-from typing import Any
-
 import numpy as np
 
 from ...core.extras import explain_imports
@@ -21,12 +17,14 @@ with explain_imports():
     from torch.nn.functional import binary_cross_entropy_with_logits
     from torch.utils.data import TensorDataset
 
+from ...client_sdk.tasks.pooled_metrics import PooledMetrics
 from ...client_sdk.tasks.torch_task import TorchTask
 from ...models.modelfile import Model
 from .data import NUM_FEATURES, Patients, split_patients
 from .model import HeartModel
 from .scaling import UNSCALED, Scaling
-from .scores import accuracy, auc
+
+metrics = PooledMetrics("binary")
 
 
 def task_for(*, hospital: str, split: int = 0) -> TorchTask:
@@ -68,19 +66,6 @@ def example_losses(model: nn.Module, batch: list[Tensor]) -> Tensor:
     """Return each patient's binary cross-entropy, which lets DP-SGD process whole batches."""
     features_BF, disease_B = batch
     return binary_cross_entropy_with_logits(model(features_BF), disease_B, reduction="none")
-
-
-def metrics(model: nn.Module, batches: Iterable[Any]) -> Mapping[str, float]:
-    """Return the accuracy and AUC on a hospital's test patients.
-
-    The federation reports the mean over hospitals, weighted by test set size, which for the AUC differs from the pooled
-    value. A hospital with only positive test patients (usually Switzerland) reports no AUC.
-    """
-    results = [(model(features_BF), disease_B) for features_BF, disease_B in batches]
-    logits_N = torch.cat([logits_B for logits_B, _ in results]).numpy()
-    disease_N = torch.cat([disease_B for _, disease_B in results]).numpy()
-    area = auc(logits_N, disease_N)
-    return {"accuracy": accuracy(logits_N, disease_N)} | ({} if math.isnan(area) else {"auc": area})
 
 
 def dataset(patients: Patients) -> TensorDataset:

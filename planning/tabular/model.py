@@ -92,7 +92,10 @@ class TabularModel:
 
     def predict(self, columns: Columns) -> dict[str, npt.NDArray[Any]]:
         """Return ``predicted_TARGET`` in the target's units or labels, and ``probability_LABEL`` for each class."""
-        outputs_RO, target = self._run(self.preprocessing.encode_features(columns)), self.preprocessing.target
+        outputs_RO, target = (
+            self.compute_outputs(self.preprocessing.encode_features(columns)),
+            self.preprocessing.target,
+        )
         name = f"predicted_{target.column}"
         if not isinstance(target, Classes):
             return {name: target.centre + target.scale * outputs_RO[:, 0]}
@@ -100,9 +103,9 @@ class TabularModel:
         probabilities = {f"probability_{label}": probabilities_RC[:, i] for i, label in enumerate(target.labels)}
         return {name: np.array(target.labels, object)[probabilities_RC.argmax(axis=1)], **probabilities}
 
-    def score_rows(self, inputs_RI: Inputs, targets_R: Floats) -> dict[str, Floats]:
-        """Return each encoded row's "loss" and "accuracy", or its squared error "loss" and "mae" in original units."""
-        outputs_RO, target = self._run(inputs_RI), self.preprocessing.target
+    def score_rows(self, outputs_RO: Floats, targets_R: Floats) -> dict[str, Floats]:
+        """Return each row's "loss" and "accuracy", or its squared error "loss" and "mae" in original units."""
+        target = self.preprocessing.target
         if not isinstance(target, Classes):
             errors_R = target.scale * np.abs(outputs_RO[:, 0] - targets_R)
             return {"loss": errors_R**2, "mae": errors_R}
@@ -110,6 +113,7 @@ class TabularModel:
         hits_R = logs_RC.argmax(axis=1) == index_R
         return {"loss": -logs_RC[np.arange(len(index_R)), index_R], "accuracy": hits_R.astype(np.float64)}
 
-    def _run(self, inputs_RI: Inputs) -> Floats:
+    def compute_outputs(self, inputs_RI: Inputs) -> Floats:
+        """Return the logits, or the scaled predictions of a numeric target, for encoded rows."""
         starts = range(0, max(1, len(inputs_RI)), BLOCK_ROWS)
         return np.vstack([network.forward(self.layers, inputs_RI[at : at + BLOCK_ROWS])[-1] for at in starts])

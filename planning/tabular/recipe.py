@@ -11,6 +11,7 @@ import numpy as np
 from ...algorithms.interface import Feature
 from ...algorithms.registry import algorithm_for, count_trainings
 from ...core.configuration import validate
+from ...core.counts.layout import MAX_CURVES
 from ...core.parameters import STATISTICS, TOTAL_EPSILON
 from ...errors import ConfigError
 from ...models.modelfile import Model
@@ -138,11 +139,15 @@ def _plan_evaluation(plan: TabularPlan, statistics: Statistics) -> dict[str, Any
     """Evaluate five times, or under DP only the last model, with all the ε that the statistics have left."""
     target = statistics.preprocessing.target
     metric, high = ("accuracy", 1.0) if isinstance(target, Classes) else ("mae", 4 * target.scale)
-    evaluation = {"metric": metric, "protection": "none" if plan.protection == "none" else "masks"}
+    evaluation: dict[str, Any] = {"metric": metric, "protection": "none" if plan.protection == "none" else "masks"}
+    num_classes = len(target.labels) if isinstance(target, Classes) else 0
     if plan.privacy is None:
+        if num_classes and plan.protection != "none":
+            evaluation["metrics"] = ["f1", "auc", "ece"] if num_classes <= MAX_CURVES else ["f1"]
         return evaluation | {"every": math.ceil(plan.rounds / 5)}
     multiplier = find_multiplier(plan.privacy, statistics.events, lambda z: Gaussian(noise_multiplier=z))
-    privacy = {"bounds": {metric: (0.0, high)}, "noise_multiplier": multiplier, "delta": plan.privacy.delta}
+    bounds = {metric: (0.0, high)} | ({"auc": (0.0, 1.0)} if num_classes == 2 else {})  # more curves need more noise
+    privacy = {"bounds": bounds, "noise_multiplier": multiplier, "delta": plan.privacy.delta}
     return evaluation | {"every": plan.rounds, "privacy": privacy}
 
 

@@ -27,7 +27,7 @@ def test_task_of_the_guide_trains_privately(tmp_path, monkeypatch):
     privacy = {"unit": "example", "target_epsilon": 8.0}
     history = foedus.simulate({"site": task}, rounds=1, training={"steps": 1}, privacy=privacy)
     assert (history.model.trainable_D != initial.trainable_D).all()
-    assert task.evaluate(history.model).metrics.keys() == {"loss", "accuracy"}
+    assert task.evaluate(history.model).metrics.keys() >= {"loss", "accuracy", "f1", "auc"}
 
 
 def test_support_matrix_is_current():

@@ -105,9 +105,9 @@ def test_a_hospital_measures_itself_and_leaves_out_an_auc_it_has_not() -> None:
         job = TrainingJob(run="r", round=1, site=hospital, training=heart_plan().training, seed=0)
         return task.evaluate(task.train(task.initial(0), job).model)
 
-    assert set(measured("cleveland").metrics) == {"loss", "accuracy", "auc"}
+    assert 0.8 < measured("cleveland").metrics["auc"] < 1
     assert measured("cleveland").num_examples == len(split_patients("cleveland", 0)[1])
-    assert set(measured("switzerland").metrics) == {"loss", "accuracy"}
+    assert np.isnan(measured("switzerland").metrics["auc"])
 
 
 def test_every_hospital_scales_by_what_the_model_carries() -> None:

@@ -1,7 +1,7 @@
 """The task that each site runs: its model, loss, metrics and data."""
 
 import torch
-from foedus import TorchTask
+from foedus import PooledMetrics, TorchTask
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -27,18 +27,13 @@ def compute_loss(model, batch):
     return nn.functional.cross_entropy(model(features), labels)
 
 
-def compute_metrics(model, batches):
-    correct = torch.cat([model(features).argmax(1) == labels for features, labels in batches])
-    return {"accuracy": correct.float().mean().item()}
-
-
 def make_task(site=0):
     """Create one site's task. The data is loaded on first use, so the operator needs none."""
     return TorchTask(
         name="{{name}}",
         model=build_model,
         loss=compute_loss,
-        metrics=compute_metrics,
+        metrics=PooledMetrics("multiclass", NUM_CLASSES),
         train_data=lambda: load_data(site, "train"),
         test_data=lambda: load_data(site, "test"),
     )

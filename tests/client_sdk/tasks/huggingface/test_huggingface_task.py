@@ -145,7 +145,9 @@ def test_losses_and_metrics_equal_those_of_each_example_alone(folders, case):
     reference = {"loss": np.mean(losses), "accuracy": np.mean(hits)}
     if case in ("causal", "completion", "seq2seq"):
         reference["perplexity"] = math.exp(nats / len(hits))
-    assert task.evaluate(task.initial(0)).metrics == pytest.approx(reference, rel=1e-4)
+    metrics = task.evaluate(task.initial(0)).metrics
+    assert {name: metrics[name] for name in reference} == pytest.approx(reference, rel=1e-4)
+    assert ("auc" in metrics) == (case not in ("tokens", "causal", "completion", "seq2seq"))
 
 
 @pytest.mark.slow
