@@ -155,6 +155,24 @@ MUTATIONS = {
     "no-ledger-sync": Mutation(
         "ChainedFile.append", "test_each_append_syncs_the_entry_and_then_the_counter", "is_fsync_enabled()", "False"
     ),
+    "shared-noise-without-rounding": Mutation(
+        "shared_noise.compute_scale",
+        "test_one_example_moves_the_rounded_sum_by_at_most_the_honest_noise_over_the_multiplier",
+        "sensitivity - rounding",
+        "sensitivity",
+    ),
+    "shared-noise-without-colluders": Mutation(
+        "shared_noise.compute_scale",
+        "test_a_sum_with_dropouts_is_the_mean_over_the_examples_of_the_survivors",
+        "session.honest_survivors",
+        "session.needed_survivors",
+    ),
+    "sample-in-two-sessions": Mutation(
+        "HeldSums.take", "test_a_sample_enters_only_one_session", "held.sid not in (None, session.sid)", "False"
+    ),
+    "two-samples-in-a-session": Mutation(
+        "HeldSums.take", "test_a_session_receives_only_one_sample", "state.masked is not None", "False"
+    ),
     "no-file-sync": Mutation(
         "atomic_write", "test_a_durable_write_syncs_the_file_and_then_its_folder", "is_fsync_enabled()", "False"
     ),
