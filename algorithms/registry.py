@@ -24,6 +24,7 @@ from .fedsplit import FedSplit
 from .interface import Algorithm
 from .replay import Replay
 from .scaffold import Scaffold
+from .tuning.algorithm import AutoTune
 
 GROUP = "foedus.algorithms"
 
@@ -40,6 +41,7 @@ BUILT_IN: dict[str, type[Algorithm]] = {
         FedBN,
         FedPer,
         Ditto,
+        AutoTune,
     )
 }
 

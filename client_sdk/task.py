@@ -19,7 +19,7 @@ from ..models.layout import Layout
 from ..models.modelfile import Model
 from ..models.site_state import NoSiteState, SiteState
 from ..plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
-from ..privacy.events import Event, PoissonSampledGaussian
+from ..privacy.events import PoissonSampledGaussian
 from ..privacy.guarantee import Unit
 
 _unpadded = ContextVar("foedus_unpadded_evaluation", default=False)
@@ -36,6 +36,8 @@ class DpSgdParameters:
         steps: Maximum number of steps.
         noise_multiplier: Standard deviation of the noise, divided by the clip norm.
         unit: The privacy unit, which is sampled and clipped, and which ``num_examples`` and ``batch_size`` count.
+        measurement: With ``privacy.tune = "auto"``, the release of statistics in this round, if any.
+        trains: False in a round that only measures. The other fields then describe the later rounds.
     """
 
     privacy: ExamplePrivacy
@@ -44,6 +46,8 @@ class DpSgdParameters:
     steps: int
     noise_multiplier: float
     unit: Unit = "example"
+    measurement: PoissonSampledGaussian | None = None
+    trains: bool = True
 
     @property
     def sampling_probability(self) -> float:
@@ -51,13 +55,12 @@ class DpSgdParameters:
         return self.batch_size / self.num_examples
 
     @property
-    def events(self) -> tuple[Event, ...]:
+    def events(self) -> tuple[PoissonSampledGaussian, ...]:
         """Privacy events to charge to the ledger before the round starts."""
-        return (
-            PoissonSampledGaussian(
-                noise_multiplier=self.noise_multiplier, sampling_probability=self.sampling_probability, steps=self.steps
-            ),
+        steps = PoissonSampledGaussian(
+            noise_multiplier=self.noise_multiplier, sampling_probability=self.sampling_probability, steps=self.steps
         )
+        return tuple(event for event in (steps if self.trains else None, self.measurement) if event is not None)
 
 
 def no_report(_steps: int) -> None:

@@ -19,6 +19,7 @@ from ..plan import Plan
 from ..privacy.committee.planning import fit_cohort_to_committee
 from ..privacy.secagg.planning.small_cohorts import fit_cohort_to_masks, fit_quorum_to_federation
 from .capabilities import list_unsupported
+from .tuning import add_tuning_algorithm
 from .validation import find_conflicts
 
 MAX_RULE_INPUTS = 1 << 20  # where the search for the fewest updates of a rule ends
@@ -40,6 +41,7 @@ class Fitting:
 
     def run(self) -> None:
         """Apply all adjustments."""
+        self.plan = add_tuning_algorithm(self.plan)
         self._select_protection()
         self._unify_update_bound()
         self._fit_central_dp()

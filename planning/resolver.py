@@ -21,6 +21,7 @@ from .notices.compression import check_savings
 from .notices.sources import list_plan_notices
 from .outline import NOMINAL_LAYOUT, RoundOutline, count_sites_needed, make_flat_layout, outline_round
 from .privacy_statement import describe_planned_privacy
+from .tuning import check_hand_tuning
 from .validation import check_counts, find_conflicts, validate_layout
 
 
@@ -116,6 +117,7 @@ def resolve(
         *fitting.notices,
         *warn_of_other_keys(fitted, stated),
         *_check_tolerance(fitted, num_sites),
+        *check_hand_tuning(fitted, num_sites, layout),
         *check_exposure(fitted, num_sites),
         *(check_savings(fitted, layout) if layout else ()),
     )

@@ -24,6 +24,7 @@ from ..privacy.secagg.planning.validation import list_secagg_conflicts, min_rule
 from .capabilities import list_unsupported
 from .shared_noise import list_shared_noise_conflicts
 from .staleness import tabulate_staleness_weights
+from .tuning import list_tuning_conflicts
 
 MAX_COUNT = (1 << 32) - 1  # counts are sent to the sites as uint32
 
@@ -46,6 +47,8 @@ def validate_plan(plan: Plan) -> None:
 
 def find_conflicts(plan: Plan) -> list[Conflict]:
     """Return the conflicts between a plan's settings or, if there are none, the limits that its numbers miss."""
+    if conflicts := list(list_tuning_conflicts(plan)):  # the conflicts of its algorithm would only repeat them
+        return conflicts
     combinations: dict[str, Check] = {
         "aggregator/options": list_unsupported,
         "algorithm/options": list_algorithm_conflicts,

@@ -120,6 +120,9 @@ def simulate(
     aggregation = {"name": aggregator} if isinstance(aggregator, str) else aggregator
     values = {"rounds": rounds, "aggregator": aggregation, "training": training, "seed": seed, **keys}
     if plan is None:
+        privacy = dict(keys.get("privacy") or {})
+        if training is ONE_EPOCH and privacy.get("tune") == "auto":
+            del values["training"]
         validated = configuration.validate(Plan, {"name": "simulated", "task": name, **values}, "the simulation")
     else:
         validated, named = load_plan(plan, name, {key: one for key, one in values.items() if one is not _FROM_PLAN})

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from ...models.layout import Layout
 from ...plan import LocalTraining
 
 Vector = npt.NDArray[np.float32]
@@ -56,6 +57,8 @@ class ServerRound:
         training: The plan's local training settings.
         notify: Shows the operator a warning about the run.
         admits: Returns whether a site may still take part. It is false once an operator has removed the site.
+        inform: Shows the operator a statement about the run. Only the first is kept.
+        layout: The model's layout.
     """
 
     number: int
@@ -69,3 +72,5 @@ class ServerRound:
     training: LocalTraining
     notify: Callable[[str], None]
     admits: Callable[[str], bool] = lambda _site: True
+    inform: Callable[[str], None] = lambda _text: None
+    layout: Layout | None = None

@@ -31,6 +31,7 @@ class SiteRound(Protocol):
         task: The site's task, for algorithms that need more of it than training.
         num_examples: Examples of the latest call of ``train`` without ``local``.
         num_steps: Optimizer steps of that call.
+        task_extras: The vectors that the task returned from that call, as ``LocalResult.extras``.
     """
 
     received: Model
@@ -44,6 +45,7 @@ class SiteRound(Protocol):
     task: Any
     num_examples: int
     num_steps: int
+    task_extras: Tensors
 
     @property
     def learning_rates(self) -> npt.NDArray[np.float64]:

@@ -11,7 +11,7 @@ import numpy.typing as npt
 
 from ...algorithms.extras import validate_extras
 from ...algorithms.fedprox import pull_towards
-from ...algorithms.interface import Algorithm, Correction, Feature
+from ...algorithms.interface import Algorithm, Correction, Feature, Tensors
 from ...algorithms.interface.correction import GradientCorrector
 from ...algorithms.interface.training_set import TrainingSet
 from ...algorithms.personal.base import LocalTensors
@@ -119,6 +119,7 @@ class _SiteRound:
         self.private = job.privacy is not None
         self.num_examples = self.num_steps = 0
         self.result: LocalResult | None = None
+        self.task_extras: Tensors = {}
         self._algorithm, self._train, self._job = algorithm, train, job
         self._trainings = self._steps_before = 0
 
@@ -162,6 +163,7 @@ class _SiteRound:
             self._require_followed(job, result, reported=bool(reports))
         if not local:
             self.result, self.num_examples, self.num_steps = result, result.num_examples, result.num_steps
+            self.task_extras = result.extras
         return result.model
 
     def open_training_set(self) -> TrainingSet:

@@ -33,7 +33,7 @@ def require_charged(parameters: DpSgdParameters, job: TrainingJob, num_read: int
 
     The data is read again after the charge. Steps and noise follow from the sampling rate, so that alone is compared.
     """
-    if num_read != parameters.num_examples or job.charged_rate not in (None, parameters.sampling_probability):
+    if num_read != parameters.num_examples or job.charged_rate not in (None, parameters.events[0].sampling_probability):
         raise TaskFailed(
             "the size of the training set changed while the job was starting, so its privacy charge does not apply",
             hint="the next attempt uses the new data; if this recurs, make train_data return the same set in a round",

@@ -9,7 +9,7 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
-from .clipping import ClipBound, ClippedSums, clip_and_sum, clip_factors
+from .clipping import ClipBound, ClippedSums, clip_and_sum, clip_factors, sum_rows
 from .frozen_linear import FrozenLinears
 from .hooks import capture_gradients, upcast_half
 from .per_sample_gradients import DenseGradient, PerSampleGradient
@@ -60,16 +60,16 @@ class SingleExampleClipper:
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         """Return the clipped gradient, or zeros if it is not finite. ``size`` must be 1."""
         grads = self._differentiate(losses, size)
-        # Elementwise operations only: TF32 and autocast do not round them. Shapes: K parameter tensors, 1 example.
-        squared_K1 = torch.stack([grad.square().sum() for grad in grads.values()])[:, None]
-        squared_1 = squared_K1.sum(0)
-        factors_K1, _ = clip_factors((squared_K1 if bound.per_layer else squared_1[None]).sqrt(), bound)
+        # Elementwise operations only: TF32 and autocast do not round them. Shapes: K clipped groups, 1 example.
+        squared, rows = [grad.square().sum()[None] for grad in grads.values()], bound.assign_rows(grads)
+        squared_K1 = sum_rows(squared, rows, torch.zeros_like(squared[0]))
+        factors_K1, _ = clip_factors(squared_K1.sqrt(), bound)
         # A non-finite gradient has the factor 0, which leaves zeros and NaN.
         sums = {
-            name: (grad * factor).nan_to_num_()
-            for (name, grad), factor in zip(grads.items(), factors_K1[:, 0].expand(len(grads)), strict=True)
+            name: (grad * factors_K1[row, 0]).nan_to_num_()
+            for (name, grad), row in zip(grads.items(), rows, strict=True)
         }
-        return ClippedSums(sums, squared_1.sqrt())
+        return ClippedSums(sums, squared_K1.sum(0).sqrt())
 
     def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
         return {name: DenseGradient(grad[None]) for name, grad in self._differentiate(losses, size).items()}

@@ -1,13 +1,13 @@
 """Flat and per-layer clipping of per-sample gradients, in full float32 precision.
 
-Shape suffixes: B examples, K separately clipped groups (one per parameter tensor, or 1 for flat clipping).
+Shape suffixes: B examples, K separately clipped groups of parameter tensors (1 for flat clipping).
 """
 
 from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any
@@ -72,11 +72,30 @@ def no_reduction(squared: Tensor) -> Tensor:
 
 
 @dataclass(frozen=True, slots=True)
+class ClipGroup:
+    """Tensors that are clipped together to ``limit`` clip norms, and then scaled so that this becomes ``fraction``."""
+
+    names: frozenset[str]
+    limit: float
+    fraction: float
+
+
+@dataclass(frozen=True, slots=True)
 class ClipBound:
-    """L2 bound on a per-sample gradient. With ``per_layer``, each of K tensors is clipped to ``clip_norm`` / √K."""
+    """L2 bound on a per-sample gradient. With ``per_layer``, each of K tensors is clipped to ``clip_norm`` / √K.
+
+    ``groups``, if given, partition the tensors, and the squares of their fractions add up to at most 1.
+    """
 
     clip_norm: float
     per_layer: bool = False
+    groups: tuple[ClipGroup, ...] = ()
+
+    def assign_rows(self, names: Collection[str]) -> list[int]:
+        """Return for each tensor the index of its group, among the K that are clipped separately."""
+        if self.groups:
+            return [next(row for row, group in enumerate(self.groups) if name in group.names) for name in names]
+        return list(range(len(names))) if self.per_layer else [0] * len(names)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,17 +115,17 @@ def clip_and_sum(
 ) -> ClippedSums:
     """Clip and sum the gradients of ``size`` examples. Missing gradients and non-finite examples count as zero.
 
-    ``total`` sums squared norms, [B] or with ``per_layer`` [K, B], over the ranks that shard the parameters.
+    ``total`` sums squared norms, [B] for flat clipping and else [K, B], over the ranks that shard the parameters.
     """
     first = next(iter(parameters.values()))
     with torch.no_grad(), full_precision(first.device):
         zeros_B = torch.zeros(size, device=first.device, dtype=torch.promote_types(first.dtype, torch.float32))
         per_sample = {name: gradients.get(name) or ZeroGradient(zeros_B, p.shape) for name, p in parameters.items()}
-        squared = [gradient.squared_norms() for gradient in per_sample.values()]
-        squared_KB = torch.stack(squared) if bound.per_layer else sum(squared, zeros_B)[None]
-        norms_KB = total(squared_KB if bound.per_layer else squared_KB[0]).reshape(squared_KB.shape).sqrt()
+        rows, is_flat = bound.assign_rows(per_sample), not (bound.per_layer or bound.groups)
+        squared_KB = sum_rows([gradient.squared_norms() for gradient in per_sample.values()], rows, zeros_B)
+        norms_KB = total(squared_KB[0] if is_flat else squared_KB).reshape(squared_KB.shape).sqrt()
         factors_KB, finite_B = clip_factors(norms_KB, bound)
-        factors = factors_KB.expand(len(per_sample), -1)
+        factors = [factors_KB[row] for row in rows]
         # 0 * NaN is NaN, so non-finite examples are zeroed first. Only a CPU can test for them without waiting.
         is_finite = finite_B.is_cpu and bool(finite_B.all())
         sums = {
@@ -116,8 +135,22 @@ def clip_and_sum(
         return ClippedSums(sums, torch.linalg.vector_norm(norms_KB, dim=0))
 
 
+def sum_rows(squared: Sequence[Tensor], rows: Sequence[int], zeros_B: Tensor) -> Tensor:
+    """Add up the tensors' squared norms by group, [K, B]."""
+    totals = [zeros_B] * (max(rows) + 1)
+    for squared_B, row in zip(squared, rows, strict=True):
+        totals[row] = totals[row] + squared_B
+    return torch.stack(totals)
+
+
 def clip_factors(norms_KB: Tensor, bound: ClipBound) -> tuple[Tensor, Tensor]:
     """Return the factors for K groups of tensors that share the bound, [K, B], and which examples are finite, [B]."""
     finite_B = norms_KB.isfinite().all(0)
+    if bound.groups:
+        rows = [
+            (group.limit * bound.clip_norm / norms_B).clamp(max=1) * (group.fraction / group.limit)
+            for group, norms_B in zip(bound.groups, norms_KB, strict=True)
+        ]
+        return torch.where(finite_B, torch.stack(rows), 0), finite_B
     limit = bound.clip_norm / math.sqrt(len(norms_KB))
     return torch.where(finite_B, (limit / norms_KB).clamp(max=1), 0), finite_B

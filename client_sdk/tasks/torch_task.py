@@ -29,6 +29,8 @@ from ..dpsgd.losses import Losses
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.precision import AutocastRunner
 from ..dpsgd.step import DpSgd
+from ..dpsgd.tuning.calibration import calibrate_tuned
+from ..dpsgd.tuning.step import TunedDpSgd
 from ..dpsgd.units import plan_people
 from ..dpsgd.unpadded import evaluate_unpadded
 from ..dpsgd.validation import choose_path, infer_example_losses
@@ -258,9 +260,13 @@ class TorchTask:
         data = self.training_batches(job, torch.device("cpu"), private=True)
         if len(data.examples):
             self._require_learnable(job, data)
-        if (people := self.find_people(data.examples, data.check)) is None:
-            return calibrate_dp_sgd(job.privacy, job.training, len(data.examples), job.rounds)
-        return replace(calibrate_dp_sgd(job.privacy, job.training, len(people), job.rounds), unit="person")
+        people = self.find_people(data.examples, data.check)
+        num_units = len(data.examples if people is None else people)
+        if job.privacy.tune == "auto":
+            terms = calibrate_tuned(job.privacy, job.training, num_units, job.rounds, job.round)
+        else:
+            terms = calibrate_dp_sgd(job.privacy, job.training, num_units, job.rounds)
+        return terms if people is None else replace(terms, unit="person")
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
         """Train with DP-SGD (Abadi et al. 2016). The training loss has no noise, so it is not reported.
@@ -387,7 +393,7 @@ class TorchTask:
         self,
         received: Model,
         job: TrainingJob,
-        dp_sgd: Callable[[nn.Module, Batches, People | None], GradientMethod] | None,
+        dp_sgd: Callable[[nn.Module, Batches, People | None], DpSgd] | None,
     ) -> LocalResult:
         module, private, job = self._load_module(received), dp_sgd is not None, with_proximal_term(received, job)
         data = self.training_batches(job, self.checked_device, private=private)
@@ -396,12 +402,18 @@ class TorchTask:
         if not plan.num_steps:
             return LocalResult(model=received, num_examples=0, num_steps=0)
         scale = LossScale() if needs_loss_scale(self.precision, module) and not private else None
+        method: GradientMethod
+        tuned, optimizer, last_step = None, self.optimizer, plan.num_steps
         if dp_sgd is not None:
             method = dp_sgd(module, data, people)
+            privacy, last_step = method.terms.privacy, method.terms.steps
+            if privacy.tune == "auto":
+                method = tuned = TunedDpSgd(method, self.layout(), job)
+                job, optimizer = tuned.job, None if privacy.tunes("learning_rate") else optimizer  # chosen for SGD
         updater = Updater(
             module,
             job.training,
-            self.optimizer,
+            optimizer,
             received.arrays(),
             private=private,
             loss_scale=scale,
@@ -413,14 +425,15 @@ class TorchTask:
             )
         checkpoint = Checkpoint.for_job(job, received, plan.num_examples, self._checkpoint_variant(job, updater))
         progress = train_module(module, job, method, data.device, checkpoint, self.checkpoint_seconds, updater)
+        extras = tuned.finish() if tuned else {}
         updater.finish()
-        last_step = method.terms.steps if isinstance(method, DpSgd) else plan.num_steps
         trained = module_to_model(module, self.layout(), received) if progress.num_steps else received
         if checkpoint:
             checkpoint.discard()
         return LocalResult(
             model=trained,
-            num_examples=plan.num_examples if progress.num_steps else 0,
+            extras=extras,
+            num_examples=plan.num_examples if progress.num_steps or tuned else 0,
             num_steps=progress.num_steps,
             learning_rates=list_rates(job, progress.num_steps, last_step),
             metrics={"loss": progress.loss_sum / progress.num_seen}

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from ...core.notice import Notice
 from ...plan import Plan
 from ..effects import warn_of_ignored_protection
+from ..tuning import describe_tuning
 from .algorithm import check_algorithm, state_algorithm
 from .compression import check_norm_bounds, check_rounds
 from .evaluation import describe_direction, describe_evaluation
@@ -17,6 +18,7 @@ from .secagg import check_plan_precision, describe_protection
 # Sources run whenever a run is shown, so they must be cheap.
 PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (
     warn_of_ignored_protection,
+    describe_tuning,
     state_algorithm,
     check_algorithm,
     describe_protection,

@@ -64,6 +64,8 @@ class AlgorithmStep:
             training=self.plan.training,
             notify=lambda text: notices.append(Notice("algorithm_warning", f"algorithm {name!r}: {text}")),
             admits=self.plan.cohort.admits,
+            inform=lambda text: notices.append(Notice("algorithm_statement", text, "info")),
+            layout=model.layout,
         )
         return self._run(round, notices)
 

@@ -1,0 +1,199 @@
+"""The algorithm that carries the statistics of ``privacy.tune = "auto"`` to the server, and the settings back.
+
+The task measures and trains (``client_sdk.dpsgd.tuning``). The server sees only the mean of the sites' noisy
+statistics, or under a robust rule their robust mean.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from ...errors import ConfigError
+from ...models.layout import Layout, Role
+from ...models.modelfile import Model
+from ...plan import MAX_CLIP_NORM, MIN_CLIP_NORM, LocalTraining, Plan
+from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, Tensors, Vector
+from .recipe import Body, GroupSettings, choose_settings, divide_sensitivity
+from .statistics import Scales, count_statistics, estimate_scales, list_norms
+from .structure import Layer, Structure, find_structure
+
+STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
+DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, above which little is learned
+NOISELESS = 0.02  # the same, below which the number of steps limits the accuracy
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Tuning:
+    """The settings of a round: those of each group, and the mean input of each centred layer."""
+
+    groups: Mapping[str, GroupSettings]
+    centres: Mapping[Layer, Vector]
+
+
+class AutoTune(Algorithm):
+    """FedAvg with automatic DP-SGD settings. ``privacy.tune = "auto"`` selects it, and fills in its options.
+
+    Attributes:
+        rounds: The run's number of rounds.
+        min_sites: The fewest sites in a round, whose statistics count even if the rule selects fewer updates.
+        clip_norm: The plan's clip norm, or 0 to choose one.
+        learning_rate: The plan's learning rate, or 0 to choose one.
+    """
+
+    name = "auto-tune"
+    supports_dp_sgd = True
+
+    rounds: int = 2
+    min_sites: int = 1
+    clip_norm: float = 0.0
+    learning_rate: float = 0.0
+
+    def choose_options(self, plan: Plan) -> Mapping[str, bool | int | float | str]:
+        if (privacy := plan.example_privacy) is None:
+            return {}
+        return {
+            "rounds": plan.rounds,
+            "min_sites": plan.fewest_updates,
+            "clip_norm": 0.0 if privacy.tunes("clip_norm") else privacy.clip_norm,
+            "learning_rate": 0.0 if privacy.tunes("learning_rate") else plan.training.learning_rate,
+        }
+
+    def validate_plan(self, plan: Plan) -> None:
+        if not plan.is_tuned:
+            raise ConfigError(f"algorithm {self.name!r} needs DP-SGD", hint='remove it, and set privacy.tune = "auto"')
+
+    def uploads(self, layout: Layout) -> tuple[Extra, ...]:
+        size = count_statistics(find_structure(layout))
+        return (
+            Extra(STATISTICS, size, "differentially private statistics of its gradients", noised=True),
+            Extra(NOISE, 2, "the level of its noise, which follows from its number of records", noised=True),
+        )
+
+    def downloads(self, layout: Layout) -> tuple[Extra, ...]:
+        structure = find_structure(layout)
+        size = 2 * len(structure.groups) + sum(layer.width for layer in structure.layers)
+        return (Extra(SETTINGS, size, "the clip norms, the step lengths and the mean inputs of up to two layers"),)
+
+    def finish(self, site: SiteRound, trained: Model) -> Contribution:
+        if STATISTICS not in site.task_extras:
+            raise ConfigError(
+                f'task {site.task.name!r} does not support privacy.tune = "auto"',
+                hint="use a TorchTask, or remove that key and set [training] and privacy.clip_norm",
+            )
+        return Contribution(trained, site.task_extras)
+
+    def broadcast(self, state: Tensors) -> Tensors:
+        return {SETTINGS: state[SETTINGS]}
+
+    def update(self, state: Tensors, round: ServerRound) -> tuple[Vector, Tensors]:
+        if round.layout is None:
+            raise ConfigError(f"algorithm {self.name!r} needs the model's layout")
+        if state and round.number not in list_measured_rounds(self.rounds):
+            return round.update_D, state
+        structure = find_structure(round.layout)
+        measurement_noise, training_noise = (max(float(value), 1e-12) for value in round.extras[NOISE])
+        scales = estimate_scales(
+            structure,
+            _read_scales(structure, state) if state else None,
+            round.extras[STATISTICS].astype(np.float64),
+            measurement_noise / math.sqrt(max(self.min_sites, len(round.sites))),
+        )
+        body = _measure_body(structure, round.layout, round.received_D)
+        body = Body(body.size, float(state["body"][0])) if state else body
+        noise = training_noise / math.sqrt(len(round.sites))
+        groups = self._apply_plan(structure, choose_settings(structure, scales.norms, noise, body), round.training)
+        if not state:
+            self._report(structure, groups, noise, round)
+        settings = [value for one in groups.values() for value in (one.clip_norm, one.step)]
+        return round.update_D, {
+            SETTINGS: np.concatenate([settings, *scales.centres.values()]).astype(np.float32),
+            "norms": np.array([scales.norms[name] for name in list_norms(structure)], np.float32),
+            "body": np.array([body.norm], np.float32),
+        }
+
+    def _apply_plan(
+        self, structure: Structure, chosen: Mapping[str, GroupSettings], training: LocalTraining
+    ) -> dict[str, GroupSettings]:
+        """Replace the chosen values by those that the plan sets."""
+        groups = {}
+        for group, fraction in divide_sensitivity(structure).items():
+            clip_norm = _bound_clip_norm(fraction * self.clip_norm or chosen[group].clip_norm)
+            step = self.learning_rate * clip_norm or chosen[group].step * (1 - training.momentum)
+            groups[group] = GroupSettings(clip_norm, step)
+        return groups
+
+    def _report(
+        self, structure: Structure, groups: Mapping[str, GroupSettings], noise: float, round: ServerRound
+    ) -> None:
+        """Show the first settings, and say if the noise is too large for the model, or allows more steps."""
+        text, tensors = _describe_settings(groups), round.layout.of(Role.TRAINABLE) if round.layout else ()
+        # A noisy body barely moves, so a pretrained model fails only if its head does.
+        needed = structure.groups["head"] if structure.head and structure.has_frozen_part else None
+        size = sum(tensor.size for tensor in tensors if needed is None or tensor.name in needed)
+        num_steps = (round.training.steps or round.training.epochs or 1) * (self.rounds - 1)
+        relative = noise / num_steps * math.sqrt(size)
+        if relative > DROWNED:
+            round.notify(
+                f"the noise will drown the gradients: averaged over the run, it is {relative:.1f} times as long as a "
+                "clipped gradient. Train fewer parameters, such as only a head on a frozen encoder, add records, "
+                'raise target_epsilon, or set privacy.noise = "shared".'
+            )
+        elif relative < NOISELESS and structure.body:
+            text += " The noise is low for this model, so more training.steps are likely to improve it."
+        round.inform(text)
+
+
+def list_measured_rounds(rounds: int) -> list[int]:
+    """Return the rounds that estimate statistics: 1, 2, 3, 5, 9 and so on, but not the last."""
+    return [1, *(number for power in range(6) if (number := 1 + 2**power) < rounds)]
+
+
+def read_tuning(structure: Structure, broadcast: Tensors) -> Tuning:
+    """Return the settings that the server sent. Raise ConfigError if it sent none."""
+    if SETTINGS not in broadcast:
+        raise ConfigError('the server sent no settings for privacy.tune = "auto"', hint="submit the plan again")
+    pairs, centres = _split_settings(structure, broadcast[SETTINGS])
+    groups = {
+        group: GroupSettings(_bound_clip_norm(float(clip_norm)), float(step))
+        for group, (clip_norm, step) in zip(structure.groups, pairs, strict=True)
+    }
+    return Tuning(groups, centres)
+
+
+def _split_settings(structure: Structure, values: Vector) -> tuple[Vector, dict[Layer, Vector]]:
+    sizes = [2 * len(structure.groups), *(layer.width for layer in structure.layers)]
+    pairs, *centres = np.split(values, np.cumsum(sizes)[:-1])
+    return pairs.reshape(-1, 2), dict(zip(structure.layers, centres, strict=True))
+
+
+def _read_scales(structure: Structure, state: Tensors) -> Scales:
+    centres = {layer: one.astype(np.float64) for layer, one in _split_settings(structure, state[SETTINGS])[1].items()}
+    return Scales(centres, dict(zip(list_norms(structure), state["norms"].tolist(), strict=True)))
+
+
+def _bound_clip_norm(clip_norm: float) -> float:
+    return min(max(clip_norm, MIN_CLIP_NORM), MAX_CLIP_NORM)
+
+
+def _measure_body(structure: Structure, layout: Layout, weights_D: Vector) -> Body:
+    """Return the body's size and norm. Matrices that are all zero count like a random one, as frozen-A LoRA needs."""
+    names, start, size, squared, if_random = set(structure.body), 0, 0, 0.0, 0.0
+    for tensor in layout.of(Role.TRAINABLE):
+        if tensor.name in names:
+            size += tensor.size
+            squared += float(np.linalg.norm(weights_D[start : start + tensor.size])) ** 2
+            if_random += min(tensor.shape, default=1) / 3
+        start += tensor.size
+    return Body(size, math.sqrt(squared or if_random))
+
+
+def _describe_settings(groups: Mapping[str, GroupSettings]) -> str:
+    names = {"body": "the body", "head": "the head's weight", "bias": "its bias"}
+    parts = [
+        f"{one.clip_norm:.3g} and {one.step / one.clip_norm:.3g} for {names[group]}" for group, one in groups.items()
+    ]
+    return f"The clip norm and the learning rate start at {', '.join(parts)}. Later estimates adjust them."

@@ -1,0 +1,79 @@
+"""The formulas that turn a task's scales and its noise into clip norms and step lengths.
+
+Each group of tensors moves by its *step length* times the noisy mean of its clipped gradients, in units of its clip
+norm. A step of length loss / gradient norm would remove one record's loss to first order, so that ratio is the unit in
+which a step is bounded. The scales of the features and of the loss then cancel. See docs/design/private-tuning.md.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from .structure import Structure
+
+# Shares of the squared sensitivity. The head's weight has the rest.
+BIAS_SHARE = 0.11
+BODY_SHARE, ADAPTER_SHARE = 0.5, 0.2
+
+CLIP_FACTOR = 0.7  # of the typical initial gradient norm
+BIAS_CLIP_FACTOR = 2.2  # of the typical initial error: a binary log loss is then never clipped
+NOISE_TOLERANCE = 0.7  # how far the noise of all steps may move a record's loss, relative to the initial loss
+BIAS_NOISE_TOLERANCE = 0.5
+LONGEST_STEP, LONGEST_BIAS_STEP = 8.0, 2.2  # gradient descent oscillates with longer ones
+
+# Beyond these multiples of the body's norm, its gradient no longer predicts the loss.
+BODY_STEP, BODY_NOISE = 0.3, 2.0
+LEAST_GROWING_INPUT = 3.0  # the norm that a head's input is assumed to reach if the body trains from scratch
+
+
+@dataclass(frozen=True, slots=True)
+class GroupSettings:
+    """A group's bound on a record's gradient, and the length of its steps."""
+
+    clip_norm: float
+    step: float
+
+
+@dataclass(frozen=True, slots=True)
+class Body:
+    """The number of values in the body, and the norm against which its steps are measured."""
+
+    size: int
+    norm: float
+
+
+def divide_sensitivity(structure: Structure) -> dict[str, float]:
+    """Return each group's bound as a fraction of the total one. The squares add up to 1."""
+    if structure.head is None:
+        return {"body": 1.0}
+    body = 0.0 if not structure.body else ADAPTER_SHARE if structure.has_frozen_part else BODY_SHARE
+    squares = {"body": (1 - BIAS_SHARE) * body, "head": (1 - BIAS_SHARE) * (1 - body), "bias": BIAS_SHARE}
+    return {group: math.sqrt(squares[group]) for group in structure.groups}
+
+
+def choose_settings(
+    structure: Structure, norms: Mapping[str, float], noise: float, body: Body
+) -> dict[str, GroupSettings]:
+    """Return the settings of each group.
+
+    Args:
+        norms: The typical norms, as in ``Scales``.
+        noise: The standard deviation of the noise in the sum of all steps' mean gradients, in units of the clip norm.
+    """
+    error, loss, settings = norms["error"], norms["loss"], {}
+    for group, fraction in divide_sensitivity(structure).items():
+        own_noise = noise / fraction
+        if group == "bias":
+            length = min(LONGEST_BIAS_STEP, BIAS_NOISE_TOLERANCE / own_noise)
+            settings[group] = GroupSettings(BIAS_CLIP_FACTOR * error, length * loss / error)
+            continue
+        gradient_norm = error * norms[group]
+        step = min(LONGEST_STEP, NOISE_TOLERANCE / own_noise) * loss / gradient_norm
+        if group == "body":
+            step = min(step, BODY_STEP * body.norm, BODY_NOISE * body.norm / (own_noise * math.sqrt(body.size)))
+        elif structure.body and not structure.has_frozen_part:
+            step *= min(1.0, norms[group] / LEAST_GROWING_INPUT)
+        settings[group] = GroupSettings(CLIP_FACTOR * gradient_norm, step)
+    return settings

@@ -1,0 +1,157 @@
+"""The statistics that sites estimate privately, and the scales of a task that follow from them.
+
+Each record contributes one vector of norm at most 1. It holds the direction of each centred layer's input, and
+histograms of a few norms. A layer's *error* is the gradient of its bias.
+
+Shape suffixes: I inputs of a layer, H bins, S all statistics.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from .structure import Layer, Structure
+
+Floats = npt.NDArray[np.float64]
+
+_OCTAVES_H = np.arange(-24.0, 25.0)  # the centres of a histogram's bins, as powers of two
+_CANDIDATES = np.arange(-23.0, 23.0, 1 / 32)
+_BIN_WIDTH = 0.8  # standard deviation of a record's bump in a histogram, in octaves
+_FIRST_SPREAD, _LATER_SPREAD = 4.0, 1.0  # of the prior of a histogram's mode, in octaves
+_SHIFT_SHARE = 0.5  # of a record's squared norm; the histograms share the rest
+_CENTRING_ERROR = 0.1  # relative error of a shift, apart from its noise
+
+# The norms that are estimated, with the values expected before any measurement.
+_EXPECTED = {
+    "body": 4.0,  # of the body's centred gradient, divided by the head's error
+    "first": 4.0,  # the same, divided by the first layer's error
+    "head": 4.0,  # of the head's centred gradient, divided by its error: the norm of its input
+    "error": 1.0,  # of the head's error
+    "loss": 1.0,
+}
+_INITIAL_ONLY = ("error", "loss")  # they set the units of the loss, which do not change as the model learns
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Scales:
+    """The estimates after a measurement: the mean inputs of the centred layers, and the typical norms by name."""
+
+    centres: Mapping[Layer, Floats]
+    norms: Mapping[str, float]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RecordGradient:
+    """A summary of one record's gradient, taken with the current centres.
+
+    Attributes:
+        loss: The record's loss.
+        norms: The norm of each group's gradient.
+        errors: The norm of each centred layer's error.
+        inputs: Each such layer's centred input. A layer that is not used is missing from both.
+    """
+
+    loss: float
+    norms: Mapping[str, float]
+    errors: Mapping[Layer, float]
+    inputs: Mapping[Layer, Floats]
+
+
+def count_statistics(structure: Structure) -> int:
+    """Return the length of a record's vector."""
+    return sum(layer.width for layer in structure.layers) + len(list_norms(structure)) * len(_OCTAVES_H)
+
+
+def list_norms(structure: Structure) -> list[str]:
+    """Return the names of the norms that are estimated for a model."""
+    has = {"body": structure.body, "first": structure.first, "head": structure.head, "error": structure.head}
+    return [name for name in _EXPECTED if has.get(name, True)]
+
+
+def encode_record(structure: Structure, record: RecordGradient, *, initial: bool) -> Floats:
+    """Return a record's statistics, whose norm is at most 1 whatever the record. ``initial`` marks the first round."""
+    head, first = structure.head, structure.first
+    error, loss, body = record.norms.get("bias", 1.0), abs(record.loss), record.norms.get("body", 0.0)
+    with np.errstate(all="ignore"):
+        norms = {"body": np.divide(body, error), "head": np.divide(record.norms.get("head", 0.0), error)}
+        if first in record.errors:
+            norms["first"] = np.divide(body, record.errors[first])
+        shifts = {layer: one_I / norms["head" if layer == head else "first"] for layer, one_I in record.inputs.items()}
+    if head is not None and loss > 0 and 0.9 < error / -math.expm1(-loss) < 1.45:
+        # This is a log loss. Records that the model already predicts well would understate the others' errors.
+        error, loss = max(error, 0.5), max(loss, math.log(2))
+    if initial:
+        norms |= {"error": error, "loss": loss}
+    shift_weight, histogram_weight = _weigh_blocks(structure, initial=initial)
+    blocks = [shift_weight * _clip(shifts.get(layer, np.zeros(layer.width))) for layer in structure.layers]
+    blocks += [histogram_weight * _encode_norm(norms.get(name, 0.0)) for name in list_norms(structure)]
+    return np.concatenate(blocks)
+
+
+def estimate_scales(structure: Structure, before: Scales | None, mean_S: Floats, deviation: float) -> Scales:
+    """Update the estimates from the mean of the records' statistics, whose noise has this standard deviation."""
+    shift_weight, histogram_weight = _weigh_blocks(structure, initial=before is None)
+    *shifts, rest = np.split(mean_S, np.cumsum([layer.width for layer in structure.layers], dtype=int))
+    norms = dict(before.norms if before else _EXPECTED)
+    for name, histogram_H in zip(list_norms(structure), rest.reshape(-1, len(_OCTAVES_H)), strict=True):
+        if before is None or name not in _INITIAL_ONLY:
+            spread = _LATER_SPREAD if before else _FIRST_SPREAD
+            norms[name] = _find_mode(histogram_H / histogram_weight, deviation / histogram_weight, norms[name], spread)
+    centres = {}
+    for layer, noisy_I in zip(structure.layers, shifts, strict=True):
+        names = ("head",) if layer is structure.head else ("first", "body")
+        shift_I = _shrink(noisy_I / shift_weight, deviation / shift_weight)
+        centres[layer] = norms[names[0]] * shift_I + (before.centres[layer] if before else 0.0)
+        # The norms were measured around the old centre. Predict them around the new one.
+        length = float(np.linalg.norm(shift_I))
+        uncertainty = length * (_CENTRING_ERROR**2 + 2 * deviation / shift_weight)
+        for name in names:
+            norms[name] *= math.sqrt(min(1.0, max(0.0, 1 - length**2) + uncertainty))
+    return Scales(centres, norms if structure.head else norms | {"error": 1.0})
+
+
+def _weigh_blocks(structure: Structure, *, initial: bool) -> tuple[float, float]:
+    """Return the bound on the norm of each of a record's shifts, and that on each of its histograms."""
+    share = _SHIFT_SHARE if structure.layers else 0.0
+    num_histograms = sum(initial or name not in _INITIAL_ONLY for name in list_norms(structure))
+    return math.sqrt(share / max(1, len(structure.layers))), math.sqrt((1 - share) / num_histograms)
+
+
+def _clip(values_I: Floats) -> Floats:
+    with np.errstate(over="ignore"):
+        norm = float(np.linalg.norm(values_I))
+    return values_I / max(1.0, norm) if math.isfinite(norm) else np.zeros(len(values_I))
+
+
+def _encode_norm(norm: float) -> Floats:
+    """Return a bump of norm 1 around a positive value, or zeros for any other."""
+    if not 0 < norm < math.inf:
+        return np.zeros(len(_OCTAVES_H))
+    return np.ravel(_make_bumps(np.array([min(max(math.log2(norm), _OCTAVES_H[0]), _OCTAVES_H[-1])])))
+
+
+def _make_bumps(octaves: Floats) -> Floats:
+    bumps = np.exp(-0.5 * ((octaves[:, None] - _OCTAVES_H) / _BIN_WIDTH) ** 2)
+    return np.asarray(bumps / np.linalg.norm(bumps, axis=1, keepdims=True))
+
+
+def _find_mode(histogram_H: Floats, deviation: float, expected: float, spread: float) -> float:
+    """Return the posterior mean of a histogram's mode. If the noise hides the mode, that is about ``expected``."""
+    likelihood = _make_bumps(_CANDIDATES) @ histogram_H / max(deviation, 1e-3) ** 2
+    # The records spread over several bins, so the peak is lower than one bump.
+    scores = 0.7 * likelihood - 0.5 * ((_CANDIDATES - math.log2(expected)) / spread) ** 2
+    weights = np.exp(scores - scores.max())
+    return float(2 ** (weights @ _CANDIDATES / weights.sum()))
+
+
+def _shrink(noisy_I: Floats, deviation: float) -> Floats:
+    """Return the James-Stein estimate, or zeros if the vector is not clearly longer than its noise."""
+    squared, width = float(noisy_I @ noisy_I), len(noisy_I)
+    if squared <= deviation**2 * (width + 3 * math.sqrt(2 * width)):
+        return np.zeros(width)
+    return _clip(noisy_I * (1 - width * deviation**2 / squared))

@@ -1,0 +1,1 @@
+"""A site's part of ``privacy.tune = "auto"``: measuring statistics, and training with the chosen settings."""

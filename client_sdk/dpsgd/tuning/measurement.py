@@ -1,0 +1,109 @@
+"""The statistics of a site's records, released by the Gaussian mechanism like one step of DP-SGD.
+
+Shape suffixes: B privacy units, I inputs and O outputs of a layer, S statistics.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ....algorithms.interface import Vector
+from ....algorithms.tuning.statistics import RecordGradient, count_statistics, encode_record
+from ....algorithms.tuning.structure import Layer, Structure
+from ....privacy.events import PoissonSampledGaussian
+from ....privacy.mechanisms.gaussian import deviation
+from ..clipper import Clipper, trainable_parameters
+from ..clipping import ClipBound, ClippedSums, full_precision
+from ..mechanism import GaussianNoise
+from ..per_sample_gradients import DenseGradient, PerSampleGradient
+from ..step import DpSgd
+
+_LOSS, _SUM = "a record's loss", "statistics of the records"  # the spaces set them apart from parameter names
+_MAX_VALUES = 1 << 24  # of the centred layers' per-sample gradients in one forward pass
+
+
+def measure(
+    training: DpSgd, event: PoissonSampledGaussian, structure: Structure, centred: Collection[Layer], *, initial: bool
+) -> Vector:
+    """Return the noisy mean statistics of a Poisson sample, at the current weights and centres.
+
+    Args:
+        training: The round's DP-SGD, whose data, clipper and privacy units are used.
+        event: The noise and sampling rate that were charged to the ledger.
+        centred: The layers whose inputs are measured.
+        initial: Whether this is the run's first measurement.
+    """
+    expected = event.sampling_probability * training.terms.num_examples
+    parameters = trainable_parameters(training.module)
+    at_once = max(1, _MAX_VALUES // (1 + sum(parameters[layer.weight].numel() for layer in centred)))
+    method = replace(
+        training,
+        clipper=_StatisticsClipper(training.clipper, structure, centred, initial),
+        at_once=min(at_once, training.at_once or at_once),
+        noise=GaussianNoise(),
+        scales_loss=False,
+    )
+    zeros_S = torch.zeros(count_statistics(structure), dtype=torch.float64)
+    sum_S = method.sum_one_sample(event.sampling_probability, {_SUM: zeros_S})[_SUM]
+    noisy_S = method.noise.add(sum_S, deviation(event.noise_multiplier, 1.0, len(sum_S)), step=0, name=_SUM)
+    return np.asarray(noisy_S.numpy() / expected, np.float32)
+
+
+@dataclass(frozen=True, slots=True)
+class _StatisticsClipper:
+    """A clipper that sums each unit's statistics, whose norm is at most 1, instead of its clipped gradient."""
+
+    clipper: Clipper
+    structure: Structure
+    centred: Collection[Layer]
+    initial: bool
+
+    def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
+        return self.clip(self.capture(losses, size), size, bound)
+
+    def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
+        """Return the gradients, and the losses like one more gradient, so that a person's are averaged too."""
+        kept = []
+
+        def keep() -> Tensor:
+            kept.append(losses())
+            return kept[-1]
+
+        gradients = self.clipper.capture(keep, size)
+        return {**gradients, _LOSS: DenseGradient(kept[-1].detach().float().reshape(size, 1))}
+
+    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, _bound: ClipBound) -> ClippedSums:
+        sum_S = np.zeros(count_statistics(self.structure))
+        for record in self._summarise(gradients, size) if _LOSS in gradients else ():
+            sum_S += encode_record(self.structure, record, initial=self.initial)
+        return ClippedSums({_SUM: torch.from_numpy(sum_S)}, torch.empty(0))
+
+    def _summarise(self, gradients: Mapping[str, PerSampleGradient], size: int) -> list[RecordGradient]:
+        losses_B = gradients[_LOSS].materialise()[:, 0]
+        errors, inputs = {}, {}
+        with torch.no_grad(), full_precision(losses_B.device):
+            norms = {}
+            for group, names in self.structure.groups.items():
+                squares = (gradients[name].squared_norms() for name in names if name in gradients)
+                norms[group] = sum(squares, torch.zeros_like(losses_B)).sqrt().tolist()
+            for layer in self.centred:
+                if layer.weight in gradients and layer.bias in gradients:
+                    # The weight's gradient is the outer product of the error and the input.
+                    error_BO, weight_BOI = gradients[layer.bias].materialise(), gradients[layer.weight].materialise()
+                    error_B = error_BO.norm(dim=1)
+                    input_BI = torch.einsum("bo,boi->bi", error_BO / error_B[:, None], weight_BOI) / error_B[:, None]
+                    errors[layer], inputs[layer] = error_B.tolist(), input_BI.cpu().double().numpy()
+        return [
+            RecordGradient(
+                loss,
+                {group: values[row] for group, values in norms.items()},
+                {layer: values[row] for layer, values in errors.items()},
+                {layer: values[row] for layer, values in inputs.items()},
+            )
+            for row, loss in enumerate(losses_B[:size].tolist())
+        ]

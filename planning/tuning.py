@@ -1,0 +1,96 @@
+"""The plans with automatic DP-SGD settings (``privacy.tune = "auto"``), and warnings about those without."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+from ..algorithms.tuning.algorithm import AutoTune
+from ..core.conflict import Conflict
+from ..core.notice import Notice
+from ..core.parameters import STATISTICS
+from ..models.layout import Layout
+from ..plan import AlgorithmPlan, FedAvg, LocalTraining, Plan
+
+_BY_HAND = "remove privacy.tune and set [training] and privacy.clip_norm"
+_USE_AUTO = 'Set privacy.tune = "auto", and remove [training] and privacy.clip_norm.'
+_SMALL_BATCH = 64
+
+
+def add_tuning_algorithm(plan: Plan) -> Plan:
+    """Give a tuned plan the algorithm that carries its statistics."""
+    if not plan.is_tuned or plan.algorithm is not None:
+        return plan
+    return plan.model_copy(update={"algorithm": AlgorithmPlan(name=AutoTune.name)})
+
+
+def list_tuning_conflicts(plan: Plan) -> Iterator[Conflict]:
+    """Refuse the settings under which the statistics cannot be shared, or the formulas do not hold."""
+    privacy = plan.example_privacy
+    if privacy is None or not plan.is_tuned:
+        return
+    has_other_optimizer = plan.training.optimizer != "sgd" or not isinstance(plan.server_optimizer, FedAvg)
+    algorithm = plan.algorithm.name if plan.algorithm else AutoTune.name
+    checks = {
+        "rounds": (plan.rounds < 2, "the first round only estimates statistics", "set rounds to 2 or more"),
+        "coordinator": (
+            plan.coordinator != "synchronous",
+            "all sites must use the same statistics in a round",
+            f'set coordinator = "synchronous", or {_BY_HAND}',
+        ),
+        "algorithm": (
+            algorithm != AutoTune.name,
+            "the plan cannot have an [algorithm]",
+            "set training.proximal_mu instead" if algorithm == "fedprox" else f"remove it, or {_BY_HAND}",
+        ),
+        "clipping": (privacy.clipping != "flat", "foedus chooses how to clip", "remove privacy.clipping"),
+        "optimizer": (
+            has_other_optimizer and privacy.tunes("learning_rate"),
+            "the learning rate is chosen for SGD and FedAvg",
+            "remove training.optimizer and [server_optimizer], or set training.learning_rate",
+        ),
+    }
+    for rule, (unsupported, reason, fix) in checks.items():
+        if unsupported:
+            yield Conflict(f"tuning/{rule}", f'with privacy.tune = "auto", {reason}', fix)
+
+
+def describe_tuning(plan: Plan) -> Iterator[Notice]:
+    """State what is chosen automatically."""
+    privacy, training = plan.example_privacy, plan.training
+    if privacy is None or not plan.is_tuned:
+        return
+    length = f"{training.steps} step{'s' * (training.steps != 1)}" if training.steps else f"{training.epochs} epochs"
+    sentences = [
+        "Round 1 only estimates statistics of the gradients, within the plan's ε.",
+        f"Each later round takes {length}, with a {training.schedule} schedule.",
+    ]
+    if privacy.tunes("batch_size"):
+        sentences.append("Each site derives its batch size from its number of records.")
+    if chosen := [key.replace("_", " ") for key in ("clip_norm", "learning_rate") if privacy.tunes(key)]:
+        sentences.append(f"The run shows the {' and the '.join(chosen)} once they are estimated.")
+    yield Notice("dp_sgd_tuning", " ".join(sentences), "info")
+
+
+def check_hand_tuning(plan: Plan, num_sites: int, layout: Layout | None) -> Iterator[Notice]:
+    """Warn of DP-SGD with settings that were left as they are without privacy, or whose noise drowns the gradients."""
+    privacy, training = plan.example_privacy, plan.training
+    if privacy is None or plan.is_tuned or STATISTICS in training.parameters:  # a tabular plan has its own recipe
+        return
+    if layout and num_sites and privacy.noise_multiplier and training.steps:
+        averaged = training.steps * plan.rounds * num_sites ** (2 if plan.shares_noise else 1)
+        relative = privacy.noise_multiplier * math.sqrt(layout.num_trainable / averaged) / training.batch_size
+        if relative > 1:
+            text = (
+                f"The noise of DP-SGD will drown the gradients: averaged over the run, it is at least {relative:.1f} "
+                "times as long as a clipped gradient. Raise training.batch_size, or train fewer parameters."
+            )
+            yield Notice("dp_sgd_noise_dominates", text)
+            return
+    has_default_rate = training.learning_rate == LocalTraining.model_fields["learning_rate"].default
+    if privacy.target_epsilon and (training.batch_size <= _SMALL_BATCH or has_default_rate):
+        text = (
+            f"DP-SGD needs large batches and its own learning rate. With batch_size = {training.batch_size} and "
+            f"learning_rate = {training.learning_rate:g}, the run may spend its ε and learn little. {_USE_AUTO}"
+        )
+        yield Notice("dp_sgd_untuned", text)
