@@ -52,6 +52,12 @@ def disable_thread_cache(environment: Mapping[str, str]) -> dict[str, str]:
     return {**environment, "GLIBC_TUNABLES": ":".join(filter(None, settings))}
 
 
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether an error of Python or PyTorch reports a lack of host or device memory."""
+    kind = type(error).__name__
+    return isinstance(error, MemoryError) or kind == "OutOfMemoryError" or "can't allocate memory" in str(error)
+
+
 def trim_heap() -> None:
     """Return free heap memory to the operating system."""
     with suppress(AttributeError, OSError):

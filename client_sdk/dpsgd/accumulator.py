@@ -2,34 +2,44 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+import traceback
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ..training.batch_types import map_batch
+from ...core.memory import is_out_of_memory
+from ..training.loading import Batches, Load
+from ..training.schedule import Indices
 from .clipping import ClipBound, ClippedSums
+from .failures import FailureLog
 from .hooks import UnbatchableError
 from .losses import Losses
 from .model_state import ModelState, frozen_statistics
 from .sampling import MicroBatch
 
+Retry = Callable[[MicroBatch, Exception], Iterable[MicroBatch]]
 
-def split_examples(part: MicroBatch) -> list[MicroBatch]:
-    """Split a micro-batch into single examples, whose seeds are as secret as its own."""
-    if part.size <= 1:
-        return [part]
 
-    def row(index: int, leaf: object) -> object:
-        return leaf[index : index + 1] if isinstance(leaf, Tensor) else leaf
+def retry_in_parts(
+    list_loads: Callable[[Indices], Sequence[Load[list[MicroBatch]]]],
+    data: Batches,
+    failures: FailureLog,
+    part: MicroBatch,
+    error: Exception,
+) -> Iterator[MicroBatch]:
+    """Yield smaller micro-batches with the examples of one that raised. A single example is logged and dropped.
 
-    seeds = [int.from_bytes(hashlib.sha256(f"{part.seed}/{index}".encode()).digest()) for index in range(part.size)]
-    return [
-        MicroBatch(map_batch(partial(row, index), part.batch), 1, seed, part.members[index : index + 1])
-        for index, seed in enumerate(seeds)
-    ]
+    The examples are loaded again, because the failed pass may have changed its input.
+    """
+    if part.size == 1:
+        failures.add(part, error)
+        return
+    # Halving finds a faulty example in a few passes, whereas no batch size suits an unbatchable model.
+    pieces = np.array_split(np.array(part.members), part.size if isinstance(error, UnbatchableError) else 2)
+    for parts in failures.drop_unloaded(load(data) for piece in pieces for load in list_loads(piece)):
+        yield from parts
 
 
 def accumulate(
@@ -39,13 +49,14 @@ def accumulate(
     parts: Iterable[MicroBatch],
     clip: Callable[[MicroBatch, ClipBound], ClippedSums],
     bound: ClipBound,
+    retry: Retry,
     *,
     writes_frozen: bool = True,
-    split: Callable[[MicroBatch], Iterable[MicroBatch]] = split_examples,
 ) -> tuple[dict[str, Tensor], Tensor]:
     """Clip every micro-batch starting from the same model state.
 
-    A micro-batch whose gradients cannot be attributed to its examples is ``split`` and clipped again.
+    A micro-batch that raises adds nothing, and is replaced by the smaller ones that ``retry`` returns. Only a lack of
+    memory ends the step, since it could otherwise turn every example into zero.
 
     Returns:
         The sums, shaped like ``parameters``, and the number of gradients that were within the bound. Both stay on the
@@ -62,8 +73,15 @@ def accumulate(
     def add(part: MicroBatch) -> None:
         try:
             clipped = clip(part, bound)
-        finally:
+        except Exception as error:
+            if is_out_of_memory(error) or not part.members:  # a part without members runs none of the task's code
+                raise
+            traceback.clear_frames(error.__traceback__)  # frees the activations
             state.restore()
+            for smaller in retry(part, error):
+                add(smaller)
+            return
+        state.restore()
         within.add_((clipped.norms_B[: part.size] <= bound.clip_norm).sum())  # norms_B: one norm per example
         for name, value in clipped.sums.items():
             sums[name] += value
@@ -71,10 +89,6 @@ def accumulate(
     with frozen_statistics(model):
         state = ModelState(model, losses.loss, losses.example_losses, writes_frozen=writes_frozen)
         for part in parts:
-            try:
-                add(part)
-            except UnbatchableError:
-                for single in split(part):
-                    add(single)
+            add(part)
         state.verify()
     return sums, within

@@ -2,14 +2,15 @@
 
 The probe runs the model that is about to be trained, so it needs no second copy and sees the effects of sharding. Its
 trainable weights are random meanwhile: the server could choose weights that hide a fault, and a zero matrix, such as
-LoRA's initial B, hides every layer before it.
+LoRA's initial B, hides every layer before it. An example that raises is passed over, as it is in training.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
+from itertools import dropwhile, islice
 from typing import Any
 
 import torch
@@ -17,6 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from ...core.memory import is_out_of_memory
 from ...errors import ConfigError
 from ..training.batch_types import map_batch, to_device
 from ..training.conversion import HALF
@@ -83,7 +85,7 @@ def open_probe(runner: Runner, data: Batches, losses: Losses, limit: int | None)
         try:
             _randomize(parameters, data.device)
             probe = Probe(runner, data, losses, limit)
-            if not probe.runs():  # some parameters have a domain, as a standard deviation does
+            if not probe.is_usable:  # some parameters have a domain, as a standard deviation does
                 restore()
                 probe = Probe(runner, data, losses, limit)
             yield probe
@@ -106,31 +108,26 @@ class Probe:
 
     Attributes:
         state: the snapshot to which the model returns after each pass.
-        writes_frozen: whether ``find_written_state`` saw a frozen parameter change.
+        writes_frozen: whether the forward pass may write frozen parameters, as far as ``find_written_state`` saw.
+        is_usable: whether an example has a finite loss. The checks need one.
     """
 
     def __init__(self, runner: Runner, data: Batches, losses: Losses, limit: int | None) -> None:
         self._runner, self._data, self._losses = runner, data, losses
         self.state = ModelState(runner.model, losses.loss, losses.example_losses)
         self._limit = limit or _SAMPLED
-        total, count = len(data.examples), min(_SAMPLED, len(data.examples))
-        self._examples = [read_example(data.examples, place * total // count) for place in range(count)]
         self._noiseless = Noiseless()
-        self.writes_frozen = False
-
-    def runs(self) -> bool:
-        """Return whether an example has a finite loss."""
-        try:
-            failed = not math.isfinite(self._evaluate(self._examples[:1]))
-        except Exception:  # noqa: BLE001  (a fault that is not due to the weights is raised by the next check)
-            failed = True
-        return not self._runner.any(failed)
+        loaded = [self._read(index) for index in _spread(range(len(data.examples)), _SAMPLED)]
+        examples = [found[0] for found in loaded if not runner.any(not found)]
+        self._examples = list(dropwhile(lambda one: runner.any(not math.isfinite(self._evaluate([one]))), examples))
+        self.is_usable = bool(self._examples)
+        self.writes_frozen = not self.is_usable
 
     def find_written_state(self) -> list[str]:
         """Name the model state that a forward pass changes."""
         batch = self._collate(self._examples[:1])
         try:
-            with self._runner.context(0, self._data.device):
+            with _IgnoreErrors(), self._runner.context(0, self._data.device):
                 self._runner.forward(self._losses, to_device(batch, self._data.device), 1)
             self.writes_frozen = self.state.has_frozen_changes()
             return self.state.list_changes()
@@ -150,12 +147,14 @@ class Probe:
     def loss_depends_on_batch(self) -> bool:
         """Return whether the mean loss of a batch differs from the mean of its examples' own losses."""
         examples = _spread(self._examples, min(_LOSS_BATCH_SIZE, self._limit))
-        alone = sum(self._evaluate([example]) for example in examples)
-        try:
+        alone, together = sum(self._evaluate([example]) for example in examples), math.nan
+        with suppress(Exception):  # one example at a time needs no memory for a batch
             together = self._evaluate(examples)
-        except Exception:  # noqa: BLE001  (training one example at a time does not need batches to work)
-            return False
         return self._differ(alone, together)
+
+    def require_clippable(self) -> None:
+        """Raise ConfigError if the batched clipper does not even support one example."""
+        next(self._clip_each([self._collate([example]) for example in self._examples]), None)
 
     def find_batching_obstacle(self) -> str | None:
         """Return the reason why clipping a batch would differ from clipping its examples one at a time, if any.
@@ -164,16 +163,18 @@ class Probe:
             ConfigError: the batched clipper does not even support one example.
         """
         size = min(_GRADIENT_BATCH_SIZE, self._limit)
-        singles = _spread(max(group_by_shape([self._collate([e]) for e in self._examples]), key=len), size)
-        singles = (singles * size)[:size]
-        alone = self._clip(singles[:1]).sums
+        largest = max(group_by_shape([self._collate([e]) for e in self._examples]), key=len)
+        candidates = [largest[index] for index in spread_indices(len(largest), size)]
+        singles, alone = [], dict[str, Tensor]()
+        for single, clipped in islice(self._clip_each(candidates * size), size):
+            singles.append(single)
+            alone = {name: value + alone.get(name, 0) for name, value in clipped.sums.items()}
+        if len(singles) < size:
+            return "the task raises on the examples that were tried"
         if size == 1:
             return None
         if len(group_by_shape(singles)) > 1:
             return "the collate function returns values other than tensors with one row per example"
-        for single in singles[1:]:
-            for name, value in self._clip([single]).sums.items():
-                alone[name] += value
         try:
             together = self._clip(singles).sums
             # A second batch size exposes a dimension whose length merely equals the first.
@@ -194,6 +195,28 @@ class Probe:
         tf32 = self._data.device.type == "cuda"  # cuDNN's default for convolutions
         return 0.1 if self._noiseless.saw_half else 0.03 if tf32 else 0.01
 
+    def _read(self, index: int) -> list[Any]:
+        """Return a list with the example, or an empty one if it cannot be read and collated."""
+        with _IgnoreErrors():
+            self._collate(examples := [read_example(self._data.examples, index)])
+            return examples
+        return []
+
+    def _clip_each(self, singles: Sequence[Any]) -> Iterator[tuple[Any, ClippedSums]]:
+        """Yield the examples that do not raise, with their gradients. If none is left, raise their ConfigError."""
+        refusals: list[ConfigError] = []
+        for single in singles:
+            clipped = None
+            with _IgnoreErrors():
+                try:
+                    clipped = self._clip([single])
+                except ConfigError as error:
+                    refusals.append(error)
+            if not self._runner.any(clipped is None) and clipped is not None:
+                yield single, clipped
+        if len(refusals) == len(singles):
+            raise refusals[0]
+
     def _clip(self, singles: Sequence[Any], *, first_only: bool = False) -> ClippedSums:
         copied = map_batch(lambda leaf: leaf.clone() if isinstance(leaf, Tensor) else leaf, concatenate(singles))
         batch, size = to_device(copied, self._data.device), len(singles)
@@ -206,9 +229,12 @@ class Probe:
             return self._runner.build_clipper(self._runner.model)(losses, size, _NORMALIZED)
 
     def _evaluate(self, examples: Sequence[Any]) -> float:
-        batch = to_device(self._collate(examples), self._data.device)
-        with self._trial(), torch.set_grad_enabled(len(examples) == 1):
-            return float(self._runner.forward(self._losses, batch, len(examples)).detach().sum())
+        """Return the sum of the losses, or NaN if the task raises."""
+        with _IgnoreErrors():
+            batch = to_device(self._collate(examples), self._data.device)
+            with self._trial(), torch.set_grad_enabled(len(examples) == 1):
+                return float(self._runner.forward(self._losses, batch, len(examples)).detach().sum())
+        return math.nan
 
     @contextmanager
     def _trial(self) -> Iterator[None]:
@@ -224,6 +250,13 @@ class Probe:
 
     def _differ(self, first: float, second: float) -> bool:
         return self._runner.any(abs(first - second) > self._tolerance / 10 * max(abs(first), abs(second)) + 1e-6)
+
+
+class _IgnoreErrors(AbstractContextManager[None]):
+    """Suppresses the errors of a task's code, other than a lack of memory."""
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        return isinstance(error, Exception) and not is_out_of_memory(error)
 
 
 def unrepeatable_error() -> ConfigError:

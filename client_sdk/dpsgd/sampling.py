@@ -10,7 +10,7 @@ contents. Loading and batched forward passes use secret seeds, which make the dr
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -19,12 +19,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.utils.data import default_collate
+from torch.utils.data import TensorDataset, default_collate
 
+from ...core.memory import is_out_of_memory
 from ...errors import ConfigError
 from ...privacy.mechanisms.poisson import PoissonSampler as PoissonSampler
 from ..people.columns import CollateWithoutPerson
 from ..training.batch_types import batch_leaves, batch_structure, map_batch
+from ..training.examples import read_examples
 from ..training.loading import Collate, Load
 from ..training.rng import seed_everything
 from ..training.schedule import Indices
@@ -43,18 +45,24 @@ _STACKING = (default_collate, torch.tensor, torch.stack)  # collate functions kn
 
 @dataclass(frozen=True, slots=True)
 class MicroBatch:
-    """A collated batch, its number of examples, the seed for its forward pass, and the index of each example."""
+    """A collated batch, its number of examples, the seed for its forward pass, and the index of each example.
+
+    If ``error`` is set, it describes what a single example raised when it was loaded, and there is no batch.
+    """
 
     batch: Any
     size: int
     seed: int
     members: Sequence[int] = ()
+    error: str = ""
 
 
 def micro_batches(
     data: Batches, indices: Indices, limit: int, secret: bytes, seed: int, *, secret_seeds: bool = False
 ) -> Iterator[MicroBatch]:
     """Yield the examples in batches of equal shape, on the host. This reseeds the process's generators.
+
+    An example that cannot be read or collated gives a micro-batch with an ``error``.
 
     Args:
         data: the examples and their collate function.
@@ -71,23 +79,50 @@ def micro_batches(
         label = f"foedus/dp-sgd/{purpose}/{seed}/{index}".encode()
         return int.from_bytes(hashlib.blake2b(label, key=secret, digest_size=size).digest())
 
-    def load(index: int) -> Any:
+    def load(index: int) -> MicroBatch:
         seed_everything(derive("data", index, 8), data.device)
-        return host.batch([index])
+        try:
+            batch = host.batch([index])
+            own_seed = derive("model", index) if limit > 1 or secret_seeds else _hash_contents(batch, seed)
+        except Exception as error:
+            if is_out_of_memory(error):
+                raise
+            return MicroBatch(None, 0, 0, [index], f"{type(error).__name__}: {error}")
+        return MicroBatch(batch, 1, own_seed, [index])
 
     for part in split_batch(indices, limit):
         members = part.tolist()
-        if limit == 1 and not secret_seeds:
-            batch = load(members[0])
-            yield MicroBatch(batch, 1, _hash_contents(batch, seed), members)
-        elif _is_stacking(data.collate):
+        if len(members) > 1 and _is_stacking(data.collate):
             seed_everything(derive("data", members[0]), data.device)
-            yield MicroBatch(host.batch(members), len(members), derive("model", members[0]), members)
-        else:
-            singles = [load(index) for index in members]
-            for places in _list_equal_shapes(singles):
-                batch, own = concatenate([singles[place] for place in places]), [members[place] for place in places]
-                yield MicroBatch(batch, len(own), derive("model", own[0]), own)
+            if (batch := _stack_examples(host, members)) is not None:
+                yield MicroBatch(batch, len(members), derive("model", members[0]), members)
+                continue
+        loaded = [load(index) for index in members]
+        yield from (single for single in loaded if single.error)
+        singles = [single for single in loaded if not single.error]
+        for places in _list_equal_shapes([single.batch for single in singles]):
+            group = [singles[place] for place in places]
+            batch, own = concatenate([one.batch for one in group]), [one.members[0] for one in group]
+            yield MicroBatch(batch, len(own), group[0].seed, own)
+
+
+def _stack_examples(data: Batches, indices: Sequence[int]) -> Any:
+    """Collate examples in one call. Return None if one of them raises, or would change the dtype of the others."""
+    try:
+        examples = read_examples(data.examples, indices, "never")
+        if type(data.examples) is not TensorDataset and len(set(map(_list_types, examples))) > 1:
+            return None
+        return data.collate(examples)
+    except Exception:  # noqa: BLE001  (loading the examples one at a time finds the cause)
+        return None
+
+
+def _list_types(example: Any) -> Hashable:
+    if isinstance(example, (tuple, list)):
+        return tuple(map(_list_types, example))
+    if isinstance(example, Mapping):
+        return tuple((key, _list_types(value)) for key, value in example.items())
+    return getattr(example, "dtype", type(example))
 
 
 def _is_stacking(collate: Collate) -> bool:

@@ -19,9 +19,10 @@ from ..training.precision import needs_loss_scale
 from ..training.rng import isolated_randomness, seed_everything
 from ..training.schedule import Indices, step_seed
 from ..training.trainer import Batches, Loss, closing_steps, module_mode
-from .accumulator import accumulate
+from .accumulator import accumulate, retry_in_parts
 from .clipper import Clipper, trainable_parameters
 from .clipping import ClipBound, ClippedSums
+from .failures import FailureLog
 from .losses import Losses
 from .mechanism import DpSgdMechanism, GaussianNoise
 from .precision import AutocastRunner, ScaledClipper
@@ -65,12 +66,16 @@ class DpSgd:
     people: People | None = None
     _mechanism: DpSgdMechanism = field(init=False)
     _units: UnitClipper = field(init=False)
+    _limit: int = field(init=False)
+    _failures: FailureLog = field(init=False, default_factory=FailureLog)
     _prefetcher: Prefetcher[list[MicroBatch]] = field(init=False)
 
     def __post_init__(self) -> None:
         self._mechanism = DpSgdMechanism(self.terms, self.noise)
         # One person may have more examples than fit in memory.
-        limit = 1 if self.losses is None else self.at_once or (self.terms.batch_size if self.people else sys.maxsize)
+        self._limit = limit = (
+            1 if self.losses is None else self.at_once or (self.terms.batch_size if self.people else sys.maxsize)
+        )
         if needs_loss_scale(self.precision, self.module):
             self.clipper = ScaledClipper(self.clipper)
         self._units = UnitClipper(self.clipper, self.people, trainable_parameters(self.module), limit)
@@ -88,7 +93,7 @@ class DpSgd:
         """Store the noisy gradient in ``grad``. Return 0 instead of the loss, which is not private.
 
         Raises:
-            ConfigError: the model writes state that cannot be restored, or the loss has a wrong shape.
+            ConfigError: the model writes state that cannot be restored.
         """
         parameters = trainable_parameters(self.module)
         sums, within = self._clipped_sums(step, indices, parameters)
@@ -121,10 +126,15 @@ class DpSgd:
             batch = to_device(part.batch, device)
             return self._units.add(part, partial(runner.forward, losses, batch, part.size), bound)
 
-        with isolated_randomness(step_seed(self.seed, step), device):
-            parts = self._units.feed(self._units.list_groups(indices), self._prefetcher.take(step, indices))
-            bound = self._mechanism.bound
-            return accumulate(self.module, losses, parameters, parts, clip, bound, writes_frozen=self.writes_frozen)
+        seed, declared = step_seed(self.seed, step), self.losses is not None
+        reload = partial(list_loads, limit=self._limit, secret=self.noise.secret, seed=seed, secret_seeds=declared)
+        retry = partial(retry_in_parts, reload, self.data, self._failures)
+        with isolated_randomness(seed, device):
+            loaded = self._failures.drop_unloaded(self._prefetcher.take(step, indices))
+            parts, bound = self._units.feed(self._units.list_groups(indices), loaded), self._mechanism.bound
+            return accumulate(
+                self.module, losses, parameters, parts, clip, bound, retry, writes_frozen=self.writes_frozen
+            )
 
 
 def _list_loads(

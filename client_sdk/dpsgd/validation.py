@@ -9,17 +9,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cache
 
 from torch import nn
 
-from ...core.logs import log_event
 from ...core.memory import trim_heap
 from ...errors import ConfigError
 from ...plan import ExamplePrivacy
 from ..losses import PerExampleLoss
 from ..training.trainer import Batches
 from .clipper import Clipper, GhostClipper, SingleExampleClipper
+from .failures import log_locally
 from .losses import Losses
 from .model_state import has_statistics
 from .probe import Probe, Runner, open_probe
@@ -77,8 +76,9 @@ def choose_path(
     """
     runner = runner or Runner(model)
     with open_probe(runner, data, losses, at_once) as probe:
-        _warn_of_changes(model, probe, losses)
-        probe.require_repeatable()
+        if probe.is_usable:
+            _warn_of_changes(model, probe, losses)
+            probe.require_repeatable()
         build, at_once = _choose_clipper(runner, probe, losses, at_once)
         path = ClippingPath(build, at_once, probe.writes_frozen)
     del probe
@@ -90,7 +90,17 @@ def _choose_clipper(
     runner: Runner, probe: Probe, losses: Losses, at_once: int | None
 ) -> tuple[Callable[[nn.Module], Clipper], int | None]:
     alone = runner.build_clipper if runner.is_sharded else SingleExampleClipper
+    if not probe.is_usable:  # failing would reveal it, and a server can cause it with the frozen weights
+        _log(
+            "dp_sgd_no_usable_example",
+            logging.ERROR,
+            reason="every example that was tried raises or has no finite loss, so DP-SGD may train on noise alone",
+            hint="stop the site before it spends more of its budget, and run 'foedus task check'",
+        )
+        return alone, 1
     if losses.example_losses is None:
+        if runner.is_sharded:
+            probe.require_clippable()
         _log_path(
             "one example at a time",
             "the task does not declare that its examples are independent",
@@ -154,12 +164,4 @@ def _log_path(path: str, reason: str, level: int = logging.INFO, hint: str | Non
 
 
 def _log(event: str, level: int = logging.WARNING, **fields: str) -> None:
-    if log.hasHandlers():
-        log_event(log, event, level, None, **fields)
-    else:  # as in a script that calls simulate(): Python's fallback handler would print the event's name alone
-        _log_once(level, "DP-SGD: " + "; ".join(fields.values()))
-
-
-@cache
-def _log_once(level: int, message: str) -> None:
-    log.log(level, message)
+    log_locally(log, event, level, None, **fields)

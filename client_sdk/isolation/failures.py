@@ -10,6 +10,7 @@ from typing import Any
 
 from ... import errors
 from ...core.logs import log_event
+from ...core.memory import is_out_of_memory
 from ...errors import FoedusError, TaskFailed
 
 log = logging.getLogger(__name__)
@@ -27,7 +28,7 @@ def redact_error(error: BaseException, **fields: Any) -> TaskFailed:
         fields["example"] = example
     log_event(log, "task_failed", logging.ERROR, error, **fields)
     kind = type(error).__name__
-    if isinstance(error, MemoryError) or kind == "OutOfMemoryError" or "can't allocate memory" in str(error):
+    if is_out_of_memory(error):
         kind = f"the task ran out of memory ({kind})"
     return TaskFailed(f"{kind}; {SEE_LOG}")
 

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch.utils.data import Subset
 
+from ...core.memory import is_out_of_memory
 from ..training.examples import read_example
 from ..training.trainer import Examples
 
@@ -21,7 +22,8 @@ def fingerprint_split(training: Examples, held_out: Examples, check: Callable[[]
     """Return the SHA-256 of the held-out set, or "" if it shares an example with the training set.
 
     Every example is compared by content. Subsets of one dataset are also compared by index, which finds an overlap
-    that random augmentation would hide. ``check`` is called before each example.
+    that random augmentation would hide. ``check`` is called before each example. An example that cannot be read
+    is left out, since it counts as zero in DP-SGD and in private evaluation.
 
     Raises:
         TypeError: an example holds a value that cannot be compared.
@@ -38,7 +40,7 @@ def fingerprint_split(training: Examples, held_out: Examples, check: Callable[[]
 def hash_sample(examples: Examples) -> str:
     """Return the SHA-256 of a set's size and of evenly spaced examples, including the first and the last."""
     indices = np.linspace(0, len(examples) - 1, min(SAMPLE_SIZE, len(examples))).astype(int).tolist()
-    return _hash([str(len(examples)), *(read_example(examples, index) for index in indices)]).hex()
+    return _hash([str(len(examples)), *(_read_if_possible(examples, index) for index in indices)]).hex()
 
 
 def _resolve(examples: Any) -> tuple[object, Sequence[int]]:
@@ -51,7 +53,17 @@ def _resolve(examples: Any) -> tuple[object, Sequence[int]]:
 def _hash_examples(examples: Examples, check: Callable[[], None]) -> Iterator[bytes]:
     for index in range(len(examples)):
         check()
-        yield _hash(read_example(examples, index))
+        if (example := _read_if_possible(examples, index)) is not None:
+            yield _hash(example)
+
+
+def _read_if_possible(examples: Examples, index: int) -> Any:
+    try:
+        return read_example(examples, index)
+    except Exception as error:
+        if is_out_of_memory(error):
+            raise
+        return None
 
 
 def _hash(value: Any) -> bytes:

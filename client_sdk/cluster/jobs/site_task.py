@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
@@ -105,10 +105,19 @@ def apply_task_precision(settings: ClusterSettings, task: TorchTask) -> ClusterS
 def load_sample_batch(task: TorchTask, data: Data, size: int) -> Any:
     """Collate up to ``size`` leading examples on the CPU. A fixed seed makes random augmentation equal on all ranks.
 
-    ``data`` is the task's data or its ``Batches``. Returns None if there are no examples.
+    ``data`` is the task's data or its ``Batches``. Returns None if there are no examples. If the examples cannot be
+    loaded, copies of the first readable one take their place: under DP-SGD, no record may make a job fail.
     """
     cpu = torch.device("cpu")
     batches = replace(data, batch_size=size) if isinstance(data, Batches) else task.batches(data, size, cpu)
     with isolated_randomness(BUILD_SEED, cpu):
         draw = next(batches.draws(), None)
-        return None if draw is None else batches.load(draw[:size])
+        if draw is None:
+            return None
+        try:
+            return batches.load(draw[:size])
+        except Exception:
+            for index in () if batches.is_stream else range(len(batches.examples)):
+                with suppress(Exception):
+                    return batches.load([index] * len(draw[:size]))
+            raise

@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 
 import torch
+from torch.utils.data import Subset
 
 from ....core.counts.layout import Counts
 from ....core.counts.predictions import CountedMetrics
@@ -19,6 +20,7 @@ from ...tasks.torch_task import TorchTask
 from ...training.checkpoint import Progress
 from ...training.conversion import module_to_layout
 from ...training.datasets import Data
+from ...training.loading import Batches
 from ..collective_errors import JobCancelled, run_on_rank_0
 from ..elastic.job_folder import JobResult
 from ..elastic.rank import RankContext
@@ -159,9 +161,19 @@ def _load_model(
     module = build_on_meta(task, expected) if is_sharded else task.fresh()
     layout, sample = module_to_layout(module), load_sample_batch(task, examples, TRIAL_EXAMPLES)
 
+    def find_tp(blocks: tuple[str, ...] | None) -> TensorParallelConfig:
+        try:
+            return find_tp_config(task, blocks, sample, mesh.axis("tp"))
+        except Exception:
+            if rank.local.job.privacy is None or not isinstance(examples, Batches):
+                raise
+        # Under DP-SGD one faulty record must not fail the job, so the last examples get a trial too.
+        backwards = Subset(examples.examples, range(len(examples.examples))[::-1])  # type: ignore[arg-type]
+        last = load_sample_batch(task, replace(examples, examples=backwards), TRIAL_EXAMPLES)
+        return find_tp_config(task, blocks, last, mesh.axis("tp"))
+
     def plan_tp(blocks: tuple[str, ...] | None) -> TensorParallelConfig:
-        find = partial(find_tp_config, task, blocks, sample, mesh.axis("tp"))
-        return cached_tp_config(rank.local, mesh.layout.tp, module, find)
+        return cached_tp_config(rank.local, mesh.layout.tp, module, partial(find_tp, blocks))
 
     model = parallelize_model(task, mesh, rank.local.job.settings, None, device, sample, model=module, plan_tp=plan_tp)
     if training is not UNTRAINED:

@@ -10,6 +10,7 @@ Name suffixes give tensor shapes: B is the number of examples (``size``).
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 
 import torch
@@ -21,11 +22,12 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 
 from ...dpsgd.clipper import trainable_parameters
 from ...dpsgd.clipping import ClipBound, ClippedSums, clip_and_sum
-from ...dpsgd.hooks import LocalView, UnbatchableError, capture_gradients, upcast_half
+from ...dpsgd.hooks import LocalView, capture_gradients, upcast_half
 from ...dpsgd.layer_rules import WeightRule
 from ...dpsgd.per_sample_gradients import EmbeddingGradient, PerSampleGradient, ZeroGradient
 from ..mesh import Mesh
 from .gradient_norm import to_local
+from .lockstep import Lockstep
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,18 +52,9 @@ class ShardedClipper:
         return clip_and_sum(parameters, parts, size, bound, self._total)
 
     def capture(self, losses: Callable[[], Tensor], size: int) -> dict[str, PerSampleGradient]:
-        """Capture the gradients. FSDP replicas gather their weights together, so they also give up a batch together."""
-        per_sample, error = {}, None
-        try:
-            per_sample = capture_gradients(self.model, losses, size, TensorParallelView(self.mesh))
-        except UnbatchableError as caught:
-            error = caught
-        failed = torch.tensor(int(error is not None))
-        if self.mesh.layout.shard:
-            dist.all_reduce(failed, group=self.mesh.dp_group)
-        if failed:
-            raise error or UnbatchableError("another replica cannot attribute its gradients to its examples")
-        return per_sample
+        """Capture the gradients. Under FSDP, an error on one replica raises on all of them."""
+        with Lockstep(self.model, self.mesh.dp_group).together() if self.mesh.layout.shard else nullcontext():
+            return capture_gradients(self.model, losses, size, TensorParallelView(self.mesh))
 
     def _part(self, parameter: nn.Parameter, local: PerSampleGradient | None, size: int) -> _GradientShard:
         dim, shape = tp_shard_dim(parameter), list(parameter.shape)

@@ -28,6 +28,7 @@ from ..mesh import make_device_mesh
 from ..model.blocks import find_units, tolerance
 from ..model.meta_init import build_on_meta, placeholder_weights
 from ..model.parallel_dropout import DropoutKey, TensorParallelDropout
+from ..model.proxy import clone_batch
 from ..model.randomness import BlockRandomness, seed_process
 from .tensor import apply_tensor_parallel, sharded_layers
 from .tensor_plan import Style, TensorPlan, infer_tp_plans, resolve_tp_plan, unwrap_adapter
@@ -140,7 +141,7 @@ class _Trial:
                     seed_process(TRIAL_SEED, self._device)
                     randomness.begin(TRIAL_SEED)
                     with dropout(randomness.block, **shapes):
-                        value = _full_tensor(loss(model, sample))
+                        value = _full_tensor(loss(model, clone_batch(sample)))
                     results[name] = value.detach().double()
                     if value.requires_grad:
                         value.sum().backward()  # type: ignore[no-untyped-call]

@@ -17,9 +17,10 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from ....privacy.mechanisms.gaussian import fresh_secret
-from ...dpsgd.accumulator import accumulate, split_examples
+from ...dpsgd.accumulator import Retry, accumulate, retry_in_parts
 from ...dpsgd.clipper import Clipper, trainable_parameters
 from ...dpsgd.clipping import ClipBound, ClippedSums
+from ...dpsgd.failures import FailureLog
 from ...dpsgd.losses import Losses
 from ...dpsgd.mechanism import DpSgdMechanism, GaussianNoise
 from ...dpsgd.precision import ScaledClipper
@@ -93,6 +94,7 @@ class ClusterDPSGD:
         self._sampler = PoissonSampler(terms.num_examples, terms.sampling_probability, sampling)
         self._mechanism = DpSgdMechanism(terms, GaussianNoise(noise))
         self._prefetcher = Prefetcher(data, self._list_own_loads)
+        self._failures, self._is_retrying = FailureLog(), False
         self.data_seconds = 0.0
 
     def steps(self, start: Progress, last: int) -> Iterator[tuple[int, Indices]]:
@@ -133,8 +135,8 @@ class ClusterDPSGD:
             self._parts(step, indices),
             self._clip,
             self._mechanism.bound,
+            self._make_retry(step),
             writes_frozen=self._writes_frozen,
-            split=self._split,
         )
         if self._mesh.layout.dp > 1:
             dist.all_reduce(within, group=self._mesh.dp_group)
@@ -146,7 +148,8 @@ class ClusterDPSGD:
         """Yield this replica's micro-batches. Under FSDP, add empty ones until all replicas have finished."""
         groups, self.data_seconds = self._units.list_groups(self._select_own(indices)), 0.0
         groups += [EMPTY_GROUP] * (self._max_over_shards(len(groups)) - len(groups))
-        return self._units.feed(groups, self._prefetcher.take(step, indices), partial(self._pad, step, indices))
+        loaded = self._failures.drop_unloaded(self._prefetcher.take(step, indices))
+        return self._units.feed(groups, loaded, partial(self._pad, step, indices))
 
     def _pad(self, step: int, indices: Indices, parts: Iterator[MicroBatch]) -> Iterator[MicroBatch]:
         while True:
@@ -159,7 +162,10 @@ class ClusterDPSGD:
 
     def _load_empty(self, step: int, indices: Indices) -> MicroBatch:
         examples = np.concatenate([group.examples for group in self._units.list_groups(indices[:1])])
-        return replace(self._list_loads(step, examples[:1])[0](self._data)[0], size=0)
+        return replace(self._load_single(step, int(examples[0])), size=0)
+
+    def _load_single(self, step: int, index: int) -> MicroBatch:
+        return self._list_loads(step, np.array([index]))[0](self._data)[0]
 
     def _select_own(self, indices: Indices) -> Indices:
         return indices[self._mesh.dp_rank :: self._mesh.layout.dp]
@@ -171,10 +177,30 @@ class ClusterDPSGD:
         secret, declared = self._mechanism.noise.secret, self._losses.example_losses is not None
         return list_loads(indices, self._at_once, secret, step_seed(self._seed, step), secret_seeds=declared)
 
-    def _split(self, part: MicroBatch) -> list[MicroBatch]:
-        """Split a micro-batch into examples. Under FSDP, add empty parts until all replicas have equally many."""
-        singles = split_examples(part)
-        return singles + [replace(singles[0], size=0)] * (self._max_over_shards(len(singles)) - len(singles))
+    def _make_retry(self, step: int) -> Retry:
+        if self._mesh.layout.shard:
+            return partial(self._retry_together, step)
+        return partial(retry_in_parts, partial(self._list_loads, step), self._data, self._failures)
+
+    def _retry_together(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
+        """Repeat a pass that the FSDP replicas abandoned, with each of its examples alone on all replicas.
+
+        Only an example's own replica counts it. An error in such a pass can have no other cause than that example.
+        """
+        if self._is_retrying:
+            if part.size or part.error:
+                self._failures.add(part, error)
+            return
+        own = torch.full((self._at_once,), -1)
+        own[: part.size] = torch.tensor(part.members[: part.size])
+        replicas = [torch.empty_like(own) for _ in range(self._mesh.layout.dp)]
+        dist.all_gather(replicas, own, group=self._mesh.dp_group)
+        self._is_retrying = True
+        for replica, members in enumerate(replicas):
+            for index in members[members >= 0].tolist():
+                single = self._load_single(step, index)
+                yield single if replica == self._mesh.dp_rank else replace(single, size=0)
+        self._is_retrying = False
 
     def _max_over_shards(self, count: int) -> int:
         largest = torch.tensor(count)  # on the host, so that no GPU is waited for
@@ -183,12 +209,13 @@ class ClusterDPSGD:
         return int(largest)
 
     def _clip(self, part: MicroBatch, bound: ClipBound) -> ClippedSums:
-        if part.batch is None:
+        if not part.members:
             return self._units.close(bound)
-        batch, size = to_device(part.batch, self._data.device), max(1, part.size)
 
-        def forward() -> Tensor:
-            losses = self._runner.forward(self._losses, batch, size)
+        def forward() -> Tensor:  # under FSDP, only an error in here reaches the other replicas
+            if part.error:
+                raise ValueError(part.error)
+            losses = self._runner.forward(self._losses, to_device(part.batch, self._data.device), max(1, part.size))
             return losses if part.size else losses * 0
 
         with self._runner.context(part.seed, self._data.device):

@@ -24,6 +24,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from ....core.memory import is_out_of_memory
 from ....errors import CannotLearn
 from ...training.batch_types import batch_leaves
 from ...training.examples import read_example
@@ -31,7 +32,6 @@ from ...training.loading import CPU, Batches, collate_copies
 from ...training.rng import isolated_randomness, seed_everything
 from ...training.trainer import module_mode
 from ..clipper import trainable_parameters
-from ..failures import is_out_of_memory
 from ..losses import Losses, UnsupportedLoss
 from ..model_state import ModelState, frozen_statistics
 from ..probe import Noiseless, Runner, spread_indices, unrepeatable_error

@@ -1,0 +1,86 @@
+"""An example that raises counts as zero, changes no other example, and is logged at the site."""
+
+import logging
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from foedus.client_sdk.rounds.evaluation import evaluate_task
+from foedus.client_sdk.task import no_check
+from foedus.plan import Evaluation
+from raising_task import FAULTS, NUM_SOUND, Records, sum_by_hand, sum_by_step, task
+
+CLIP = 0.5
+
+
+def assert_matches(work, count, people=None):
+    found, expected = sum_by_step(work, CLIP, count), sum_by_hand(work, CLIP, people)
+    for name, value in expected.items():
+        np.testing.assert_allclose(found[name], value, atol=2e-6)
+
+
+def list_events(caplog, event):
+    return [record.fields for record in caplog.records if record.msg == event]
+
+
+@pytest.mark.parametrize("faults", [*((fault,) for fault in FAULTS), FAULTS], ids="-".join)
+@pytest.mark.parametrize("path", ["single", "stacked", "padded"])
+def test_an_example_that_raises_counts_as_zero(faults, path, caplog):
+    with caplog.at_level(logging.INFO):
+        assert_matches(task(faults, batched=path != "single", ragged=path == "padded"), NUM_SOUND + len(faults))
+    skipped = [int(fields["detail"].split()[5]) for fields in list_events(caplog, "dp_sgd_example_skipped")]
+    assert sorted(skipped) == [3 * number for number in range(len(faults))]
+    (chosen,) = list_events(caplog, "dp_sgd_path_chosen")
+    assert (chosen["path"] == "batched") == (path != "single")
+
+
+@pytest.mark.parametrize("batched", [True, False])
+def test_the_other_examples_of_a_person_still_count(batched):
+    records = Records(FAULTS)
+    records.patient = [index // 3 for index in range(len(records))]
+    work = replace(task(batched=batched), train_data=lambda: records, person="patient")
+    assert_matches(work, len(FAULTS), records.patient)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:This DataLoader will create")
+def test_an_error_in_a_loader_worker_is_logged_by_the_site(caplog):
+    assert_matches(replace(task(), num_workers=1), NUM_SOUND + len(FAULTS))
+    assert len(list_events(caplog, "dp_sgd_example_skipped")) == len(FAULTS)
+
+
+def test_records_that_all_raise_for_their_values_are_logged_as_an_error(caplog):
+    work = replace(task(), train_data=lambda: [(torch.ones(2, 8), 9)] * 20)
+    assert max(np.abs(value).max() for value in sum_by_step(work, CLIP, 20).values()) < 1e-6
+    assert [record.msg for record in caplog.records if record.levelname == "ERROR"] == ["dp_sgd_no_usable_example"]
+    assert len(list_events(caplog, "dp_sgd_example_skipped")) == 10
+
+
+def test_a_lack_of_memory_is_not_mistaken_for_a_faulty_example():
+    def loss(model, batch):
+        if (batch[0] == 77).any():
+            raise torch.OutOfMemoryError
+        return model(batch[0]).square().mean()
+
+    records = [Records(["forward"])[index] for index in [1] * 99 + [0]]  # the probe does not see the last one
+    with pytest.raises(torch.OutOfMemoryError):
+        sum_by_step(replace(task(batched=False), loss=loss, train_data=lambda: records), CLIP, 100)
+
+
+def test_an_unreadable_example_does_not_change_the_split_check():
+    held_out = [(torch.zeros(2, 8), 0)]
+    sound, damaged = (replace(task(faults), test_data=lambda: held_out) for faults in ((), ("read",)))
+    assert damaged.fingerprint_split(no_check) == sound.fingerprint_split(no_check) != ""
+    assert damaged.fingerprint_sample()
+
+
+def test_private_evaluation_passes_over_an_example_that_raises():
+    evaluation = Evaluation.model_validate({"privacy": {"noise_multiplier": 1e-3, "bounds": {"loss": [0, 10]}}})
+    records = Records(FAULTS[:5])
+    records.rows += Records().rows * 9  # a noisy count of failures above 5% is reported as an error
+    work = replace(task(), test_data=lambda: records)
+    model = work.initial(0)
+    assert sum(not metrics for metrics in work.evaluate_examples(model)) == 5
+    sound = task().evaluate(model).metrics["loss"]
+    assert evaluate_task(work, model, evaluation, 1, dp_sgd=True).metrics["loss"] == pytest.approx(sound, abs=0.01)
