@@ -13,12 +13,12 @@ from typing import Any
 
 from torch import nn
 
+from ..dpsgd.checks.probe import spread_indices
 from ..dpsgd.clipper import SingleExampleClipper
 from ..dpsgd.clipping import ClipBound
 from ..dpsgd.losses import Losses
 from ..dpsgd.model_state import ModelState, frozen_statistics
 from ..dpsgd.precision import AutocastRunner
-from ..dpsgd.probe import spread_indices
 from ..tasks.torch_task import TorchTask
 from ..training.batch_types import to_device
 from ..training.datasets import distinct_examples

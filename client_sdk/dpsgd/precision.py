@@ -12,11 +12,11 @@ from torch import Tensor, nn
 
 from ..cluster_settings import Precision
 from ..training.precision import autocast
+from .checks.probe import Runner
 from .clipper import Clipper
 from .clipping import ClipBound, ClippedSums
 from .losses import Losses
 from .per_sample_gradients import PerSampleGradient
-from .probe import Runner
 
 LOSS_SCALE = 64.0  # a power of two, so that scaling is exact; float16 then holds gradient values from 1e-9 to 1e3
 

@@ -25,6 +25,7 @@ from ...models.modelfile import Model
 from ..algorithm.runner import with_proximal_term
 from ..cluster_settings import Precision
 from ..dpsgd.calibration import calibrate_dp_sgd, require_charged
+from ..dpsgd.checks.validation import choose_path, infer_example_losses
 from ..dpsgd.losses import Losses
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.precision import AutocastRunner
@@ -33,7 +34,6 @@ from ..dpsgd.tuning.calibration import calibrate_tuned
 from ..dpsgd.tuning.step import TunedDpSgd
 from ..dpsgd.units import plan_people
 from ..dpsgd.unpadded import evaluate_unpadded
-from ..dpsgd.validation import choose_path, infer_example_losses
 from ..people.columns import Person, find_people, hide_person
 from ..people.identifiers import People
 from ..task import DpSgdParameters, LocalResult, Measurement, TrainingJob, evaluates_unpadded, no_check

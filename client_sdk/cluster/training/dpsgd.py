@@ -18,16 +18,16 @@ from torch.distributed.tensor import DTensor
 
 from ....privacy.mechanisms.gaussian import fresh_secret
 from ...dpsgd.accumulator import Retry, accumulate, retry_in_parts
+from ...dpsgd.checks.probe import Runner
+from ...dpsgd.checks.validation import choose_path, infer_example_losses
 from ...dpsgd.clipper import Clipper, trainable_parameters
 from ...dpsgd.clipping import ClipBound, ClippedSums
 from ...dpsgd.failures import FailureLog
 from ...dpsgd.losses import Losses
 from ...dpsgd.mechanism import DpSgdMechanism, GaussianNoise
 from ...dpsgd.precision import ScaledClipper
-from ...dpsgd.probe import Runner
 from ...dpsgd.sampling import MicroBatch, PoissonSampler, list_loads
 from ...dpsgd.units import EMPTY_GROUP, UnitClipper
-from ...dpsgd.validation import choose_path, infer_example_losses
 from ...people.identifiers import People
 from ...task import DpSgdParameters
 from ...tasks.torch_task import TorchTask

@@ -34,8 +34,8 @@ from ...training.trainer import module_mode
 from ..clipper import trainable_parameters
 from ..losses import Losses, UnsupportedLoss
 from ..model_state import ModelState, frozen_statistics
-from ..probe import Noiseless, Runner, spread_indices, unrepeatable_error
 from ..sampling import concatenate, group_by_shape
+from .probe import Noiseless, Runner, spread_indices, unrepeatable_error
 from .synthetic import FILLS, Fill, can_synthesize, describe_schema, synthesize
 from .value_reads import trace_value_reads
 

@@ -12,15 +12,15 @@ from dataclasses import dataclass
 
 from torch import nn
 
-from ...core.memory import trim_heap
-from ...errors import ConfigError
-from ...plan import ExamplePrivacy
-from ..losses import PerExampleLoss
-from ..training.trainer import Batches
-from .clipper import Clipper, GhostClipper, SingleExampleClipper
-from .failures import log_locally
-from .losses import Losses
-from .model_state import has_statistics
+from ....core.memory import trim_heap
+from ....errors import ConfigError
+from ....plan import ExamplePrivacy
+from ...losses import PerExampleLoss
+from ...training.trainer import Batches
+from ..clipper import Clipper, GhostClipper, SingleExampleClipper
+from ..failures import log_locally
+from ..losses import Losses
+from ..model_state import has_statistics
 from .probe import Probe, Runner, open_probe
 
 log = logging.getLogger(__name__)

@@ -18,20 +18,20 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from ...core.memory import is_out_of_memory
-from ...errors import ConfigError
-from ..training.batch_types import map_batch, to_device
-from ..training.conversion import HALF
-from ..training.examples import read_example
-from ..training.loading import collate_copies
-from ..training.rng import isolated_randomness, seed_everything, seed_torch
-from ..training.trainer import Batches, module_mode
-from .clipper import Clipper, GhostClipper, trainable_parameters
-from .clipping import ClipBound, ClippedSums
-from .hooks import UnbatchableError
-from .losses import Losses
-from .model_state import ModelState, frozen_statistics, local_values
-from .sampling import concatenate, group_by_shape
+from ....core.memory import is_out_of_memory
+from ....errors import ConfigError
+from ...training.batch_types import map_batch, to_device
+from ...training.conversion import HALF
+from ...training.examples import read_example
+from ...training.loading import collate_copies
+from ...training.rng import isolated_randomness, seed_everything, seed_torch
+from ...training.trainer import Batches, module_mode
+from ..clipper import Clipper, GhostClipper, trainable_parameters
+from ..clipping import ClipBound, ClippedSums
+from ..hooks import UnbatchableError
+from ..losses import Losses
+from ..model_state import ModelState, frozen_statistics, local_values
+from ..sampling import concatenate, group_by_shape
 
 _SAMPLED = 16  # number of evenly spaced training examples that the probe chooses from
 _LOSS_BATCH_SIZE, _GRADIENT_BATCH_SIZE = 8, 4
