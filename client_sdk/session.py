@@ -364,7 +364,7 @@ class ServerConnection:
             clock_skew_seconds=round(time.time() - welcome.unix_seconds, 3),
         )
         self._server.learn(welcome.addresses, welcome.instance)
-        self.worker.resume_reports(enabled=welcome.accepts_privacy_reports)
+        self.worker.resume_reports(enabled=welcome.accepts_privacy_reports, accepts_units=welcome.accepts_privacy_units)
         self.worker.inline.reset(enabled=welcome.accepts_inline_updates)
         self.backoff.reset()
         self.connected.set()

@@ -20,7 +20,7 @@ from ..models.modelfile import Model
 from ..models.site_state import NoSiteState, SiteState
 from ..plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
 from ..privacy.events import PoissonSampledGaussian
-from ..privacy.guarantee import Unit
+from ..privacy.guarantee import Coverage
 
 _unpadded = ContextVar("foedus_unpadded_evaluation", default=False)
 
@@ -45,7 +45,7 @@ class DpSgdParameters:
     batch_size: int
     steps: int
     noise_multiplier: float
-    unit: Unit = "example"
+    unit: Coverage = "example"
     measurement: PoissonSampledGaussian | None = None
     trains: bool = True
 
@@ -234,6 +234,12 @@ class PlanSizedTask(Protocol):
 def get_layout(task: Task, training: LocalTraining | None) -> Layout:
     """Return the layout that a task expects in a run with these training settings."""
     return task.layout_for(training.parameters) if training and isinstance(task, PlanSizedTask) else task.layout()
+
+
+def get_privacy_unit(task: Task) -> Coverage:
+    """Return a task's optional ``privacy_unit``. A task that has "person" must also have ``evaluate_people``."""
+    unit: Coverage = getattr(task, "privacy_unit", "example")
+    return unit
 
 
 def as_private(task: Task) -> PrivateTask:

@@ -157,9 +157,9 @@ class SiteWorker(BaseWorker):
             self._describing[task] = threading.Event()
             self._spawn(self._describe(task))
 
-    def resume_reports(self, *, enabled: bool) -> None:
+    def resume_reports(self, *, enabled: bool, accepts_units: bool = False) -> None:
         """Repeat the recent privacy reports on a new session, if its server accepts them."""
-        self._reporter.enabled = enabled
+        self._reporter.enabled, self._reporter.accepts_units = enabled, accepts_units
         self._spawn(self._reporter.report())
 
     def add_progress(self, amount: int) -> None:

@@ -49,4 +49,6 @@ def describe_targets(plan: Mapping[str, Any], calibrated_rounds: int) -> str:
         targets.append("private evaluation")
     if not targets:
         return ""
-    return f"planned: {', and '.join(targets)}; no site has reported its ledger ('foedus ledger show' at the site)"
+    unit = "person at sites whose task names one, and otherwise the example"
+    unreported = "no site has reported its ledger ('foedus ledger show' at the site)"
+    return f"planned: {', and '.join(targets)}; the unit is the {unit}; {unreported}"

@@ -27,6 +27,8 @@ from .mechanisms import gaussian as gaussian_noise
 from .secagg.crypto.prg import Ring
 from .secagg.parameters.descriptor import INTEGER_SUM, Mode, Noise
 
+Contribution = Mapping[str, float] | list[Mapping[str, float]]  # the metrics of an example, or of a person's examples
+
 LAYOUT_DIGEST = hashlib.sha256(b"foedus/evaluation/v1").digest()  # marks a session that aggregates metrics
 WITH_COUNTS = "+counts"  # follows the digest in the request of a session that also aggregates counts
 
@@ -85,19 +87,23 @@ def compute_count_noise(evaluation: Evaluation, rounds: int, layout: CountLayout
 
 
 def sum_clipped(
-    examples: Iterable[Mapping[str, float]], privacy: EvaluationPrivacy, layout: CountLayout | None = None
+    examples: Iterable[Contribution], privacy: EvaluationPrivacy, layout: CountLayout | None = None
 ) -> npt.NDArray[np.float64]:
     """Sum per-example metrics to (skipped, counted, *totals, *missing, *counts), with the metrics sorted by name.
 
     An example adds 1 to the count. For each metric, it adds either its value, clipped to the bounds and mapped to
     [-1, 1], to the total, or 1 to the missing count if the value is absent or NaN. With a ``layout``, it also adds its
     clipped counts. An example without any value adds ``sensitivity`` to the first coordinate instead. Raising an error
-    would reveal the example.
+    would reveal the example. A person adds the mean of their examples' vectors, which has the same bound.
     """
     bounds, norm = list_mean_bounds(privacy, layout), sensitivity(privacy, layout)
     skipped, counted, totals_M, missing_M = 0, 0, [0] * len(bounds), [0] * len(bounds)
     counts_K = np.zeros(layout.size if layout else 0)
+    people: Any = 0.0
     for example in examples:
+        if isinstance(example, list):
+            people += sum_clipped(example, privacy, layout) / max(1, len(example))
+            continue
         steps_M = [_quantise(example, name, low, high) for name, (low, high) in bounds.items()]
         if layout and isinstance(example, CountedMetrics) and example.can_fill(layout):
             counts_K += clip_counts(example.count(layout), layout)
@@ -108,7 +114,7 @@ def sum_clipped(
         totals_M = [total + (steps or 0) for total, steps in zip(totals_M, steps_M, strict=True)]
         missing_M = [missing + (steps is None) for missing, steps in zip(missing_M, steps_M, strict=True)]
     means = [skipped * norm, counted, *(total / _STEPS for total in totals_M), *missing_M]
-    return np.concatenate([means, counts_K * norm * math.sqrt(_COUNTS_SHARE)])
+    return np.asarray(np.concatenate([means, counts_K * norm * math.sqrt(_COUNTS_SHARE)]) + people)
 
 
 def release_means(
@@ -120,7 +126,7 @@ def release_means(
 
 
 def release_metrics(
-    examples: Iterable[Mapping[str, float]],
+    examples: Iterable[Contribution],
     privacy: EvaluationPrivacy,
     event: Gaussian,
     layout: CountLayout | None = None,

@@ -1,7 +1,8 @@
 """Privacy events: descriptions of data releases, from which ``accounting`` computes ε.
 
-The privacy unit is an example in DP-SGD, a site in client-level DP, and a person in federated analytics. Each event
-states its neighbouring relation: adding or removing one unit, or replacing it. Invalid fields raise ``ConfigError``.
+The privacy unit is an example or a person in DP-SGD, a site in client-level DP, and a person in federated analytics.
+Each event states its neighbouring relation: adding or removing one unit, or replacing it. Invalid fields raise
+``ConfigError``.
 
 Class and field names are stored in hash-chained ledgers and must not change.
 """
@@ -129,6 +130,23 @@ class PoissonSampledGaussian:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PoissonSampledReplacement:
+    """Steps of ``PoissonSampledGaussian`` that sample people, with the example as the privacy unit.
+
+    Adding or removing an example replaces its person's clipped gradient with an arbitrary other one.
+    """
+
+    adjacency: ClassVar[Adjacency] = "add or remove"
+
+    noise_multiplier: float
+    sampling_probability: float
+    steps: int
+
+    def __post_init__(self) -> None:
+        PoissonSampledGaussian(**asdict(self))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class FixedSizeGaussian:
     """Steps of the Gaussian mechanism on secret fixed-size batches, each sampled without replacement.
 
@@ -185,6 +203,7 @@ Event = (
     | DiscreteGaussianSum
     | Gaussian
     | PoissonSampledGaussian
+    | PoissonSampledReplacement
     | FixedSizeGaussian
     | MatrixGaussian
 )
@@ -195,7 +214,7 @@ def self_compose(event: Event, times: int) -> Event:
     match event:
         case NoiselessRelease():
             return event
-        case PoissonSampledGaussian() | FixedSizeGaussian():
+        case PoissonSampledGaussian() | PoissonSampledReplacement() | FixedSizeGaussian():
             return replace(event, steps=event.steps * times)
         case MatrixGaussian():
             return replace(event, sensitivity=event.sensitivity * math.sqrt(times))

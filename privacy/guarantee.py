@@ -8,29 +8,32 @@ from dataclasses import asdict, dataclass
 from typing import Any, Literal, TypeAlias
 
 Unit: TypeAlias = Literal["example", "person"]  # whose addition or removal a guarantee covers
+Coverage: TypeAlias = Literal[Unit, "both"]  # "both" describes a release that uses a fixed number of records per person
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Guarantee:
-    """The (ε, δ) guarantee for adding or removing one record. ε is infinite after a release without noise.
+    """The (ε, δ) guarantee for adding or removing one ``unit``. ε is infinite after a release without noise.
 
     Attributes:
         training_epsilon: for a record that was trained on.
         held_out_epsilon: for a record that was evaluated on; None if nothing was evaluated.
         disjoint: whether the two sets are assumed to share no record. If not, every release counts for both.
+        unit: "person" covers all of a person's records at the site together, and "example" a single record.
     """
 
     training_epsilon: float
     held_out_epsilon: float | None
     delta: float
     disjoint: bool
+    unit: Unit = "example"
 
     def __str__(self) -> str:
         training, held_out = self._format(self.training_epsilon), self._format(self.held_out_epsilon)
         if self.held_out_epsilon is None:
             note = ""
         elif self.disjoint:
-            note = "; assuming that no record is in both sets"
+            note = f"; assuming that no {'person' if self.unit == 'person' else 'record'} is in both sets"
         else:
             note = "; the two sets may overlap, so every release counts for both"
         return f"training records: {training}; held-out records: {held_out}{note}"
@@ -45,15 +48,17 @@ class Guarantee:
             return "not evaluated"
         if math.isinf(epsilon):
             return "not protected (exact results left the site)"
-        return f"ε = {epsilon:.4g} at δ = {self.delta:g}"
+        return f"ε = {epsilon:.4g} at δ = {self.delta:g} per {self.unit}"
 
 
 def find_weakest(guarantees: Collection[Guarantee]) -> Guarantee:
-    """Return the guarantee that holds at each of several sites."""
+    """Return the guarantee that holds at each of several sites, whose guarantees have one unit."""
+    (unit,) = {one.unit for one in guarantees}
     evaluated = [one for one in guarantees if one.held_out_epsilon is not None]
     return Guarantee(
         training_epsilon=max(one.training_epsilon for one in guarantees),
         held_out_epsilon=max((one.held_out_epsilon or 0.0 for one in evaluated), default=None),
         delta=max(one.delta for one in guarantees),
         disjoint=all(one.disjoint for one in evaluated or guarantees),
+        unit=unit,
     )

@@ -218,6 +218,7 @@ class Welcome:
     addresses: tuple[str, ...] = ()
     instance: int = 0
     accepts_inline_updates: bool = False
+    accepts_privacy_units: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,6 +231,7 @@ class PrivacyReport:
     held_out_epsilon: float | None
     delta: float
     disjoint: bool  # no record is in both the training and the held-out data
+    unit: str = "example"
 
 
 @dataclass(frozen=True, slots=True)

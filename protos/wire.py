@@ -231,6 +231,7 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
                 addresses=message.addresses,
                 instance=message.instance,
                 accepts_inline_updates=message.accepts_inline_updates,
+                accepts_privacy_units=message.accepts_privacy_units,
             )
             return session_pb2.ServerMessage(welcome=welcome)
         case Assignment():
@@ -293,6 +294,7 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
                 tuple(map(printable, welcome.addresses[:MAX_ADDRESSES])),
                 welcome.instance,
                 welcome.accepts_inline_updates,
+                welcome.accepts_privacy_units,
             )
         case "receipt":
             reply = message.receipt
@@ -436,6 +438,8 @@ def _committee_request_from_pb(message: session_pb2.CommitteeRequest) -> Committ
 def _parse_privacy_report(message: common_pb2.PrivacyReport) -> PrivacyReport:
     if not (message.training_epsilon >= 0 and message.held_out_epsilon >= 0 and 0 < message.delta < 1):
         raise ProtocolError("a privacy report is out of range, expected ε ≥ 0 and 0 < δ < 1")
+    if message.unit not in ("", "example", "person"):
+        raise ProtocolError('a privacy report has an unknown unit, expected "example" or "person"')
     return PrivacyReport(
         require_identifier(message.run, "run"),
         require_round(message.round),
@@ -443,6 +447,7 @@ def _parse_privacy_report(message: common_pb2.PrivacyReport) -> PrivacyReport:
         message.held_out_epsilon if message.HasField("held_out_epsilon") else None,
         message.delta,
         message.disjoint,
+        unit=message.unit or "example",
     )
 
 

@@ -13,11 +13,13 @@ from ..client_sdk.ledger.balance import compute_guarantee, group_private_runs
 from ..client_sdk.ledger.entries import Purpose, Use
 from ..client_sdk.ledger.settings import DatasetSettings
 from ..client_sdk.rounds.task_calls import FingerprintSplit
-from ..client_sdk.task import Task, TrainingJob
+from ..client_sdk.task import Task, TrainingJob, get_privacy_unit
 from ..core.logs import log_event
+from ..core.parameters import use_parameters
 from ..plan import Evaluation, Plan
 from ..privacy.evaluation import calibrate
 from ..privacy.events import Event, NoiselessRelease
+from ..privacy.guarantee import Coverage
 from ..server.api.privacy import describe_privacy
 
 log = logging.getLogger(__name__)
@@ -29,6 +31,7 @@ class SimulatedLedger:
     def __init__(self, task: Task) -> None:
         self._task = task
         self._releases: Counter[tuple[Purpose, Event]] = Counter()
+        self._training_unit: Coverage = "example"
 
     @property
     def is_charged(self) -> bool:
@@ -38,6 +41,7 @@ class SimulatedLedger:
     def charge_training(self, job: TrainingJob) -> None:
         """Record a training job, whether or not its update will count."""
         parameters = dp_sgd_parameters(self._task, job)
+        self._training_unit = getattr(parameters, "unit", self._training_unit)
         self._releases.update(("training", one) for one in (parameters.events if parameters else [NoiselessRelease()]))
 
     def charge_evaluation(self, evaluation: Evaluation, rounds: int) -> None:
@@ -46,8 +50,18 @@ class SimulatedLedger:
 
     def list_uses(self, plan: Plan) -> tuple[Use, ...]:
         """Return the releases as a ledger lists them, or nothing if none had noise."""
+        with use_parameters(plan.training.parameters):
+            units = {"training": self._training_unit, "evaluation": get_privacy_unit(self._task)}
         uses = [
-            Use(dataset="", purpose=purpose, federation="", run="", round=0, events=(event,) * count)
+            Use(
+                dataset="",
+                purpose=purpose,
+                federation="",
+                run="",
+                round=0,
+                events=(event,) * count,
+                unit=units[purpose],
+            )
             for (purpose, event), count in self._releases.items()
         ]
         if not group_private_runs(uses):

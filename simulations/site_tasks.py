@@ -9,7 +9,6 @@ import numpy as np
 
 from ..client_sdk.task import Task
 from ..errors import ConfigError
-from .partitions import iid
 from .partitions.partitioners import Indices, name_sites
 
 
@@ -39,8 +38,8 @@ def _partition_task(
             f"task {task.name!r} cannot be split among sites",
             hint="pass a TorchTask together with sites=N, or a mapping from site names to tasks",
         )
-    from .task_split import count_examples, split_task
+    from .task_split import deal_examples, split_task
 
     if isinstance(sites, int):
-        sites = iid(count_examples(task), sites, np.random.default_rng(seed))
+        sites = deal_examples(task, sites, np.random.default_rng(seed))
     return split_task(task, sites if isinstance(sites, Mapping) else name_sites(sites))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from itertools import islice
@@ -23,6 +24,7 @@ with explain_imports():
         WeightedRandomSampler,
     )
 
+from ..client_sdk.people.columns import remove_person
 from ..client_sdk.task import Measurement, evaluates_unpadded
 from ..client_sdk.tasks.torch_task import TorchTask
 from ..client_sdk.training.datasets import Data, distinct_examples, visits_all
@@ -31,7 +33,9 @@ from ..core.parameters import current_parameters, to_json
 from ..errors import ConfigError
 from ..models.modelfile import Model
 from .partitions import Holdings
-from .partitions.partitioners import Indices
+from .partitions.partitioners import Indices, iid
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +81,7 @@ def split_task(
     batches = task.batches(data, 1, torch.device("cpu"))
     examples = _to_indexable(batches, task)
     views = views or {}
+    _warn_of_shared_people(task, examples, sites)
     return {
         name: _make_site_task(
             task,
@@ -86,6 +91,21 @@ def split_task(
         )
         for number, (name, indices) in enumerate(sites.items())
     }
+
+
+def deal_examples(task: TorchTask, count: int, rng: np.random.Generator) -> list[Indices]:
+    """Return IID example indices for ``count`` sites, with all examples of a person at one site."""
+    examples = _training_examples(task)
+    if (people := task.find_people(examples)) is None:
+        return list(iid(len(examples), count, rng))
+    return [np.flatnonzero(np.isin(people.person_N, own)) for own in iid(len(people), count, rng)]
+
+
+def _warn_of_shared_people(task: TorchTask, examples: Examples, sites: Mapping[str, Indices]) -> None:
+    if (people := task.find_people(examples)) is not None:
+        numbers = [np.unique(people.person_N[np.isin(np.arange(len(examples)), own)]) for own in sites.values()]
+        if shared := int((np.bincount(np.concatenate(numbers) + 1)[1:] > 1).sum()):
+            log.warning("%d people have examples at several sites, but ε covers a person at one site", shared)
 
 
 def _training_examples(task: TorchTask) -> Examples:
@@ -139,10 +159,12 @@ def labels_of(task: TorchTask) -> npt.NDArray[Any]:
         ConfigError: An example has no label that is a single number.
     """
     examples = _training_examples(task)
-    if isinstance(examples, TensorDataset) and examples.tensors[-1].numel() == len(examples):
+    if task.person is None and isinstance(examples, TensorDataset) and examples.tensors[-1].numel() == len(examples):
         return examples.tensors[-1].numpy().reshape(-1)
     try:
-        return np.array([float(_find_label(examples[index])) for index in range(len(examples))])
+        return np.array(
+            [float(_find_label(remove_person(examples[index], task.person))) for index in range(len(examples))]
+        )
     except (TypeError, ValueError, LookupError, RuntimeError):  # torch refuses several values with a RuntimeError
         raise ConfigError(
             f"the examples of task {task.name!r} do not end with a label or have a single number named 'labels' or "
@@ -183,6 +205,9 @@ class _SiteTask(TorchTask):
         examples = distinct_examples(batches)
         own = _select(examples, self.name, np.arange(len(examples))[self.share])
         return TorchTask.evaluate_examples(replace(self, test_data=lambda: own, collate=batches.collate), model)
+
+    def evaluate_people(self, model: Model, share: slice | None = None) -> Iterator[Sequence[Mapping[str, float]]]:
+        return TorchTask.evaluate_people(self, model, share or self.share)
 
     def evaluate_interruptibly(self, model: Model, check: Callable[[], None]) -> Measurement:
         check()

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from ..client_sdk.rounds.evaluation import SplitTask, find_count_layout, require_per_example
-from ..client_sdk.task import DpSgdParameters, LocalResult, Measurement, Task, TrainingJob, as_private
+from ..client_sdk.rounds.evaluation import SplitTask, evaluate_units, find_count_layout, require_per_example
+from ..client_sdk.task import DpSgdParameters, LocalResult, Measurement, Task, TrainingJob, as_private, get_privacy_unit
 from ..core.counts.layout import CountLayout
 from ..models.layout import Layout
 from ..models.modelfile import Model
+from ..privacy.guarantee import Coverage
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,3 +56,12 @@ class TaskWrapper:
     def evaluate_examples(self, model: Model) -> Iterable[Mapping[str, float]]:
         """Return the task's per-example metrics."""
         return require_per_example(self.task).evaluate_examples(model)
+
+    @property
+    def privacy_unit(self) -> Coverage:
+        """The task's unit of differential privacy."""
+        return get_privacy_unit(self.task)
+
+    def evaluate_people(self, model: Model) -> Iterable[Sequence[Mapping[str, float]]]:
+        """Return the task's metrics by privacy unit."""
+        return evaluate_units(self.task, model)

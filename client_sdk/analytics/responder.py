@@ -24,6 +24,7 @@ from ...privacy.analytics.counters import num_records
 from ...privacy.analytics.query import Query
 from ...privacy.analytics.sessions import build_query_event, build_reserve_event, describe_local_query
 from ...privacy.events import Event, NoiselessRelease
+from ...privacy.guarantee import Coverage
 from ...privacy.secagg.client.state import Step
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
 from ...protos.bounds import printable
@@ -169,10 +170,10 @@ class QueryResponder:
             raise SiteVeto("the site's registered tables changed during the query")
         # Compose this query with the answers of all other sessions.
         policy.analytics.require_budget(query, [*store.spent(beside=session.sid), event])
-        self.accounts.charge_answer(session, event)
+        self.accounts.charge_answer(session, event, unit := _get_unit(counted.source))
         if from_table:  # the ledger ignores a second charge of one session to the same dataset
             use = _build_use(self.accounts, policy, "answer", session.run, event)
-            self.accounts.charge(replace(use, round=session.round, session=session.sid.hex()))
+            self.accounts.charge(replace(use, round=session.round, session=session.sid.hex(), unit=unit))
         store.spend(session.sid, event)
         return counted.counters_K
 
@@ -216,7 +217,12 @@ def require_table_budget(budgets: PrivacyBudgets, policy: Policy, query: Query, 
         budgets.require(_build_use(budgets, policy, "answer", run, NoiselessRelease()))
     if query.reserve is not None:
         use = _build_use(budgets, policy, "training", run, build_reserve_event(query.reserve))
-        budgets.require(replace(use, split=NEXT_SPLIT))  # it must fit whichever set a record was in before
+        unit = _get_unit(policy.data.find(query.columns))
+        budgets.require(replace(use, split=NEXT_SPLIT, unit=unit))  # it must fit whichever set a record was in before
+
+
+def _get_unit(source: Source) -> Coverage:
+    return "example" if source.person is None else "both"
 
 
 def _build_use(budgets: PrivacyBudgets, policy: Policy, purpose: Purpose, run: str, event: Event) -> Use:

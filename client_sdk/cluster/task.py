@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -18,6 +18,7 @@ from ...models.frozen_base import Raw
 from ...models.layout import Layout
 from ...models.modelfile import Model, write_round_model
 from ...plan import LocalTraining
+from ...privacy.guarantee import Unit
 from ..algorithm.runner import with_proximal_term
 from ..cluster_settings import ClusterSettings, ParallelLayout, adapt_for_dpsgd, validate_dpsgd_layout
 from ..config import TaskEntry
@@ -131,6 +132,15 @@ class ClusterTask:
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield per-example metrics, without starting ranks."""
         return self.task.evaluate_examples(model)
+
+    @property
+    def privacy_unit(self) -> Unit:
+        """The wrapped task's unit of differential privacy."""
+        return self.task.privacy_unit
+
+    def evaluate_people(self, model: Model) -> Iterator[Sequence[Mapping[str, float]]]:
+        """Yield the metrics of each person's examples, without starting ranks."""
+        return self.task.evaluate_people(model)
 
     def fingerprint_split(self, check: Callable[[], None]) -> str:
         """Delegate to ``TorchTask.fingerprint_split``, without starting ranks."""

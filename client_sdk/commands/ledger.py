@@ -68,13 +68,21 @@ def verify(home: Path, as_json: bool) -> None:
 @home_option
 @json_option
 def export(home: Path, as_json: bool) -> None:
-    """Print all entries with their chain hashes, for an audit."""
+    """Print all entries with their chain hashes, for an audit.
+
+    The lines are printed as they were hashed. A charge without a "unit" is per example.
+    """
     from ..ledger.entries import entry_fields, format_entry
 
     chain = _open_chain(home)
     entries = chain.entries()
     lines = (f"{digest} {format_entry(entry)}" for digest, entry in zip(chain.hashes, entries, strict=True))
-    emit([entry_fields(entry) for entry in entries], "\n".join(lines), as_json=as_json)
+    data = [entry_fields(entry) for entry in entries]
+    for fields in data:
+        if "use" in fields:
+            fields.setdefault("unit", "example")
+            fields["use"].setdefault("unit", "example")
+    emit(data, "\n".join(lines), as_json=as_json)
 
 
 def _open_chain(home: Path) -> Chain:

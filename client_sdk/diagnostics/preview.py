@@ -50,6 +50,7 @@ from ..frozen import with_own_base
 from ..home import SiteHome
 from ..ledger.balance import compute_guarantee, group_private_runs
 from ..ledger.entries import Use
+from ..ledger.units import find_unit
 from ..loading import InstalledTask, load_tasks
 from ..policy import (
     Policy,
@@ -314,12 +315,15 @@ def _compute_charge(budgets: PrivacyBudgets, use: Use) -> dict[str, Any]:
     """Return the privacy loss of one round, alone and composed with all earlier charges."""
     after = budgets.require(use)
     alone = compute_privacy_loss(use.events, after.delta)
+    unit, total_unit = find_unit([use], "example"), budgets.find_unit(use)
     return {
         "dataset": use.dataset,
         "epsilon": alone.epsilon if math.isfinite(alone.epsilon) else None,
         "epsilon_after": after.epsilon if math.isfinite(after.epsilon) else None,
         "delta": after.delta,
-        "says": str(alone),
+        "unit": unit,
+        "unit_after": total_unit,
+        "says": alone.describe(unit),
     }
 
 

@@ -8,8 +8,9 @@ needs no such row. Shape suffixes: B examples, G people in a group, P the shape 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from itertools import chain, islice
+from dataclasses import dataclass, fields, is_dataclass, replace
+from itertools import chain, islice, pairwise
+from typing import Any
 
 import numpy as np
 import torch
@@ -25,7 +26,9 @@ from .clipping import ClipBound, ClippedSums, full_precision
 from .per_sample_gradients import DenseGradient, PerSampleGradient
 from .sampling import MicroBatch, split_batch
 
-GROUP_VALUES = 1 << 25  # most per-sample gradient values of a group, unless it is a single person
+GROUP_VALUES = 1 << 24  # most gradient values that a group stores, unless it is a single person
+GROUP_EXAMPLES = 1024  # likewise, its most examples
+SMALL_VALUES = 1 << 14  # the gradient of a parameter up to this size is materialised for every example
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -59,9 +62,9 @@ class UnitClipper:
 
     def __init__(self, clipper: Clipper, people: People | None, parameters: Mapping[str, Tensor], limit: int) -> None:
         self._clipper, self._people, self._limit = clipper, people, limit
-        first, num_values = next(iter(parameters.values())), sum(one.numel() for one in parameters.values())
+        first, self._sizes = next(iter(parameters.values())), {name: one.numel() for name, one in parameters.items()}
         self._device, self._dtype = first.device, torch.promote_types(first.dtype, torch.float32)
-        self._group_size = 1 if limit == 1 else GROUP_VALUES // max(1, num_values)
+        self._group_size = 1 if limit == 1 else GROUP_VALUES // max(1, sum(self._sizes.values()))
         self._rows: dict[int, int] | None = None  # of the open group, by example
         self._counts: list[int] = []
         self._sums: dict[str, Tensor] = {}
@@ -76,7 +79,7 @@ class UnitClipper:
             if (count := len(examples[person])) == 1:
                 singles.append(examples[person][0])
                 continue
-            if not groups or size + count > self._group_size:
+            if not groups or len(groups[-1]) >= self._group_size or size + count > GROUP_EXAMPLES:
                 groups.append([])
                 size = 0
             groups[-1].append(person)
@@ -121,11 +124,7 @@ class UnitClipper:
 
     def close(self, bound: ClipBound) -> ClippedSums:
         """Return the clipped sum of the open group. A person whose gradient is not finite counts as zero."""
-        sums, self._sums = self._sums, {}
-        means = {}
-        for name, sums_GP in sums.items():
-            counts_G = torch.tensor(self._counts).to(sums_GP, non_blocking=True)
-            means[name] = DenseGradient(sums_GP.div_(counts_G.reshape(-1, *[1] * (sums_GP.dim() - 1))))
+        means, self._sums = {name: DenseGradient(means_GP) for name, means_GP in self._sums.items()}, {}
         return self._clipper.clip(means, max(1, len(self._counts)), bound)
 
     def _open(self, group: Group) -> None:
@@ -135,15 +134,32 @@ class UnitClipper:
             rows = np.repeat(np.arange(len(self._counts)), self._counts)
             self._rows = dict(zip(group.examples.tolist(), rows.tolist(), strict=True))
 
-    def _add_to_rows(self, gradients: Mapping[str, PerSampleGradient], rows: Sequence[int]) -> None:
+    def _add_to_rows(self, gradients: Mapping[str, PerSampleGradient], rows: list[int]) -> None:
+        """Add each example's share of its person's mean gradient to that person's row."""
         rows_B = torch.tensor(rows).to(self._device, non_blocking=True)
-        ones_B = torch.ones(len(rows), dtype=self._dtype, device=self._device)
+        shares_B = torch.tensor([1 / self._counts[row] for row in rows], dtype=self._dtype)
+        shares_B = shares_B.to(self._device, non_blocking=True)
+        ends = [place + 1 for place, row in enumerate(rows) if rows[place + 1 : place + 2] != [row]]
         for name, gradient in gradients.items():
-            if len(self._counts) == 1:  # the model may be too large to materialise a gradient for each example
-                own_1P = gradient.weighted_sum(ones_B)[None]
-                self._sums[name] = self._sums[name].add_(own_1P) if name in self._sums else own_1P
+            if self._sizes[name] <= SMALL_VALUES or isinstance(gradient, DenseGradient):
+                grad_BP = gradient.materialise()
+                shared_BP = grad_BP * shares_B.reshape(-1, *[1] * (grad_BP.dim() - 1))
+                self._find_rows(name, shared_BP[0]).index_add_(0, rows_B, shared_BP)
                 continue
-            grad_BP = gradient.materialise()
-            if name not in self._sums:
-                self._sums[name] = grad_BP.new_zeros(len(self._counts), *grad_BP.shape[1:])
-            self._sums[name].index_add_(0, rows_B, grad_BP.to(self._sums[name].dtype))
+            for start, end in pairwise([0, *ends]):  # one product per person takes less memory than one per example
+                own_P = _slice(gradient, start, end).weighted_sum(shares_B[start:end])
+                self._find_rows(name, own_P)[rows[start]] += own_P
+
+    def _find_rows(self, name: str, like_P: Tensor) -> Tensor:
+        if name not in self._sums:
+            self._sums[name] = like_P.new_zeros(len(self._counts), *like_P.shape)
+        return self._sums[name]
+
+
+def _slice(gradient: Any, start: int, end: int) -> Any:
+    """Return the gradients of consecutive examples. Every tensor of a ``PerSampleGradient`` has a row per example."""
+    if isinstance(gradient, Tensor):
+        return gradient[start:end]
+    if not is_dataclass(gradient) or isinstance(gradient, type):
+        return gradient
+    return replace(gradient, **{one.name: _slice(getattr(gradient, one.name), start, end) for one in fields(gradient)})

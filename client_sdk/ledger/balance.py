@@ -15,9 +15,10 @@ from itertools import product
 from ...privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
 from ...privacy.accounting.calibration import rounds_left
 from ...privacy.events import Event, NoiselessRelease
-from ...privacy.guarantee import Guarantee
+from ...privacy.guarantee import Guarantee, Unit
 from .entries import Charge, Entry, Use
 from .settings import DatasetSettings
+from .units import convert_uses, find_unit
 
 MAX_SPLITS = 3  # each one doubles the accountant's work, so the uses of older splits count for every record
 NEXT_SPLIT = "next"  # in a forecast, a split that may differ from all earlier ones
@@ -63,7 +64,14 @@ def forecast_use(entries: Iterable[Entry], use: Use) -> Use:
     uses = list_uses(entries, use.dataset)
     sums = [one for one in uses if one.purpose == "sum" and (one.federation, one.run) == (use.federation, use.run)]
     split = use.split or next((one.split for one in reversed(uses) if one.split), "")
-    return replace(use, split=split, events=sums[-1].events if sums and not use.events else use.events)
+    if sums and not use.events:
+        use = replace(use, events=sums[-1].events, unit="both")
+    return replace(use, split=split)
+
+
+def find_budget_unit(uses: Iterable[Use], limits: DatasetSettings) -> Unit:
+    """Return the unit in which the uses count against the budget."""
+    return find_unit(filter(limits.counts, uses), limits.unit)
 
 
 def require_budget(entries: Iterable[Entry], use: Use, limits: DatasetSettings) -> PrivacyLoss:
@@ -71,16 +79,21 @@ def require_budget(entries: Iterable[Entry], use: Use, limits: DatasetSettings) 
 
     Raises:
         BudgetExhausted: the loss exceeds the limits.
+        SiteVeto: the use does not protect the unit that the limits require.
         ConfigError: the events cannot be composed with the earlier ones.
     """
+    charged = [*list_uses(entries, use.dataset), use]
+    limits.require_unit(use, unit := find_budget_unit(charged, limits))
+    charged = convert_uses(charged, unit)
+    label = unit if charged[-1] is use else "example, since the dataset also has releases that name no person"
+    use, groups = charged[-1], partition_uses(charged, limits)
     events = use.events if limits.counts(use) else ()
-    groups = partition_uses([*list_uses(entries, use.dataset), use], limits)
     histories = {list_events(filter(limits.counts, uses[:-1])) for uses in groups if uses and uses[-1] is use}
     losses = {history: compute_privacy_loss((*history, *events), limits.delta) for history in histories}
     before, after = max(losses.items(), key=lambda item: item[1].epsilon)
     if events and limits.limited:
         alone, spent = (compute_privacy_loss(part, limits.delta).epsilon for part in (events, before))
-        limits.require(use, alone=alone, before=spent, after=after.epsilon)
+        limits.require(use, alone=alone, before=spent, after=after.epsilon, unit=label)
     return after
 
 
@@ -102,6 +115,7 @@ class DatasetStatement:
         guarantee: the guarantee over all releases, including metrics declared non-private.
         runs: the guarantee of each run that used noise.
         price: the loss that counts against the budget: that of training or held-out records, whichever is higher.
+        unit: the privacy unit of ``price``.
         max_epsilon: the budget; None if unlimited.
         rounds_left: how many more rounds like the last fit the budget; None without a budget or a charge.
         num_charges: the total number of charges.
@@ -114,6 +128,7 @@ class DatasetStatement:
     guarantee: Guarantee
     runs: tuple[RunStatement, ...]
     price: PrivacyLoss
+    unit: Unit = "example"
     max_epsilon: float | None
     rounds_left: int | None
     num_charges: int
@@ -126,7 +141,7 @@ class DatasetStatement:
         left = "" if self.rounds_left is None else f", enough for {self.rounds_left} more rounds like the last"
         metrics = f"; metrics sent {self.num_not_counted} times, declared non-private" if self.num_not_counted else ""
         unbounded = "ε is unbounded, because results left the site without differential privacy"
-        spent = self.price if math.isfinite(self.price.epsilon) else unbounded
+        spent = self.price.describe(self.unit) if math.isfinite(self.price.epsilon) else unbounded
         runs = "".join(f"\n  run {one.run}: {one.guarantee}" for one in self.runs)
         sent = "".join(f"\n  split learning, {count} jobs: {what}" for what, count in self.activations.items())
         return f"{self.dataset}: {self.guarantee}\n  spent: {spent}{metrics}{sent}\n  budget: {budget}{left}{runs}"
@@ -136,8 +151,11 @@ def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSet
     """Return a dataset's statement under the current limits. This can take seconds."""
     charges = [entry for entry in entries if isinstance(entry, Charge) and entry.use.dataset == dataset]
     uses = list_uses(entries, dataset)
-    groups = {tuple(filter(limits.counts, group)) for group in partition_uses(uses, limits)}
+    unit = find_budget_unit(uses, limits)
+    groups = {tuple(filter(limits.counts, group)) for group in partition_uses(convert_uses(uses, unit), limits)}
     left = [count for group in groups if (count := _count_rounds_left(group, limits)) is not None]
+    if left and (limits.unit, unit) == ("person", "example"):
+        left = [0]
     return DatasetStatement(
         dataset=dataset,
         guarantee=compute_guarantee(uses, limits),
@@ -145,6 +163,7 @@ def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSet
         price=max(
             (compute_privacy_loss(list_events(group), limits.delta) for group in groups), key=lambda one: one.epsilon
         ),
+        unit=unit,
         max_epsilon=limits.max_epsilon,
         rounds_left=min(left, default=None),
         num_charges=len(charges),
@@ -154,8 +173,10 @@ def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSet
     )
 
 
-def compute_guarantee(uses: Sequence[Use], limits: DatasetSettings) -> Guarantee:
-    """Compose the uses of one dataset, whether or not they count against its budget."""
+def compute_guarantee(uses: Sequence[Use], limits: DatasetSettings, *, per_example: bool = False) -> Guarantee:
+    """Compose the uses of one dataset, whether or not they count against its budget, in the strongest valid unit."""
+    unit = "example" if per_example else find_unit(uses, limits.unit)
+    uses = convert_uses(uses, unit)
     groups, disjoint = partition_uses(uses, limits), is_disjoint(uses, limits)
     epsilons = [compute_privacy_loss(list_events(group), limits.delta).epsilon for group in groups]
     training, held_out = epsilons if disjoint else (max(epsilons), max(epsilons))
@@ -165,6 +186,7 @@ def compute_guarantee(uses: Sequence[Use], limits: DatasetSettings) -> Guarantee
         held_out_epsilon=held_out if evaluated else None,
         delta=limits.delta,
         disjoint=disjoint,
+        unit=unit,
     )
 
 
@@ -182,10 +204,10 @@ def group_private_runs(uses: Iterable[Use]) -> list[list[Use]]:
     return groups
 
 
-def summarise_run(uses: Sequence[Use], limits: DatasetSettings) -> RunStatement:
+def summarise_run(uses: Sequence[Use], limits: DatasetSettings, *, per_example: bool = False) -> RunStatement:
     """Return the statement for one group of ``group_private_runs``."""
     last = max(uses, key=lambda use: (use.purpose != "answer", use.round))
-    return RunStatement(last.federation, last.run, last.round, compute_guarantee(uses, limits))
+    return RunStatement(last.federation, last.run, last.round, compute_guarantee(uses, limits, per_example=per_example))
 
 
 def _count_rounds_left(uses: Sequence[Use], limits: DatasetSettings) -> int | None:

@@ -8,6 +8,7 @@ from typing import Any, Literal, TypeAlias
 
 from ...errors import Corrupt
 from ...privacy.events import Event, event_from_dict, event_to_dict
+from ...privacy.guarantee import Coverage, Unit
 
 Purpose: TypeAlias = Literal["training", "evaluation", "sum", "answer"]
 
@@ -27,6 +28,7 @@ class Use:
         split: the digest of the held-out set, if it was found to share no record with the training set.
         statistics: the IDs of the queries that prepared the run, whose privacy loss its statement includes.
         activations: in split learning, what the site sends in every step, and to whom.
+        unit: the privacy unit of the events.
     """
 
     dataset: str
@@ -40,6 +42,7 @@ class Use:
     split: str = ""
     statistics: tuple[str, ...] = ()
     activations: str = ""
+    unit: Coverage = "example"
 
     @property
     def work(self) -> tuple[str, str, int]:
@@ -56,6 +59,7 @@ class Charge:
         epsilon: the ε of the records that this use reads, over all uses up to it; None if unbounded.
         accountant: the name of the privacy accountant.
         software: the packages and versions that computed ``epsilon``.
+        unit: the privacy unit of ``epsilon``.
     """
 
     use: Use
@@ -64,6 +68,7 @@ class Charge:
     accountant: str
     software: str
     unix_seconds: float
+    unit: Unit = "example"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,6 +103,9 @@ def entry_fields(entry: Entry) -> dict[str, Any]:
         for name in ("split", "statistics", "activations"):  # entries without them must keep their hashed bytes
             if not data["use"][name]:
                 del data["use"][name]
+        for fields in (data, data["use"]):
+            if fields["unit"] == "example":
+                del fields["unit"]
     return data
 
 

@@ -10,7 +10,7 @@ from importlib.metadata import PackageNotFoundError, version
 from ...core.clock import Clock
 from ...errors import SiteVeto
 from ...privacy.accounting.accountant import PrivacyLoss
-from .balance import forecast_use, require_budget
+from .balance import find_budget_unit, forecast_use, list_uses, require_budget
 from .chain import Chain
 from .entries import Charge, Entry, Released, Use
 from .settings import DatasetSettings
@@ -47,6 +47,7 @@ class Ledger:
             if use.session and any(isinstance(entry, Charge) and entry.use == use for entry in entries):
                 return
             after = require_budget(entries, use, limits)
+            unit = find_budget_unit([*list_uses(entries, use.dataset), use], limits)
             self.chain.append(
                 Charge(
                     use=use,
@@ -55,6 +56,7 @@ class Ledger:
                     accountant=after.accountant,
                     software=_describe_software(),
                     unix_seconds=self.clock.now(),
+                    unit=unit,
                 )
             )
 

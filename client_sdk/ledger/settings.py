@@ -8,9 +8,11 @@ from typing import Annotated, Literal
 from pydantic import Field, NonNegativeInt
 
 from ...core.configuration import Settings
-from ...errors import BudgetExhausted
+from ...errors import BudgetExhausted, SiteVeto
 from ...privacy.events import NoiselessRelease
+from ...privacy.guarantee import Unit
 from .entries import Use
+from .units import has_unit
 
 Limit = Annotated[float, Field(gt=0)]
 
@@ -27,6 +29,8 @@ class DatasetSettings(Settings):
         min_examples: Metrics computed on fewer examples are not sent.
         split: Whether training and held-out records have a budget each. With "check" they do if the task shows that
             they are disjoint, with "disjoint" the administrator declares it, and with "shared" they never do.
+        unit: With "person", a noisy release is refused unless it protects each person, and the budget is per person.
+            With "example", the budget is per person only as long as every release has been.
     """
 
     max_epsilon: Limit | None = None
@@ -35,6 +39,7 @@ class DatasetSettings(Settings):
     metrics: Literal["charged", "non-private"] = "charged"
     min_examples: NonNegativeInt = 0
     split: Literal["check", "disjoint", "shared"] = "check"
+    unit: Unit = "example"
 
     @property
     def limited(self) -> bool:
@@ -46,8 +51,30 @@ class DatasetSettings(Settings):
         only_metrics = use.purpose == "evaluation" and not use.activations
         return not only_metrics or self.metrics == "charged" or NoiselessRelease() not in use.events
 
-    def require(self, use: Use, *, alone: float, before: float, after: float) -> None:
-        """Check the ε of a use ``alone``, and the dataset's total ``before`` and ``after`` it.
+    def require_unit(self, use: Use, total: Unit) -> None:
+        """Check the privacy unit of a use, and that of the dataset's ``total`` loss with it.
+
+        Raises:
+            SiteVeto: the use protects examples, but people must be protected.
+            BudgetExhausted: an earlier use did, so that the loss per person is unknown.
+        """
+        if self.unit == "example" or not has_unit(use):
+            return
+        if use.unit == "example":
+            raise SiteVeto(
+                f"the site's policy protects dataset {use.dataset} per person, but this release would protect only "
+                "single examples: the site must name the person in its task, table or records",
+                hint="set the task's person, register the table with --person, or set records.person in site.toml",
+            )
+        if total == "example" and self.max_epsilon is not None:
+            raise BudgetExhausted(
+                f"dataset {use.dataset} has a privacy budget per person, but a past release protected only single "
+                "examples, so a person's ε is unbounded",
+                hint='set unit = "example" for this dataset, or declare the records of other people as a new dataset',
+            )
+
+    def require(self, use: Use, *, alone: float, before: float, after: float, unit: str = "example") -> None:
+        """Check the ε of a use ``alone``, and the dataset's total ``before`` and ``after`` it, all per ``unit``.
 
         Raises:
             BudgetExhausted: a limit is exceeded.
@@ -58,14 +85,14 @@ class DatasetSettings(Settings):
             raise BudgetExhausted(f"dataset {use.dataset} has a privacy budget, but {_UNNOISED[use.purpose]}")
         if self.max_epsilon_per_round is not None and alone > self.max_epsilon_per_round:
             raise BudgetExhausted(
-                f"dataset {use.dataset}: the round costs ε = {alone:.2f} at δ = {self.delta:g}, but the site's policy "
-                f"allows {self.max_epsilon_per_round:.2f}"
+                f"dataset {use.dataset}: the round costs ε = {alone:.2f} at δ = {self.delta:g} per {unit}, but the "
+                f"site's policy allows {self.max_epsilon_per_round:.2f}"
             )
         if self.max_epsilon is not None and not after <= self.max_epsilon:
             costs = f"round costs {after - before:.2f}" if math.isfinite(before) else "a past release had no noise"
             raise BudgetExhausted(
                 f"the privacy budget of dataset {use.dataset} does not allow this: spent {before:.2f} of "
-                f"{self.max_epsilon:.2f}, {costs} (ε at δ = {self.delta:g})"
+                f"{self.max_epsilon:.2f}, {costs} (ε at δ = {self.delta:g} per {unit})"
             )
 
 

@@ -31,9 +31,14 @@ def find_people(examples: Examples, person: Person, check: Callable[[], None] = 
     Raises:
         ConfigError: an example has no valid ID.
     """
+    return group_by_person(read_ids(examples, person, check))
+
+
+def read_ids(examples: Examples, person: Person, check: Callable[[], None] = no_check) -> Sequence[Any]:
+    """Return each example's ID as it is stored, or ``UNREADABLE``. Raise ConfigError if ``person`` does not apply."""
     with isolated_randomness(0, torch.device("cpu")):
         column = None if callable(person) else _find_column(examples, person)
-        return group_by_person(_read_ids(examples, person, check) if column is None else column)
+        return list(_load_ids(examples, person, check)) if column is None else column
 
 
 def _find_column(dataset: Any, name: str | int) -> Sequence[Any] | None:
@@ -57,7 +62,7 @@ def _find_column(dataset: Any, name: str | int) -> Sequence[Any] | None:
     return None
 
 
-def _read_ids(examples: Examples, person: Person, check: Callable[[], None]) -> Iterator[Any]:
+def _load_ids(examples: Examples, person: Person, check: Callable[[], None]) -> Iterator[Any]:
     failed = False
     for index in range(len(examples)):
         check()
@@ -70,7 +75,7 @@ def _read_ids(examples: Examples, person: Person, check: Callable[[], None]) -> 
             yield UNREADABLE
             continue
         try:
-            value = _read_id(example, person)
+            value = read_id(example, person)
         except Exception as error:  # noqa: BLE001  (its message may quote the example)
             source = "the task's person function" if callable(person) else f"reading the column {person!r}"
             raise ConfigError(
@@ -85,7 +90,8 @@ def _name(error: Exception) -> str:
     return type(error).__name__
 
 
-def _read_id(example: Any, person: Person) -> Any:
+def read_id(example: Any, person: Person) -> Any:
+    """Return the ID in one example."""
     if callable(person):
         return person(example)
     return example[person] if isinstance(person, int) or isinstance(example, Mapping) else getattr(example, person)
@@ -99,17 +105,19 @@ class CollateWithoutPerson:
     column: str | int
 
     def __call__(self, examples: Any) -> Any:
-        return self.collate([self.remove(one) for one in examples] if isinstance(examples, list) else examples)
+        is_list = isinstance(examples, list)  # a dataset's __getitems__ may return anything
+        return self.collate([remove_person(one, self.column) for one in examples] if is_list else examples)
 
-    def remove(self, example: Any) -> Any:
-        """Return the example without its person ID."""
-        if isinstance(example, Mapping) and self.column in example:
-            return {key: value for key, value in example.items() if key != self.column}
-        if isinstance(self.column, int) and isinstance(example, tuple | list):
-            kept = list(example)
-            del kept[self.column]
-            return tuple(kept) if isinstance(example, tuple) else kept
-        return example
+
+def remove_person(example: Any, person: Person | None) -> Any:
+    """Return an example without the key or position of its person ID."""
+    if isinstance(person, str | int) and isinstance(example, Mapping) and person in example:
+        return {key: value for key, value in example.items() if key != person}
+    if isinstance(person, int) and isinstance(example, tuple | list):
+        kept = list(example)
+        del kept[person]
+        return tuple(kept) if isinstance(example, tuple) else kept
+    return example
 
 
 def hide_person(collate: Collate, person: Person | None) -> Collate:

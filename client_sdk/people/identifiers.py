@@ -6,6 +6,8 @@ equal whenever they could be spellings of one value. Shape suffixes: N examples.
 
 from __future__ import annotations
 
+import hashlib
+import logging
 import numbers
 import re
 from collections.abc import Hashable, Iterable, Sequence
@@ -15,8 +17,11 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from ...core.logs import log_event
 from ...errors import ConfigError
 from ...privacy.analytics.cells import normalise
+
+log = logging.getLogger(__name__)
 
 Indices = npt.NDArray[np.int64]
 
@@ -65,6 +70,20 @@ def group_by_person(ids: Iterable[Any]) -> People:
     order = np.argsort(person_N, kind="stable")
     starts = np.searchsorted(person_N[order], np.arange(len(numbers_by_id)))
     return People(list(numbers_by_id), np.split(order, starts)[1:], person_N)
+
+
+def fingerprint_held_out(training: People, held_out: People, contents: Iterable[bytes]) -> str:
+    """Return the SHA-256 of the held-out people, or log a warning and return "" if one is also trained on.
+
+    Equal examples of different people are no overlap. The digests of the held-out examples, ``contents``, keep a reader
+    of the ledger from confirming a guess of the IDs.
+    """
+    if shared := len(set(training.ids).intersection(held_out.ids)):
+        reason = f"{shared} of {len(held_out)} held-out people also have training examples"
+        log_event(log, "people_in_both_sets", logging.WARNING, reason=reason, hint="split the data by person")
+        return ""
+    ids = repr(sorted(map(repr, held_out.ids))).encode()
+    return hashlib.sha256(ids + b"".join(sorted(contents))).hexdigest()
 
 
 class _InvalidIdError(Exception):

@@ -19,6 +19,7 @@ from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.sessions import DELTA
 from ...privacy.evaluation import calibrate
 from ...privacy.events import Event, NoiselessRelease, PoissonSampledGaussian, event_from_json, self_compose
+from ...privacy.guarantee import Coverage, Unit
 from ...privacy.secagg.client.dp_events import get_incurred_event, make_example_event, make_site_event
 from ...privacy.secagg.client.state import SiteState
 from ...privacy.secagg.parameters.descriptor import Noise, SessionDescriptor
@@ -27,15 +28,18 @@ from ..config import LedgerSettings
 from ..home import SiteHome
 from ..isolation.call import NO_CONTROL, Control, Interrupted
 from ..isolation.site_tasks import SiteTask, call_task, get_name
-from ..ledger.balance import RunStatement, group_private_runs, list_events, list_uses, summarise_run
+from ..ledger.balance import RunStatement, find_budget_unit, group_private_runs, list_events, list_uses, summarise_run
 from ..ledger.chain import Chain
 from ..ledger.entries import Charge, Purpose, Use
 from ..ledger.ledger import Ledger
+from ..ledger.units import convert_uses, find_unit
 from ..policy import Policy
 from ..task import TrainingJob
 from .task_calls import FingerprintSample, FingerprintSplit, JobSettings, PlanDpSgd, RequirePerExample
 
 log = logging.getLogger(__name__)
+
+_Planned = tuple[tuple[Event, ...], Coverage]
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,15 +77,19 @@ class PrivacyBudgets:
             ConfigError: the job requests DP-SGD, but the task, its data or the target ε do not support it.
         """
         policy = load(Policy, self.home.policy)
+        events, unit = (
+            _plan_training(task, job, protection, control)
+            if phase.trains
+            else _plan_evaluation(task, job, evaluation, control)
+        )
         use = Use(
             dataset=policy.dataset_of(get_name(task)),
             purpose="training" if phase.trains else "evaluation",
             federation=self.federation,
             run=job.run,
             round=job.round,
-            events=_plan_training(task, job, protection, control)
-            if phase.trains
-            else (_plan_evaluation(task, job, evaluation, control),),
+            events=events,
+            unit=unit,
             code_sha256=task.code_sha256,
             statistics=list_statistics(job.training.parameters),
         )
@@ -116,13 +124,13 @@ class PrivacyBudgets:
             self._splits[key] = sample, ""
         return replace(use, split=self._splits[key][1])
 
-    def summarise_runs(self, run: str | None, limit: int) -> list[RunStatement]:
+    def summarise_runs(self, run: str | None, limit: int, *, per_example: bool = False) -> list[RunStatement]:
         """Return the statement of one run of this federation, or of its last ``limit`` runs that used noise."""
         policy = load(Policy, self.home.policy)
         uses = (entry.use for entry in self.ledger.chain.entries() if isinstance(entry, Charge))
         groups = group_private_runs(use for use in uses if use.federation == self.federation)
         runs = [group for group in groups if run in (None, group[-1].run)]
-        return [summarise_run(one, policy.limits_of(one[-1].dataset)) for one in runs[-limit:]]
+        return [summarise_run(one, policy.limits_of(one[-1].dataset), per_example=per_example) for one in runs[-limit:]]
 
     def forecast_run_epsilon(self, task: str, run: str, rounds: int, planned: Use | None = None) -> float:
         """Return the ε of a run's training: that of ``rounds`` trainings like the latest, or more if already charged.
@@ -136,6 +144,7 @@ class PrivacyBudgets:
         uses += [planned] if planned else []
         if not uses or not all(use.events for use in uses):
             return math.inf
+        uses = convert_uses(uses, find_unit(uses, "example"))
         forecast = [self_compose(event, max(1, rounds)) for event in uses[-1].events]
         delta = policy.limits_of(dataset).delta
         return max(compute_privacy_loss(events, delta).epsilon for events in (forecast, list_events(uses)))
@@ -145,14 +154,19 @@ class PrivacyBudgets:
         dataset = load(Policy, self.home.policy).dataset_of(task)
         return self._build_session_use(session, dataset, "sum", make_example_event(session))
 
-    def charge_answer(self, session: SessionDescriptor, cost: Event) -> None:
+    def charge_answer(self, session: SessionDescriptor, cost: Event, unit: Coverage = "example") -> None:
         """Charge a query to ``analytics.dataset``, if the policy sets it. Call this before sending the answer."""
         if (dataset := load(Policy, self.home.policy).analytics.dataset) is not None:
-            self.charge(self._build_session_use(session, dataset, "answer", cost))
+            self.charge(replace(self._build_session_use(session, dataset, "answer", cost), unit=unit))
 
     def require(self, use: Use) -> PrivacyLoss:
         """Check a use and return the dataset's privacy loss including it."""
         return self.ledger.require(use, load(Policy, self.home.policy).limits_of(use.dataset))
+
+    def find_unit(self, use: Use) -> Unit:
+        """Return the privacy unit of the result of ``require``."""
+        uses = [*list_uses(self.ledger.chain.entries(), use.dataset), use]
+        return find_budget_unit(uses, load(Policy, self.home.policy).limits_of(use.dataset))
 
     def charge(self, use: Use) -> None:
         """Charge a use. Call this just before reading the data or masking the update."""
@@ -162,7 +176,8 @@ class PrivacyBudgets:
         self, use: Use, task: SiteTask, job: TrainingJob, protection: Protection, control: Control = NO_CONTROL
     ) -> float | None:
         """Charge a planned training anew, because the data may have changed. Return DP-SGD's sampling rate, if any."""
-        self.charge(replace(use, events=(events := _plan_training(task, job, protection, control))))
+        events, unit = _plan_training(task, job, protection, control)
+        self.charge(replace(use, events=events, unit=unit))
         return next((event.sampling_probability for event in events if isinstance(event, PoissonSampledGaussian)), None)
 
     def release(self, work: Work, sha256: str) -> None:
@@ -202,21 +217,21 @@ def open_ledger(home: SiteHome, place: LedgerSettings) -> Ledger:
     return Ledger(Chain(home.path / place.folder / "ledger", home.path / place.counter), SystemClock())
 
 
-def _plan_evaluation(task: SiteTask, job: TrainingJob, evaluation: Evaluation | None, control: Control) -> Event:
+def _plan_evaluation(task: SiteTask, job: TrainingJob, evaluation: Evaluation | None, control: Control) -> _Planned:
     if evaluation is None or evaluation.privacy is None:
-        return NoiselessRelease()
-    call_task(task, RequirePerExample(), control)
-    return calibrate(evaluation, job.rounds)
+        return (NoiselessRelease(),), "example"
+    unit = call_task(task, RequirePerExample(job.training), control)
+    return (calibrate(evaluation, job.rounds),), unit
 
 
-def _plan_training(task: SiteTask, job: TrainingJob, protection: Protection, control: Control) -> tuple[Event, ...]:
+def _plan_training(task: SiteTask, job: TrainingJob, protection: Protection, control: Control) -> _Planned:
     if job.privacy is not None:
-        events = call_task(task, PlanDpSgd(JobSettings.from_job(job)), control)
-        return tuple(map(event_from_json, events))
+        events, unit = call_task(task, PlanDpSgd(JobSettings.from_job(job)), control)
+        return tuple(map(event_from_json, events)), unit
     if find_personal(job.algorithm):  # noise in the sum would not cover the personal weights, whose metrics are sent
-        return (NoiselessRelease(),)
+        return (NoiselessRelease(),), "example"
     # With masking only the sum is released, and its noise is unknown until the session starts. A committee adds none.
-    return () if MODES[protection].uses_session else (NoiselessRelease(),)
+    return () if MODES[protection].uses_session else (NoiselessRelease(),), "example"
 
 
 def compute_session_epsilon(session: SessionDescriptor) -> float | None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import product
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
@@ -20,8 +21,8 @@ from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...models.site_state import SiteState
 from ...plan import AlgorithmPlan, Evaluation
-from ...privacy.evaluation import calibrate, list_mean_bounds, release_metrics, select_layout
-from ..task import Measurement, Task, evaluate_model, no_check, unpadded_evaluation
+from ...privacy.evaluation import Contribution, calibrate, list_mean_bounds, release_metrics, select_layout
+from ..task import Measurement, Task, evaluate_model, get_privacy_unit, no_check, unpadded_evaluation
 from ..tasks.personal.evaluation import EvaluatedModels
 from .validation import validate_measurement
 
@@ -36,6 +37,15 @@ class PerExampleTask(Protocol):
 
     def evaluate_examples(self, model: Model) -> Iterable[Mapping[str, float]]:
         """Return the metrics of each held-out example. They must not depend on any other example."""
+        ...
+
+
+@runtime_checkable
+class PerPersonTask(Protocol):
+    """A task whose private evaluation protects people, if its ``privacy_unit`` is "person"."""
+
+    def evaluate_people(self, model: Model) -> Iterable[Sequence[Mapping[str, float]]]:
+        """Return the results of ``evaluate_examples``, with those of each person in one sequence."""
         ...
 
 
@@ -73,7 +83,17 @@ def require_per_example(task: Task) -> PerExampleTask:
             f"task {task.name!r} has no evaluate_examples, which the plan's [evaluation.privacy] needs",
             hint="give the task an evaluate_examples that returns the metrics of each held-out example",
         )
+    if get_privacy_unit(task) == "person" and not isinstance(task, PerPersonTask):
+        raise ConfigError(f'task {task.name!r} has the privacy unit "person", but no evaluate_people')
     return task
+
+
+def evaluate_units(task: Task, model: Model) -> Iterable[Sequence[Mapping[str, float]]]:
+    """Return the metrics of the held-out examples, with those of each privacy unit in one sequence."""
+    per_example = require_per_example(task)
+    if get_privacy_unit(task) == "person" and isinstance(task, PerPersonTask):
+        return task.evaluate_people(model)
+    return ([example] for example in per_example.evaluate_examples(model))
 
 
 def evaluate_task(
@@ -103,10 +123,10 @@ def evaluate_task(
     """
     evaluation, models = evaluation or Evaluation(), EvaluatedModels.select(model, algorithm, state)
 
-    def examples(one: Model) -> Iterator[Mapping[str, float]]:
-        for example in require_per_example(task).evaluate_examples(one):
+    def units(one: Model) -> Iterator[Sequence[Mapping[str, float]]]:
+        for examples in evaluate_units(task, one):
             check()
-            yield flatten_metrics(example)
+            yield list(map(flatten_metrics, examples))
 
     with use_parameters(parameters or {}), unpadded_evaluation(enabled=dp_sgd):
         declared = find_count_layout(task, model)
@@ -117,7 +137,7 @@ def evaluate_task(
             )
         else:
             layout = declared and select_layout(declared, evaluation)
-            watched = _warn_of_bias(models.evaluate_examples(examples), list_mean_bounds(evaluation.privacy, layout))
+            watched = _warn_of_bias(models.evaluate_units(units), list_mean_bounds(evaluation.privacy, layout))
             noisy = release_metrics(watched, evaluation.privacy, calibrate(evaluation, rounds), layout)
             counts = noisy.counts.to_text() if noisy.counts else ""
             measured = Measurement(num_examples=noisy.num_examples, metrics=noisy.metrics, counts=counts)
@@ -144,16 +164,16 @@ def _attach_counts(measured: Measurement, declared: CountLayout | None, evaluati
 
 
 def _warn_of_bias(
-    examples: Iterable[Mapping[str, float]], bounds: Mapping[str, tuple[float, float]]
-) -> Iterator[Mapping[str, float]]:
-    """Pass the examples on, then log the metrics that are often clipped or missing. This must stay at the site."""
+    units: Iterable[Sequence[Mapping[str, float]]], bounds: Mapping[str, tuple[float, float]]
+) -> Iterator[Contribution]:
+    """Pass the units on, then log the metrics that are often clipped or missing. This must stay at the site."""
     total, within = 0, Counter[str]()
-    for example in examples:
-        total += 1
-        for name, (low, high) in bounds.items():
+    for examples in units:
+        total += len(examples)
+        for example, (name, (low, high)) in product(examples, bounds.items()):
             with suppress(KeyError, TypeError, ValueError, OverflowError):
                 within[name] += low <= float(example[name]) <= high
-        yield example
+        yield examples[0] if len(examples) == 1 else list(examples)
     if names := [name for name in bounds if total - within[name] > _NOTABLE_SHARE * total]:
         log.warning(
             "private evaluation is biased: over %.0f%% of the values of %s are missing or outside "

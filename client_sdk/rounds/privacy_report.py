@@ -23,11 +23,13 @@ class PrivacyReporter:
 
     Attributes:
         enabled: whether the connected server accepts reports.
+        accepts_units: whether it knows privacy units. Any other server shows every ε as one per example.
     """
 
     accounts: PrivacyBudgets
     send: Callable[[SiteMessage], None]
     enabled: bool = False
+    accepts_units: bool = False
     _in_order: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def report(self, run: str | None = None) -> None:
@@ -36,7 +38,8 @@ class PrivacyReporter:
             return
         async with self._in_order:
             try:
-                statements = await asyncio.to_thread(self.accounts.summarise_runs, run, RECENT_RUNS)
+                summarise = self.accounts.summarise_runs
+                statements = await asyncio.to_thread(summarise, run, RECENT_RUNS, per_example=not self.accepts_units)
             except FoedusError as error:
                 log_event(log, "privacy_not_reported", logging.WARNING, reason=str(error))
                 return

@@ -16,6 +16,7 @@ from ...models.modelfile import Model, ModelFile, parse_round_model, write_round
 from ...models.site_state import NoSiteState, SiteState
 from ...plan import AlgorithmPlan, Evaluation, ExamplePrivacy, LocalTraining
 from ...privacy.events import event_to_json
+from ...privacy.guarantee import Coverage
 from ...protos.messages import Work
 from ..algorithm.broadcast import read_broadcast
 from ..algorithm.runner import dp_sgd_parameters, train_model
@@ -23,7 +24,7 @@ from ..frozen import build_frozen, guard_base, remember_verified
 from ..isolation.call import Call, Control, Interrupted
 from ..storage.local_buffers import restore_local_buffers, save_local_buffers
 from ..storage.state_store import StoredState
-from ..task import LocalResult, Task, TrainingJob
+from ..task import LocalResult, Task, TrainingJob, get_privacy_unit
 from .encoding import encode_upload
 from .evaluation import SplitTask, evaluate_task, require_per_example
 from .validation import validate_result
@@ -210,22 +211,27 @@ class ListMissingTensors(Call[list[str]]):
 
 
 @dataclass(frozen=True, slots=True)
-class PlanDpSgd(Call[list[str]]):
-    """Return the privacy events of a job with DP-SGD, each as JSON."""
+class PlanDpSgd(Call[tuple[list[str], Coverage]]):
+    """Return the privacy events of a job with DP-SGD, each as JSON, and their privacy unit."""
 
     job: JobSettings
 
-    def perform(self, task: Task, control: Control) -> list[str]:
+    def perform(self, task: Task, control: Control) -> tuple[list[str], Coverage]:
         parameters = dp_sgd_parameters(task, self.job.to_job(control))
-        return [event_to_json(event) for event in parameters.events] if parameters else []
+        events = [event_to_json(event) for event in parameters.events] if parameters else []
+        return events, getattr(parameters, "unit", "example")  # a task may return an object of its own
 
 
 @dataclass(frozen=True, slots=True)
-class RequirePerExample(Call[None]):
-    """Raise ``ConfigError`` unless the task supports private evaluation."""
+class RequirePerExample(Call[Coverage]):
+    """Return the privacy unit of the task's private evaluation; raise ``ConfigError`` if it supports none."""
 
-    def perform(self, task: Task, _control: Control) -> None:
+    training: LocalTraining
+
+    def perform(self, task: Task, _control: Control) -> Coverage:
         require_per_example(task)
+        with use_parameters(self.training.parameters):  # they may select the data
+            return get_privacy_unit(task)
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,11 +24,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Rows:
-    """Columns of a table with one row per person, the rows that are held out, and a digest of those."""
+    """Columns of a table with one row per person, the rows that are held out, and a digest of those.
+
+    Unless the table ``names_people``, one person may have several of the rows.
+    """
 
     columns: Columns
     held_out_R: Mask
     split: str
+    names_people: bool = False
 
 
 class RegisteredRows:
@@ -68,4 +72,4 @@ def _select_rows(table: Table, columns: Sequence[str]) -> Rows:
     """Split by person ID, or else by all registered columns, so that the plan's choice of columns has no effect."""
     table = keep_first_records(table)
     keys = [table.values(name) for name in sorted(table.columns)] if table.people is None else [table.people]
-    return Rows({name: table.values(name) for name in columns}, *split_rows(keys))
+    return Rows({name: table.values(name) for name in columns}, *split_rows(keys), table.people is not None)

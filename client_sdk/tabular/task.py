@@ -23,6 +23,7 @@ from ...planning.tabular import TASK_NAME
 from ...planning.tabular.model import Dimensions, TabularModel
 from ...planning.tabular.network import Floats, Inputs, sum_gradients
 from ...planning.tabular.preprocessing import Classes, Preprocessing
+from ...privacy.guarantee import Coverage
 from ..algorithm.runner import with_proximal_term
 from ..dpsgd.calibration import calibrate_dp_sgd
 from ..task import DpSgdParameters, LocalResult, Measurement, TrainingJob
@@ -99,8 +100,16 @@ class TabularTask:
             raise ConfigError("DP-SGD needs privacy settings, but job.privacy is None")
         require_supported(job)
         dimensions = Dimensions.from_parameters(job.training.parameters)
-        self._read(_list_columns(job.training.parameters))  # a refusal here costs no budget
-        return calibrate_dp_sgd(job.privacy, job.training, dimensions.rows_per_site, job.rounds)
+        unit = self._read_unit(job.training.parameters)  # a refusal here costs no budget
+        return replace(calibrate_dp_sgd(job.privacy, job.training, dimensions.rows_per_site, job.rounds), unit=unit)
+
+    @property
+    def privacy_unit(self) -> Coverage:
+        """The unit of differential privacy in the current run."""
+        return self._read_unit(current_parameters())
+
+    def _read_unit(self, parameters: Mapping[str, Any]) -> Coverage:
+        return "both" if self._read(_list_columns(parameters)).names_people else "example"
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
         """Train with DP-SGD. The reported number of examples is the plan's, so the true one stays at the site."""

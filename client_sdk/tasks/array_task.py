@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -59,6 +60,8 @@ class ArrayTask:
             of ``data``, cut to one example.
         pooled_metrics: The ``PooledMetrics`` whose ``compute`` gives the results of ``evaluate`` and
             ``evaluate_examples``. Private evaluation and sites without held-out data need it to know the counts.
+        evaluate_people: Like ``evaluate_examples``, but with the metrics of each person's examples in one list. It
+            makes the person the unit of private evaluation, and ``fingerprint_split`` must then compare people.
     """
 
     def __init__(
@@ -74,6 +77,7 @@ class ArrayTask:
         data: Callable[[], Sequence[npt.ArrayLike]] | None = None,
         gradient: Callable[[dict[str, npt.NDArray[Any]], Rows], Arrays] | None = None,
         pooled_metrics: PooledMetrics | None = None,
+        evaluate_people: Callable[[dict[str, npt.NDArray[Any]]], Iterable[Sequence[Mapping[Any, Any]]]] | None = None,
     ) -> None:
         self._pooled_metrics = pooled_metrics
         self._name = name
@@ -84,6 +88,10 @@ class ArrayTask:
         self._roles = dict(roles or {})
         if evaluate_examples is not None:  # only then is this a PerExampleTask
             self.evaluate_examples = lambda model: evaluate_examples(self._arrays(model))
+        if evaluate_people is not None:
+            self.privacy_unit = "person"
+            self.evaluate_people = lambda model: evaluate_people(self._arrays(model))
+            self.evaluate_examples = lambda model: chain.from_iterable(self.evaluate_people(model))
         if fingerprint_split is not None:
             self.fingerprint_split = fingerprint_split
 

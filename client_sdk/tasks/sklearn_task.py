@@ -6,7 +6,7 @@ import hashlib
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -22,6 +22,8 @@ from ...core.parameters import current_parameters
 from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...plan import LocalTraining
+from ..people.evaluation import order_by_person
+from ..people.identifiers import People, fingerprint_held_out, group_by_person
 from ..task import LocalResult, TrainingJob
 from ..training.schedule import batches, must_stop, planned_steps
 from .array_task import ArrayTask
@@ -44,6 +46,7 @@ def sklearn_task(
     data: Callable[[], Table],
     test_data: Callable[[], Table] | None = None,
     classes: Sequence[Any] | None = None,
+    person: str | int | Callable[[Any], Any] | None = None,
 ) -> ArrayTask:
     """Create a task from a linear estimator with ``partial_fit``, such as ``SGDClassifier``.
 
@@ -63,20 +66,34 @@ def sklearn_task(
         data: Returns the training data (X, y), with X of shape (N, num_features). It is called in every round.
         test_data: Returns the held-out data (X, y).
         classes: For classifiers, all labels that can occur at any site. Must be the same at every site.
+        person: The column of X with each row's person ID, by name or position; it is no feature, and does not count
+            in ``num_features``. Or a function that takes X and returns the IDs. Private evaluation and the check that
+            the two sets are disjoint then work per person.
 
     Raises:
         ConfigError: the estimator is not linear, lacks ``partial_fit``, averages its weights, or needs ``classes``.
     """
-    linear = _LinearAdapter(name, estimator, num_features, None if classes is None else tuple(classes))
+    linear = _LinearAdapter(name, estimator, num_features, None if classes is None else tuple(classes), person)
     linear.check()
+
+    def held_out() -> Table:
+        return linear.drop_ids(cast("Callable[[], Table]", test_data)())
+
+    def evaluate_people(arrays: Arrays) -> Iterator[list[dict[str, float]]]:
+        if test_data is not None:
+            table = test_data()
+            rows = list(linear.evaluate_rows(arrays, linear.drop_ids(table)))
+            yield from ([rows[index] for index in own] for own in order_by_person(linear.find_people(table)))
+
     return _EstimatorTask(
         name=name,
         initial=lambda _seed: linear.zeros(),
         train=lambda arrays, job, rows: linear.train(arrays, (rows[0], rows[1]), job),
-        data=lambda: linear.to_arrays(data()),
+        data=lambda: linear.to_arrays(linear.drop_ids(data())),
         gradient=lambda arrays, rows: linear.differentiate(arrays, (rows[0], rows[1])),
-        evaluate=None if test_data is None else lambda arrays: linear.evaluate(arrays, test_data()),
-        evaluate_examples=lambda arrays: () if test_data is None else linear.evaluate_rows(arrays, test_data()),
+        evaluate=None if test_data is None else lambda arrays: linear.evaluate(arrays, held_out()),
+        evaluate_examples=lambda arrays: () if test_data is None else linear.evaluate_rows(arrays, held_out()),
+        evaluate_people=None if person is None else evaluate_people,
         fingerprint_split=None if test_data is None else lambda check: linear.fingerprint(data(), test_data(), check),
         pooled_metrics=linear.build_pooled_metrics(estimator),
     )
@@ -96,6 +113,31 @@ class _LinearAdapter:
     estimator: Any
     num_features: int
     classes: tuple[Any, ...] | None
+    person: str | int | Callable[[Any], Any] | None = None
+
+    def find_people(self, table: Table) -> People:
+        ids = list(self.person(table[0]) if callable(self.person) else self._take_column(table[0])[0])
+        if len(ids) != len(np.asarray(table[1])):
+            raise ConfigError(f"task {self.task!r}: the person function must return one ID for each row of X")
+        return group_by_person(ids)
+
+    def drop_ids(self, table: Table) -> Table:
+        return table if self.person is None or callable(self.person) else (self._take_column(table[0])[1], table[1])
+
+    def _take_column(self, x: Any) -> tuple[Any, Any]:
+        """Return the person IDs and the other columns."""
+        person: Any = self.person
+        try:
+            if hasattr(x, "iloc"):
+                name = person if isinstance(person, str) else x.columns[person]
+                return x[name].to_numpy(), x.drop(columns=name)
+            cells = x if isinstance(x, np.ndarray) else np.array(x, object)
+            return cells[:, person], np.delete(cells, person, axis=1)
+        except LookupError:
+            raise ConfigError(
+                f"task {self.task!r}: X has no column {person!r} with person IDs",
+                hint="a name needs a data frame; for an array, give the column's position",
+            ) from None
 
     def build_pooled_metrics(self, estimator: Any) -> PooledMetrics | None:
         if self.classes is None or not is_classifier(estimator):
@@ -191,15 +233,17 @@ class _LinearAdapter:
                 yield {}
 
     def fingerprint(self, training: Table, held_out: Table, check: Callable[[], None]) -> str:
-        """Return the SHA-256 of the held-out rows, or "" if one of them is also a training row."""
+        """Return the SHA-256 of the held-out rows, or "" if one of them, or its person, is also trained on."""
 
         def hash_rows(table: Table) -> Iterator[bytes]:
-            for features, target in zip(*self.to_arrays(table), strict=True):
+            for features, target in zip(*self.to_arrays(self.drop_ids(table)), strict=True):
                 check()
                 label = target if self.classes is None else (*self.classes, target).index(target)
                 yield hashlib.sha256(np.append(features, label).astype(np.float32).tobytes()).digest()
 
         digests = set(hash_rows(held_out))
+        if self.person is not None:
+            return fingerprint_held_out(self.find_people(training), self.find_people(held_out), digests)
         return hashlib.sha256(b"".join(sorted(digests))).hexdigest() if digests.isdisjoint(hash_rows(training)) else ""
 
     def compute_metrics(self, fitted: Any, x: npt.NDArray[Any], y: npt.NDArray[Any]) -> dict[str, float]:

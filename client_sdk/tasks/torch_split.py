@@ -12,6 +12,8 @@ import torch
 from torch.utils.data import Subset
 
 from ...core.memory import is_out_of_memory
+from ..people.columns import Person, find_people, remove_person
+from ..people.identifiers import fingerprint_held_out
 from ..training.examples import read_example
 from ..training.trainer import Examples
 
@@ -37,10 +39,21 @@ def fingerprint_split(training: Examples, held_out: Examples, check: Callable[[]
     return hashlib.sha256(b"".join(sorted(digests))).hexdigest()
 
 
-def hash_sample(examples: Examples) -> str:
+def fingerprint_people(training: Examples, held_out: Examples, person: Person, check: Callable[[], None]) -> str:
+    """Return the SHA-256 of the held-out set, or "" if a person has examples in both sets.
+
+    Raises:
+        ConfigError: an example has no valid person ID.
+    """
+    people = find_people(training, person, check), find_people(held_out, person, check)
+    return fingerprint_held_out(*people, _hash_examples(held_out, check, person))
+
+
+def hash_sample(examples: Examples, person: Person | None = None) -> str:
     """Return the SHA-256 of a set's size and of evenly spaced examples, including the first and the last."""
     indices = np.linspace(0, len(examples) - 1, min(SAMPLE_SIZE, len(examples))).astype(int).tolist()
-    return _hash([str(len(examples)), *(_read_if_possible(examples, index) for index in indices)]).hex()
+    sample = (remove_person(_read_if_possible(examples, index), person) for index in indices)
+    return _hash([str(len(examples)), *sample]).hex()
 
 
 def _resolve(examples: Any) -> tuple[object, Sequence[int]]:
@@ -50,11 +63,11 @@ def _resolve(examples: Any) -> tuple[object, Sequence[int]]:
     return source, [indices[index] for index in examples.indices]
 
 
-def _hash_examples(examples: Examples, check: Callable[[], None]) -> Iterator[bytes]:
+def _hash_examples(examples: Examples, check: Callable[[], None], person: Person | None = None) -> Iterator[bytes]:
     for index in range(len(examples)):
         check()
         if (example := _read_if_possible(examples, index)) is not None:
-            yield _hash(example)
+            yield _hash(remove_person(example, person))
 
 
 def _read_if_possible(examples: Examples, index: int) -> Any:

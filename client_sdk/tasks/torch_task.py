@@ -15,13 +15,14 @@ from ...core.extras import explain_imports
 with explain_imports():
     import torch
     from torch import nn
-    from torch.utils.data import default_collate
+    from torch.utils.data import Subset, default_collate
 
 from ...core.counts.layout import CountLayout
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
+from ...privacy.guarantee import Unit
 from ..algorithm.runner import with_proximal_term
 from ..cluster_settings import Precision
 from ..dpsgd.calibration import calibrate_dp_sgd, require_charged
@@ -35,6 +36,7 @@ from ..dpsgd.tuning.step import TunedDpSgd
 from ..dpsgd.units import plan_people
 from ..dpsgd.unpadded import evaluate_unpadded
 from ..people.columns import Person, find_people, hide_person
+from ..people.evaluation import order_by_person, regroup
 from ..people.identifiers import People
 from ..task import DpSgdParameters, LocalResult, Measurement, TrainingJob, evaluates_unpadded, no_check
 from ..training.batch_types import map_batch
@@ -72,7 +74,7 @@ from .continual.torch_set import TorchSet
 from .pooled_metrics import PooledMetrics
 from .torch_evaluation import evaluate_separately
 from .torch_learnability import LearnabilityCheck
-from .torch_split import fingerprint_split, hash_sample
+from .torch_split import fingerprint_people, fingerprint_split, hash_sample
 
 BUILD_SEED = 0  # seed wherever no job supplies one: building the module, evaluating and hashing examples
 
@@ -190,6 +192,11 @@ class TorchTask:
         workers = WorkerOptions(self.num_workers, pin_memory=True, seed=seed)
         batches = open_batches(data, batch_size, self.collate, device, workers)
         return replace(batches, collate=hide_person(batches.collate, self.person))
+
+    @property
+    def privacy_unit(self) -> Unit:
+        """The unit of differential privacy."""
+        return "example" if self.person is None else "person"
 
     def find_people(self, examples: Examples, check: Callable[[], None] = no_check) -> People | None:
         """Group examples by person, or return None if the task names none. Raise ConfigError for an invalid ID."""
@@ -346,14 +353,28 @@ class TorchTask:
             lambda single: self._measure(module, replace(alone, examples=single)).metrics,
         )
 
+    def evaluate_people(self, model: Model, share: slice = slice(None)) -> Iterator[Sequence[Mapping[str, float]]]:
+        """Yield the results of ``evaluate_examples`` for each held-out person, or for a ``share`` of the people."""
+        held_out = self.test_data()
+        data = self.test_batches(() if held_out is None else held_out, torch.device("cpu"))
+        examples: Any = distinct_examples(data)
+        if (people := self.find_people(examples)) is None:
+            raise ConfigError(f"task {self.name!r} names no person")
+        groups = order_by_person(people)[share]
+        ordered = Subset(examples, [index for own in groups for index in own])
+        task = replace(self, test_data=lambda: ordered, collate=data.collate)
+        return regroup(TorchTask.evaluate_examples(task, model), groups)
+
     def fingerprint_split(self, check: Callable[[], None]) -> str:
-        """Return a digest of the held-out examples, or "" if one of them is also a training example."""
+        """Return a digest of the held-out examples, or "" if one of them, or its person, is also trained on."""
         with isolated_randomness(BUILD_SEED, torch.device("cpu")):
             cpu, held_out = torch.device("cpu"), self.test_data()
             training = self.batches(self.train_data(), 1, cpu)
             if training.is_stream:  # it may be endless, so no example can be ruled out
                 return ""
             examples = distinct_examples(self.test_batches(() if held_out is None else held_out, cpu))
+            if self.person is not None:
+                return fingerprint_people(training.examples, examples, self.person, check)
             return fingerprint_split(training.examples, examples, check)
 
     def fingerprint_sample(self) -> str:
@@ -364,7 +385,10 @@ class TorchTask:
                 batches = self.batches(() if data is None else data, 1, cpu)
                 if batches.is_stream:  # it has no cheap sample; the caller must compare every example
                     return ""
-                digests += [hash_sample(batches.examples), str(batches.order and length_of(batches.order.source))]
+                digests += [
+                    hash_sample(batches.examples, self.person),
+                    str(batches.order and length_of(batches.order.source)),
+                ]
         return "/".join(digests)
 
     def measured(

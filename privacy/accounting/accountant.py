@@ -8,7 +8,14 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias, get_args
 
 from ...errors import ConfigError
-from ..events import Adjacency, Event, FixedSizeGaussian, PoissonSampledGaussian, self_compose
+from ..events import (
+    Adjacency,
+    Event,
+    FixedSizeGaussian,
+    PoissonSampledGaussian,
+    PoissonSampledReplacement,
+    self_compose,
+)
 from .adjacency import require_one_adjacency
 from .pld import COARSE, FINE, has_dp_accounting, has_loss_distributions, pld_epsilon
 from .prv import prv_epsilon
@@ -40,9 +47,13 @@ class PrivacyLoss:
     sampling: str
 
     def __str__(self) -> str:
+        return self.describe("")
+
+    def describe(self, unit: str) -> str:
+        """State the guarantee, naming its privacy unit."""
         return (
             f"ε = {self.epsilon:.4g} at δ = {self.delta:g}, by {_NAMES[self.accountant]}; neighbours: "
-            f"{self.adjacency} one; {self.sampling}"
+            f"{self.adjacency} one{unit and ' '}{unit}; {self.sampling}"
         )
 
 
@@ -85,7 +96,8 @@ def epsilon(events: Iterable[Event], delta: float, accountant: Accountant = "pld
 
 
 def _describe_sampling(events: Sequence[Event]) -> str:
-    if any(isinstance(event, PoissonSampledGaussian) and event.sampling_probability < 1 for event in events):
+    poisson = PoissonSampledGaussian, PoissonSampledReplacement
+    if any(isinstance(event, poisson) and event.sampling_probability < 1 for event in events):
         return "assumes secret Poisson sampling in every step"
     if any(isinstance(event, FixedSizeGaussian) for event in events):
         return "assumes secret sampling without replacement in every step"

@@ -22,10 +22,11 @@ from ..events import (
     MatrixGaussian,
     NoiselessRelease,
     PoissonSampledGaussian,
+    PoissonSampledReplacement,
     SkellamSum,
 )
 from .adjacency import require_one_adjacency
-from .subsampling import fixed_size_divergence, sampled_divergence
+from .subsampling import fixed_size_divergence, replacement_divergence, sampled_divergence
 
 # Closely spaced small orders serve large ε, and very large orders serve small ε.
 ORDERS: Final = (*(1 + tenths / 10 for tenths in range(1, 100)), *range(11, 257), *(2**power for power in range(9, 17)))
@@ -68,6 +69,8 @@ def divergence(event: Event) -> RdpCurve:
             return event.steps * np.array(
                 sampled_divergence(event.noise_multiplier, event.sampling_probability, ORDERS)
             )
+        case PoissonSampledReplacement():
+            return event.steps * replacement_divergence(event.noise_multiplier, event.sampling_probability, ORDERS)
         case FixedSizeGaussian():
             rate = event.batch_size / event.population
             at = partial(fixed_size_divergence, event.noise_multiplier, rate)

@@ -47,6 +47,20 @@ def log_gaussian_mean(deviation: float, power: float, log_base: Callable[[Floats
     return log_sum_exp(power * log_base(x_X) + log_density_X) + math.log(step)
 
 
+def replacement_divergence(noise_multiplier: float, sampling_probability: float, orders: tuple[float, ...]) -> Floats:
+    """Return a bound on the RDP of one Poisson-sampled Gaussian step in which one unit is replaced, at each order.
+
+    A replacement is a removal and an addition, which the weak triangle inequality combines (Mironov 2017, corollary 4).
+    The step also reveals no more than one without sampling, at twice the sensitivity.
+    """
+    removed, added = (
+        np.array(sampled_divergence(noise_multiplier, sampling_probability, tuple(2 * a - less for a in orders)))
+        for less in (0, 1)
+    )
+    alpha = np.array(orders, np.float64)
+    return np.minimum((alpha - 0.5) / (alpha - 1) * removed + added, 2 * alpha / noise_multiplier**2)
+
+
 @lru_cache(maxsize=256)
 def sampled_divergence(
     noise_multiplier: float, sampling_probability: float, orders: tuple[float, ...]

@@ -41,17 +41,19 @@ class Chunk(_message.Message):
     def __init__(self, offset: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class PrivacyReport(_message.Message):
-    __slots__ = ("run", "round", "training_epsilon", "held_out_epsilon", "delta", "disjoint")
+    __slots__ = ("run", "round", "training_epsilon", "held_out_epsilon", "delta", "disjoint", "unit")
     RUN_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     TRAINING_EPSILON_FIELD_NUMBER: _ClassVar[int]
     HELD_OUT_EPSILON_FIELD_NUMBER: _ClassVar[int]
     DELTA_FIELD_NUMBER: _ClassVar[int]
     DISJOINT_FIELD_NUMBER: _ClassVar[int]
+    UNIT_FIELD_NUMBER: _ClassVar[int]
     run: str
     round: int
     training_epsilon: float
     held_out_epsilon: float
     delta: float
     disjoint: bool
-    def __init__(self, run: _Optional[str] = ..., round: _Optional[int] = ..., training_epsilon: _Optional[float] = ..., held_out_epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., disjoint: bool = ...) -> None: ...
+    unit: str
+    def __init__(self, run: _Optional[str] = ..., round: _Optional[int] = ..., training_epsilon: _Optional[float] = ..., held_out_epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., disjoint: bool = ..., unit: _Optional[str] = ...) -> None: ...

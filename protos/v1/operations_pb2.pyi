@@ -63,7 +63,7 @@ class RunRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ...) -> None: ...
 
 class Run(_message.Message):
-    __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports", "site_statuses")
+    __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports", "site_statuses", "lineage_json")
     class PrivacyReportsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -93,6 +93,7 @@ class Run(_message.Message):
     CALIBRATED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     PRIVACY_REPORTS_FIELD_NUMBER: _ClassVar[int]
     SITE_STATUSES_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_JSON_FIELD_NUMBER: _ClassVar[int]
     id: str
     name: str
     state: str
@@ -108,7 +109,8 @@ class Run(_message.Message):
     calibrated_rounds: int
     privacy_reports: _containers.MessageMap[str, _common_pb2.PrivacyReport]
     site_statuses: _containers.ScalarMap[str, str]
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., round: _Optional[int] = ..., initial_sha256: _Optional[str] = ..., last_sha256: _Optional[str] = ..., best_sha256: _Optional[str] = ..., rounds: _Optional[_Iterable[_Union[Round, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., calibrated_rounds: _Optional[int] = ..., privacy_reports: _Optional[_Mapping[str, _common_pb2.PrivacyReport]] = ..., site_statuses: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    lineage_json: str
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., round: _Optional[int] = ..., initial_sha256: _Optional[str] = ..., last_sha256: _Optional[str] = ..., best_sha256: _Optional[str] = ..., rounds: _Optional[_Iterable[_Union[Round, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., calibrated_rounds: _Optional[int] = ..., privacy_reports: _Optional[_Mapping[str, _common_pb2.PrivacyReport]] = ..., site_statuses: _Optional[_Mapping[str, str]] = ..., lineage_json: _Optional[str] = ...) -> None: ...
 
 class Notice(_message.Message):
     __slots__ = ("code", "text", "level", "round", "num_rounds")

@@ -327,7 +327,7 @@ class ParcelTaken(_message.Message):
     def __init__(self, sealed_sha256: _Optional[str] = ..., code: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("version", "federation", "unix_seconds", "heartbeat_seconds", "accepts_privacy_reports", "addresses", "instance", "accepts_inline_updates")
+    __slots__ = ("version", "federation", "unix_seconds", "heartbeat_seconds", "accepts_privacy_reports", "addresses", "instance", "accepts_inline_updates", "accepts_privacy_units")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -336,6 +336,7 @@ class Welcome(_message.Message):
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_INLINE_UPDATES_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_PRIVACY_UNITS_FIELD_NUMBER: _ClassVar[int]
     version: str
     federation: str
     unix_seconds: float
@@ -344,7 +345,8 @@ class Welcome(_message.Message):
     addresses: _containers.RepeatedScalarFieldContainer[str]
     instance: int
     accepts_inline_updates: bool
-    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., accepts_inline_updates: bool = ...) -> None: ...
+    accepts_privacy_units: bool
+    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., accepts_inline_updates: bool = ..., accepts_privacy_units: bool = ...) -> None: ...
 
 class Assignment(_message.Message):
     __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "patches", "model_content")

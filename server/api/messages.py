@@ -12,7 +12,8 @@ from functools import cache
 from typing import TYPE_CHECKING, cast
 
 from ...core.counts.labels import list_site_averages
-from .privacy import describe_privacy, read_guarantees
+from ...privacy.lineage import read_lineage
+from .privacy import combine_guarantees, describe_privacy, read_guarantees
 from .results import (
     AmendedRun,
     Event,
@@ -60,8 +61,10 @@ def read_run(message: operations_pb2.Run) -> Run:
     return Run(
         **vars(summary),
         calibrated_rounds=message.calibrated_rounds or None,
-        privacy=describe_privacy(summary.plan, accounts, guarantees, message.calibrated_rounds),
+        privacy=describe_privacy(summary.plan, accounts, guarantees, message.calibrated_rounds, message.lineage_json),
         privacy_by_site=guarantees,
+        earlier_runs=read_lineage(message.lineage_json).runs,
+        combined_privacy_by_site=combine_guarantees(message.lineage_json, guarantees),
         rounds=rounds,
         sites=_count_shares(rounds, message.site_statuses),
     )

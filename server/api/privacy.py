@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, get_args
 
 from ...planning.privacy_statement import describe_planned_site_level, describe_targets
 from ...privacy.accounting.run_account import read_account
-from ...privacy.guarantee import Guarantee, find_weakest
+from ...privacy.guarantee import Guarantee, Unit, find_weakest
+from ...privacy.lineage import read_lineage
 
 MAX_NAMED = 10  # site names listed in a privacy statement
 
@@ -27,6 +29,7 @@ def read_guarantees(run: Any) -> dict[str, Guarantee | None]:
             held_out_epsilon=report.held_out_epsilon if report.HasField("held_out_epsilon") else None,
             delta=report.delta,
             disjoint=report.disjoint,
+            unit=report.unit or "example",
         )
         for site, report in reports.items()
     }
@@ -49,6 +52,7 @@ def describe_privacy(
     accounts: Sequence[str],
     guarantees: Mapping[str, Guarantee | None] | None = None,
     calibrated_rounds: int = 0,
+    lineage_json: str = "",
 ) -> str:
     """Return a run's privacy statement, or "" if it uses no differential privacy.
 
@@ -57,9 +61,57 @@ def describe_privacy(
         accounts: Site-level privacy account of each round, "" if its model has no noise.
         guarantees: Result of ``read_guarantees``.
         calibrated_rounds: Rounds over which a target ε is spread, if the run was extended.
+        lineage_json: The runs that produced the initial model, as in the ``Run`` message.
     """
     records = _describe_ledgers(guarantees or {}) or describe_targets(plan, calibrated_rounds or plan["rounds"])
-    return ". ".join(filter(None, (_describe_site_level(plan, accounts), records)))
+    site_level = _describe_site_level(plan, accounts)
+    earlier = _describe_lineage(lineage_json, guarantees or {} if records else None, accounts if site_level else None)
+    return ". ".join(filter(None, (site_level, records, earlier)))
+
+
+def read_site_level(accounts: Sequence[str]) -> tuple[float, float] | None:
+    """Return the site-level ε and δ of the last round that has a privacy account, if any."""
+    account = next((read_account(text) for text in reversed(accounts) if text), None)
+    return account and (account.epsilon, account.delta)
+
+
+def combine_guarantees(lineage_json: str, guarantees: Mapping[str, Guarantee | None]) -> dict[str, Guarantee | None]:
+    """Return each site's guarantee for a run together with the runs that produced its initial model."""
+    lineage = read_lineage(lineage_json)
+    own = guarantees or dict.fromkeys(lineage.sites)  # without any report, the sites' work may be unaccounted for
+    return dict(lineage.extend("", own, None).sites)
+
+
+def describe_runs(runs: Sequence[str]) -> str:
+    """Name earlier runs."""
+    return f"run {runs[0]}" if len(runs) == 1 else f"runs {_list_names(runs)}"
+
+
+def _describe_lineage(
+    lineage_json: str, guarantees: Mapping[str, Guarantee | None] | None, accounts: Sequence[str] | None
+) -> str:
+    """State the combined guarantee of each kind that the run has. The argument for any other kind is None."""
+    lineage, parts = read_lineage(lineage_json), []
+    if not lineage.runs:
+        return ""
+    if accounts is not None:
+        total = lineage.extend("", {}, read_site_level(accounts) or (0.0, 0.0)).site_level
+        parts.append(f"ε = {total[0]:.4g} at δ = {total[1]:g} for each site" if total else "no site-level guarantee")
+    if guarantees is not None:
+        parts.append(_describe_combined(combine_guarantees(lineage_json, guarantees)))
+    runs = describe_runs(lineage.runs)
+    return f"together with {runs}, from which the initial model comes: {'; '.join(parts)}" if parts else ""
+
+
+def _describe_combined(guarantees: Mapping[str, Guarantee | None]) -> str:
+    if exposed := [site for site, one in guarantees.items() if one and math.isinf(one.training_epsilon)]:
+        return f"no combined guarantee, because exact results left {_list_names(exposed)}"
+    parts = []
+    if weakest := _describe_weakest(guarantees):
+        parts.append(f"{weakest} (the sum over the runs; 'foedus ledger show' at a site has a tighter total)")
+    if unknown := [site for site, one in guarantees.items() if one is None]:
+        parts.append(f"unknown for {_list_names(unknown)}, where a report is missing or the runs' privacy units differ")
+    return "; ".join(parts) or "unknown"
 
 
 def _describe_site_level(plan: Mapping[str, Any], accounts: Sequence[str]) -> str:
@@ -79,12 +131,27 @@ def _describe_ledgers(guarantees: Mapping[str, Guarantee | None]) -> str:
     if not known:
         return ""
     missing = [site for site, one in guarantees.items() if one is None]
-    names = ", ".join(missing[:MAX_NAMED]) + (", …" if len(missing) > MAX_NAMED else "")
-    weakest = find_weakest(known)
-    separate = sum(one.disjoint and one.held_out_epsilon is not None for one in known)
-    mixed = f", except at {separate} of the sites, where they are assumed to be disjoint" if separate else ""
+    units = " or ".join(sorted({one.unit for one in known}))
     return (
-        f"{weakest}{'' if weakest.disjoint else mixed} (this run alone, the weakest of {len(known)} sites' ledgers; "
-        "neighbours: add or remove one record; training set sizes and whether the sets overlap are public)"
-        + (f"; unknown for {names}, whose ledgers have not reported" if missing else "")
+        f"{_describe_weakest(guarantees)} (this run alone, the weakest of {len(known)} sites' ledgers; neighbours: add "
+        f"or remove one {units} at one site; their number in each training set and "
+        "whether the sets overlap are public)"
+        + (f"; unknown for {_list_names(missing)}, whose ledgers have not reported" if missing else "")
     )
+
+
+def _describe_weakest(guarantees: Mapping[str, Guarantee | None]) -> str:
+    """State the weakest guarantee of each privacy unit, and name its sites if the units differ."""
+    parts, num_known = [], sum(one is not None for one in guarantees.values())
+    for unit in get_args(Unit):
+        if own := {site: one for site, one in guarantees.items() if one is not None and one.unit == unit}:
+            weakest = find_weakest(own.values())
+            separate = sum(one.disjoint and one.held_out_epsilon is not None for one in own.values())
+            mixed = f", except at {separate} of the sites, where they are assumed to be disjoint" if separate else ""
+            where = "" if len(own) == num_known else f"at {_list_names(list(own))}, "
+            parts.append(f"{where}{weakest}{'' if weakest.disjoint else mixed}")
+    return "; ".join(parts)
+
+
+def _list_names(names: Sequence[str]) -> str:
+    return ", ".join(names[:MAX_NAMED]) + (", …" if len(names) > MAX_NAMED else "")

@@ -204,6 +204,8 @@ class Run(RunSummary):
         privacy_by_site: Each site's record-level guarantee, or None where its ledger has not reported.
         rounds: All rounds, including an unfinished one.
         sites: Each site's share of the rounds, by name. A site of the run that has never counted is included.
+        earlier_runs: The IDs of the runs on this server that produced the initial model, oldest first.
+        combined_privacy_by_site: Like ``privacy_by_site``, for this run and ``earlier_runs`` together.
     """
 
     calibrated_rounds: int | None = field(repr=False)
@@ -211,6 +213,8 @@ class Run(RunSummary):
     privacy_by_site: Mapping[str, Guarantee | None] = field(repr=False)
     rounds: tuple[Round, ...] = field(repr=False)
     sites: tuple[SiteShare, ...] = field(default=(), repr=False)
+    earlier_runs: tuple[str, ...] = field(default=(), repr=False)
+    combined_privacy_by_site: Mapping[str, Guarantee | None] = field(default_factory=dict, repr=False)
 
     def curve(self, metric: str) -> list[tuple[int, float]]:
         """Return a (round, value) pair for each round that reports the evaluation metric."""
@@ -260,6 +264,10 @@ class Run(RunSummary):
             "calibrated_rounds": self.calibrated_rounds,
             "privacy": self.privacy,
             "privacy_by_site": {site: one and one.to_json() for site, one in self.privacy_by_site.items()},
+            "earlier_runs": list(self.earlier_runs),
+            "combined_privacy_by_site": {
+                site: one and one.to_json() for site, one in self.combined_privacy_by_site.items()
+            },
             "notices": describe_notices(self.notices),
             "sites": [dict(vars(site)) for site in self.sites],
             "rounds": [vars(r) | {"participations": [dict(vars(p)) for p in r.participations]} for r in self.rounds],

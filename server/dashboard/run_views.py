@@ -172,7 +172,9 @@ def _describe_privacy(
     guarantees = read_guarantees(pb.Run(privacy_reports=progress.run.privacy_reports, rounds=rounds))
     spending = list_spending(plan, {site: one.to_json() if one else None for site, one in guarantees.items()})
     return {
-        "statement": describe_privacy(plan, [curves.account_json], guarantees, progress.run.calibrated_rounds),
+        "statement": describe_privacy(
+            plan, [curves.account_json], guarantees, progress.run.calibrated_rounds, progress.run.lineage_json
+        ),
         "account": json.loads(curves.account_json) if curves.account_json else None,
         "spending": spending,
         "largest": find_largest(spending),

@@ -25,7 +25,7 @@ from ..runs import RunManager
 from ..storage.bases import fetch_model, list_portable_parts
 from ..storage.deletion import delete_run, measure_files
 from ..storage.members import MemberState
-from ..storage.privacy_reports import load_reports
+from ..storage.privacy_reports import load_lineage, load_reports
 from ..storage.records import Run, RunState
 from . import views
 from .access import Context, caller
@@ -96,6 +96,7 @@ class OperationsService(HistoryMethods):
         digests = run.initial_sha256, run.last_sha256, run.best_sha256
         whole = await map_to_whole_digests(self._fed, run.id, digests)
         run.initial_sha256, run.last_sha256, run.best_sha256 = (whole.get(sha256, sha256) for sha256 in digests)
+        run.lineage_json = load_lineage(self._fed.runs.store, run.id)
         run.MergeFrom(operations_pb2.Run(privacy_reports=load_reports(self._fed.runs.store, run.id)))
         return run
 

@@ -73,6 +73,7 @@ class SessionHandler:
                 addresses=fed.config.announced_addresses,
                 instance=fed.instance,
                 accepts_inline_updates=True,
+                accepts_privacy_units=True,
             )
         )
         if self.rollbacks is not None:

@@ -26,6 +26,7 @@ from ...protos.v1 import operations_pb2
 from ..federation import Federation
 from ..flow_control.transfers import UploadSource
 from ..notices import record_notice
+from ..protection.earlier_runs import check_lineage, trace_lineage
 from ..protection.repeated_starts import warn_of_repeated_start
 from ..rounds.membership import require_named_sites
 from ..storage.bases import scratch_files, split_model
@@ -69,11 +70,13 @@ async def receive_submission(
         layout = (await asyncio.to_thread(ModelFile.open, scratch)).layout
         spec = await asyncio.to_thread(resolve, submitted, num_sites, layout, stated=stated, calibrate=False)
         split = await asyncio.to_thread(split_model, WrittenFile(scratch, sha256))
+        lineage = trace_lineage(fed, split.model.sha256)
         with fed.blobs.pin() as pins:
-            run = fed.runs.create(plan, split.model.sha256, base_blobs=await split.add(pins))
+            stored = lineage.to_json() if lineage.runs else ""
+            run = fed.runs.create(plan, split.model.sha256, base_blobs=await split.add(pins), lineage=stored)
     sessions = filter(None, map(fed.sessions.get, fed.available_to(run)))
     lacking = check_site_features(plan, {session.site: session.hello for session in sessions})
-    for notice in (*spec.recorded_notices, *lacking):
+    for notice in (*spec.recorded_notices, *lacking, *check_lineage(plan, lineage)):
         record_notice(fed, run.id, notice)
     warn_of_repeated_start(fed, run)
     return run

@@ -27,14 +27,16 @@ class RunRecords:
     store: Store
     clock: Clock
 
-    def create(self, plan: Plan, initial_sha256: str, id: str = "", base_blobs: Iterable[str] = ()) -> Run:
+    def create(
+        self, plan: Plan, initial_sha256: str, id: str = "", base_blobs: Iterable[str] = (), lineage: str = ""
+    ) -> Run:
         """Store a new run in the queued state, with a random id unless one is given. It keeps ``base_blobs`` in use."""
         id = id or secrets.token_hex(6)
         with self.store.transaction("creating a run") as db:
             db.execute(
-                "INSERT INTO runs (id, name, state, reason, plan_json, created, initial_sha256) "
-                "VALUES (?, ?, 'queued', '', ?, ?, ?)",
-                (id, plan.name, plan.model_dump_json(), self.clock.now(), initial_sha256),
+                "INSERT INTO runs (id, name, state, reason, plan_json, created, initial_sha256, lineage) "
+                "VALUES (?, ?, 'queued', '', ?, ?, ?, ?)",
+                (id, plan.name, plan.model_dump_json(), self.clock.now(), initial_sha256, lineage),
             )
             db.executemany("INSERT INTO base_blobs VALUES (?, ?)", [(id, sha256) for sha256 in base_blobs])
             append_event(db, self.clock.now(), "run_created", {"run": id, "plan": plan.name})

@@ -17,11 +17,21 @@ import numpy.typing as npt
 
 from ...client_sdk.algorithm.runner import train_model
 from ...client_sdk.rounds.evaluation import SplitTask
-from ...client_sdk.task import DpSgdParameters, LocalResult, Measurement, Task, TrainingJob, as_private, job_seed
+from ...client_sdk.task import (
+    DpSgdParameters,
+    LocalResult,
+    Measurement,
+    Task,
+    TrainingJob,
+    as_private,
+    get_privacy_unit,
+    job_seed,
+)
 from ...client_sdk.training.schedule import track_steps
 from ...errors import ConfigError
 from ...models.layout import Layout
 from ...models.modelfile import Model
+from ...privacy.guarantee import Coverage
 from .knowledge import Attack
 
 Vector = npt.NDArray[np.float32]
@@ -134,6 +144,15 @@ class Malicious:
         """Return no examples, like ``evaluate``."""
         self.layout().require(model.layout, f"task {self.name!r}")
         return []
+
+    @property
+    def privacy_unit(self) -> Coverage:
+        """The wrapped task's unit of differential privacy."""
+        return get_privacy_unit(self._task)
+
+    def evaluate_people(self, model: Model) -> list[list[dict[str, float]]]:
+        """Return no people, like ``evaluate``."""
+        return [[example] for example in self.evaluate_examples(model)]
 
     def _train_colluders(self, received: Model, job: TrainingJob, steps_before: int) -> list[Vector]:
         """Return the colluders' updates. Their steps count as the attacker's progress, to keep the round open."""

@@ -32,6 +32,7 @@ def test_no_example_moves_the_counts_by_more_than_the_sensitivity(kind, num_clas
     layout = select_layout(pooled.layout, EVALUATION)
     examples = [draw_example(rng, pooled, int(rng.choice([1, 3, 400]))) for _ in range(40)]
     examples += [{}, PooledMetrics("multiclass", 7).compute(np.eye(7), np.arange(7))]
+    examples += [examples[:9], examples[:1] * 30, [{}, examples[0]], []]  # people
     norms = [np.linalg.norm(sum_clipped([one], EVALUATION.privacy, layout)) for one in examples]
     assert max(norms) <= sensitivity(EVALUATION.privacy, layout) * (1 + 1e-12)
 

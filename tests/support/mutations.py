@@ -39,6 +39,22 @@ class Mutation:
 
 
 MUTATIONS = {
+    "people-clipped-per-example": Mutation(
+        "UnitClipper.add", "test_a_person_is_bounded_and_matches_reference", "self._rows is None", "True"
+    ),
+    "people-evaluated-per-example": Mutation(
+        "evaluation.evaluate_units", "test_each_person_counts_once", "== 'person'", "== ''"
+    ),
+    "person-in-both-sets": Mutation(
+        "identifiers.fingerprint_held_out",
+        "test_a_person_in_both_sets_is_an_overlap_but_equal_values_are_none",
+        "return ''",
+        "pass",
+    ),
+    "mixed-privacy-units": Mutation(
+        "units.convert_uses", "test_units_are_never_mixed", "('person', 'example')", "('', '')"
+    ),
+    "no-required-unit": Mutation("DatasetSettings.require_unit", "test_policy_requires_people"),
     "no-upload-limits": Mutation(
         "CommitteeJob.require_limits",
         "test_no_result_covers_fewer_honest_updates_than_its_strictest_contributor_allows",

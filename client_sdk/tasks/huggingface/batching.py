@@ -11,14 +11,16 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from ....errors import ConfigError
+from ...people.columns import Person, read_id, read_ids
 from .encoding import TARGET_COLUMNS, Encoder, Example
 from .objectives import IGNORED, OBJECTIVES
 from .source import ModelSource
 
+PERSON_COLUMN = "person_id"  # an attribute of _EncodedRows, and a key in the examples of a stream
 PAD_MULTIPLE = 16  # DP-SGD pads each example alone and batches only equal shapes, so there should be few lengths
 
 
-def encode_dataset(data: Any, encoder: Encoder) -> Any:
+def encode_dataset(data: Any, encoder: Encoder, person: Person | None = None) -> Any:
     """Return a dataset that encodes the rows of ``data`` as they are read, or None for None.
 
     Raises:
@@ -38,7 +40,7 @@ def encode_dataset(data: Any, encoder: Encoder) -> Any:
         rows = rows.to_dict("records")
     encoder = replace(encoder, stored_names=_find_stored_names(rows, encoder))
     indexed = hasattr(rows, "__len__") and hasattr(rows, "__getitem__") and not isinstance(rows, IterableDataset)
-    return _EncodedRows(rows, encoder) if indexed else _EncodedStream(rows, encoder)
+    return (_EncodedRows if indexed else _EncodedStream)(rows, encoder, person)
 
 
 def _find_stored_names(rows: Any, encoder: Encoder) -> Sequence[str] | None:
@@ -66,6 +68,12 @@ def _find_stored_names(rows: Any, encoder: Encoder) -> Sequence[str] | None:
 class _EncodedRows:
     rows: Any
     encode: Encoder
+    person: Person | None = None
+
+    @property
+    def person_id(self) -> Sequence[Any] | None:
+        """Each row's person ID, read without tokenizing."""
+        return None if self.person is None else read_ids(self.rows, self.person)
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -78,9 +86,11 @@ class _EncodedRows:
 class _EncodedStream(IterableDataset[Example]):
     rows: Any
     encode: Encoder
+    person: Person | None = None
 
     def __iter__(self) -> Iterator[Example]:
-        return map(self.encode, self.rows)
+        for row in self.rows:
+            yield self.encode(row) | ({} if self.person is None else {PERSON_COLUMN: read_id(row, self.person)})
 
 
 @dataclass(frozen=True, eq=False)

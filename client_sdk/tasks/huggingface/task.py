@@ -16,7 +16,7 @@ from ....errors import ConfigError
 from ...losses import ClassificationLoss, PerExampleLoss
 from ..pooled_metrics import PooledMetrics
 from ..torch_task import TorchTask
-from .batching import Collator, encode_dataset
+from .batching import PERSON_COLUMN, Collator, encode_dataset
 from .encoding import Encoder
 from .objectives import OBJECTIVES, ObjectiveName
 from .source import Location, ModelSource
@@ -40,6 +40,7 @@ def huggingface_task(
     model_options: Mapping[str, Any] | None = None,
     loss: PerExampleLoss | None = None,
     independent_examples: bool | None = None,
+    person: str | Callable[[Mapping[str, Any]], Any] | None = None,
     **options: Any,
 ) -> TorchTask:
     """Create a task that fine-tunes a Hugging Face model. See docs/guides/huggingface.md.
@@ -81,6 +82,8 @@ def huggingface_task(
         independent_examples: Declares that model and loss never mix the examples of a batch, which enables batched
             DP-SGD. By default this is assumed only for a built-in loss and a well-known architecture that is given by
             name or folder.
+        person: The column with each row's person ID, or a function of the row that returns it. It makes the person the
+            unit of differential privacy.
         options: Further fields of ``TorchTask``, such as ``device`` and ``metrics``.
 
     Raises:
@@ -117,13 +120,14 @@ def huggingface_task(
         "collate": Collator(source, max_length),
         "evaluation_batch_size": batch_limit,
         "examples_at_once": batch_limit,
+        "person": None if person is None else PERSON_COLUMN,
     }
     return TorchTask(
         name=name,
         model=source.build,
         loss=loss,
-        train_data=partial(encode_dataset, train_data, encoder),
-        test_data=partial(encode_dataset, test_data, encoder),
+        train_data=partial(encode_dataset, train_data, encoder, person),
+        test_data=partial(encode_dataset, test_data, encoder, person),
         **fields | options,
     )
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from ....algorithms.personalised import find_personal
@@ -41,12 +41,12 @@ class EvaluatedModels:
         first, second = (flatten_metrics(one.metrics, one.num_examples) for one in (main, beside))
         return Measurement(num_examples=main.num_examples, metrics=_join(first, second))
 
-    def evaluate_examples(self, evaluate: Callable[[Model], Iterable[Metrics]]) -> Iterator[Metrics]:
-        """Yield the metrics of both models for each example, so that one example contributes to one entry only."""
+    def evaluate_units(self, evaluate: Callable[[Model], Iterable[Sequence[Metrics]]]) -> Iterator[Sequence[Metrics]]:
+        """Yield the metrics of both models for each privacy unit's examples, so that a unit is in one entry only."""
         if self.beside is None:
             return iter(evaluate(self.main))
         first = list(evaluate(self.main))  # only one module is in memory at a time
-        return (_join(*pair) for pair in zip(first, evaluate(self.beside), strict=True))
+        return (list(map(_join, *pair)) for pair in zip(first, evaluate(self.beside), strict=True))
 
 
 def _join(main: Metrics, beside: Metrics) -> dict[str, float]:

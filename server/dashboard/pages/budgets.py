@@ -30,6 +30,7 @@ class SiteSpending:
     training: Spending | None = None
     held_out: Spending | None = None  # also None if nothing was evaluated
     delta: float | None = None
+    unit: str | None = None
 
 
 def list_spending(plan: Mapping[str, Any], guarantees: Mapping[str, Mapping[str, Any] | None]) -> list[SiteSpending]:
@@ -49,7 +50,11 @@ def list_spending(plan: Mapping[str, Any], guarantees: Mapping[str, Mapping[str,
         # If a record may be in both sets, training and evaluation both count against it.
         budgets = (both, both) if evaluated and not one["disjoint"] else (training, held_out)
         tested = Spending(one["held_out_epsilon"], budgets[1]) if evaluated else None
-        rows.append(SiteSpending(site, Spending(one["training_epsilon"], budgets[0]), tested, one["delta"]))
+        rows.append(
+            SiteSpending(
+                site, Spending(one["training_epsilon"], budgets[0]), tested, one["delta"], one.get("unit", "example")
+            )
+        )
     return rows
 
 

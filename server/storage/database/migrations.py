@@ -347,4 +347,8 @@ MIGRATIONS: tuple[str, ...] = (
     ALTER TABLE participations ADD COLUMN counts TEXT NOT NULL DEFAULT '';
     ALTER TABLE rounds ADD COLUMN pooled TEXT NOT NULL DEFAULT '';
     """,
+    """
+    ALTER TABLE privacy_reports ADD COLUMN unit TEXT NOT NULL DEFAULT 'example';
+    ALTER TABLE runs ADD COLUMN lineage TEXT NOT NULL DEFAULT '';
+    """,
 )

@@ -251,6 +251,22 @@ def test_people_get_the_same_gradient_in_groups_of_any_size(group_values, option
     assert distance(found, reference(task, records, PER_EXAMPLE, per_layer=clipping == "per-layer")) < 1e-4
 
 
+@pytest.mark.parametrize("small_values", [0, 10**6])
+def test_people_with_factored_gradients(small_values, monkeypatch, logged):
+    def model():
+        embed, head = nn.Embedding(40, 32), nn.Linear(32, 40)
+        head.weight = embed.weight
+        layers = [embed, nn.Conv1d(2, 64, 31), nn.Flatten(), nn.Linear(128, 32), nn.Tanh(), head]
+        return nn.Sequential(*layers)
+
+    monkeypatch.setattr(units, "SMALL_VALUES", small_values)
+    loss, rng = ClassificationLoss().per_example, np.random.default_rng(0)
+    task = make_task(model=model, example_losses=loss, collate=default_collate, person=2)
+    records = [(torch.tensor(rng.integers(40, size=2)), label, int(rng.integers(5))) for label in range(14)]
+    assert distance(clipped_sum(task, records), reference(task, records, loss)) < 1e-4
+    assert logged()[0]["path"] == "batched"
+
+
 def test_people_keep_their_examples_when_a_batch_is_split():
     def sort_long_texts(self, x):
         order = x[:, 0, 0].argsort() if x.shape[1] > 4 else slice(None)

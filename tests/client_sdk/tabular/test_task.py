@@ -63,6 +63,12 @@ def test_each_person_has_one_row_and_stays_on_one_side(tmp_path):
     assert (changed.held_out_R.tolist(), changed.split) == (rows.held_out_R.tolist(), rows.split)
 
 
+@pytest.mark.parametrize(("columns", "unit"), [({"id": [1, 1, 2]}, "both"), ({}, "example")])
+def test_a_person_column_sets_the_unit(tmp_path, columns, unit):
+    task, _ = make_task(tmp_path, x=[1, 2, 3], y=1, **columns)
+    assert dp_sgd_parameters(task, make_run()[1]).unit == task.privacy_unit == unit
+
+
 def test_removing_a_row_removes_one_row_from_one_side():
     rng = np.random.default_rng(0)
     columns = [rng.integers(2, size=2000).astype(float), rng.choice(np.array(["a", None], object), 2000)]

@@ -93,7 +93,7 @@ class Group:
     def dp_sgd(self, noise_multiplier: float, clipping: Clipping, expected: int = EXPECTED) -> ClusterDPSGD:
         privacy = ExamplePrivacy(noise_multiplier=noise_multiplier, clip_norm=CLIP_NORM, clipping=clipping)
         terms = DpSgdParameters(privacy, len(self.data.examples), expected, 10, noise_multiplier)
-        with patch.object(units, "GROUP_VALUES", 5 * sum(p.numel() for p in self.parameters.values())):
+        with patch.object(units, "GROUP_VALUES", 2 * sum(p.numel() for p in self.parameters.values())):
             return ClusterDPSGD(self.model, self.work, self.data, 3, terms, AT_ONCE, self.people)
 
     @property

@@ -453,3 +453,24 @@ def test_pretrained_model_by_name_learns_across_sites():
     loss = torch.nn.functional.cross_entropy(logits, labels).item()
     assert loss < 0.4
     assert sites["site-0"].evaluate(history.model).metrics == pytest.approx({"loss": loss, "accuracy": 1}, abs=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("wrap", "person"),
+    [(list, "patient"), (pandas.DataFrame, lambda row: row["patient"]), (datasets.Dataset.from_list, "patient")],
+)
+def test_a_column_names_the_person(classify, wrap, person):
+    rows = [row | {"patient": patient} for row, patient in zip(ROWS * 2, "aabacb", strict=True)]
+    held_out = datasets.Dataset.from_list([row | {"patient": "z"} for row in ROWS]).to_iterable_dataset()
+    task = classify(train_data=wrap(rows), test_data=held_out, person=person)
+    privacy, training = foedus.plan.ExamplePrivacy(noise_multiplier=1.0), foedus.plan.LocalTraining(steps=1)
+    job = foedus.TrainingJob(run="r", round=1, site="s", seed=0, training=training, privacy=privacy)
+    model = task.initial(0)
+    assert (task.private_terms(job).unit, task.train_privately(model, job).num_examples) == ("person", 3)
+    (own,) = task.evaluate_people(model)
+    assert np.mean([one["loss"] for one in own]) == pytest.approx(task.evaluate(model).metrics["loss"], rel=1e-4)
+    assert task.fingerprint_split(lambda: None)
+    assert not classify(train_data=wrap(rows[:5]), test_data=wrap(rows[5:]), person=person).fingerprint_split(
+        lambda: None
+    )

@@ -1,0 +1,50 @@
+"""Find the run that produced a submitted initial model, and what it and its own predecessors revealed."""
+
+from __future__ import annotations
+
+import math
+
+from ...plan import Plan
+from ...privacy.lineage import UNPROTECTED, Lineage, read_lineage
+from ...protos.v1 import common_pb2, operations_pb2
+from ..api.privacy import describe_runs, read_guarantees, read_site_level
+from ..federation import Federation
+from ..storage.noise import load_accounts
+from ..storage.privacy_reports import find_producer, list_latest_work, load_lineage, load_reports
+from ..storage.records import Notice
+
+
+def trace_lineage(fed: Federation, sha256: str) -> Lineage:
+    """Return the lineage of a model as it is now. Later rounds of those runs cannot have influenced the model."""
+    store = fed.runs.store
+    if (run := find_producer(store, sha256)) is None:
+        return Lineage()
+    work, reports = list_latest_work(store, run), load_reports(store, run)
+    rounds = [
+        operations_pb2.Round(
+            number=number,
+            participations=[
+                operations_pb2.Participation(
+                    site=site, phase=common_pb2.Phase.Value(f"PHASE_{phase.upper()}"), verdict=status
+                )
+            ],
+        )
+        for site, phase, status, number in work
+    ]
+    unreported = None if fed.runs.find(run).plan.example_privacy else UNPROTECTED
+    guarantees = read_guarantees(operations_pb2.Run(privacy_reports=reports, rounds=rounds))
+    guarantees |= {site: unreported for site, _, status, _ in work if status == "accepted" and site not in reports}
+    return read_lineage(load_lineage(store, run)).extend(run, guarantees, read_site_level(load_accounts(store, run)))
+
+
+def check_lineage(plan: Plan, lineage: Lineage) -> list[Notice]:
+    """Warn if a run with differential privacy starts from a model that has no guarantee of the same kind."""
+    if plan.example_privacy is not None:
+        is_void = any(one and math.isinf(one.training_epsilon) for one in lineage.sites.values())
+    else:
+        is_void = (plan.privacy is not None or plan.secure.noise != "none") and lineage.site_level is None
+    text = (
+        f"The initial model comes from {describe_runs(lineage.runs)}, without a differential privacy guarantee. This "
+        "run's ε does not cover what that model reveals about the data that it was trained on."
+    )
+    return [Notice("initial_model_not_private", text)] if is_void else []

@@ -1,0 +1,111 @@
+"""Per-person DP in a real federation: statements, ledgers, policies and runs that continue from an earlier model."""
+
+import json
+
+import foedus
+import pytest
+import torch
+from click.testing import CliRunner
+from foedus.cli import root
+from foedus.client_sdk.losses import ClassificationLoss
+from foedus.plan import Plan
+from foedus.privacy import PoissonSampledGaussian, epsilon
+
+pytestmark = pytest.mark.slow
+
+PRIVATE = {
+    "privacy": {"unit": "example", "noise_multiplier": 2.0},
+    "evaluation": {"privacy": {"bounds": {"loss": [0, 5]}, "target_epsilon": 1.0}},
+}
+
+
+def make_task(seed, named=True):
+    """40 training and 10 held-out patients with 1 to 5 scans each."""
+    generator = torch.Generator().manual_seed(seed)
+
+    def scans(patients):
+        rows = [(torch.randn(3, generator=generator), p % 2, f"MRN{p}") for p in patients for _ in range(1 + p % 5)]
+        return rows if named else [row[:2] for row in rows]
+
+    training, held_out = scans(range(40)), scans(range(40, 50))
+    return foedus.TorchTask(
+        name="scans",
+        model=lambda: torch.nn.Linear(3, 2),
+        loss=ClassificationLoss(),
+        train_data=lambda: training,
+        test_data=lambda: held_out,
+        person=2 if named else None,
+    )
+
+
+def run(federation, model, **changes):
+    values = {
+        "name": "p",
+        "task": "scans",
+        "rounds": 2,
+        "training": {"steps": 3, "batch_size": 10},
+        "protection": "none",
+    }
+    return federation.client.wait(federation.client.submit(Plan.model_validate(values | changes), model))
+
+
+def run_ledger(folder, site, *words):
+    result = CliRunner().invoke(root, ["ledger", *words, "--home", str(folder / site)], catch_exceptions=False)
+    return json.loads(result.output)["data"] if "--json" in words else result.output
+
+
+def expect(num_units):
+    steps = PoissonSampledGaussian(noise_multiplier=2.0, sampling_probability=10 / num_units, steps=6)
+    return pytest.approx(epsilon([steps], 1e-5))
+
+
+def test_statements_name_their_unit_and_cover_earlier_runs(tmp_path):
+    tasks = {"east": make_task(0, named=False), "north": make_task(1)}
+    with foedus.local_federation(tasks, folder=tmp_path) as federation:
+
+        def fetch(earlier):
+            return federation.client.fetch(earlier, path=tmp_path / earlier.id).path
+
+        first = run(federation, tasks["north"], **PRIVATE)
+        east, north = first.privacy_by_site.values()
+        assert (east.unit, east.training_epsilon) == ("example", expect(120))
+        assert (north.unit, north.training_epsilon, north.disjoint) == ("person", expect(40), True)
+        assert f"at north, {north}" in first.privacy
+        assert not first.earlier_runs
+        weights = {part.site: part.num_examples for part in first.rounds[0].participations if part.phase == "train"}
+        assert weights == {"east": 120, "north": 40}
+        assert str(north) in run_ledger(tmp_path, "north", "show")
+        for site, unit in (("east", "example"), ("north", "person")):
+            assert run_ledger(tmp_path, site, "show", "--json")[0]["unit"] == unit
+            assert run_ledger(tmp_path, site, "export", "--json")[0]["use"]["unit"] == unit
+
+        second = run(federation, fetch(first), **PRIVATE)
+        combined = second.to_json()["combined_privacy_by_site"]["north"]
+        assert (combined["training_epsilon"] / 2, combined["delta"], combined["unit"]) == (expect(40), 2e-5, "person")
+        assert f"together with run {first.id}" in second.privacy
+
+        plain = run(federation, fetch(second))
+        last = run(federation, fetch(plain), **PRIVATE)
+        assert last.earlier_runs == (first.id, second.id, plain.id)
+        assert "no combined guarantee, because exact results left east, north" in last.privacy
+        assert "initial_model_not_private" in {notice.code for notice in last.notices}
+    assert not [path for path in tmp_path.rglob("*") if path.is_file() and b"MRN4" in path.read_bytes()]
+
+
+def test_policy_refuses_a_task_that_names_no_person(tmp_path):
+    tasks = {"east": make_task(0, named=False), "north": make_task(1)}
+    policy = {"datasets": {"scans": {"unit": "person", "max_epsilon": 8.0}}}
+    with foedus.local_federation(tasks, folder=tmp_path, policy=policy) as federation:
+        shown = run(federation, tasks["north"], cohort={"quorum": 1}, **PRIVATE)
+    reasons = {part.site: part.reason for part in shown.rounds[0].participations if part.verdict == "refused"}
+    assert list(reasons) == ["east"]
+    assert "protects dataset scans per person" in reasons["east"]
+    assert run_ledger(tmp_path, "east", "export", "--json") == []
+    assert shown.privacy_by_site["north"].unit == "person"
+
+
+def test_simulation_states_the_same_guarantee():
+    plan = {"name": "p", "task": "scans", "rounds": 2, "training": {"steps": 3, "batch_size": 10}} | PRIVATE
+    history = foedus.simulate(make_task(1), plan=Plan.model_validate(plan), sites=2)
+    assert history.privacy.startswith(f"training records: ε = {expect(20).expected:.4g} at δ = 1e-05 per person")
+    assert "no person is in both sets" in history.privacy
