@@ -141,7 +141,7 @@ class UnitClipper:
         shares_B = shares_B.to(self._device, non_blocking=True)
         ends = [place + 1 for place, row in enumerate(rows) if rows[place + 1 : place + 2] != [row]]
         for name, gradient in gradients.items():
-            if self._sizes[name] <= SMALL_VALUES or isinstance(gradient, DenseGradient):
+            if isinstance(gradient, DenseGradient) or self._sizes[name] <= SMALL_VALUES:
                 grad_BP = gradient.materialise()
                 shared_BP = grad_BP * shares_B.reshape(-1, *[1] * (grad_BP.dim() - 1))
                 self._find_rows(name, shared_BP[0]).index_add_(0, rows_B, shared_BP)

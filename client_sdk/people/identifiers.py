@@ -80,7 +80,10 @@ def fingerprint_held_out(training: People, held_out: People, contents: Iterable[
     """
     if shared := len(set(training.ids).intersection(held_out.ids)):
         reason = f"{shared} of {len(held_out)} held-out people also have training examples"
-        log_event(log, "people_in_both_sets", logging.WARNING, reason=reason, hint="split the data by person")
+        if log.hasHandlers():
+            log_event(log, "people_in_both_sets", logging.WARNING, reason=reason, hint="split the data by person")
+        else:  # as in a script that calls simulate(): Python's fallback handler would print the event's name alone
+            log.warning("%s: split the data by person", reason)
         return ""
     ids = repr(sorted(map(repr, held_out.ids))).encode()
     return hashlib.sha256(ids + b"".join(sorted(contents))).hexdigest()

@@ -278,6 +278,22 @@ def test_people_keep_their_examples_when_a_batch_is_split():
     assert distance(clipped_sum(task, records), reference(task, records, PER_EXAMPLE)) < 1e-4
 
 
+@pytest.mark.parametrize("declared", [False, True])
+def test_an_example_that_raises_is_a_zero_in_its_persons_mean(declared):
+    def losses(model, batch):
+        assert batch[0].max() < 100
+        return PER_EXAMPLE(model, batch)
+
+    def masked(model, batch):
+        return PER_EXAMPLE(model, batch) * (batch[0].max() < 100)
+
+    task = make_task(loss=losses, example_losses=losses if declared else None, person=2)
+    records = draw_people(np.random.default_rng(0))
+    records[3:3] = [(torch.full((3, WIDTH), 200.0), 0, person) for person in ("p1", "q", "q")]
+
+    assert distance(clipped_sum(task, records), reference(task, records, masked)) < 1e-4
+
+
 def test_added_person_does_not_shift_dropout_masks():
     task, records = make_task(nn.Dropout, person=2), draw_people(np.random.default_rng(0), [3] * 20)
     fewer = [record for record in records if record[2] != records[0][2]]

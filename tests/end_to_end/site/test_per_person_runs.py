@@ -104,6 +104,34 @@ def test_policy_refuses_a_task_that_names_no_person(tmp_path):
     assert shown.privacy_by_site["north"].unit == "person"
 
 
+def test_automatic_settings_learn_from_people(caplog):
+    generator = torch.Generator().manual_seed(0)
+
+    def draw(patients):
+        rows = []
+        for patient in patients:
+            own = 20 + torch.randn(8, generator=generator) + 2.0 * (patient % 2)
+            count = 60 if patient % 97 == 0 else 1 + patient % 5
+            rows += [(own + torch.randn(8, generator=generator), patient % 2, patient) for _ in range(count)]
+        return rows
+
+    training, held_out = draw(range(600)), draw(range(600, 800))
+    task = foedus.TorchTask(
+        name="scans",
+        model=lambda: torch.nn.Linear(8, 2),
+        loss=ClassificationLoss(),
+        metrics=foedus.PooledMetrics("multiclass", 2),
+        train_data=lambda: training,
+        test_data=lambda: held_out,
+        person=2,
+    )
+    privacy = {"unit": "example", "tune": "auto", "target_epsilon": 4.0}
+    history = foedus.simulate(task, plan=Plan(name="p", task="scans", rounds=10, privacy=privacy), sites=3)
+    assert task.evaluate(history.model).metrics["accuracy"] > 0.9
+    assert "per person" in history.privacy
+    assert "dp_sgd_example_skipped" not in {record.msg for record in caplog.records}
+
+
 def test_simulation_states_the_same_guarantee():
     plan = {"name": "p", "task": "scans", "rounds": 2, "training": {"steps": 3, "batch_size": 10}} | PRIVATE
     history = foedus.simulate(make_task(1), plan=Plan.model_validate(plan), sites=2)

@@ -124,7 +124,7 @@ def test_privacy_loss_is_set_against_the_plans_targets():
         return " ".join(" ".join(read(page).text).split())
 
     assert "a 4 of 8 1 of 2 1e-05 example b 4.5 of 10 4.5 of 10 1e-05 example c Its ledger has not reported" in show()
-    assert "Privacy loss ε = 4.5 of 10 Per record; unknown at 1 of 3 sites" in show()
+    assert "Privacy loss ε = 4.5 of 10 Per example; unknown at 1 of 3 sites" in show()
     sites["a"]["held_out_epsilon"] = None
     assert "Privacy loss Unbounded" in show()
 
