@@ -36,9 +36,9 @@ MAX_COUNT = 1 << 48  # the counters of 10,000 sites add up within 64 bits
 MAX_TEXT_LENGTH = 2 << 20
 
 _MAX_MATRIX, _MAX_NOISY_MATRIX = 32, 10  # classes; beyond that, noise would add up along the rows
-_MAX_SKETCH_WIDTH = 1024
-_MAX_MASKED = 130_000  # counters; with those of the means, a masked vector stays below 1 MiB
-_SKETCH_COUNTERS = 125_000
+_MAX_MASKED = 450_000  # counters, which must fit into one message
+_SKETCH_COUNTERS = 125_000  # 1 MB under masks, unless the sketches would become too narrow for an error below 0.002
+_MIN_SKETCH_WIDTH, _MAX_SKETCH_WIDTH = 176, 1024
 _LAYOUT = re.compile(rf"1 ({'|'.join(get_args(Kind))}) ([0-9]{{1,5}}) ([01]) ([01]) ([01]) ([12])")
 
 
@@ -106,8 +106,9 @@ class CountLayout:
         if self.calibration:
             shapes["calibration"] = (NUM_CALIBRATION_BINS, 3)
         if self.ranks:
-            width = _SKETCH_COUNTERS // (self.num_models * self.num_curves * 2 * NUM_SKETCH_ROWS)
-            bins = (NUM_COARSE_BINS,) if self.noisy else (NUM_SKETCH_ROWS, min(width, _MAX_SKETCH_WIDTH))
+            width = _SKETCH_COUNTERS // (self.num_curves * 2 * NUM_SKETCH_ROWS)
+            width = min(max(width, _MIN_SKETCH_WIDTH), _MAX_SKETCH_WIDTH)
+            bins = (NUM_COARSE_BINS,) if self.noisy else (NUM_SKETCH_ROWS, width)
             shapes["ranks"] = (self.num_curves, 2, *bins)
         return shapes
 

@@ -97,16 +97,14 @@ class CountedMetrics(dict[str, float]):
         """Return whether the predictions are of the layout's kind, and have what its sections need."""
         own = self.layout
         alike = (own.kind, own.num_classes, len(self.source)) == (layout.kind, layout.num_classes, layout.num_models)
-        # Counts from another process have the sketch width of a single model.
-        fits = len(self.source) == 1 or not any(isinstance(one, Counts) for one in self.source)
-        return alike and fits and own.ranks >= layout.ranks and own.calibration >= layout.calibration
+        return alike and own.ranks >= layout.ranks and own.calibration >= layout.calibration
 
     def count(self, layout: CountLayout) -> Integers:
         """Return the counters of a layout, without noise or its fixed-point scale."""
         sections: list[npt.NDArray[Any]] = []
         for one in self.source:
             if isinstance(one, Counts):
-                sections.append(one.restrict(layout).values_K)
+                sections.append(one.restrict(replace(layout, num_models=1)).values_K)
             else:
                 sections += one.count(layout).values()
         return join_sections(sections)

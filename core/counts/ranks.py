@@ -47,6 +47,7 @@ NUM_COARSE_BINS = len(COARSE_EDGES) + 1
 
 _LEVELS, _ROWS, _PART_BITS = 6, 3, 4
 NUM_SKETCH_ROWS = 1 + _LEVELS * _ROWS
+_SIGNIFICANT = 2.5  # standard deviations of the noise above which a bin counts as filled
 _RANGE = 4.0  # of asinh(asinh(score)), which covers scores up to 3e11
 _NEGLIGIBLE = 4e-6  # share of the pairs in one bin; all such bins together move the AUC by at most half its root
 
@@ -75,7 +76,8 @@ def trim_coarse(counts_2B: Floats, deviation_2: Floats) -> Floats:
 
     Negative counts remain, because clipping them would pull the AUC towards 0.5.
     """
-    filled = np.flatnonzero(counts_2B.sum(axis=0) > 2.5 * np.hypot(*deviation_2))
+    scores_2B = counts_2B / deviation_2[:, None]
+    filled = np.flatnonzero(np.maximum(scores_2B.max(axis=0), scores_2B.sum(axis=0) / math.sqrt(2)) > _SIGNIFICANT)
     return counts_2B[:, max(0, filled[0] - 1) : filled[-1] + 2] if len(filled) else counts_2B
 
 

@@ -44,6 +44,12 @@ def test_rules_are_measured() -> None:
     assert measured["nnm + trimmed-mean"]["peer"] is None
 
 
+def test_pooled_auc_is_measured() -> None:
+    made = ran("pooled_metrics", "--draws", "2", "--classes", "2")
+    assert made.returncode == 0, made.stderr
+    assert "| 2 | 0.000" in made.stdout
+
+
 def test_a_takeover_is_measured() -> None:
     find_program("weed"), find_program("initdb")
     row = rows("failover", "--sites", "2", "--megabytes", "0.01", "--repeats", "1", "--faults", "kill")["kill"]

@@ -106,6 +106,18 @@ def test_repeated_tabular_submission_continues_its_run(federation):
     assert [list_trained(round) for round in federation.finish(run).rounds] == 30 * [{f"site-{i}" for i in SITES}]
 
 
+@pytest.mark.parametrize("protection", ["none", "masks"])
+def test_released_sites_make_a_classifier_report_averages(federation, protection):
+    plan = federation.folder / "wards.toml"
+    plan.write_text(
+        f'rounds = 2\nprotection = "{protection}"\n[tabular]\ntarget = "ward"\nfeatures = ["days", "cost"]\n'
+    )
+    shown = federation.finish(federation.json("run", "submit", plan)["id"])
+    assert {"accuracy", "auc"} <= set(shown.rounds[-1].evaluation_metrics)
+    assert not shown.rounds[-1].pooled_json
+    assert [one.code for one in shown.notices if "from site-0, site-2, site-3." in one.text] == ["metrics_not_pooled"]
+
+
 def test_released_operator_manages_an_amended_run_with_new_keys(federation, release, monkeypatch):
     federation.finish(federation.submit_plan(sites=5, rounds=1, seed=6))  # writes the initial model
     plan = federation.folder / "named.toml"

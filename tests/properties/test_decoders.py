@@ -209,7 +209,7 @@ def test_what_a_question_may_be(message, words):
 
 
 def test_a_message_holds_the_most_counters_that_there_can_be():
-    assert MAX_COUNTERS * Ring.W64.word_bytes == bounds.MAX_WORDS_BYTES
+    assert MAX_COUNTERS * Ring.W64.word_bytes <= bounds.MAX_WORDS_BYTES
 
 
 @pytest.mark.adversarial
