@@ -20,6 +20,7 @@ from ..training.rng import isolated_randomness, seed_everything
 from ..training.schedule import Indices, step_seed
 from ..training.trainer import Batches, Loss, closing_steps, module_mode
 from .accumulator import accumulate, retry_in_parts
+from .checks.probe import Runner
 from .clipper import Clipper, trainable_parameters
 from .clipping import ClipBound, ClippedSums
 from .failures import FailureLog
@@ -50,6 +51,7 @@ class DpSgd:
         writes_frozen: Whether the forward pass may write frozen parameters, which then have to be restored.
         precision: The autocast dtype.
         people: The people of the training set. If given, they are sampled and clipped instead of examples.
+        runner: Runs the forward passes. By default they run under autocast with ``precision``.
     """
 
     module: nn.Module
@@ -64,6 +66,7 @@ class DpSgd:
     writes_frozen: bool = True
     precision: Precision = "as-built"
     people: People | None = None
+    runner: Runner | None = None
     _mechanism: DpSgdMechanism = field(init=False)
     _units: UnitClipper = field(init=False)
     _limit: int = field(init=False)
@@ -117,7 +120,7 @@ class DpSgd:
         self, step: int, indices: Indices, parameters: Mapping[str, Tensor]
     ) -> tuple[dict[str, Tensor], Tensor]:
         losses, device = Losses(self.loss, self.losses), self.data.device
-        runner = AutocastRunner(self.module, self.precision, device)
+        runner = self.runner or AutocastRunner(self.module, self.precision, device)
 
         def clip(part: MicroBatch, bound: ClipBound) -> ClippedSums:
             if part.batch is None:

@@ -27,6 +27,9 @@ from ..algorithm.runner import with_proximal_term
 from ..cluster_settings import Precision
 from ..dpsgd.calibration import calibrate_dp_sgd, require_charged
 from ..dpsgd.checks.validation import choose_path, infer_example_losses
+from ..dpsgd.encoder_cache.encoders import disable_frozen_dropout
+from ..dpsgd.encoder_cache.runner import cache_encoders
+from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.losses import Losses
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.precision import AutocastRunner
@@ -144,6 +147,7 @@ class TorchTask:
             attribute of the dataset with one ID per example, or else a key or attribute of each example. An integer
             is a position in each example. Such a key or position is removed before ``collate``. A function takes an
             example and returns its ID.
+        encoder_cache_bytes: Memory in which DP-SGD on a CPU keeps the outputs of frozen encoders; 0 disables the cache.
     """
 
     name: str
@@ -166,10 +170,12 @@ class TorchTask:
     micro_batch_size: int | None = None
     precision: Precision = "as-built"
     person: Person | None = None
+    encoder_cache_bytes: int = 1 << 30
 
     def __post_init__(self) -> None:
         problems = {
             f"num_workers = {self.num_workers!r}, expected 0 or more": self.num_workers < 0,
+            f"encoder_cache_bytes = {self.encoder_cache_bytes!r}, expected 0 or more": self.encoder_cache_bytes < 0,
             f"micro_batch_size = {self.micro_batch_size!r}, expected 1 or more": (
                 self.micro_batch_size is not None and self.micro_batch_size < 1
             ),
@@ -299,6 +305,8 @@ class TorchTask:
     ) -> DpSgd:
         require_charged(terms, job, len(data.examples if people is None else people))
         losses = infer_example_losses(Losses(self.loss, self.example_losses), lambda: module)
+        if job.privacy is not None and job.privacy.tune == "auto":
+            disable_frozen_dropout(module)
         runner = AutocastRunner(module, self.precision, data.device)
         path = choose_path(module, data, losses, self.examples_at_once or self.micro_batch_size, runner)
         return DpSgd(
@@ -313,6 +321,7 @@ class TorchTask:
             writes_frozen=path.writes_frozen,
             precision=self.precision,
             people=people,
+            runner=cache_encoders(runner, data, losses, path, self._encoder_outputs, job.training.parameters),
         )
 
     def open_training_set(self, _received: Model, job: TrainingJob, check: Callable[[], None]) -> TorchSet:
@@ -500,6 +509,10 @@ class TorchTask:
     def _require_learnable(self) -> LearnabilityCheck:
         losses = Losses(self.loss, self.example_losses)
         return LearnabilityCheck(self.fresh, self.layout(), losses, self.precision, self.device)
+
+    @cached_property
+    def _encoder_outputs(self) -> OutputStore:
+        return OutputStore(self.encoder_cache_bytes)
 
     @cached_property
     def checked_device(self) -> torch.device:

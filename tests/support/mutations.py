@@ -39,6 +39,24 @@ class Mutation:
 
 
 MUTATIONS = {
+    "cache-ignores-the-example": Mutation(
+        "_CachingRunner.forward",
+        "test_a_record_never_gets_the_output_of_another_with_the_same_input",
+        "example + context.encode()",
+        "context.encode()",
+    ),
+    "cache-ignores-the-encoder": Mutation(
+        "_Encoder.call", "test_a_changed_encoder_does_not_reuse_outputs", "hash_module(self.module)", "b''"
+    ),
+    "cache-stores-impure-calls": Mutation(
+        "_Encoder.call", "test_a_call_with_side_effects_is_not_cached", "not is_pure", "False"
+    ),
+    "cache-returns-its-own-tensor": Mutation(
+        "_Encoder.call", "test_editing_an_output_in_place_leaves_the_cache_intact", "_copy(rows[0])", "rows[0]"
+    ),
+    "cache-hides-reordered-rows": Mutation(
+        "_join_rows", "test_rows_that_are_reordered_for_some_batches_stay_unbatchable", "in tensors", "in ()"
+    ),
     "people-clipped-per-example": Mutation(
         "UnitClipper.add", "test_a_person_is_bounded_and_matches_reference", "self._rows is None", "True"
     ),

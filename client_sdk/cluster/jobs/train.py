@@ -14,6 +14,7 @@ from ....errors import ConfigError
 from ....models.modelfile import ModelFile
 from ....plan import LocalTraining
 from ...dpsgd.calibration import calibrate_dp_sgd
+from ...dpsgd.encoder_cache.encoders import disable_frozen_dropout
 from ...dpsgd.units import plan_people
 from ...task import TrainingJob, no_check, unpadded_evaluation
 from ...tasks.torch_task import TorchTask
@@ -90,6 +91,8 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     dpsgd = None
     if job.privacy is not None:
         parameters = calibrate_dp_sgd(job.privacy, job.training, plan.num_examples, rounds=1)
+        if job.privacy.tune == "auto":
+            disable_frozen_dropout(model.parts[0])
         dpsgd = ClusterDPSGD(model, task, data, job.seed, parameters, size, people)
     monitoring = monitor_job(job, rank.env.rank, task, model, sample, min(size, plan.num_examples), size)
     with open_checkpointer(rank, model, plan.num_examples) as checkpointer, monitoring as monitor:

@@ -1,0 +1,291 @@
+"""Cached outputs of frozen encoders, against the same training without a cache."""
+
+from __future__ import annotations
+
+import gc
+import random
+from collections import Counter
+from dataclasses import replace
+
+import foedus
+import numpy as np
+import pytest
+import torch
+from foedus.client_sdk.algorithm.runner import train_model
+from foedus.client_sdk.dpsgd.encoder_cache.store import OutputStore, count_stored_bytes
+from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
+from foedus.client_sdk.dpsgd.sampling import PoissonSampler
+from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.tasks.torch_task import TorchTask
+from foedus.client_sdk.training.conversion import module_to_model
+from foedus.plan import ExamplePrivacy, LocalTraining
+from torch import nn
+from torch.nn import functional
+from torch.utils.data import TensorDataset
+
+NUM, FEATURES, WIDTH, CLASSES, STEPS = 8, 256, 400, 3, 3
+COMPUTED = Counter()  # rows that an encoder has computed, outside and inside training steps
+CONTEXT = {}
+PATHS = pytest.mark.parametrize("batched", [False, True], ids=["single", "batched"])
+
+
+@pytest.fixture(autouse=True)
+def _count_steps_without_noise(monkeypatch):
+    draw = PoissonSampler.draw
+
+    def begin_step(sampler):
+        CONTEXT["phase"] = "steps"
+        return draw(sampler)
+
+    CONTEXT["phase"] = "trials"
+    monkeypatch.setattr(PoissonSampler, "draw", begin_step)
+    monkeypatch.setattr(GaussianNoise, "add", lambda _self, total, *_, **__: total)
+
+
+class Encoder(nn.Module):
+    def __init__(self, dropout=0.0):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(FEATURES, WIDTH), nn.BatchNorm1d(WIDTH), nn.ReLU(), nn.Dropout(dropout))
+        self.scale = 1.0
+
+    def forward(self, x):
+        COMPUTED[CONTEXT["phase"]] += len(x)
+        return self.finish(self.layers(x) * self.scale, x)
+
+    def finish(self, features, _x):
+        return features
+
+
+class Classifier(nn.Module):
+    def __init__(self, encoder=Encoder):
+        super().__init__()
+        self.encoder, self.head = encoder().requires_grad_(False), nn.Linear(WIDTH, CLASSES)
+
+    def forward(self, x, _y):
+        return self.head(self.encoder(x))
+
+
+def make_data(seed=0):
+    generator = torch.Generator().manual_seed(seed)
+    return TensorDataset(torch.randn(NUM, FEATURES, generator=generator), torch.arange(NUM) % CLASSES)
+
+
+def example_losses(model, batch):
+    return functional.cross_entropy(model(*batch), batch[1], reduction="none")
+
+
+def make_task(model=Classifier, batched=True, train_data=make_data, **changes):
+    return TorchTask(
+        name="t",
+        model=model,
+        loss=lambda module, batch: example_losses(module, batch).mean(),
+        example_losses=example_losses if batched else None,
+        train_data=train_data,
+        **changes,
+    )
+
+
+def train(task, received=None, **settings):
+    """Return the update of one job, and the number of rows that the encoder computed in its steps."""
+    training = LocalTraining(**{"steps": STEPS, "batch_size": NUM, "learning_rate": 0.5} | settings)
+    privacy = ExamplePrivacy(noise_multiplier=1.0, clip_norm=1.0)
+    job = TrainingJob(run="r", round=1, site="s", seed=3, training=training, privacy=privacy)
+    received = received or task.initial(1)
+    COMPUTED.clear()
+    CONTEXT["phase"] = "trials"
+    return train_model(task, received, job).model.trainable_D - received.trainable_D, COMPUTED["steps"]
+
+
+def train_both(task, *arguments, **settings):
+    """Check the update against training without a cache, and return the number of computed rows."""
+    update, computed = train(task, *arguments, **settings)
+    expected, _ = train(replace(task, encoder_cache_bytes=0), *arguments, **settings)
+    assert np.abs(expected).max() > 1e-3
+    np.testing.assert_allclose(update, expected, rtol=0, atol=1e-6)
+    return computed
+
+
+@PATHS
+def test_an_encoder_runs_once_per_record_over_steps_and_rounds(batched):
+    task = make_task(batched=batched, examples_at_once=5)
+    assert train(replace(task, encoder_cache_bytes=0))[1] == NUM * STEPS
+    assert train_both(task) == NUM
+    assert train_both(task) == 0
+
+
+def test_only_changed_records_are_encoded_again():
+    data = make_data()
+    task = make_task(train_data=lambda: data)
+    train(task)
+    data.tensors[0][[2, 5], 7] += 1
+    data.tensors = tuple(tensor.flip(0) for tensor in data.tensors)
+    assert train_both(task) == 2
+
+
+def test_augmented_records_are_never_served_from_the_cache():
+    def augment(examples):
+        x, y = torch.utils.data.default_collate(examples)
+        return [x + torch.randn_like(x), y]
+
+    assert train(make_task(collate=augment))[1] == NUM * STEPS
+
+
+@pytest.mark.parametrize("changed", ["weight", "running_mean", "attribute", "plan parameter"])
+def test_a_changed_encoder_does_not_reuse_outputs(changed):
+    class Configured(Encoder):
+        def __init__(self):
+            super().__init__()
+            self.scale = CONTEXT["scale"]
+
+        def finish(self, features, _x):
+            return features + foedus.current_parameters().get("shift", 0)
+
+    CONTEXT["scale"] = 1.0
+    task = make_task(lambda: Classifier(Configured))
+    module = task.fresh()
+    train(task, module_to_model(module, task.layout()))
+    if changed in ("weight", "running_mean"):
+        getattr(module.encoder.layers[1], changed)[3] += 1
+    CONTEXT["scale"] = 2.0 if changed == "attribute" else 1.0
+    parameters = {"shift": 1} if changed == "plan parameter" else {}
+    assert train_both(task, module_to_model(module, task.layout()), parameters=parameters) == NUM
+
+
+def test_dropout_in_an_encoder_is_kept_by_default():
+    task = make_task(lambda: Classifier(lambda: Encoder(dropout=0.5)), batched=False)
+    assert train_both(task) == NUM * STEPS
+    without_dropout, _ = train(make_task(batched=False, encoder_cache_bytes=0))
+    assert np.abs(train(task)[0] - without_dropout).max() > 1e-3
+
+
+@PATHS
+def test_editing_an_output_in_place_leaves_the_cache_intact(batched):
+    class Editing(Classifier):
+        def forward(self, x, _y):
+            return self.head(self.encoder(x).add_(1))
+
+    assert train_both(make_task(Editing, batched)) == NUM
+
+
+def is_rare(x):
+    """Return whether the batch holds a record that the trial passes do not use."""
+    return bool((x[:, 0] == make_data().tensors[0][3, 0]).any())
+
+
+@pytest.mark.parametrize("effect", ["draws", "edits input", "sets attribute", "reads head"])
+def test_a_call_with_side_effects_is_not_cached(effect):
+    class Impure(Encoder):
+        def finish(self, features, x):
+            if not is_rare(x):
+                return features
+            if effect == "draws":
+                return features + random.random()
+            if effect == "edits input":
+                x[:, 1] += 1
+            if effect == "sets attribute":
+                self.extra = 1.0
+            return features + CONTEXT["head"].weight[0].detach() if effect == "reads head" else features
+
+    class Reading(Classifier):
+        def forward(self, x, _y):
+            CONTEXT["head"] = self.head
+            return self.head(self.encoder(x) + x[:, 1:2] + getattr(self.encoder, "extra", 0))
+
+    assert train_both(make_task(lambda: Reading(Impure), batched=False)) == NUM + STEPS - 1
+
+
+@pytest.mark.parametrize("route", ["global", "attribute"])
+def test_a_record_never_gets_the_output_of_another_with_the_same_input(route):
+    class Conditional(Encoder):
+        def finish(self, features, _x):
+            return features * CONTEXT["label"] if route == "global" else features
+
+    class Leaking(Classifier):
+        def forward(self, x, y):
+            CONTEXT["label"] = 1 + int(y)
+            if route == "attribute":
+                self.encoder.scale = float(self.head.bias[int(y)].detach()) + 1
+            return self.head(self.encoder(x))
+
+    x, y = make_data().tensors
+    task = make_task(lambda: Leaking(Conditional), False, lambda: TensorDataset(x[:1].repeat(NUM, 1), y))
+    computed = train_both(task)
+    assert computed == CLASSES if route == "global" else computed >= NUM * STEPS - CLASSES
+
+
+def test_a_hook_inside_an_encoder_sees_every_example():
+    class Hooked(Classifier):
+        def __init__(self):
+            super().__init__()
+            self.encoder.layers[0].register_forward_hook(lambda _layer, _x, output: CONTEXT.update(inner=output))
+
+        def forward(self, x, _y):
+            self.encoder(x)
+            return self.head(CONTEXT["inner"])
+
+    assert train_both(make_task(Hooked)) == NUM * STEPS
+
+
+def test_a_sequence_as_long_as_the_batch_is_not_split_into_examples():
+    class Recurrent(Encoder):
+        def forward(self, x_TBF):
+            COMPUTED[CONTEXT["phase"]] += x_TBF.shape[1]
+            return self.layers[0](x_TBF).cumsum(0)
+
+    class TimeFirst(Classifier):
+        def forward(self, x, _y):
+            return self.head(self.encoder(torch.stack([x.roll(time, 1) for time in range(NUM)]))[-1])
+
+    assert train_both(make_task(lambda: TimeFirst(Recurrent))) == NUM * STEPS
+
+
+@pytest.mark.parametrize("where", ["before", "inside"])
+def test_rows_that_are_reordered_for_some_batches_stay_unbatchable(where):
+    def reorder(rows, x):
+        return rows[x[:, 0].argsort()] if len(x) == NUM else rows
+
+    class Sorting(Encoder):
+        def finish(self, features, x):
+            return reorder(features, x) if where == "inside" else features
+
+    class Sorted(Classifier):
+        def forward(self, x, _y):
+            return self.head(self.encoder(reorder(x, x) if where == "before" else x))
+
+    assert train_both(make_task(lambda: Sorted(Sorting))) >= NUM
+
+
+def test_an_output_that_depends_on_the_longest_example_is_not_stored_from_a_batch():
+    class Trimming(Encoder):
+        def finish(self, features, x):
+            return features[:, : WIDTH + (x[:, 0] > 0).long().max()]
+
+    assert train_both(make_task(lambda: Classifier(Trimming))) == NUM * STEPS
+
+
+def count_earlier_bytes():
+    """Return the size of the caches that other tests have left in this process."""
+    gc.collect()
+    return count_stored_bytes()
+
+
+def test_a_full_cache_keeps_serving_the_records_that_fit():
+    task = make_task(batched=False, encoder_cache_bytes=count_earlier_bytes() + 5 * (4 * WIDTH + 1024))
+    assert train_both(task) == NUM + 3 * (STEPS - 1)
+    assert train_both(task) == 3 * STEPS
+
+
+def test_stores_share_one_limit_and_evict_only_outputs_of_earlier_jobs():
+    limit = count_earlier_bytes() + (7 << 19)  # three rows fit
+    row, first, second = torch.zeros(1 << 18), OutputStore(limit), OutputStore(limit)
+    first.add({b"a": row, b"b": row})
+    second.add({b"c": row, b"d": row})
+    assert second.get(b"c") is row
+    assert second.get(b"d") is None
+    first.begin_job()
+    first.get(b"a")
+    first.add({b"e": row, b"f": row})
+    assert [key for key in (b"a", b"b", b"e", b"f") if first.get(key) is not None] == [b"a", b"e"]
+    del first
+    second.add({b"d": row})
+    assert second.get(b"d") is row
