@@ -133,6 +133,16 @@ MUTATIONS = {
         "self.noise.add(",
         "(lambda sums, *_, **__: sums)(",
     ),
+    "no-learnability-check": Mutation("require_learnable", "test_a_task_without_a_gradient_on_one_example_is_refused"),
+    "learnability-check-on-records": Mutation(
+        "synthetic.synthesize", "test_the_check_shows_the_loss_no_value_of_a_record", "return ", "return template or "
+    ),
+    "raising-example-fails-the-round": Mutation(
+        "accumulator.accumulate", "test_an_example_that_raises_counts_as_zero", "is_out_of_memory(error)", "True"
+    ),
+    "one-dtype-promotes-the-batch": Mutation(
+        "sampling._list_types", "test_an_example_of_another_dtype_changes_no_other"
+    ),
     "no-dpsgd-clipping": Mutation("clip_factors", "test_one_bound_holds_over_all_tensors", "max=1", "min=1, max=1"),
     "no-tabular-noise": Mutation("training._add_noise", "test_noise_and_reported_figures_are_those_of_the_plan"),
     "no-central-noise": Mutation("gaussian.add_noise", "test_noise_does_not_hang_on_how_many_answer"),

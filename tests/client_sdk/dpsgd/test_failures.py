@@ -35,6 +35,18 @@ def test_an_example_that_raises_counts_as_zero(faults, path, caplog):
     assert (chosen["path"] == "batched") == (path != "single")
 
 
+def test_an_example_of_another_dtype_changes_no_other():
+    def losses(model, batch):  # integer labels are classes, and others are regression targets
+        outputs = model(batch[0])
+        return (outputs[:, 0] - batch[1]) ** 2 if batch[1].is_floating_point() else -outputs[:, 1] * batch[1]
+
+    records = [(x, torch.tensor(label)) for x, label, _ in Records().rows] + [(torch.ones(2, 8), torch.tensor(0.5))]
+    work = replace(task(), example_losses=losses, train_data=lambda: records)
+    together, alone = (sum_by_step(replace(work, examples_at_once=size), CLIP, 13) for size in (None, 1))
+    for name, value in alone.items():
+        np.testing.assert_allclose(together[name], value, atol=2e-6)
+
+
 @pytest.mark.parametrize("batched", [True, False])
 def test_the_other_examples_of_a_person_still_count(batched):
     records = Records(FAULTS)
