@@ -38,7 +38,7 @@ def make(fault=""):
         test_data=lambda: Scans(rows[40:]),
     )
 
-arrays = foedus.ArrayTask(name="risk", initial=lambda seed: {"w": np.zeros(2)}, train=lambda arrays, job: (arrays, 5, {}))
+arrays = foedus.ArrayTask(name="risk", initial=lambda seed: {"w": np.zeros(2)}, train=lambda w, job: (w, 5, {}))
 """
 PLAN = 'name = "p"\ntask = "risk"\nrounds = 3\n[training]\nepochs = 1\nbatch_size = 10\n'
 PRIVACY = '[privacy]\nunit = "example"\nnoise_multiplier = 1.5\n'
