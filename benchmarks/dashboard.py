@@ -107,7 +107,9 @@ def write_run(store: Store, num_rounds: int, num_sites: int) -> None:
                     )
                 db.execute("INSERT INTO traffic VALUES (?, ?, ?, 4400000, 4400000)", (RUN, number, site))
         reports = [(RUN, site, num_rounds) for site in sites]
-        db.executemany("INSERT INTO privacy_reports VALUES (?, ?, ?, 7.99, 9e999, 1e-5, 1, 'example')", reports)
+        db.executemany(
+            "INSERT INTO privacy_reports VALUES (?, ?, ?, 7.99, 9e999, 1e-5, 1, 'example', NULL, NULL)", reports
+        )
 
 
 def measure_cpu(server: int, dashboard: int) -> list[float]:

@@ -45,6 +45,8 @@ def describe_targets(plan: Mapping[str, Any], calibrated_rounds: int) -> str:
         if plan["rounds"] > calibrated_rounds:
             covered = f"the first {calibrated_rounds} rounds, and more for all {plan['rounds']}"
         targets.append(f"DP-SGD with {target} for {covered}")
+    if training and training.get("noise") == "shared":
+        targets[-1] += " (with shared noise, which relies on secure aggregation and on its bound on colluding sites)"
     if evaluates and held_out:
         targets.append("private evaluation")
     if not targets:

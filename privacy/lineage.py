@@ -61,6 +61,10 @@ def _compose(first: Guarantee | None, second: Guarantee | None) -> Guarantee | N
         return None
     weakest = replace(find_weakest([first, second]), delta=first.delta + second.delta)
     training = first.training_epsilon + second.training_epsilon
+    if weakest.colluders is not None:
+        overlapping = [0.0 if weakest.disjoint else one.held_out_epsilon or 0.0 for one in (first, second)]
+        unmasked = map(max, (first.unconditional_epsilon, second.unconditional_epsilon), overlapping)
+        weakest = replace(weakest, unmasked_epsilon=sum(unmasked))
     if weakest.held_out_epsilon is None:
         return replace(weakest, training_epsilon=training)
     held_out = (first.held_out_epsilon or 0.0) + (second.held_out_epsilon or 0.0)

@@ -232,6 +232,8 @@ class PrivacyReport:
     delta: float
     disjoint: bool  # no record is in both the training and the held-out data
     unit: str = "example"
+    colluders: int | None = None
+    unmasked_epsilon: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

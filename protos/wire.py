@@ -436,10 +436,12 @@ def _committee_request_from_pb(message: session_pb2.CommitteeRequest) -> Committ
 
 
 def _parse_privacy_report(message: common_pb2.PrivacyReport) -> PrivacyReport:
-    if not (message.training_epsilon >= 0 and message.held_out_epsilon >= 0 and 0 < message.delta < 1):
+    epsilons = message.training_epsilon, message.held_out_epsilon, message.unmasked_epsilon
+    if not (all(epsilon >= 0 for epsilon in epsilons) and 0 < message.delta < 1):
         raise ProtocolError("a privacy report is out of range, expected ε ≥ 0 and 0 < δ < 1")
     if message.unit not in ("", "example", "person"):
         raise ProtocolError('a privacy report has an unknown unit, expected "example" or "person"')
+    is_shared = message.HasField("colluders")
     return PrivacyReport(
         require_identifier(message.run, "run"),
         require_round(message.round),
@@ -448,6 +450,8 @@ def _parse_privacy_report(message: common_pb2.PrivacyReport) -> PrivacyReport:
         message.delta,
         message.disjoint,
         unit=message.unit or "example",
+        colluders=message.colluders if is_shared else None,
+        unmasked_epsilon=message.unmasked_epsilon if is_shared else None,
     )
 
 

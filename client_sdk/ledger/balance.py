@@ -18,6 +18,7 @@ from ...privacy.events import Event, NoiselessRelease
 from ...privacy.guarantee import Guarantee, Unit
 from .entries import Charge, Entry, Use
 from .settings import DatasetSettings
+from .shared_noise import find_tolerated_colluders, keep_own_shares
 from .units import convert_uses, find_unit
 
 MAX_SPLITS = 3  # each one doubles the accountant's work, so the uses of older splits count for every record
@@ -181,12 +182,18 @@ def compute_guarantee(uses: Sequence[Use], limits: DatasetSettings, *, per_examp
     epsilons = [compute_privacy_loss(list_events(group), limits.delta).epsilon for group in groups]
     training, held_out = epsilons if disjoint else (max(epsilons), max(epsilons))
     evaluated = any(use.purpose in ("evaluation", "answer") for use in uses)
+    colluders, unmasked = find_tolerated_colluders(uses), None
+    if colluders is not None:
+        exposed = partition_uses(keep_own_shares(uses), limits)[: 1 if disjoint else None]
+        unmasked = max(compute_privacy_loss(list_events(group), limits.delta).epsilon for group in exposed)
     return Guarantee(
         training_epsilon=training,
         held_out_epsilon=held_out if evaluated else None,
         delta=limits.delta,
         disjoint=disjoint,
         unit=unit,
+        colluders=colluders,
+        unmasked_epsilon=unmasked,
     )
 
 

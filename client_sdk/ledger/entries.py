@@ -20,7 +20,7 @@ class Use:
     Attributes:
         dataset: the budget to charge; derived data share the budget of their source.
         purpose: "training" for an update, "evaluation" for metrics, "sum" for secure aggregation of an update trained
-            without DP-SGD, or "answer" for an analytics query.
+            without DP-SGD or with shared noise, or "answer" for an analytics query.
         federation, run, round: the work that uses the data.
         events: the DP events; empty if they depend on secure aggregation, which is a separate use.
         code_sha256: the task's code digest.
@@ -29,6 +29,8 @@ class Use:
         statistics: the IDs of the queries that prepared the run, whose privacy loss its statement includes.
         activations: in split learning, what the site sends in every step, and to whom.
         unit: the privacy unit of the events.
+        honest_sites: for a "sum" with shared noise, the number of shares on which the round's training charge relies.
+        colluders: for such a sum, the number of sites that may collude with the server.
     """
 
     dataset: str
@@ -43,6 +45,8 @@ class Use:
     statistics: tuple[str, ...] = ()
     activations: str = ""
     unit: Coverage = "example"
+    honest_sites: int = 0
+    colluders: int = 0
 
     @property
     def work(self) -> tuple[str, str, int]:
@@ -100,7 +104,8 @@ def entry_fields(entry: Entry) -> dict[str, Any]:
     data: dict[str, Any] = {"entry": type(entry).__name__, **asdict(entry)}
     if isinstance(entry, Charge):
         data["use"]["events"] = [event_to_dict(event) for event in entry.use.events]
-        for name in ("split", "statistics", "activations"):  # entries without them must keep their hashed bytes
+        # Entries without these fields must keep their hashed bytes.
+        for name in ("split", "statistics", "activations", "honest_sites", "colluders"):
             if not data["use"][name]:
                 del data["use"][name]
         for fields in (data, data["use"]):

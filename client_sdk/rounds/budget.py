@@ -154,6 +154,11 @@ class PrivacyBudgets:
         dataset = load(Policy, self.home.policy).dataset_of(task)
         return self._build_session_use(session, dataset, "sum", make_example_event(session))
 
+    def record_shared_noise(self, task: str, session: SessionDescriptor) -> None:
+        """Record on which other sites the charge of a step with shared noise relies. Call this before masking."""
+        use = self._build_session_use(session, load(Policy, self.home.policy).dataset_of(task), "sum")
+        self.charge(replace(use, honest_sites=session.honest_survivors, colluders=session.colluders))
+
     def charge_answer(self, session: SessionDescriptor, cost: Event, unit: Coverage = "example") -> None:
         """Charge a query to ``analytics.dataset``, if the policy sets it. Call this before sending the answer."""
         if (dataset := load(Policy, self.home.policy).analytics.dataset) is not None:
@@ -200,14 +205,14 @@ class PrivacyBudgets:
                 f"metrics of dataset {use.dataset} cover fewer examples than the site's min_examples {minimum}"
             )
 
-    def _build_session_use(self, session: SessionDescriptor, dataset: str, purpose: Purpose, event: Event) -> Use:
+    def _build_session_use(self, session: SessionDescriptor, dataset: str, purpose: Purpose, *events: Event) -> Use:
         return Use(
             dataset=dataset,
             purpose=purpose,
             federation=self.federation,
             run=session.run,
             round=session.round,
-            events=(event,),
+            events=events,
             session=session.sid.hex(),
         )
 

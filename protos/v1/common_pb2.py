@@ -14,19 +14,19 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x66oedus/protos/v1/common.proto\x12\tfoedus.v1\"C\n\x04Work\x12\x0b\n\x03run\x18\x01 \x01(\t\x12\r\n\x05round\x18\x02 \x01(\r\x12\x1f\n\x05phase\x18\x03 \x01(\x0e\x32\x10.foedus.v1.Phase\"%\n\x05\x43hunk\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"\xa8\x01\n\rPrivacyReport\x12\x0b\n\x03run\x18\x01 \x01(\t\x12\r\n\x05round\x18\x02 \x01(\r\x12\x18\n\x10training_epsilon\x18\x03 \x01(\x01\x12\x1d\n\x10held_out_epsilon\x18\x04 \x01(\x01H\x00\x88\x01\x01\x12\r\n\x05\x64\x65lta\x18\x05 \x01(\x01\x12\x10\n\x08\x64isjoint\x18\x06 \x01(\x08\x12\x0c\n\x04unit\x18\x07 \x01(\tB\x13\n\x11_held_out_epsilon*\x87\x01\n\x05Phase\x12\x15\n\x11PHASE_UNSPECIFIED\x10\x00\x12\x0f\n\x0bPHASE_TRAIN\x10\x01\x12\x12\n\x0ePHASE_EVALUATE\x10\x02\x12\x0f\n\x0bPHASE_QUERY\x10\x03\x12\r\n\tPHASE_MIX\x10\x04\x12\x0f\n\x0bPHASE_UNITE\x10\x05\x12\x11\n\rPHASE_PREPARE\x10\x06\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1d\x66oedus/protos/v1/common.proto\x12\tfoedus.v1\"C\n\x04Work\x12\x0b\n\x03run\x18\x01 \x01(\t\x12\r\n\x05round\x18\x02 \x01(\r\x12\x1f\n\x05phase\x18\x03 \x01(\x0e\x32\x10.foedus.v1.Phase\"%\n\x05\x43hunk\x12\x0e\n\x06offset\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"\x82\x02\n\rPrivacyReport\x12\x0b\n\x03run\x18\x01 \x01(\t\x12\r\n\x05round\x18\x02 \x01(\r\x12\x18\n\x10training_epsilon\x18\x03 \x01(\x01\x12\x1d\n\x10held_out_epsilon\x18\x04 \x01(\x01H\x00\x88\x01\x01\x12\r\n\x05\x64\x65lta\x18\x05 \x01(\x01\x12\x10\n\x08\x64isjoint\x18\x06 \x01(\x08\x12\x0c\n\x04unit\x18\x07 \x01(\t\x12\x16\n\tcolluders\x18\x08 \x01(\rH\x01\x88\x01\x01\x12\x1d\n\x10unmasked_epsilon\x18\t \x01(\x01H\x02\x88\x01\x01\x42\x13\n\x11_held_out_epsilonB\x0c\n\n_colludersB\x13\n\x11_unmasked_epsilon*\x87\x01\n\x05Phase\x12\x15\n\x11PHASE_UNSPECIFIED\x10\x00\x12\x0f\n\x0bPHASE_TRAIN\x10\x01\x12\x12\n\x0ePHASE_EVALUATE\x10\x02\x12\x0f\n\x0bPHASE_QUERY\x10\x03\x12\r\n\tPHASE_MIX\x10\x04\x12\x0f\n\x0bPHASE_UNITE\x10\x05\x12\x11\n\rPHASE_PREPARE\x10\x06\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'foedus.protos.v1.common_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
   DESCRIPTOR._options = None
-  _globals['_PHASE']._serialized_start=324
-  _globals['_PHASE']._serialized_end=459
+  _globals['_PHASE']._serialized_start=414
+  _globals['_PHASE']._serialized_end=549
   _globals['_WORK']._serialized_start=44
   _globals['_WORK']._serialized_end=111
   _globals['_CHUNK']._serialized_start=113
   _globals['_CHUNK']._serialized_end=150
   _globals['_PRIVACYREPORT']._serialized_start=153
-  _globals['_PRIVACYREPORT']._serialized_end=321
+  _globals['_PRIVACYREPORT']._serialized_end=411
 # @@protoc_insertion_point(module_scope)

@@ -41,7 +41,7 @@ class Chunk(_message.Message):
     def __init__(self, offset: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class PrivacyReport(_message.Message):
-    __slots__ = ("run", "round", "training_epsilon", "held_out_epsilon", "delta", "disjoint", "unit")
+    __slots__ = ("run", "round", "training_epsilon", "held_out_epsilon", "delta", "disjoint", "unit", "colluders", "unmasked_epsilon")
     RUN_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     TRAINING_EPSILON_FIELD_NUMBER: _ClassVar[int]
@@ -49,6 +49,8 @@ class PrivacyReport(_message.Message):
     DELTA_FIELD_NUMBER: _ClassVar[int]
     DISJOINT_FIELD_NUMBER: _ClassVar[int]
     UNIT_FIELD_NUMBER: _ClassVar[int]
+    COLLUDERS_FIELD_NUMBER: _ClassVar[int]
+    UNMASKED_EPSILON_FIELD_NUMBER: _ClassVar[int]
     run: str
     round: int
     training_epsilon: float
@@ -56,4 +58,6 @@ class PrivacyReport(_message.Message):
     delta: float
     disjoint: bool
     unit: str
-    def __init__(self, run: _Optional[str] = ..., round: _Optional[int] = ..., training_epsilon: _Optional[float] = ..., held_out_epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., disjoint: bool = ..., unit: _Optional[str] = ...) -> None: ...
+    colluders: int
+    unmasked_epsilon: float
+    def __init__(self, run: _Optional[str] = ..., round: _Optional[int] = ..., training_epsilon: _Optional[float] = ..., held_out_epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., disjoint: bool = ..., unit: _Optional[str] = ..., colluders: _Optional[int] = ..., unmasked_epsilon: _Optional[float] = ...) -> None: ...

@@ -30,6 +30,8 @@ def read_guarantees(run: Any) -> dict[str, Guarantee | None]:
             delta=report.delta,
             disjoint=report.disjoint,
             unit=report.unit or "example",
+            colluders=report.colluders if report.HasField("colluders") else None,
+            unmasked_epsilon=report.unmasked_epsilon if report.HasField("colluders") else None,
         )
         for site, report in reports.items()
     }

@@ -12,9 +12,11 @@ def save_report(store: Store, site: str, report: PrivacyReport) -> None:
     figures = (report.training_epsilon, report.held_out_epsilon, report.delta, report.disjoint, report.unit)
     with store.transaction(f"recording the privacy report of {site}") as db:
         db.execute(
-            "INSERT INTO privacy_reports VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8) ON CONFLICT (run, site) DO UPDATE "
-            "SET round = ?3, training_epsilon = ?4, held_out_epsilon = ?5, delta = ?6, disjoint = ?7, unit = ?8",
-            (report.run, site, report.round, *figures),
+            "INSERT INTO privacy_reports VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10) "
+            "ON CONFLICT (run, site) DO UPDATE "
+            "SET round = ?3, training_epsilon = ?4, held_out_epsilon = ?5, delta = ?6, disjoint = ?7, unit = ?8, "
+            "colluders = ?9, unmasked_epsilon = ?10",
+            (report.run, site, report.round, *figures, report.colluders, report.unmasked_epsilon),
         )
 
 

@@ -115,7 +115,9 @@ class SessionProtection(SiteProtection):
                 )
             repeated = joined.sent
             if job.assignment.shares_noise:
-                return self._sums.take(payload.header, joined)
+                clipped = self._sums.take(payload.header, joined)
+                self._budgets.record_shared_noise(job.assignment.task, session)
+                return clipped
             if job.assignment.privacy is None:  # DP-SGD updates were charged at training time
                 self._budgets.charge(self._budgets.plan_secagg_use(job.assignment.task, session))
             return read_update(payload.path, session.num_values)

@@ -31,6 +31,8 @@ class SessionPreview:
         round, dry_run = self.round, self._run_session(update)
         session = dry_run.session
         use = round.use if round.use.events else round.budgets.plan_secagg_use(round.task, session)
+        if session.shares_noise:
+            use = replace(use, honest_sites=session.honest_survivors, colluders=session.colluders)
         limits = round.policy.for_training(round.task, session.mode, dp_sgd=round.plan.example_privacy is not None)
         header = replace(
             write_upload(replace(update, chunks=[dry_run.words.data.cast("B")]), folder),

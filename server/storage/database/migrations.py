@@ -351,4 +351,8 @@ MIGRATIONS: tuple[str, ...] = (
     ALTER TABLE privacy_reports ADD COLUMN unit TEXT NOT NULL DEFAULT 'example';
     ALTER TABLE runs ADD COLUMN lineage TEXT NOT NULL DEFAULT '';
     """,
+    """
+    ALTER TABLE privacy_reports ADD COLUMN colluders INTEGER;
+    ALTER TABLE privacy_reports ADD COLUMN unmasked_epsilon REAL;
+    """,
 )

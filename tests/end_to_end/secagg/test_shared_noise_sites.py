@@ -18,6 +18,7 @@ from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.privacy.events import PoissonSampledGaussian
 from foedus.protos.messages import Phase
+from foedus.server.api.messages import read_run
 from foedus.server.protection.session import collection
 from foedus.server.rounds.assignments import build_assignment
 from loopback import plan
@@ -106,6 +107,9 @@ async def test_a_step_has_the_noise_that_each_site_is_charged_for(tmp_path):
         require_noisy_step(trial, shown, 2.0 * math.sqrt(5 / 4) / sum(SIZES))
     step = PoissonSampledGaussian(noise_multiplier=2.0, sampling_probability=1.0, steps=1)
     assert [list_charged_events(home) for home in trial.homes] == 5 * [[step]]
+    # The analytic Gaussian mechanism at δ = 1e-5: σ = 2 with four honest shares, and σ = 1 with the site's own.
+    claim = "ε = 1.993 at δ = 1e-05 per example if secure aggregation holds and at most 1 site colludes with the server"
+    assert f"{claim} (shared noise), and otherwise ε = 4.377" in read_run(shown).privacy
 
 
 async def test_sites_with_different_sampling_rates_all_meet_the_target_and_estimate_the_same_mean(tmp_path):
@@ -221,6 +225,7 @@ async def test_a_preview_masks_the_sum_and_needs_consent(tmp_path):
     (path := tmp_path / "plan.toml").write_text(PLAN)
     sent = preview(trial.homes[0].path, "toy", tmp_path / "out", model=None, plan=path)
     assert "its share of the noise" in sent["holds"]
+    assert sent["privacy_report"]["unmasked_epsilon"] > sent["privacy_report"]["training_epsilon"]
     words_W = np.fromfile(tmp_path / "out" / "update.bin", "<u8")
     assert (len(words_W), np.mean(words_W / 2.0**64)) == (NUM_VALUES + 2, pytest.approx(0.5, abs=0.03))
     assert list_charged_events(trial.homes[0]) == []

@@ -51,7 +51,8 @@ async def test_markup_in_every_string_stays_text(tmp_path):
             db.execute("UPDATE runs SET name = ?", (MARKUP,))
             db.execute("UPDATE members SET name = ? WHERE role = 'site'", (MARKUP,))
             db.execute(
-                "INSERT INTO privacy_reports VALUES (?, ?, 3, 1.5, 9e999, 1e-5, 0, 'example')", (run, f"0{MARKUP}")
+                "INSERT INTO privacy_reports VALUES (?, ?, 3, 1.5, 9e999, 1e-5, 0, 'example', NULL, NULL)",
+                (run, f"0{MARKUP}"),
             )
             append_event(db, 1.0, MARKUP, {MARKUP: MARKUP})
         requests = []
