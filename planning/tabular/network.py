@@ -5,6 +5,7 @@ A layer is one matrix whose last row is the bias. Shape suffixes: R rows, I inpu
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from itertools import pairwise
 
@@ -13,6 +14,8 @@ import numpy.typing as npt
 
 Floats = npt.NDArray[np.float64]
 Inputs = npt.NDArray[np.float32] | Floats
+
+_BIAS_FRACTION = 0.7  # the most of the clip norm that a classifier's output bias takes
 
 
 def list_shapes(widths: Sequence[int]) -> list[tuple[int, int]]:
@@ -52,6 +55,9 @@ def sum_gradients(
     With ``clip_norm``, each row's gradient is first clipped to that L2 norm. A row's gradient of a layer is the outer
     product of the layer's input and error, so its norm is the product of theirs. A row whose target is NaN or whose
     gradient is not finite counts as zero.
+
+    Clipping shortens the gradients of a rare class most, which would lower its predicted risk. The gradient of a
+    classifier's output bias is bounded anyway, so it is scaled by a constant instead, and the rest is clipped to fit.
     """
     with np.errstate(all="ignore"):
         *values, outputs_RO = forward(layers, inputs_RI)
@@ -64,12 +70,24 @@ def sum_gradients(
         for layer, value in zip(layers[:0:-1], values[:0:-1], strict=True):
             errors.insert(0, (errors[0] @ layer[:-1].T) * (value > 0))
         pairs = list(zip(values, errors, strict=True))
-        norms_R = np.sqrt(sum((_square_rows(value) + 1) * _square_rows(error) for value, error in pairs))
-        factors_R = np.ones(len(targets_R)) if clip_norm is None else np.minimum(1, clip_norm / norms_R)
-    if not (valid_R := np.isfinite(norms_R) & ~np.isnan(targets_R)).all():
-        pairs, factors_R = [(value[valid_R], error[valid_R]) for value, error in pairs], factors_R[valid_R]
+        squares = [(_square_rows(value) + 1) * _square_rows(error) for value, error in pairs]
+        valid_R = np.isfinite(sum(squares)) & ~np.isnan(targets_R)
+        factors_R, bias_factors_R = np.ones(len(targets_R)), np.ones(len(targets_R))
+        if clip_norm is not None and classifies:
+            largest_error = 1.0 if outputs_RO.shape[1] == 1 else math.sqrt(2)
+            bias_factors_R *= min(1.0, _BIAS_FRACTION * clip_norm / largest_error)
+            squares[-1] = _square_rows(values[-1]) * _square_rows(errors[-1])
+            room_R = clip_norm**2 - bias_factors_R**2 * _square_rows(errors[-1])
+            factors_R = np.fmin(1, np.sqrt(room_R / sum(squares)))
+        elif clip_norm is not None:
+            factors_R = bias_factors_R = np.minimum(1, clip_norm / np.sqrt(sum(squares)))
+    if not valid_R.all():
+        pairs = [(value[valid_R], error[valid_R]) for value, error in pairs]
+        factors_R, bias_factors_R = factors_R[valid_R], bias_factors_R[valid_R]
     scaled = ((value, error * factors_R[:, None]) for value, error in pairs)
-    return [np.vstack([value.T @ error, error.sum(axis=0)]) for value, error in scaled]
+    sums = [np.vstack([value.T @ error, error.sum(axis=0)]) for value, error in scaled]
+    sums[-1][-1] = bias_factors_R @ pairs[-1][1]
+    return sums
 
 
 def _square_rows(matrix: Floats) -> Floats:

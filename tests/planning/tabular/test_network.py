@@ -18,8 +18,14 @@ def reference(layers, inputs, targets, classifies, clip_norm):
         else:
             loss = torch.nn.functional.cross_entropy(row, target.long())
         gradients = torch.autograd.grad(loss, weights)
-        factor = min(1, (clip_norm or np.inf) / float(torch.cat([one.flatten() for one in gradients]).norm()))
+        room, bias = clip_norm or np.inf, gradients[-1][-1].clone()
+        if classifies and clip_norm:  # the output bias is scaled, and the rest is clipped
+            bias *= min(1, 0.7 * clip_norm / (1 if len(row) == 1 else 2**0.5))
+            room, gradients[-1][-1] = (clip_norm**2 - float(bias.square().sum())) ** 0.5, 0
+        factor = min(1, room / max(1e-300, float(torch.cat([one.flatten() for one in gradients]).norm())))
         total = [so_far + factor * one.numpy() for so_far, one in zip(total, gradients, strict=True)]
+        if classifies and clip_norm:
+            total[-1][-1] += bias.numpy()
     return total
 
 
@@ -46,3 +52,18 @@ def test_no_row_moves_the_sum_by_more_than_the_clip_norm(scale):
         )
         change = np.sqrt(sum(((one - other) ** 2).sum() for one, other in zip(whole, rest, strict=True)))
         assert change <= (1e-12 if row == 3 else 1 + 1e-9)
+
+
+@pytest.mark.parametrize("widths", [(3, 1), (3, 4, 5)])
+@pytest.mark.parametrize("clip_norm", [0.1, 1.0, 5.0])
+def test_a_classifier_keeps_the_bound_and_the_gradient_of_its_bias(widths, clip_norm):
+    rng = np.random.default_rng(0)
+    layers = [3 * rng.normal(size=shape) for shape in list_shapes(widths)]
+    ratios = []
+    for row, target in zip(rng.normal(0, 3, (50, 1, 3)), rng.integers(2, size=(50, 1)).astype(float), strict=True):
+        clipped = sum_gradients(layers, row, target, classifies=True, clip_norm=clip_norm)
+        assert np.sqrt(sum((one**2).sum() for one in clipped)) <= clip_norm * (1 + 1e-9)
+        if (exact := np.abs(sum_gradients(layers, row, target, classifies=True)[-1][-1]).sum()) > 1e-9:
+            ratios.append(np.abs(clipped[-1][-1]).sum() / exact)
+    assert len(ratios) > 10
+    np.testing.assert_allclose(ratios, ratios[0])  # a rare class keeps its weight
