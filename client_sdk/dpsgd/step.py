@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from torch import Tensor, nn
@@ -22,7 +22,7 @@ from ..training.trainer import Batches, Loss, closing_steps, module_mode
 from .accumulator import accumulate, retry_in_parts
 from .checks.probe import Runner
 from .clipper import Clipper, trainable_parameters
-from .clipping import ClipBound, ClippedSums
+from .clipping import ClipBound, ClipGroup, ClippedSums
 from .failures import FailureLog
 from .losses import Losses
 from .mechanism import DpSgdMechanism, GaussianNoise
@@ -51,6 +51,8 @@ class DpSgd:
         writes_frozen: Whether the forward pass may write frozen parameters, which then have to be restored.
         precision: The autocast dtype.
         people: The people of the training set. If given, they are sampled and clipped instead of examples.
+        groups: The tensors that are clipped together, if not all or each.
+        scales_loss: Whether float16 passes scale the loss, which needs a clipper that sums gradients.
         runner: Runs the forward passes. By default they run under autocast with ``precision``.
     """
 
@@ -66,6 +68,8 @@ class DpSgd:
     writes_frozen: bool = True
     precision: Precision = "as-built"
     people: People | None = None
+    groups: tuple[ClipGroup, ...] = ()
+    scales_loss: bool = True
     runner: Runner | None = None
     _mechanism: DpSgdMechanism = field(init=False)
     _units: UnitClipper = field(init=False)
@@ -79,9 +83,9 @@ class DpSgd:
         self._limit = limit = (
             1 if self.losses is None else self.at_once or (self.terms.batch_size if self.people else sys.maxsize)
         )
-        if needs_loss_scale(self.precision, self.module):
-            self.clipper = ScaledClipper(self.clipper)
-        self._units = UnitClipper(self.clipper, self.people, trainable_parameters(self.module), limit)
+        is_scaled = self.scales_loss and needs_loss_scale(self.precision, self.module)
+        clipper = ScaledClipper(self.clipper) if is_scaled else self.clipper
+        self._units = UnitClipper(clipper, self.people, trainable_parameters(self.module), limit)
         loads = partial(_list_loads, self._units, limit, self.noise.secret, self.seed, self.losses is not None)
         self._prefetcher = Prefetcher(self.data, loads)
 
@@ -109,9 +113,13 @@ class DpSgd:
 
     def sum_first_step(self) -> dict[str, Tensor]:
         """Return the clipped sums of one Poisson sample, without noise. Shared noise is added when they are masked."""
-        _, steps = self.begin(Progress())
+        return self.sum_one_sample(self.terms.sampling_probability, trainable_parameters(self.module))
+
+    def sum_one_sample(self, rate: float, outputs: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return the clipper's sums, shaped like ``outputs``, over a Poisson sample at ``rate``. They have no noise."""
+        steps = self._prefetcher.follow(iter([(0, PoissonSampler(self.terms.num_examples, rate).draw())]))
         with module_mode(self.module, training=True), closing_steps(steps):
-            return self._clipped_sums(*next(steps), trainable_parameters(self.module))[0]
+            return self._clipped_sums(*next(steps), outputs)[0]
 
     def clip_norm(self) -> float:
         return self._mechanism.clip_norm
@@ -134,7 +142,8 @@ class DpSgd:
         retry = partial(retry_in_parts, reload, self.data, self._failures)
         with isolated_randomness(seed, device):
             loaded = self._failures.drop_unloaded(self._prefetcher.take(step, indices))
-            parts, bound = self._units.feed(self._units.list_groups(indices), loaded), self._mechanism.bound
+            parts = self._units.feed(self._units.list_groups(indices), loaded)
+            bound = replace(self._mechanism.bound, groups=self.groups)
             return accumulate(
                 self.module, losses, parameters, parts, clip, bound, retry, writes_frozen=self.writes_frozen
             )
