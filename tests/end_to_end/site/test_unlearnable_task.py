@@ -44,5 +44,5 @@ async def test_the_operator_is_told_and_the_ledger_stays_empty(tmp_path):
 async def test_a_faulty_record_fails_no_round_and_evaluation_sees_no_padding(tmp_path):
     shown, ledger = await run(tmp_path, "torch.nn.functional.cross_entropy(model(batch[0][:, -1]), batch[1])")
     assert shown.state == "finished"
-    assert shown.rounds[0].metrics["padding"] == 0
+    assert shown.rounds[0].evaluation_metrics["padding"] == 0
     assert ledger.exists()
