@@ -110,7 +110,7 @@ def test_repeated_tabular_submission_continues_its_run(federation):
 def test_released_sites_make_a_classifier_report_averages(federation, protection):
     plan = federation.folder / "wards.toml"
     plan.write_text(
-        f'rounds = 2\nprotection = "{protection}"\n[tabular]\ntarget = "ward"\nfeatures = ["days", "cost"]\n'
+        f'name = "wards"\nrounds = 2\nprotection = "{protection}"\n[tabular]\ntarget = "ward"\nfeatures = ["days", "cost"]\n'
     )
     shown = federation.finish(federation.json("run", "submit", plan)["id"])
     assert {"accuracy", "auc"} <= set(shown.rounds[-1].evaluation_metrics)
