@@ -732,7 +732,8 @@ class EvaluationPrivacy(Settings):
     """Differentially private evaluation: each site clips its per-example metrics and adds Gaussian noise to their sums.
 
     Attributes:
-        bounds: Metrics to release, each with the range to which one example's value is clipped.
+        bounds: Metrics to release, each with the range to which one example's value is clipped. Those of
+            ``PooledMetrics``, such as ``auc = [0, 1]``, are computed from noisy counts.
         target_epsilon: ε of all evaluations of the run together.
         noise_multiplier: Alternative to ``target_epsilon``: noise per evaluation, in units of the L2 sensitivity.
         delta: δ of the (ε, δ) guarantee.
@@ -756,15 +757,15 @@ class EvaluationPrivacy(Settings):
 class Evaluation(Settings):
     """Federated evaluation, best-model selection and early stopping.
 
-    Metrics are averaged over all examples of all sites. With a robust aggregation rule the median over sites is used
-    instead, because reported metrics select the best model and can end the run.
+    The metrics of ``PooledMetrics`` are computed over all sites' examples, and others are averaged over sites. With a
+    robust aggregation rule the median over sites decides, because metrics select the best model and can end the run.
 
     Attributes:
         every: Rounds between evaluations. The last round is also evaluated; 0 disables evaluation.
         metric: Metric that selects the best model.
         goal: Direction in which ``metric`` improves. If unset, it is inferred from the name, or else "max".
         target: Value of ``metric`` at which the run stops early.
-        protection: With "masks", the server learns only the pooled means of "loss", ``metric`` and ``metrics``.
+        protection: With "masks", the server learns only the sums behind "loss", ``metric`` and ``metrics``.
         metrics: For "masks" without ``privacy``: further metrics to pool.
         privacy: Differential privacy for the metrics. Can be combined with ``protection``.
     """

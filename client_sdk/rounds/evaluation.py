@@ -146,10 +146,10 @@ def evaluate_task(
 
 def _attach_counts(measured: Measurement, declared: CountLayout | None, evaluation: Evaluation) -> Measurement:
     """Add the exact counts that the plan releases. A site without examples adds zeros to a masked sum."""
-    metrics, counts = measured.metrics, None
+    metrics, counts = measured.metrics, ""
     if isinstance(metrics, CountedMetrics):
         if (layout := select_layout(metrics.layout, evaluation)) and metrics.can_fill(layout):
-            counts = Counts(layout, metrics.count(layout))
+            counts = metrics.encode(layout)
         # A site with one class has no AUC of its own. That needs no warning, since the pooled AUC covers it.
         undefined = {name for name in metrics.layout.metrics if math.isnan(metrics.get(name, 0.0))}
         metrics = {name: value for name, value in metrics.items() if name not in undefined}
@@ -159,8 +159,8 @@ def _attach_counts(measured: Measurement, declared: CountLayout | None, evaluati
         and declared
         and (layout := select_layout(declared, evaluation))
     ):
-        counts = Counts(layout, np.zeros(layout.size, np.int64))
-    return Measurement(num_examples=measured.num_examples, metrics=metrics, counts=counts.to_text() if counts else "")
+        counts = Counts(layout, np.zeros(layout.size, np.int64)).to_text()
+    return Measurement(num_examples=measured.num_examples, metrics=metrics, counts=counts)
 
 
 def _warn_of_bias(

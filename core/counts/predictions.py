@@ -88,6 +88,7 @@ class CountedMetrics(dict[str, float]):
     ) -> None:
         super().__init__(metrics)
         self.layout, self.source = layout, tuple(source)
+        self._encoded: dict[CountLayout, str] = {}
 
     def with_values(self, metrics: Mapping[str, float]) -> CountedMetrics:
         """Return other metrics with the same predictions."""
@@ -108,6 +109,12 @@ class CountedMetrics(dict[str, float]):
             else:
                 sections += one.count(layout).values()
         return join_sections(sections)
+
+    def encode(self, layout: CountLayout) -> str:
+        """Return the encoded exact counts. They are cached, since simulated sites may share one test set."""
+        if layout not in self._encoded:
+            self._encoded[layout] = Counts(layout, self.count(layout)).to_text()
+        return self._encoded[layout]
 
     def __or__(self, other: Any) -> CountedMetrics:
         return self.with_values({**self, **other})

@@ -109,9 +109,8 @@ def test_repeated_tabular_submission_continues_its_run(federation):
 @pytest.mark.parametrize("protection", ["none", "masks"])
 def test_released_sites_make_a_classifier_report_averages(federation, protection):
     plan = federation.folder / "wards.toml"
-    plan.write_text(
-        f'name = "wards"\nrounds = 2\nprotection = "{protection}"\n[tabular]\ntarget = "ward"\nfeatures = ["days", "cost"]\n'
-    )
+    tabular = 'tabular = { target = "ward", features = ["days", "cost"] }'
+    plan.write_text(f'name = "wards"\nrounds = 2\nprotection = "{protection}"\n{tabular}\n')
     shown = federation.finish(federation.json("run", "submit", plan)["id"])
     assert {"accuracy", "auc"} <= set(shown.rounds[-1].evaluation_metrics)
     assert not shown.rounds[-1].pooled_json

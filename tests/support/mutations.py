@@ -39,6 +39,16 @@ class Mutation:
 
 
 MUTATIONS = {
+    "unclipped-counts": Mutation(
+        "clip_counts",
+        "test_no_example_moves_the_counts_by_more_than_the_sensitivity",
+        "max(1.0, float(np.linalg.norm(weighted_K)))",
+        "1.0",
+    ),
+    "counts-against-policy": Mutation(
+        "Policy.allows_counts", "test_policy_withholds_the_counts_but_not_the_metrics", "protected or is_open", "True"
+    ),
+    "unchecked-counts": Mutation("Counts.validate", "test_malformed_counts_leave_the_averages_and_name_the_site"),
     "cache-ignores-the-example": Mutation(
         "_CachingRunner.forward",
         "test_a_record_never_gets_the_output_of_another_with_the_same_input",
