@@ -23,6 +23,7 @@ from ..algorithm.runner import with_proximal_term
 from ..cluster_settings import ClusterSettings, ParallelLayout, adapt_for_dpsgd, validate_dpsgd_layout
 from ..config import TaskEntry
 from ..dpsgd.calibration import require_charged, resolve_privacy
+from ..dpsgd.tuning.step import RoundTuning
 from ..frozen import build_frozen, with_own_base
 from ..home import SiteHome
 from ..task import (
@@ -45,6 +46,7 @@ from .elastic.scheduler import apply_allocation, detect_allocation
 from .jobs.auto_layout import choose_layout
 from .jobs.correction import write_correction
 from .jobs.site_task import SiteTask, apply_task_precision
+from .jobs.tuning import read_extras, write_tuning
 from .model.micro_batches import micro_batch_size
 from .state.manifest import KEY_BYTES
 from .state.result_file import read_trained
@@ -121,7 +123,7 @@ class ClusterTask:
         terms = self.private_terms(job)
         require_charged(terms, job, terms.num_examples)
         result = self._run_training(received, job, terms)
-        if result.num_steps:  # the ranks have read the data themselves
+        if result.num_examples:  # the ranks have read the data themselves
             require_charged(terms, job, result.num_examples)
         return result
 
@@ -154,6 +156,8 @@ class ClusterTask:
         """Run a training job, with DP-SGD if ``dpsgd`` is given."""
         received.layout.require(self.layout(), f"task {self.name!r}")
         corrector = with_proximal_term(received, job).corrector
+        tuned = dpsgd if dpsgd and dpsgd.privacy.tune == "auto" else None
+        scheduled = RoundTuning(tuned, received.layout, job).job if tuned else job
         probed = 0  # probed blocks also count as progress
 
         def report_probe(blocks: int) -> None:
@@ -183,7 +187,8 @@ class ClusterTask:
                 settings=settings,
                 checkpoints=checkpoints,
                 training=job.training,
-                privacy=resolve_privacy(dpsgd) if dpsgd else None,
+                privacy=tuned.privacy if tuned else resolve_privacy(dpsgd) if dpsgd else None,
+                tuning=write_tuning(folder, tuned, job.broadcast) if tuned else None,
                 correction=write_correction(folder, corrector, received) if corrector else None,
                 seed=job.seed,
                 run=job.run,
@@ -192,14 +197,15 @@ class ClusterTask:
                 site=job.site,
             )
             result = self._launch(cluster_job, folder, lambda steps: job.report(probed + steps), job.should_stop)
-            if result is None or not result.num_steps:
+            if result is None or not result.num_examples:
                 return LocalResult(model=received, num_examples=0, num_steps=0)
             return LocalResult(
-                model=read_trained(folder.trained, received),
+                model=read_trained(folder.trained, received) if result.num_steps else received,
+                extras=read_extras(folder) if tuned else {},
                 num_examples=result.num_examples,
                 num_steps=result.num_steps,
                 metrics=result.metrics,
-                learning_rates=list_rates(job, result.num_steps, result.planned_steps),
+                learning_rates=list_rates(scheduled, result.num_steps, result.planned_steps),
             )
 
     def evaluate(self, model: Model) -> Measurement:

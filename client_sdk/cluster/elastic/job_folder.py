@@ -22,6 +22,7 @@ from ....errors import StoreError
 from ....plan import ExamplePrivacy, LocalTraining
 from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
+from ...task import DpSgdParameters
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +45,18 @@ class JobCorrection(Settings):
     sha256: str
 
 
+class JobTuning(Settings):
+    """A round with ``privacy.tune = "auto"``.
+
+    Attributes:
+        terms: The DP-SGD parameters that were charged to the ledger.
+        sha256: The digest of the server's settings, which are a file on the client's machine.
+    """
+
+    terms: DpSgdParameters
+    sha256: str
+
+
 class ClusterJob(Settings):
     """Job description sent to every machine. It names a task but never contains code.
 
@@ -54,7 +67,8 @@ class ClusterJob(Settings):
         received_sha256: Digest of the input model file.
         layout: Requested parallel layout. Its data-parallel degree shrinks if machines are missing.
         checkpoints: Checkpoint folder or URL. None disables checkpointing.
-        privacy: DP-SGD settings with a calibrated noise multiplier, or None.
+        privacy: DP-SGD settings, or None. Without ``tuning``, their noise multiplier is calibrated.
+        tuning: The automatic DP-SGD settings, or None.
         unpadded: Evaluate without padding examples to each other's length, for a run with DP-SGD.
         correction: The algorithm's gradient correction, or None.
         training, seed, run, round, rounds, site: See ``TrainingJob``. Evaluation uses only ``training.parameters``.
@@ -69,6 +83,7 @@ class ClusterJob(Settings):
     checkpoints: str | None = None
     training: LocalTraining | None = None
     privacy: ExamplePrivacy | None = None
+    tuning: JobTuning | None = None
     unpadded: bool = False
     correction: JobCorrection | None = None
     seed: int = 0
@@ -114,6 +129,16 @@ class JobFolder:
     def trained(self) -> Path:
         """Path of the trained model, which is complete once the result is committed."""
         return self.path / "trained.safetensors"
+
+    @property
+    def broadcast(self) -> Path:
+        """Path of the server's automatic DP-SGD settings, which exists only on the client's machine."""
+        return self.path / "broadcast.safetensors"
+
+    @property
+    def extras(self) -> Path:
+        """Path of a tuned round's noisy statistics, which are complete once the result is committed."""
+        return self.path / "extras.safetensors"
 
     def correction(self, vector: str) -> Path:
         """Return the path of one vector of the gradient correction, which exists only on the client's machine."""

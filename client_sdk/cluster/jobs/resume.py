@@ -123,6 +123,7 @@ def hash_job(job: ClusterJob, num_examples: int) -> str:
     training = job.training.model_dump_json() if job.training else ""
     training += job.privacy.model_dump_json() if job.privacy else ""
     training += f"/{job.rounds}" if job.training and job.training.schedule_span == "run" else ""
+    training += job.tuning.model_dump_json() if job.tuning else ""
     training += job.correction.sha256 if job.correction else ""
     text = (
         f"{job.run}/{job.site}/{job.round}/{job.seed}/{num_examples}/{torch.__version__}/{job.code_sha256}/"

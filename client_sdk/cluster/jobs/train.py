@@ -13,7 +13,7 @@ from ....core.counts.predictions import CountedMetrics
 from ....errors import ConfigError
 from ....models.modelfile import ModelFile
 from ....plan import LocalTraining
-from ...dpsgd.calibration import calibrate_dp_sgd
+from ...dpsgd.calibration import calibrate_dp_sgd, require_charged
 from ...dpsgd.encoder_cache.encoders import disable_frozen_dropout
 from ...dpsgd.units import plan_people
 from ...task import TrainingJob, no_check, unpadded_evaluation
@@ -43,6 +43,7 @@ from .monitoring import monitor_job
 from .resume import open_checkpointer
 from .site_task import load_rank_task, load_sample_batch
 from .tp_cache import cached_tp_config
+from .tuning import load_tuning, write_extras
 
 TRIAL_EXAMPLES = 2  # in the batch that validates blocks, pipeline stages and a tensor-parallel plan
 UNTRAINED = LocalTraining(steps=1)  # placeholder settings for evaluation, which takes no optimizer step
@@ -83,17 +84,26 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     if not plan.num_steps:
         _commit(rank, JobResult(num_examples=0, metrics={}))
         return
+    tuning = None
+    if job.tuning is not None:
+        parameters = job.tuning.terms
+        require_charged(parameters, training_job, plan.num_examples)
+        tuning = load_tuning(rank.folder, parameters, training_job)
+        training_job, plan = tuning.job, replace(plan, num_steps=parameters.steps if parameters.trains else 0)
+        if parameters.privacy.tunes("learning_rate"):  # it is chosen for SGD
+            task = replace(task, optimizer=None)
     size = micro_batch_size(settings, job.layout, job.training.batch_size)
     sample = load_sample_batch(task, data, size)
     received = ModelFile.open(rank.folder.received) if rank.env.rank == 0 else None
-    model, shard_map = _load_model(rank, task, device, job.training, data, received)
+    model, shard_map = _load_model(rank, task, device, training_job.training, data, received)
     terms = load_correction(rank.folder, job.correction, model, shard_map) if job.correction else []
     dpsgd = None
     if job.privacy is not None:
-        parameters = calibrate_dp_sgd(job.privacy, job.training, plan.num_examples, rounds=1)
-        if job.privacy.tune == "auto":
+        if tuning is None:
+            parameters = calibrate_dp_sgd(job.privacy, job.training, plan.num_examples, rounds=1)
+        else:
             disable_frozen_dropout(model.parts[0])
-        dpsgd = ClusterDPSGD(model, task, data, job.seed, parameters, size, people)
+        dpsgd = ClusterDPSGD(model, task, data, job.seed, parameters, size, people, tuning)
     monitoring = monitor_job(job, rank.env.rank, task, model, sample, min(size, plan.num_examples), size)
     with open_checkpointer(rank, model, plan.num_examples) as checkpointer, monitoring as monitor:
         start = checkpointer.restore() or Progress()
@@ -114,6 +124,8 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
         if not finished and any_rank(rank.heartbeat.stop_mode == "save", device):
             checkpointer.save(progress)
             return
+        if tuning is not None and dpsgd is not None:
+            write_extras(rank.folder, tuning.finish(dpsgd))
         if progress.num_steps:
             write_trained(rank.folder.trained, shard_map, received)
         # Under DP-SGD, loss and throughput depend on which examples were sampled, so they are not reported.
@@ -121,7 +133,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
         _commit(
             rank,
             JobResult(
-                num_examples=plan.num_examples if progress.num_steps else 0,
+                num_examples=plan.num_examples if progress.num_steps or tuning else 0,
                 num_steps=progress.num_steps,
                 planned_steps=plan.num_steps if dpsgd is None else parameters.steps,
                 metrics={"loss": progress.loss_sum / progress.num_seen, **monitor.summary()} if has_metrics else {},

@@ -59,7 +59,7 @@ class ShardedClipper:
     def _part(self, parameter: nn.Parameter, local: PerSampleGradient | None, size: int) -> _GradientShard:
         dim, shape = tp_shard_dim(parameter), list(parameter.shape)
         if dim is not None:
-            shape[dim] = len(_chunk(shape[dim], self.mesh))
+            shape[dim] = len(tp_indices(shape[dim], self.mesh))
         return _GradientShard(
             local or ZeroGradient(upcast_half(to_local(parameter)).new_zeros(size), tuple(shape)),
             is_counted=dim is not None or self.mesh.rank("tp") == 0,
@@ -97,7 +97,7 @@ class TensorParallelView:
         input_B = _local_part(input_B, input_dim) if rule.needs_input else input_B
         per_sample = LocalView().gradient(rule, input_B, _local_part(grad_B, grad_dim), size)
         if dim == 0 and isinstance(per_sample, EmbeddingGradient):
-            return per_sample.slice_rows(_chunk(per_sample.num_rows, self.mesh))
+            return per_sample.slice_rows(tp_indices(per_sample.num_rows, self.mesh))
         return per_sample
 
     def shard(self, parameter: Tensor, grad: Tensor) -> Tensor:
@@ -155,7 +155,7 @@ def tp_shard_dim(parameter: Tensor | None) -> int | None:
     return placement.dim if isinstance(placement, Shard) else None
 
 
-def _chunk(size: int, mesh: Mesh) -> range:
+def tp_indices(size: int, mesh: Mesh) -> range:
     """Return this rank's indices of a TP-sharded dimension, following ``torch.chunk``."""
     chunk = -(-size // mesh.layout.tp)
     first = min(mesh.rank("tp") * chunk, size)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -27,6 +27,7 @@ from ...dpsgd.losses import Losses
 from ...dpsgd.mechanism import DpSgdMechanism, GaussianNoise
 from ...dpsgd.precision import ScaledClipper
 from ...dpsgd.sampling import MicroBatch, PoissonSampler, list_loads
+from ...dpsgd.tuning.step import RoundTuning
 from ...dpsgd.units import EMPTY_GROUP, UnitClipper
 from ...people.identifiers import People
 from ...task import DpSgdParameters
@@ -35,13 +36,14 @@ from ...training.batch_types import to_device
 from ...training.checkpoint import Progress
 from ...training.loading import Load, Prefetcher
 from ...training.schedule import Indices, step_seed
-from ...training.trainer import Batches
+from ...training.trainer import Batches, closing_steps, module_mode
 from ..collective_errors import run_on_rank_0
 from ..mesh import Mesh
 from ..model.meta_init import build_on_meta
 from ..model.randomness import seed_process
 from ..monitor.observe import Advice
 from ..parallel.dp_clipping import ShardedClipper, tp_shard_dim
+from ..parallel.dp_tuning import GatheringClipper, ShardedCentredLayer
 from ..parallel.gradient_norm import to_local
 from ..parallel.sharded import ShardedModel
 from ..parallel.single_stage import SingleStageEngine
@@ -64,6 +66,7 @@ class ClusterDPSGD:
         terms: DP-SGD parameters that the site accepted.
         at_once: Maximum number of examples per forward pass, if the model allows batched per-sample gradients.
         people: The people of the training set. If given, they are sampled and clipped instead of examples.
+        tuning: The settings of ``privacy.tune = "auto"``, which add hooks to the model.
 
     Raises:
         ConfigError: If the model or loss does not support DP-SGD.
@@ -78,6 +81,7 @@ class ClusterDPSGD:
         terms: DpSgdParameters,
         at_once: int,
         people: People | None = None,
+        tuning: RoundTuning | None = None,
     ) -> None:
         if not isinstance(model.engine, SingleStageEngine):
             raise AssertionError("DP-SGD with a pipeline should have been rejected earlier")
@@ -86,16 +90,24 @@ class ClusterDPSGD:
         self._runner = _RankRunner(model.engine, self._module, self._mesh)
         self._losses = infer_example_losses(Losses(task.loss, task.example_losses), partial(build_on_meta, task))
         path = choose_path(self._module, data, self._losses, at_once, self._runner)
-        self._at_once, self._writes_frozen = path.at_once or at_once, path.writes_frozen
-        clipper = ScaledClipper(path.build(self._module)) if model.loss_scale else path.build(self._module)
+        self._clipper, self._writes_frozen = path.build(self._module), path.writes_frozen
         self._parameters = trainable_parameters(self._module)
-        self._units = UnitClipper(clipper, people, self._parameters, self._at_once)
-        sampling, noise = run_on_rank_0(lambda: (fresh_secret(), fresh_secret()), "drawing a secret")
-        self._sampler = PoissonSampler(terms.num_examples, terms.sampling_probability, sampling)
-        self._mechanism = DpSgdMechanism(terms, GaussianNoise(noise))
-        self._prefetcher = Prefetcher(data, self._list_own_loads)
+        self._terms, self._people, self._tuning = terms, people, tuning
+        clipper = ScaledClipper(self._clipper) if model.loss_scale else self._clipper
+        self._start_sampling(clipper, path.at_once or at_once, terms.sampling_probability)
         self._failures, self._is_retrying = FailureLog(), False
         self.data_seconds = 0.0
+        if tuning is not None:
+            tuning.centre(self._module, ShardedCentredLayer)
+
+    def _start_sampling(self, clipper: Clipper, at_once: int, rate: float) -> None:
+        """Draw fresh secrets, and prepare to clip Poisson samples at this rate."""
+        self._at_once = at_once
+        self._units = UnitClipper(clipper, self._people, self._parameters, at_once)
+        sampling, noise = run_on_rank_0(lambda: (fresh_secret(), fresh_secret()), "drawing a secret")
+        self._sampler = PoissonSampler(self._terms.num_examples, rate, sampling)
+        self._mechanism = DpSgdMechanism(self._terms, GaussianNoise(noise))
+        self._prefetcher = Prefetcher(self._data, self._list_own_loads)
 
     def steps(self, start: Progress, last: int) -> Iterator[tuple[int, Indices]]:
         """Yield a Poisson sample for each step."""
@@ -109,6 +121,8 @@ class ClusterDPSGD:
         Raises:
             ConfigError: If the model writes state that cannot be restored.
         """
+        if self._tuning is not None:
+            self._tuning.refresh()
         sums, within = self._clipped_sums(step, indices)
         deviation = self._mechanism.deviation(sum(parameter.numel() for parameter in self._parameters.values()))
         for name, parameter in self._parameters.items():
@@ -117,7 +131,27 @@ class ClusterDPSGD:
             parameter.grad = torch.zeros_like(parameter)
             to_local(parameter.grad).copy_(gradient)
         self._mechanism.adapt(step, within, len(indices))
+        if self._tuning is not None:
+            self._tuning.rescale(self._parameters)
         return torch.zeros((), dtype=torch.float64)
+
+    def sum_sample(
+        self, wrap: Callable[[Clipper], Clipper], limit: int, rate: float, outputs: Mapping[str, Tensor]
+    ) -> dict[str, Tensor]:
+        """Return the sums over all replicas; see ``SampleSummer``. Call this after the last step."""
+        clipper = GatheringClipper(wrap(self._clipper), self._parameters, self._mesh)
+        self._start_sampling(clipper, min(limit, self._at_once), rate)
+
+        def clip(part: MicroBatch, bound: ClipBound) -> ClippedSums:
+            clipped = self._clip(part, bound)
+            return clipped if part.size else replace(clipped, sums={})  # padding is a copy of a real example
+
+        steps = self.steps(Progress(), 1)
+        with module_mode(self._module, training=True), closing_steps(steps):
+            sums, _ = self._accumulate(*next(steps), outputs, clip)
+        if self._mesh.layout.dp > 1:
+            _all_reduce(sums.values(), self._mesh.dp_group)
+        return sums
 
     def clip_norm(self) -> float:
         """Return the clipping norm for the next step."""
@@ -128,21 +162,31 @@ class ClusterDPSGD:
 
     def _clipped_sums(self, step: int, indices: Indices) -> tuple[dict[str, Tensor], Tensor]:
         """Return this rank's shards of the global clipped sums, and the number of gradients within the bound."""
-        sums, within = accumulate(
-            self._module,
-            self._losses,
-            {name: to_local(parameter) for name, parameter in self._parameters.items()},
-            self._parts(step, indices),
-            self._clip,
-            self._mechanism.bound,
-            self._make_retry(step),
-            writes_frozen=self._writes_frozen,
-        )
+        shards = {name: to_local(parameter) for name, parameter in self._parameters.items()}
+        sums, within = self._accumulate(step, indices, shards, self._clip)
         if self._mesh.layout.dp > 1:
             dist.all_reduce(within, group=self._mesh.dp_group)
             if not self._mesh.layout.shard:
                 _all_reduce(sums.values(), self._mesh.dp_group)
         return sums, within
+
+    def _accumulate(
+        self,
+        step: int,
+        indices: Indices,
+        outputs: Mapping[str, Tensor],
+        clip: Callable[[MicroBatch, ClipBound], ClippedSums],
+    ) -> tuple[dict[str, Tensor], Tensor]:
+        return accumulate(
+            self._module,
+            self._losses,
+            outputs,
+            self._parts(step, indices),
+            clip,
+            replace(self._mechanism.bound, groups=self._tuning.groups if self._tuning else ()),
+            self._make_retry(step),
+            writes_frozen=self._writes_frozen,
+        )
 
     def _parts(self, step: int, indices: Indices) -> Iterator[MicroBatch]:
         """Yield this replica's micro-batches. Under FSDP, add empty ones until all replicas have finished."""

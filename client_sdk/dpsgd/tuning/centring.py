@@ -7,7 +7,7 @@ centred inputs, and no longer spends the clip norm on what all records share. Sh
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -20,30 +20,49 @@ class CentredLayer:
     """An ``nn.Linear`` and the centre of its inputs."""
 
     def __init__(self, linear: nn.Linear, centre_I: Vector) -> None:
-        self.linear = linear
+        self._weight_OI, self.num_weights = linear.weight, linear.weight.numel()
         self.centre_I = torch.tensor(centre_I, dtype=torch.float32, device=linear.weight.device)
         self.refresh()
 
+    @staticmethod
+    def supports(module: nn.Module | None) -> bool:
+        """Return whether the module is a plain ``nn.Linear``. A subclass may compute something else."""
+        return type(module) is nn.Linear
+
     def refresh(self) -> None:
         """Recompute the constant. Call this whenever the weight has changed."""
-        self._offset_O = self.linear.weight.detach().float() @ self.centre_I
+        self._offset_O = self._gather(self._weight_OI.detach()).float() @ self.centre_I
 
     def subtract(self, _linear: nn.Module, inputs: tuple[Any, ...]) -> tuple[Any, ...]:
         """Centre the input, as a forward pre-hook."""
-        return (inputs[0] - self.centre_I.to(inputs[0].dtype),) if inputs else inputs
+        return (inputs[0] - self._match(self.centre_I, inputs[0]),) if inputs else inputs
 
     def restore(self, _linear: nn.Module, inputs: tuple[Any, ...], outputs: Tensor) -> Tensor:
         """Add the constant, as a forward hook."""
-        return outputs + self._offset_O.to(outputs.dtype) if inputs else outputs
+        return outputs + self._match(self._offset_O, outputs) if inputs else outputs
+
+    def correct_bias(self, weight_grad_OI: Tensor, bias_grad_O: Tensor) -> None:
+        """Change the bias's gradient in place, so that a step of the weight does not move the mean output."""
+        bias_grad_O.sub_(self._match(self._gather(weight_grad_OI).float() @ self.centre_I, bias_grad_O))
+
+    def _gather(self, values: Tensor) -> Tensor:
+        """Return the whole of a tensor that may be sharded."""
+        return values
+
+    def _match(self, values: Tensor, other: Tensor) -> Tensor:
+        """Convert a whole tensor so that it can be added to ``other``."""
+        return values.to(other.dtype)
 
 
-def centre_layers(model: nn.Module, centres: Mapping[Layer, Vector]) -> dict[Layer, CentredLayer]:
+def centre_layers(
+    model: nn.Module, centres: Mapping[Layer, Vector], kind: type[CentredLayer] = CentredLayer
+) -> dict[Layer, CentredLayer]:
     """Add the hooks that centre the layers, and return these. Layers other than a plain ``nn.Linear`` are left out."""
     modules, centred = dict(model.named_modules()), {}
     for layer, centre_I in centres.items():
         path, _, name = layer.weight.rpartition(".")
-        if name == "weight" and type(linear := modules.get(path)) is nn.Linear:
-            centred[layer] = one = CentredLayer(linear, centre_I)
+        if name == "weight" and kind.supports(linear := cast("nn.Linear", modules.get(path))):
+            centred[layer] = one = kind(linear, centre_I)
             linear.register_forward_pre_hook(one.subtract)
             linear.register_forward_hook(one.restore, prepend=True)
     return centred

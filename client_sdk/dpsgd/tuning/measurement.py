@@ -6,7 +6,9 @@ Shape suffixes: B privacy units, I inputs and O outputs of a layer, S statistics
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from functools import partial
+from typing import Protocol
 
 import numpy as np
 import torch
@@ -15,43 +17,43 @@ from torch import Tensor
 from ....algorithms.interface import Vector
 from ....algorithms.tuning.statistics import RecordGradient, count_statistics, encode_record
 from ....algorithms.tuning.structure import Layer, Structure
-from ....privacy.events import PoissonSampledGaussian
 from ....privacy.mechanisms.gaussian import deviation
-from ..clipper import Clipper, trainable_parameters
+from ...task import DpSgdParameters
+from ..clipper import Clipper
 from ..clipping import ClipBound, ClippedSums, full_precision
 from ..mechanism import GaussianNoise
 from ..per_sample_gradients import DenseGradient, PerSampleGradient
-from ..step import DpSgd
+from .centring import CentredLayer
 
 _LOSS, _SUM = "a record's loss", "statistics of the records"  # the spaces set them apart from parameter names
 _MAX_VALUES = 1 << 24  # of the centred layers' per-sample gradients in one forward pass
 
 
+class SampleSummer(Protocol):
+    """A way to sum over a Poisson sample of privacy units, in one process or on a cluster."""
+
+    def sum_sample(
+        self, wrap: Callable[[Clipper], Clipper], limit: int, rate: float, outputs: Mapping[str, Tensor]
+    ) -> dict[str, Tensor]:
+        """Return the sums of ``wrap(clipper)``, without noise, with at most ``limit`` examples per forward pass."""
+        ...
+
+
 def measure(
-    training: DpSgd, event: PoissonSampledGaussian, structure: Structure, centred: Collection[Layer], *, initial: bool
+    summer: SampleSummer, terms: DpSgdParameters, structure: Structure, centred: Mapping[Layer, CentredLayer]
 ) -> Vector:
     """Return the noisy mean statistics of a Poisson sample, at the current weights and centres.
 
-    Args:
-        training: The round's DP-SGD, whose data, clipper and privacy units are used.
-        event: The noise and sampling rate that were charged to the ledger.
-        centred: The layers whose inputs are measured.
-        initial: Whether this is the run's first measurement.
+    The noise and the sampling rate are those of ``terms.measurement``, which was charged to the ledger.
     """
-    expected = event.sampling_probability * training.terms.num_examples
-    parameters = trainable_parameters(training.module)
-    at_once = max(1, _MAX_VALUES // (1 + sum(parameters[layer.weight].numel() for layer in centred)))
-    method = replace(
-        training,
-        clipper=_StatisticsClipper(training.clipper, structure, centred, initial),
-        at_once=min(at_once, training.at_once or at_once),
-        noise=GaussianNoise(),
-        scales_loss=False,
-    )
+    if (event := terms.measurement) is None:
+        raise AssertionError("this round was not charged for a measurement")
+    wrap = partial(_StatisticsClipper, structure=structure, centred=centred, initial=not terms.trains)
+    limit = max(1, _MAX_VALUES // (1 + sum(one.num_weights for one in centred.values())))
     zeros_S = torch.zeros(count_statistics(structure), dtype=torch.float64)
-    sum_S = method.sum_one_sample(event.sampling_probability, {_SUM: zeros_S})[_SUM]
-    noisy_S = method.noise.add(sum_S, deviation(event.noise_multiplier, 1.0, len(sum_S)), step=0, name=_SUM)
-    return np.asarray(noisy_S.numpy() / expected, np.float32)
+    sum_S = summer.sum_sample(wrap, limit, event.sampling_probability, {_SUM: zeros_S})[_SUM]
+    noisy_S = GaussianNoise().add(sum_S, deviation(event.noise_multiplier, 1.0, len(sum_S)), step=0, name=_SUM)
+    return np.asarray(noisy_S.numpy() / (event.sampling_probability * terms.num_examples), np.float32)
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,42 +3,44 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 import numpy as np
+from torch import Tensor, nn
 
 from ....algorithms.interface import Tensors
 from ....algorithms.tuning.algorithm import NOISE, STATISTICS, Tuning, read_tuning
 from ....algorithms.tuning.recipe import divide_sensitivity
 from ....algorithms.tuning.statistics import count_statistics
-from ....algorithms.tuning.structure import Structure, find_structure
+from ....algorithms.tuning.structure import Layer, Structure, find_structure
 from ....models.layout import Layout
-from ...task import TrainingJob
+from ...task import DpSgdParameters, TrainingJob
 from ...training.checkpoint import Progress
 from ...training.schedule import Indices
-from ..clipper import trainable_parameters
+from ..clipper import Clipper, trainable_parameters
 from ..clipping import ClipGroup
+from ..mechanism import GaussianNoise
 from ..step import DpSgd
-from .centring import centre_layers
-from .measurement import measure
+from .centring import CentredLayer, centre_layers
+from .measurement import SampleSummer, measure
 
 
-class TunedDpSgd:
-    """A GradientMethod for one round of a tuned run. It adds hooks to the model.
+class RoundTuning:
+    """The server's settings for one round, and their effect on DP-SGD in one process or on a cluster.
 
     The server chooses the centres, the clip norms and the steps. None of them affects the guarantee: the groups'
     clipped gradients are scaled to fixed fractions of the plan's clip norm, and the rest is post-processing.
 
     Attributes:
         job: The job for the training loop. It has the chosen learning rate, and its schedule leaves out round 1.
+        groups: The tensors that are clipped together.
     """
 
-    def __init__(self, method: DpSgd, layout: Layout, job: TrainingJob) -> None:
-        self.terms, self._structure = method.terms, find_structure(layout)
-        tuning = read_tuning(self._structure, job.broadcast) if self.terms.trains else _no_tuning(self._structure)
-        self._centred = centre_layers(method.module, tuning.centres)
-        rate, unit = _choose_rate(tuning, job), self.terms.privacy.clip_norm
+    def __init__(self, terms: DpSgdParameters, layout: Layout, job: TrainingJob) -> None:
+        self._terms, self._structure = terms, find_structure(layout)
+        tuning = read_tuning(self._structure, job.broadcast) if terms.trains else _no_tuning(self._structure)
+        rate, unit = _choose_rate(tuning, job), terms.privacy.clip_norm
         training = job.training.model_copy(update={"learning_rate": rate})
         self.job = replace(job, training=training, round=job.round - 1, rounds=max(1, job.rounds - 1))
         fractions, groups = divide_sensitivity(self._structure), []
@@ -47,42 +49,72 @@ class TunedDpSgd:
             names = self._structure.groups[group]
             groups.append(ClipGroup(frozenset(names), settings.clip_norm / unit, fractions[group]))
             self._gains |= dict.fromkeys(names, settings.step / (rate * fractions[group] * unit))
-        self._method = replace(method, groups=tuple(groups))
+        self.groups, self._centres = tuple(groups), tuning.centres
+        self._centred: dict[Layer, CentredLayer] = {}
+
+    def centre(self, module: nn.Module, kind: type[CentredLayer] = CentredLayer) -> None:
+        """Add the hooks that centre the model's layers."""
+        self._centred = centre_layers(module, self._centres, kind)
+
+    def refresh(self) -> None:
+        """Adapt the centred layers to the current weights. Call this before each step."""
+        for centred in self._centred.values():
+            centred.refresh()
+
+    def rescale(self, parameters: Mapping[str, Tensor]) -> None:
+        """Change the noisy gradients in ``grad`` so that plain SGD takes the chosen step."""
+        gradients = {name: one.grad for name, one in parameters.items() if one.grad is not None}
+        for name, gradient in gradients.items():
+            gradient.mul_(self._gains[name])
+        for layer, centred in self._centred.items():
+            if layer.weight in gradients and layer.bias in gradients:
+                centred.correct_bias(gradients[layer.weight], gradients[layer.bias])
+
+    def finish(self, summer: SampleSummer) -> Tensors:
+        """Measure the current weights if this round was charged for that, and return the algorithm's extras."""
+        terms, event = self._terms, self._terms.measurement
+        if event is None:
+            return {STATISTICS: np.zeros(count_statistics(self._structure)), NOISE: np.zeros(2)}
+        self.refresh()
+        statistics = measure(summer, terms, self._structure, self._centred)
+        measurement_noise = event.noise_multiplier / (event.sampling_probability * terms.num_examples)
+        training_noise = terms.noise_multiplier * math.sqrt(terms.steps * self.job.rounds) / terms.batch_size
+        return {STATISTICS: statistics, NOISE: np.array([measurement_noise, training_noise])}
+
+
+class TunedDpSgd:
+    """A GradientMethod for one round of a tuned run. It adds hooks to the model. See ``RoundTuning`` for ``job``."""
+
+    def __init__(self, method: DpSgd, layout: Layout, job: TrainingJob) -> None:
+        self._tuning = RoundTuning(method.terms, layout, job)
+        self._tuning.centre(method.module)
+        self.terms, self.job = method.terms, self._tuning.job
+        self._method = replace(method, groups=self._tuning.groups)
 
     def begin(self, progress: Progress) -> tuple[int, Iterator[tuple[int, Indices]]]:
         return self._method.begin(progress) if self.terms.trains else (0, iter(()))
 
     def differentiate(self, step: int, indices: Indices) -> float:
         """Store the noisy gradient in ``grad``, scaled so that plain SGD takes the chosen step."""
-        self._refresh()
+        self._tuning.refresh()
         self._method.differentiate(step, indices)
-        gradients = {name: one.grad for name, one in trainable_parameters(self._method.module).items()}
-        for name, gradient in gradients.items():
-            if gradient is not None:
-                gradient.mul_(self._gains[name])
-        for layer, centred in self._centred.items():
-            weight_OI, bias_O = gradients[layer.weight], gradients[layer.bias]
-            if weight_OI is not None and bias_O is not None:  # a step of the weight must not move the mean output
-                bias_O.sub_((weight_OI.float() @ centred.centre_I).to(bias_O.dtype))
+        self._tuning.rescale(trainable_parameters(self._method.module))
         return 0.0
 
     def clip_norm(self) -> None:
         """Return None: the clip norms come from the server, so a checkpoint needs none."""
 
     def finish(self) -> Tensors:
-        """Measure the current weights if this round was charged for that, and return the algorithm's extras."""
-        terms, event = self.terms, self.terms.measurement
-        if event is None:
-            return {STATISTICS: np.zeros(count_statistics(self._structure)), NOISE: np.zeros(2)}
-        self._refresh()
-        statistics = measure(self._method, event, self._structure, self._centred, initial=not terms.trains)
-        measurement_noise = event.noise_multiplier / (event.sampling_probability * terms.num_examples)
-        training_noise = terms.noise_multiplier * math.sqrt(terms.steps * self.job.rounds) / terms.batch_size
-        return {STATISTICS: statistics, NOISE: np.array([measurement_noise, training_noise])}
+        """Return the algorithm's extras. See ``RoundTuning.finish``."""
+        return self._tuning.finish(self)
 
-    def _refresh(self) -> None:
-        for centred in self._centred.values():
-            centred.refresh()
+    def sum_sample(
+        self, wrap: Callable[[Clipper], Clipper], limit: int, rate: float, outputs: Mapping[str, Tensor]
+    ) -> dict[str, Tensor]:
+        """See ``SampleSummer``."""
+        method, limit = self._method, min(limit, self._method.at_once or limit)
+        method = replace(method, clipper=wrap(method.clipper), at_once=limit, noise=GaussianNoise(), scales_loss=False)
+        return method.sum_one_sample(rate, outputs)
 
 
 def _no_tuning(structure: Structure) -> Tuning:

@@ -1,0 +1,93 @@
+"""Centred layers and whole per-sample gradients of a sharded model, for ``privacy.tune = "auto"``.
+
+Shape suffixes: B examples, P a parameter's shape.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor, Replicate
+
+from ...dpsgd.clipper import Clipper
+from ...dpsgd.clipping import ClipBound, ClippedSums
+from ...dpsgd.per_sample_gradients import PerSampleGradient
+from ...dpsgd.tuning.centring import CentredLayer
+from ..mesh import Mesh
+from .dp_clipping import tp_indices, tp_shard_dim
+
+
+class ShardedCentredLayer(CentredLayer):
+    """A centred layer whose weights and activations may be DTensors. All methods are collective."""
+
+    @staticmethod
+    def supports(module: nn.Module | None) -> bool:
+        """Also accept the subclass that FSDP2 makes of a plain ``nn.Linear``."""
+        return CentredLayer.supports(module) or type(module).__bases__ == (FSDPModule, nn.Linear)
+
+    def _gather(self, values: Tensor) -> Tensor:
+        return values.full_tensor() if isinstance(values, DTensor) else values
+
+    def _match(self, values: Tensor, other: Tensor) -> Tensor:
+        values = values.to(other.dtype)
+        if not isinstance(other, DTensor):
+            return values
+        return DTensor.from_local(values, other.device_mesh, [Replicate()] * other.device_mesh.ndim, run_check=False)
+
+
+@dataclass(frozen=True, slots=True)
+class GatheringClipper:
+    """A ``Clipper`` that shows another one whole gradients instead of this rank's tensor-parallel parts. Collective."""
+
+    clipper: Clipper
+    parameters: Mapping[str, nn.Parameter]
+    mesh: Mesh
+
+    def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
+        return self.clip(self.capture(losses, size), size, bound)
+
+    def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
+        return self.clipper.capture(losses, size)
+
+    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
+        whole = dict(gradients)
+        for name, parameter in self.parameters.items():
+            if name in whole and (dim := tp_shard_dim(parameter)) is not None:
+                whole[name] = _GatheredGradient(whole[name], parameter.shape, dim, self.mesh)
+        return self.clipper.clip(whole, size, bound)
+
+
+@dataclass(frozen=True, slots=True)
+class _GatheredGradient:
+    """The per-sample gradients of a parameter that is sharded along ``dim``. They are gathered on demand."""
+
+    local: PerSampleGradient
+    shape: torch.Size
+    dim: int
+    mesh: Mesh
+
+    def materialise(self) -> Tensor:
+        return self._gather(self.local.materialise())
+
+    def squared_norms(self) -> Tensor:
+        squared_B = self.local.squared_norms().clone()
+        dist.all_reduce(squared_B, group=self.mesh.group("tp"))
+        return squared_B
+
+    def weighted_sum(self, factors_B: Tensor) -> Tensor:
+        return self._gather(self.local.weighted_sum(factors_B)[None])[0]
+
+    def select(self, kept_B: Tensor) -> _GatheredGradient:
+        return replace(self, local=self.local.select(kept_B))
+
+    def _gather(self, local_BP: Tensor) -> Tensor:
+        """Add up zero-padded parts, since the ranks' parts may differ in size."""
+        own, whole_BP = tp_indices(self.shape[self.dim], self.mesh), local_BP.new_zeros(len(local_BP), *self.shape)
+        whole_BP.narrow(1 + self.dim, own.start, len(own)).copy_(local_BP)
+        dist.all_reduce(whole_BP, group=self.mesh.group("tp"))
+        return whole_BP
