@@ -158,7 +158,7 @@ def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:
     except FoedusError as error:
         return [], [f"tables: unknown, because {error}"]
     spent, limit = statement.price.epsilon, statement.max_epsilon
-    budget = {"epsilon": spent if math.isfinite(spent) else None, "max_epsilon": limit}
+    budget = {"epsilon": spent if math.isfinite(spent) else None, "max_epsilon": limit, "unit": statement.unit}
     tables = [
         {"name": name, "columns": entry.columns, "file_exists": (home.path / entry.path).is_file()} | budget
         for name, entry in policy.data.tables.items()
@@ -168,7 +168,7 @@ def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:
         for table, (name, entry) in zip(tables, policy.data.tables.items(), strict=True)
     ]
     total = "no limit" if limit is None else f"a budget of {limit:g}"
-    return tables, [*lines, f"spent on tables: ε = {spent:.4g}, with {total}"]
+    return tables, [*lines, f"spent on tables: ε = {spent:.4g} per {statement.unit}, with {total}"]
 
 
 def _open_home(home: Path) -> tuple[SiteHome, Policy]:

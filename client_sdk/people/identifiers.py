@@ -102,7 +102,8 @@ def _normalise(value: Any) -> Hashable:
     text = "" if isinstance(value, tuple | list) else normalise(value).casefold()
     if text in _MISSING:
         raise _InvalidIdError("is missing", "give every example the ID of its person, or leave the example out")
-    if type(value).__str__ is object.__str__ and not isinstance(value, numbers.Number):  # its text may be an address
+    has_text = any("__str__" in vars(kind) for kind in type(value).__mro__[:-1])  # a repr may be an address
+    if not has_text and not isinstance(value, numbers.Number):
         raise _InvalidIdError(f"is a {type(value).__name__}", "use text, an integer or a tuple of them")
     if abs(value) >= 2**bits if isinstance(value, float) else _ROUNDED.fullmatch(text):
         raise _InvalidIdError("may have been rounded", "store the IDs as integers or text")

@@ -12,7 +12,7 @@ from ...core.configuration import load
 from ...core.logs import log_event
 from ...core.parameters import list_statistics
 from ...core.protections import MODES
-from ...errors import BudgetExhausted, SiteVeto
+from ...errors import BudgetExhausted, ConfigError, SiteVeto
 from ...plan import Evaluation, LocalTraining, Protection
 from ...privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
 from ...privacy.accounting.renyi import epsilon
@@ -107,6 +107,9 @@ class PrivacyBudgets:
 
         The data may change between rounds, so the examples are compared for each job. A task that offers a digest of
         a sample is spared this while that digest, the run, the code and ``training.parameters`` stay the same.
+
+        Raises:
+            ConfigError: the use is a private evaluation per person, which invalid IDs would fail after its charge.
         """
         key = (use.run, get_name(task), task.code_sha256, repr(training.parameters))
         if load(Policy, self.home.policy).limits_of(use.dataset).split != "check":
@@ -118,9 +121,14 @@ class PrivacyBudgets:
                 self._splits[key] = sample, call_task(task, FingerprintSplit(training), control)
         except Interrupted:
             raise
-        except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+        except Exception as error:
+            is_invalid = use.unit == "person" and isinstance(error, ConfigError)
+            if is_invalid and use.purpose == "evaluation":
+                raise
             if known is None or known[1]:
                 log_event(log, "split_not_checked", logging.WARNING, error, dataset=use.dataset)
+            if is_invalid:  # the evaluation must find this too, so nothing is cached
+                return replace(use, split="")
             self._splits[key] = sample, ""
         return replace(use, split=self._splits[key][1])
 

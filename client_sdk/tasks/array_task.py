@@ -91,7 +91,7 @@ class ArrayTask:
         if evaluate_people is not None:
             self.privacy_unit = "person"
             self.evaluate_people = lambda model: evaluate_people(self._arrays(model))
-            self.evaluate_examples = lambda model: chain.from_iterable(self.evaluate_people(model))
+            self.evaluate_examples = lambda model: chain.from_iterable(evaluate_people(self._arrays(model)))
         if fingerprint_split is not None:
             self.fingerprint_split = fingerprint_split
 

@@ -167,5 +167,5 @@ def describe_privacy(plan: Plan, statistics: Statistics) -> str:
     )
     return (
         f"statistics, training and evaluation together cost each record ε = {total:.4g} at δ = {privacy.delta:g} "
-        f"(the statistics alone: ε = {alone:.3g})"
+        f"(the statistics alone: ε = {alone:.3g}); a record is a person if the site's table names one, otherwise a row"
     )

@@ -58,7 +58,7 @@ def replacement_divergence(noise_multiplier: float, sampling_probability: float,
         for less in (0, 1)
     )
     alpha = np.array(orders, np.float64)
-    return np.minimum((alpha - 0.5) / (alpha - 1) * removed + added, 2 * alpha / noise_multiplier**2)
+    return np.asarray(np.minimum((alpha - 0.5) / (alpha - 1) * removed + added, 2 * alpha / noise_multiplier**2))
 
 
 @lru_cache(maxsize=256)

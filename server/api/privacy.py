@@ -74,7 +74,7 @@ def describe_privacy(
 def read_site_level(accounts: Sequence[str]) -> tuple[float, float] | None:
     """Return the site-level ε and δ of the last round that has a privacy account, if any."""
     account = next((read_account(text) for text in reversed(accounts) if text), None)
-    return account and (account.epsilon, account.delta)
+    return None if account is None else (account.epsilon, account.delta)
 
 
 def combine_guarantees(lineage_json: str, guarantees: Mapping[str, Guarantee | None]) -> dict[str, Guarantee | None]:

@@ -6,7 +6,7 @@ import math
 
 from ...plan import Plan
 from ...privacy.lineage import UNPROTECTED, Lineage, read_lineage
-from ...protos.v1 import common_pb2, operations_pb2
+from ...protos.v1 import operations_pb2
 from ..api.privacy import describe_runs, read_guarantees, read_site_level
 from ..federation import Federation
 from ..storage.noise import load_accounts
@@ -23,11 +23,7 @@ def trace_lineage(fed: Federation, sha256: str) -> Lineage:
     rounds = [
         operations_pb2.Round(
             number=number,
-            participations=[
-                operations_pb2.Participation(
-                    site=site, phase=common_pb2.Phase.Value(f"PHASE_{phase.upper()}"), verdict=status
-                )
-            ],
+            participations=[operations_pb2.Participation(site=site, phase=f"PHASE_{phase.upper()}", verdict=status)],
         )
         for site, phase, status, number in work
     ]

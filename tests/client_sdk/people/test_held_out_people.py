@@ -1,14 +1,24 @@
 """Private evaluation counts each person once, and the split check compares people."""
 
+from dataclasses import replace
+
 import numpy as np
 import pandas as pd
 import pytest
 import torch
-from foedus import TorchTask, sklearn_task
+from dp_accounting import get_epsilon_gaussian
+from foedus import TorchTask, TrainingJob, sklearn_task
+from foedus.client_sdk.config import LedgerSettings
+from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.isolation.call import NO_CONTROL
+from foedus.client_sdk.loading import InstalledTask
+from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.rounds.evaluation import evaluate_task
+from foedus.client_sdk.rounds.privacy_report import PrivacyReporter
 from foedus.client_sdk.task import no_check
 from foedus.errors import ConfigError
-from foedus.plan import Evaluation
+from foedus.plan import Evaluation, ExamplePrivacy, LocalTraining
+from foedus.protos.messages import Phase
 from foedus.simulations.site_tasks import assign_tasks
 from sklearn.linear_model import SGDRegressor
 from torch import nn
@@ -89,3 +99,36 @@ def test_simulated_sites_get_whole_people():
     assert [len({row["id"] for row in site.train_data()}) for site in sites] == [3, 3, 3]
     found = [evaluate_task(site, task.initial(0), PRIVATE, 1) for site in sites]
     assert sorted(one.metrics["loss"] for one in found) == pytest.approx([0.5, 1, 7], abs=0.06)
+
+
+def open_budgets(folder):
+    (folder / "policy.toml").write_text("")
+    return PrivacyBudgets(SiteHome(folder), "f", open_ledger(SiteHome(folder), LedgerSettings()))
+
+
+def plan_use(budgets, task, phase):
+    task, training = InstalledTask(task, "ab" * 32), LocalTraining(steps=1)
+    job = TrainingJob(run="r", round=1, site="s", seed=0, training=training, privacy=ExamplePrivacy(noise_multiplier=4))
+    return budgets.attach_split(budgets.plan_use(task, job, phase, "none", PRIVATE), task, NO_CONTROL, training)
+
+
+def make_learnable(held_out):
+    def loss(model, batch):
+        return model(batch["y"][:, None]).square().mean()
+
+    return replace(torch_task([("x", 1.0)] * 3, held_out), loss=loss)
+
+
+def test_invalid_held_out_id_is_found_before_the_charge(tmp_path):
+    budgets, task = open_budgets(tmp_path), make_learnable([*HELD_OUT, (None, 0.0)])
+    assert plan_use(budgets, task, Phase.TRAIN).split == ""
+    with pytest.raises(ConfigError, match="person ID is missing"):
+        plan_use(budgets, task, Phase.EVALUATE)
+
+
+@pytest.mark.parametrize(("accepts_units", "unit", "noise"), [(True, "person", 4), (False, "example", 2)])
+async def test_a_server_without_units_gets_the_loss_per_example(tmp_path, accepts_units, unit, noise):
+    budgets, sent = open_budgets(tmp_path), []
+    budgets.charge(plan_use(budgets, make_learnable(HELD_OUT), Phase.TRAIN))
+    await PrivacyReporter(budgets, sent.append, enabled=True, accepts_units=accepts_units).report()
+    assert (sent[0].unit, sent[0].training_epsilon) == (unit, pytest.approx(get_epsilon_gaussian(noise, 1e-5), 1e-4))

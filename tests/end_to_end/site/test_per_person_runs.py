@@ -19,6 +19,15 @@ PRIVATE = {
 }
 
 
+def build_model():
+    """The frozen layer is large enough for the server to store it as a separate base."""
+    return torch.nn.Sequential(
+        torch.nn.Linear(3, 200).requires_grad_(False),
+        torch.nn.Linear(200, 60).requires_grad_(False),
+        torch.nn.Linear(60, 2),
+    )
+
+
 def make_task(seed, named=True):
     """40 training and 10 held-out patients with 1 to 5 scans each."""
     generator = torch.Generator().manual_seed(seed)
@@ -30,7 +39,7 @@ def make_task(seed, named=True):
     training, held_out = scans(range(40)), scans(range(40, 50))
     return foedus.TorchTask(
         name="scans",
-        model=lambda: torch.nn.Linear(3, 2),
+        model=build_model,
         loss=ClassificationLoss(),
         train_data=lambda: training,
         test_data=lambda: held_out,
