@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, cast, get_args
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, get_args
 
 from pydantic import (
     ConfigDict,
@@ -51,7 +51,7 @@ MIN_MASKED_SITES = 3  # with two, each site can subtract its own update from the
 DEFAULT_MIN_SITES = 5  # default of secure.min_sites, and the fewest that sites requiring secure aggregation expect
 MAX_EXAMPLES_OF_0_1 = 1_000_000  # that release's default of aggregator.max_examples, which all its plans contain
 DEFAULT_STRAGGLER_FACTOR = 3.0
-TUNED_STEPS = 60  # steps of a whole run with privacy.tune = "auto"
+TUNED_STEPS = 30  # steps of a whole run with privacy.tune = "auto", unless the model trains from scratch
 DEFAULT_RETRY_SECONDS = 7 * 86_400.0  # outlasts a holiday weekend
 
 
@@ -535,7 +535,7 @@ class SecureAggregation(_AdaptiveSettings):
         return self
 
 
-TunedKey = Literal["batch_size", "learning_rate", "clip_norm"]
+TunedKey = Literal["steps", "batch_size", "learning_rate", "clip_norm"]
 
 
 class ExamplePrivacy(Settings):
@@ -559,7 +559,7 @@ class ExamplePrivacy(Settings):
             one step per round. The guarantee then depends on secure aggregation, and every site must opt in.
         tune: With "auto", foedus chooses the steps, batch size, learning rate, schedule and clip norm, except those
             that the plan sets. The first round then only estimates statistics, within the same ε.
-        tuned: For "auto": the keys that are chosen during the run. Defaults to those that the plan does not set.
+        tuned: For "auto": the keys that are still to be chosen. Defaults to those that the plan does not set.
     """
 
     unit: Literal["example"] = "example"
@@ -592,7 +592,7 @@ class ExamplePrivacy(Settings):
         return self
 
     def tunes(self, key: TunedKey) -> bool:
-        """Return whether ``key`` is chosen during the run."""
+        """Return whether foedus chooses ``key``."""
         return self.tuned is not None and key in self.tuned
 
 
@@ -831,6 +831,18 @@ class Evaluation(Settings):
         return self
 
 
+def spread_steps(total: int, rounds: int) -> int:
+    """Return the steps per round of a tuned run, whose first round takes none."""
+    return -(-total // max(1, rounds - 1))
+
+
+def _list_given(table: object) -> dict[str, Any] | None:
+    """Return a copy of the keys that a table's author has set, or None if it is not a table."""
+    if isinstance(table, Settings):
+        return {key: getattr(table, key) for key in table.model_fields_set}
+    return dict(table) if isinstance(table, dict) else None
+
+
 class Plan(_AdaptiveSettings):
     """Configuration of one training run.
 
@@ -907,38 +919,36 @@ class Plan(_AdaptiveSettings):
     @model_validator(mode="before")
     @classmethod
     def _add_tuned_defaults(cls, values: Any) -> Any:
-        """With ``privacy.tune = "auto"``, fill in the unit, the number of steps and the schedule."""
+        """With ``privacy.tune = "auto"``, record the keys that are left out, and fill in the steps and the schedule."""
         if not isinstance(values, dict):
             return values
-        privacy, training, rounds = values.get("privacy"), values.get("training", {}), values.get("rounds")
-        stated = dict(privacy) if isinstance(privacy, dict | ExamplePrivacy) else {}
-        if isinstance(privacy, dict) and "tune" in privacy:
-            values = values | {"privacy": {"unit": "example"} | privacy}
-        if isinstance(training, LocalTraining):
-            training = training.model_dump(include=training.model_fields_set | {"steps"})
-        if stated.get("tune") != "auto" or not isinstance(training, dict):
+        privacy, training = _list_given(values.get("privacy")), _list_given(values.get("training", {}))
+        if privacy is None or training is None or "tune" not in privacy:
             return values
-        defaults: dict[str, Any] = {}
+        privacy = {"unit": "example"} | privacy
+        if privacy["tune"] != "auto":
+            return values | {"privacy": privacy}
+        if privacy.get("tuned") is None:
+            given = {*training, *privacy, *(["steps"] if "epochs" in training else [])}
+            privacy["tuned"] = [key for key in get_args(TunedKey) if key not in given]
         if not training.keys() & {"schedule", "schedule_span"} and training.get("steps") != UNLIMITED_STEPS:
-            defaults |= {"schedule": "linear", "schedule_span": "run"}
+            training |= {"schedule": "linear", "schedule_span": "run"}
         if not training.keys() & {"steps", "epochs"}:
-            is_spread = isinstance(rounds, int) and rounds > 1 and stated.get("noise") != "shared"
-            defaults["steps"] = -(-TUNED_STEPS // (cast(int, rounds) - 1)) if is_spread else 1
-        return values | {"training": defaults | training}
+            is_spread = isinstance(values.get("rounds"), int) and privacy.get("noise") != "shared"
+            training["steps"] = spread_steps(TUNED_STEPS, values["rounds"]) if is_spread else 1
+        return values | {"privacy": privacy, "training": training}
 
     @model_validator(mode="after")
-    def _list_tuned_keys(self) -> Plan:
-        """Record the keys that the author left out. A value that is edited later is no longer tuned."""
-        privacy = self.example_privacy
-        if privacy is None or privacy.tune == "none":
+    def _untune_edited_keys(self) -> Plan:
+        """A value that was edited after the plan was serialised is no longer tuned."""
+        privacy, training = self.example_privacy, self.training
+        if privacy is None or privacy.tuned is None:
             return self
-        tuned = []
-        for key in get_args(TunedKey):
-            table = privacy if key == "clip_norm" else self.training
-            is_left_out = key not in table.model_fields_set if privacy.tuned is None else key in privacy.tuned
-            if is_left_out and getattr(table, key) == type(table).model_fields[key].default:
-                tuned.append(key)
-        object.__setattr__(self, "privacy", privacy.model_copy(update={"tuned": tuple(tuned)}))
+        defaults = LocalTraining(steps=spread_steps(TUNED_STEPS, self.rounds))
+        is_default = {key: value == getattr(defaults, key) for key, value in training}
+        is_default["clip_norm"] = privacy.clip_norm == ExamplePrivacy.model_fields["clip_norm"].default
+        tuned = tuple(key for key in get_args(TunedKey) if key in privacy.tuned and is_default[key])
+        object.__setattr__(self, "privacy", privacy.model_copy(update={"tuned": tuned}))
         return self
 
     @model_validator(mode="after")

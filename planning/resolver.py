@@ -21,7 +21,7 @@ from .notices.compression import check_savings
 from .notices.sources import list_plan_notices
 from .outline import NOMINAL_LAYOUT, RoundOutline, count_sites_needed, make_flat_layout, outline_round
 from .privacy_statement import describe_planned_privacy
-from .tuning import check_hand_tuning
+from .tuning import check_hand_tuning, choose_steps
 from .validation import check_counts, find_conflicts, validate_layout
 
 
@@ -110,7 +110,9 @@ def resolve(
     raise_conflicts(conflicts)
     fitted = add_global_metrics(fitting.plan)
     if layout is not None:
-        validate_layout(fitted, layout, size_only=layout == make_flat_layout(layout.num_trainable))
+        size_only = layout == make_flat_layout(layout.num_trainable)
+        validate_layout(fitted, layout, size_only=size_only)
+        fitted = fitted if size_only else choose_steps(fitted, layout)
     if calibrate:
         fitted = calibrate_plan(fitted)
     notices = (

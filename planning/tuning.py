@@ -6,15 +6,17 @@ import math
 from collections.abc import Iterator
 
 from ..algorithms.tuning.algorithm import AutoTune
+from ..algorithms.tuning.structure import find_structure
 from ..core.conflict import Conflict
 from ..core.notice import Notice
 from ..core.parameters import STATISTICS
 from ..models.layout import Layout
-from ..plan import AlgorithmPlan, FedAvg, LocalTraining, Plan
+from ..plan import AlgorithmPlan, FedAvg, LocalTraining, Plan, spread_steps
 
 _BY_HAND = "remove privacy.tune and set [training] and privacy.clip_norm"
 _USE_AUTO = 'Set privacy.tune = "auto", and remove [training] and privacy.clip_norm.'
 _SMALL_BATCH = 64
+_STEPS_FROM_SCRATCH = 100
 
 
 def add_tuning_algorithm(plan: Plan) -> Plan:
@@ -22,6 +24,18 @@ def add_tuning_algorithm(plan: Plan) -> Plan:
     if not plan.is_tuned or plan.algorithm is not None:
         return plan
     return plan.model_copy(update={"algorithm": AlgorithmPlan(name=AutoTune.name)})
+
+
+def choose_steps(plan: Plan, layout: Layout) -> Plan:
+    """Fix the steps of a tuned plan that leaves them out. Hidden layers that train from scratch need more."""
+    privacy, structure = plan.example_privacy, find_structure(layout)
+    if privacy is None or not privacy.tunes("steps"):
+        return plan
+    training = plan.training
+    if structure.body and not structure.has_frozen_part and not plan.shares_noise:
+        training = training.model_copy(update={"steps": spread_steps(_STEPS_FROM_SCRATCH, plan.rounds)})
+    privacy = privacy.model_copy(update={"tuned": tuple(key for key in privacy.tuned or () if key != "steps")})
+    return plan.model_copy(update={"training": training, "privacy": privacy})
 
 
 def list_tuning_conflicts(plan: Plan) -> Iterator[Conflict]:
@@ -65,6 +79,8 @@ def describe_tuning(plan: Plan) -> Iterator[Notice]:
         "Round 1 only estimates statistics of the gradients, within the plan's ε.",
         f"Each later round takes {length}, with a {training.schedule} schedule.",
     ]
+    if privacy.tunes("steps") and not plan.shares_noise:
+        sentences.append("A model whose hidden layers train from scratch takes more.")
     if privacy.tunes("batch_size"):
         sentences.append("Each site derives its batch size from its number of records.")
     if chosen := [key.replace("_", " ") for key in ("clip_norm", "learning_rate") if privacy.tunes(key)]:
@@ -75,7 +91,15 @@ def describe_tuning(plan: Plan) -> Iterator[Notice]:
 def check_hand_tuning(plan: Plan, num_sites: int, layout: Layout | None) -> Iterator[Notice]:
     """Warn of DP-SGD with settings that were left as they are without privacy, or whose noise drowns the gradients."""
     privacy, training = plan.example_privacy, plan.training
-    if privacy is None or plan.is_tuned or STATISTICS in training.parameters:  # a tabular plan has its own recipe
+    if privacy is None or STATISTICS in training.parameters:  # a tabular plan has its own recipe
+        return
+    if plan.is_tuned:
+        if not privacy.tunes("batch_size") and training.batch_size <= _SMALL_BATCH:
+            text = (
+                f'training.batch_size = {training.batch_size} overrides privacy.tune = "auto", and DP-SGD needs large '
+                "batches. Remove the values in [training] that were chosen for training without privacy."
+            )
+            yield Notice("dp_sgd_untuned", text)
         return
     if layout and num_sites and privacy.noise_multiplier and training.steps:
         averaged = training.steps * plan.rounds * num_sites ** (2 if plan.shares_noise else 1)

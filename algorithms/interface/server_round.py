@@ -59,6 +59,7 @@ class ServerRound:
         admits: Returns whether a site may still take part. It is false once an operator has removed the site.
         inform: Shows the operator a statement about the run. Only the first is kept.
         layout: The model's layout.
+        num_updates: The number of updates, including those that the rule left out.
     """
 
     number: int
@@ -74,3 +75,4 @@ class ServerRound:
     admits: Callable[[str], bool] = lambda _site: True
     inform: Callable[[str], None] = lambda _text: None
     layout: Layout | None = None
+    num_updates: int = 0

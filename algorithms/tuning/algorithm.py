@@ -7,7 +7,7 @@ statistics, or under a robust rule their robust mean.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -23,7 +23,6 @@ from .structure import Layer, Structure, find_structure
 
 STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
 DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, above which little is learned
-NOISELESS = 0.02  # the same, below which the number of steps limits the accuracy
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -38,8 +37,7 @@ class AutoTune(Algorithm):
     """FedAvg with automatic DP-SGD settings. ``privacy.tune = "auto"`` selects it, and fills in its options.
 
     Attributes:
-        rounds: The run's number of rounds.
-        min_sites: The fewest sites in a round, whose statistics count even if the rule selects fewer updates.
+        rounds: The number of rounds at submission, or 0 before.
         clip_norm: The plan's clip norm, or 0 to choose one.
         learning_rate: The plan's learning rate, or 0 to choose one.
     """
@@ -47,8 +45,7 @@ class AutoTune(Algorithm):
     name = "auto-tune"
     supports_dp_sgd = True
 
-    rounds: int = 2
-    min_sites: int = 1
+    rounds: int = 0
     clip_norm: float = 0.0
     learning_rate: float = 0.0
 
@@ -56,8 +53,7 @@ class AutoTune(Algorithm):
         if (privacy := plan.example_privacy) is None:
             return {}
         return {
-            "rounds": plan.rounds,
-            "min_sites": plan.fewest_updates,
+            "rounds": self.rounds or plan.rounds,  # an extension adds no measurements
             "clip_norm": 0.0 if privacy.tunes("clip_norm") else privacy.clip_norm,
             "learning_rate": 0.0 if privacy.tunes("learning_rate") else plan.training.learning_rate,
         }
@@ -100,14 +96,17 @@ class AutoTune(Algorithm):
             structure,
             _read_scales(structure, state) if state else None,
             round.extras[STATISTICS].astype(np.float64),
-            measurement_noise / math.sqrt(max(self.min_sites, len(round.sites))),
+            measurement_noise / math.sqrt(max(round.num_updates, len(round.sites))),
         )
         body = _measure_body(structure, round.layout, round.received_D)
         body = Body(body.size, float(state["body"][0])) if state else body
         noise = training_noise / math.sqrt(len(round.sites))
-        groups = self._apply_plan(structure, choose_settings(structure, scales.norms, noise, body), round.training)
+        chosen = choose_settings(structure, scales.norms, noise, body)
+        groups = self._apply_plan(structure, chosen, round.training)
         if not state:
-            self._report(structure, groups, noise, round)
+            round.inform(_describe_settings(groups))
+            if warnings := [*self._check_noise(structure, noise, round), *_check_rate(chosen, groups, round.training)]:
+                round.notify(" ".join(warnings))
         settings = [value for one in groups.values() for value in (one.clip_norm, one.step)]
         return round.update_D, {
             SETTINGS: np.concatenate([settings, *scales.centres.values()]).astype(np.float32),
@@ -126,25 +125,31 @@ class AutoTune(Algorithm):
             groups[group] = GroupSettings(clip_norm, step)
         return groups
 
-    def _report(
-        self, structure: Structure, groups: Mapping[str, GroupSettings], noise: float, round: ServerRound
-    ) -> None:
-        """Show the first settings, and say if the noise is too large for the model, or allows more steps."""
-        text, tensors = _describe_settings(groups), round.layout.of(Role.TRAINABLE) if round.layout else ()
+    def _check_noise(self, structure: Structure, noise: float, round: ServerRound) -> Iterator[str]:
+        tensors = round.layout.of(Role.TRAINABLE) if round.layout else ()
         # A noisy body barely moves, so a pretrained model fails only if its head does.
         needed = structure.groups["head"] if structure.head and structure.has_frozen_part else None
         size = sum(tensor.size for tensor in tensors if needed is None or tensor.name in needed)
-        num_steps = (round.training.steps or round.training.epochs or 1) * (self.rounds - 1)
-        relative = noise / num_steps * math.sqrt(size)
-        if relative > DROWNED:
-            round.notify(
-                f"the noise will drown the gradients: averaged over the run, it is {relative:.1f} times as long as a "
+        num_steps = (round.training.steps or round.training.epochs or 1) * max(1, self.rounds - 1)
+        if (relative := noise / num_steps * math.sqrt(size)) > DROWNED:
+            yield (
+                f"The noise will drown the gradients: averaged over the run, it is {relative:.1f} times as long as a "
                 "clipped gradient. Train fewer parameters, such as only a head on a frozen encoder, add records, "
                 'raise target_epsilon, or set privacy.noise = "shared".'
             )
-        elif relative < NOISELESS and structure.body:
-            text += " The noise is low for this model, so more training.steps are likely to improve it."
-        round.inform(text)
+
+
+def _check_rate(
+    chosen: Mapping[str, GroupSettings], groups: Mapping[str, GroupSettings], training: LocalTraining
+) -> Iterator[str]:
+    """Warn of a learning rate in the plan that is far from the automatic one, as one from a plan without DP is."""
+    main = "head" if "head" in groups else "body"
+    ratio = groups[main].step / (chosen[main].step * (1 - training.momentum))
+    if training.optimizer == "sgd" and not 0.1 < ratio < 10:
+        yield (
+            f"training.learning_rate is {ratio:.2g} times the automatic one, so the run may learn little. Remove it "
+            "unless it was chosen for DP-SGD."
+        )
 
 
 def list_measured_rounds(rounds: int) -> list[int]:

@@ -15,7 +15,7 @@ from .structure import Structure
 
 # Shares of the squared sensitivity. The head's weight has the rest.
 BIAS_SHARE = 0.11
-BODY_SHARE, ADAPTER_SHARE = 0.5, 0.2
+BODY_SHARE, ADAPTER_SHARE = 0.4, 0.1
 
 CLIP_FACTOR = 0.7  # of the typical initial gradient norm
 BIAS_CLIP_FACTOR = 2.2  # of the typical initial error: a binary log loss is then never clipped
@@ -25,7 +25,7 @@ LONGEST_STEP, LONGEST_BIAS_STEP = 8.0, 2.2  # gradient descent oscillates with l
 
 # Beyond these multiples of the body's norm, its gradient no longer predicts the loss.
 BODY_STEP, BODY_NOISE = 0.3, 2.0
-LEAST_GROWING_INPUT = 3.0  # the norm that a head's input is assumed to reach if the body trains from scratch
+LEAST_GROWING_INPUT = 2.0  # the norm that a head's input is assumed to reach if the body trains from scratch
 
 
 @dataclass(frozen=True, slots=True)

@@ -66,6 +66,7 @@ class AlgorithmStep:
             admits=self.plan.cohort.admits,
             inform=lambda text: notices.append(Notice("algorithm_statement", text, "info")),
             layout=model.layout,
+            num_updates=len(self.aggregate.scores),
         )
         return self._run(round, notices)
 

@@ -14,7 +14,7 @@ from ...training.schedule import planned_steps
 
 FIRST_SHARE, LATER_SHARE = 0.06, 0.04  # of the run's Gaussian budget, for round 1 and for all later measurements
 ENOUGH_NOISE = 2.0  # above this noise multiplier, a larger batch costs time and barely lowers the noise in the mean
-MAX_BATCH_SIZE = 4096
+MIN_BATCH_SIZE, MAX_BATCH_SIZE = 512, 4096
 MEASURED_BATCHES = 8  # the most records that a measurement reads, in batches
 
 
@@ -35,7 +35,8 @@ def calibrate_tuned(
     batch_size = min(training.batch_size, num_units)
     if privacy.tunes("batch_size"):
         rate = min(1.0, ENOUGH_NOISE / (whole * math.sqrt((training.steps or 1) * training_rounds)))
-        batch_size = min(math.ceil((rate if training.steps else 1.0) * num_units), MAX_BATCH_SIZE)
+        wanted = math.ceil(rate * num_units) if training.steps else num_units
+        batch_size = min(max(wanted, MIN_BATCH_SIZE), MAX_BATCH_SIZE, num_units)
     steps = planned_steps(training.model_copy(update={"batch_size": batch_size}), num_units)
     measured_rounds, measured_rate = list_measured_rounds(rounds), min(1.0, MEASURED_BATCHES * batch_size / num_units)
     measurements = {}
