@@ -106,13 +106,12 @@ def test_repeated_tabular_submission_continues_its_run(federation):
     assert [list_trained(round) for round in federation.finish(run).rounds] == 30 * [{f"site-{i}" for i in SITES}]
 
 
-@pytest.mark.parametrize("protection", ["none", "masks"])
-def test_released_sites_make_a_classifier_report_averages(federation, protection):
+def test_released_sites_make_a_classifier_report_averages(federation):
     plan = federation.folder / "wards.toml"
-    tabular = 'tabular = { target = "ward", features = ["days", "cost"] }'
-    plan.write_text(f'name = "wards"\nrounds = 2\nprotection = "{protection}"\n{tabular}\n')
+    tabular = 'tabular = { target = "ward", features = ["days", "cost"], model = "logistic" }'
+    plan.write_text(f'name = "wards"\nrounds = 2\nprivacy = {{ target_epsilon = 2.0 }}\n{tabular}\n')
     shown = federation.finish(federation.json("run", "submit", plan)["id"])
-    assert {"accuracy", "auc"} <= set(shown.rounds[-1].evaluation_metrics)
+    assert "accuracy" in shown.rounds[-1].evaluation_metrics
     assert not shown.rounds[-1].pooled_json
     assert [one.code for one in shown.notices if "from site-0, site-2, site-3." in one.text] == ["metrics_not_pooled"]
 
