@@ -8,7 +8,6 @@ from functools import partial
 import torch
 from torch.utils.data import Subset
 
-from ....core.counts.layout import Counts
 from ....core.counts.predictions import CountedMetrics
 from ....errors import ConfigError
 from ....models.modelfile import ModelFile
@@ -155,9 +154,7 @@ def _evaluate(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     except JobCancelled:
         return
     metrics = evaluation.metrics
-    counts = (
-        Counts(metrics.layout, metrics.count(metrics.layout)).to_text() if isinstance(metrics, CountedMetrics) else ""
-    )
+    counts = metrics.encode(metrics.layout) if isinstance(metrics, CountedMetrics) else ""
     _commit(rank, JobResult(num_examples=evaluation.num_examples, metrics=dict(metrics), counts=counts))
 
 
