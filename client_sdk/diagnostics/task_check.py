@@ -11,12 +11,16 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from ...algorithms.tuning.algorithm import DROWNED
+from ...algorithms.tuning.structure import find_structure
 from ...core.parameters import use_parameters
 from ...errors import FoedusError
+from ...models.layout import Layout, Role
 from ...models.modelfile import Model
 from ...models.site_state import SiteState
-from ...plan import Plan
+from ...plan import DEFAULT_MIN_SITES, Plan
 from ..algorithm.runner import dp_sgd_parameters, train_model
+from ..algorithm.shared_noise import compute_clipped_sum
 from ..rounds.evaluation import evaluate_task
 from ..rounds.validation import validate_result
 from ..task import DpSgdParameters, Task, TrainingJob, job_seed
@@ -51,7 +55,7 @@ class TaskReport:
 
     def to_json(self) -> dict[str, Any]:
         """Return the report for ``--json``."""
-        keys = ("num_examples", "batch_size", "steps", "noise_multiplier")
+        keys = ("num_examples", "batch_size", "steps", "noise_multiplier", "unit")
         checks = [
             {"name": f.name, "ok": f.ok, "detail": f.detail, "hint": f.hint, "traceback": self.tracebacks.get(f.name)}
             for f in self.findings
@@ -122,17 +126,19 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
         with report.attempt("DP-SGD"):
             report.dp_sgd = dp_sgd_parameters(task, job)
         if terms := report.dp_sgd:
-            batches = f"{terms.steps} steps per round with {terms.batch_size} of {terms.num_examples:,} examples"
-            report.add("DP-SGD", f"{batches}, noise multiplier {terms.noise_multiplier:.3g}")
+            units = (
+                f"{terms.batch_size:,} of {terms.num_examples:,} {'people' if terms.unit == 'person' else 'examples'}"
+            )
+            steps = f"{terms.steps} step{'s' * (terms.steps != 1)}"
+            detail = f"{steps} per round with {units}, noise multiplier {terms.noise_multiplier:.3g}"
+            report.add("DP-SGD", detail + ", chosen automatically" * plan.is_tuned)
+            report.findings.append(_check_noise(plan, terms, initial.layout, num_sites or plan.cohort.count or 0))
     if (torch_task := find_torch_task(task)) is not None:
         with report.attempt("examples"), use_parameters(plan.training.parameters):
             _check_examples(report, torch_task, initial, job, seconds)
     if job.privacy is None or report.dp_sgd is not None:
         with report.attempt("training"):
-            one_step = replace(job, training=job.training.model_copy(update={"steps": 1, "epochs": None}))
-            result = validate_result(train_model(task, initial, one_step), [plan.evaluation.metric])
-            hint = "" if result.num_examples else "there is nothing to train on: check the task's data"
-            report.add("training", f"one step, {result.num_examples:,} examples", hint, ok=not hint)
+            report.findings.append(_check_training(task, plan, initial, job))
     if plan.evaluation.every:
         with report.attempt("evaluation"):
             measured = evaluate_task(
@@ -148,6 +154,31 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
             metrics = ", ".join(f"{name} {value:.4g}" for name, value in measured.metrics.items())
             report.add("evaluation", f"of the initial model: {metrics}" if metrics else "warning: no held-out examples")
     return report
+
+
+def _check_training(task: Task, plan: Plan, initial: Model, job: TrainingJob) -> Finding:
+    if plan.shares_noise:  # the noise would be added during secure aggregation
+        compute_clipped_sum(task, initial, job)
+    else:
+        one_step = replace(job, training=job.training.model_copy(update={"steps": 1, "epochs": None}))
+        if not validate_result(train_model(task, initial, one_step), [plan.evaluation.metric]).num_examples:
+            return Finding("training", False, "there is nothing to train on", "check the task's data")
+    return Finding("training", True, "round 1, which estimates statistics" if plan.is_tuned else "one step")
+
+
+def _check_noise(plan: Plan, terms: DpSgdParameters, layout: Layout, num_sites: int) -> Finding:
+    """Compare the noise in the run's mean gradient with the clip norm, supposing that all sites are like this one."""
+    structure, sites = find_structure(layout), num_sites or DEFAULT_MIN_SITES
+    # Automatic settings barely move a noisy body, so a pretrained model fails only if its head does.
+    head = structure.groups["head"] if plan.is_tuned and structure.head and structure.has_frozen_part else None
+    size = sum(tensor.size for tensor in layout.of(Role.TRAINABLE) if head is None or tensor.name in head)
+    averaged = terms.steps * (plan.rounds - plan.is_tuned) * sites ** (2 if plan.shares_noise else 1)
+    relative = terms.noise_multiplier / terms.batch_size * math.sqrt(size / averaged)
+    detail = f"{relative:.2g} times as long as a clipped gradient, averaged over the run and {sites} such sites"
+    if relative <= DROWNED:
+        return Finding("noise", True, detail)
+    hint = "train fewer parameters, add records or raise ε" + ', or set privacy.tune = "auto"' * (not plan.is_tuned)
+    return Finding("noise", True, f"warning: it will drown the gradients: {detail}", hint)
 
 
 def _check_examples(report: TaskReport, task: TorchTask, initial: Model, job: TrainingJob, seconds: float) -> None:
@@ -192,5 +223,5 @@ class _Warnings(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         fields = getattr(record, "fields", {})
-        if record.levelno == logging.WARNING:
+        if record.levelno == logging.WARNING and record.msg != "dp_sgd_example_skipped":  # the scan counts those
             self.hints[fields.get("reason") or record.getMessage()] = fields.get("hint", "")

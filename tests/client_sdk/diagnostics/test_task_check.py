@@ -1,7 +1,9 @@
 """``foedus task check`` and ``foedus site doctor`` find the faults of a task on its real records."""
 
 import json
+import re
 
+import numpy as np
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
@@ -70,6 +72,31 @@ def test_a_sound_task_passes_and_leaves_no_file(tmp_path):
     assert {check["name"] for check in data["checks"]} >= {"DP-SGD", "gradients", "training", "evaluation"}
     assert data["dp_sgd"].items() >= {"num_examples": 40, "batch_size": 10, "steps": 4, "noise_multiplier": 1.5}.items()
     assert {path.name for path in set(tmp_path.iterdir()) - before} <= {"__pycache__"}
+
+
+@pytest.mark.parametrize(("multiplier", "warns"), [(1.5, False), (60, True)])
+def test_the_noise_is_compared_with_a_clipped_gradient(tmp_path, multiplier, warns):
+    (tmp_path / "private.toml").write_text(PLAN + PRIVACY.replace("1.5", str(multiplier)))
+    (detail,) = (check["detail"] for check in report("--sites", "5")[0]["checks"] if check["name"] == "noise")
+    draws = np.random.default_rng(0).normal(0, multiplier / 10, (2000, 4 * 3 * 5, 10))  # steps, rounds, sites; weights
+    expected = np.sqrt(np.square(draws.mean(1)).sum(1).mean())
+    assert float(re.search(r"([\d.]+) times", detail)[1]) == pytest.approx(expected, rel=0.05)
+    assert detail.startswith("warning") == warns
+
+
+@pytest.mark.slow
+def test_the_settings_of_a_tuned_plan_are_shown(tmp_path):
+    plan = PLAN.partition("[")[0] + '[privacy]\nunit = "example"\ntarget_epsilon = 8.0\ntune = "auto"\n'
+    (tmp_path / "private.toml").write_text(plan)
+    result = run()
+    assert result.exit_code == 0
+    assert re.search(r"\d+ of 40 examples, noise multiplier [\d.]+, chosen automatically", result.stdout)
+
+
+def test_a_plan_with_shared_noise_is_tried_without_other_sites(tmp_path):
+    plan = 'protection = "masks"\n' + PLAN.replace("epochs", "steps") + PRIVACY + 'noise = "shared"\n'
+    (tmp_path / "private.toml").write_text(plan)
+    assert not report("--sites", "5")[1]
 
 
 def test_a_loss_over_the_batch_fails_only_with_dp_sgd():
