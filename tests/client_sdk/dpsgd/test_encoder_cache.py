@@ -158,6 +158,17 @@ def test_dropout_in_an_encoder_is_kept_by_default():
     assert np.abs(train(task)[0] - without_dropout).max() > 1e-3
 
 
+def test_a_tuned_run_disables_the_dropout_of_an_encoder():
+    def simulate(task):
+        privacy = {"target_epsilon": 8.0, "tune": "auto"}
+        history = foedus.simulate({"a": task}, rounds=3, privacy=privacy, training={"steps": 2, "batch_size": NUM})
+        return history.model.trainable_D
+
+    expected = simulate(make_task(encoder_cache_bytes=0))
+    trained = simulate(make_task(lambda: Classifier(lambda: Encoder(dropout=0.5))))
+    np.testing.assert_allclose(trained, expected, rtol=0, atol=1e-5)
+
+
 @PATHS
 def test_editing_an_output_in_place_leaves_the_cache_intact(batched):
     class Editing(Classifier):
