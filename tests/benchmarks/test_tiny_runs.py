@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import huggingface
 import pytest
 from browser import find_chromium
 from release import V0_1
@@ -48,6 +49,12 @@ def test_pooled_auc_is_measured() -> None:
     made = ran("pooled_metrics", "--draws", "2", "--classes", "2")
     assert made.returncode == 0, made.stderr
     assert "| 2 | 0.000" in made.stdout
+
+
+def test_the_encoder_cache_is_measured(tmp_path: Path) -> None:
+    huggingface.build_base("bert", 3, hidden_size=128, intermediate_size=256).bert.save_pretrained(tmp_path)
+    measured = rows("encoder_cache", "--model", str(tmp_path), "--examples", "4", "--tokens", "16", "--rounds", "2")
+    assert [row["kb_per_example"] > 8 for row in measured.values()] == [True, True]
 
 
 def test_a_takeover_is_measured() -> None:
