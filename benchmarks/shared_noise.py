@@ -83,8 +83,8 @@ def train_with_shared_noise(plan: Plan, tasks: dict[str, Task]) -> Model:
     for _ in range(plan.rounds):
         sums = (compute_clipped_sum(task, model, job) for task in tasks.values())
         total_W = np.sum([encode_clipped_sum(session, one, generate_secret()) for one in sums], axis=0)
-        gradient_D = privacy.clip_norm * decode_gradient_mean(total_W.view(np.int64), len(tasks)).mean_D
-        trained_D = model.trainable_D - plan.training.learning_rate * gradient_D
+        mean = decode_gradient_mean(total_W.view(np.int64), len(tasks), model.layout.num_trainable)
+        trained_D = model.trainable_D - plan.training.learning_rate * privacy.clip_norm * mean.mean_D
         model = replace(model, trainable_D=trained_D.astype(np.float32))
     return model
 

@@ -4,8 +4,39 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from ..algorithms.tuning.statistics import count_statistics
+from ..algorithms.tuning.structure import find_structure
 from ..core.conflict import Conflict
-from ..plan import Plan
+from ..core.notice import Notice
+from ..models.layout import Layout
+from ..plan import TUNED_STEPS, ExamplePrivacy, Plan
+
+FEW_STEPS = 20
+
+
+def count_shared_statistics(privacy: ExamplePrivacy | None, layout: Layout) -> int:
+    """Return the number of statistics that follow the gradients in a masked sum, which only a tuned run has."""
+    is_tuned = privacy is not None and privacy.noise == "shared" and privacy.tune == "auto"
+    return count_statistics(find_structure(layout)) if is_tuned else 0
+
+
+def describe_shared_noise(plan: Plan) -> Iterator[Notice]:
+    """State what shared noise relies on, and warn of a run whose rounds were counted for local training."""
+    if not plan.shares_noise:
+        return
+    yield Notice(
+        "shared_noise",
+        "Each site adds a share of DP-SGD's noise, so its ε holds only if secure aggregation does, within its bound on "
+        "colluding sites. Every site needs a pinned roster key, and shared_noise = true under [secure] in its "
+        "policy.toml. An attempt at a round that fails after the uploads have begun is charged as a step.",
+        "info",
+    )
+    if (steps := plan.rounds - plan.is_tuned) < FEW_STEPS:
+        text = (
+            f"With shared noise a round is one step, so the run takes only {steps} in all and may learn little. "
+            f"Set rounds to about {TUNED_STEPS}; with target_epsilon, that costs no more privacy."
+        )
+        yield Notice("shared_noise_few_steps", text)
 
 
 def list_shared_noise_conflicts(plan: Plan) -> Iterator[Conflict]:
@@ -72,7 +103,11 @@ def list_shared_noise_conflicts(plan: Plan) -> Iterator[Conflict]:
             "the mean is over examples, not over sites",
             "remove aggregator.weighting",
         ),
-        "algorithm": (plan.algorithm is not None, "sites do not train a local model", "remove [algorithm]"),
+        "algorithm": (
+            plan.algorithm is not None and not plan.is_tuned,
+            "sites do not train a local model",
+            "remove [algorithm]",
+        ),
         "compression": (
             plan.upload_compression is not None,
             "the noise must cover every value of the sum",

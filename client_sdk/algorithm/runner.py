@@ -51,7 +51,7 @@ def dp_sgd_parameters(task: Task, job: TrainingJob) -> DpSgdParameters | None:
         if job.privacy is None:
             return None
         if job.privacy.noise == "shared":
-            require_shared_noise(task)
+            require_shared_noise(task, job)
         parameters = as_private(task).private_terms(_share_budget(task, job))
         if (algorithm := algorithm_for(job.algorithm)) is not None:  # an unsuitable task must cost no budget
             validate_task(algorithm, task)

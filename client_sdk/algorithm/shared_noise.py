@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Protocol, runtime_checkable
 
 import numpy as np
@@ -20,24 +21,48 @@ USE_LOCAL_NOISE = 'set privacy.noise = "local"'
 class SharedNoiseTask(Protocol):
     """A ``PrivateTask`` that supports ``privacy.noise = "shared"``."""
 
-    def sum_clipped_gradients(
-        self, received: Model, job: TrainingJob
-    ) -> tuple[npt.NDArray[np.float32], DpSgdParameters]:
-        """Return the sum of one Poisson sample's clipped gradients at ``received``, and the job's ``private_terms``.
-
-        The sum has no noise, and the order of ``received.trainable_D``.
-        """
+    def sum_clipped_gradients(self, received: Model, job: TrainingJob) -> ClippedSum:
+        """Return the sum of one Poisson sample's clipped gradients at ``received``, from ``build_clipped_sum``."""
         ...
 
 
-def require_shared_noise(task: Task) -> SharedNoiseTask:
+def build_clipped_sum(
+    terms: DpSgdParameters, sum_D: npt.NDArray[np.float32], statistics_S: npt.NDArray[np.float64] | None = None
+) -> ClippedSum:
+    """Give a step's sums the noise and the batch sizes that the ledger was charged for.
+
+    Args:
+        terms: The job's ``private_terms``.
+        sum_D: The sum of the clipped gradients, without noise, in the order of the model's trainable values.
+        statistics_S: In a tuned run, the sum of the examples' statistics.
+    """
+    gradients = ClippedSum(
+        sum_D=sum_D if terms.trains else np.zeros_like(sum_D),
+        clip_norm=terms.privacy.clip_norm,
+        noise_multiplier=terms.noise_multiplier,
+        batch_size=terms.batch_size,
+        num_examples=terms.num_examples,
+    )
+    if statistics_S is None:
+        return gradients
+    statistics = replace(gradients, sum_D=np.zeros_like(statistics_S), clip_norm=1.0)
+    if (event := terms.measurement) is not None:
+        expected = event.sampling_probability * terms.num_examples
+        statistics = replace(
+            statistics, sum_D=statistics_S, noise_multiplier=event.noise_multiplier, batch_size=expected
+        )
+    return replace(gradients, statistics=statistics)
+
+
+def require_shared_noise(task: Task, job: TrainingJob) -> SharedNoiseTask:
     """Return the task as a ``SharedNoiseTask``; raise ConfigError if it cannot follow a plan with shared noise."""
     if not isinstance(task, SharedNoiseTask):
         raise ConfigError(
             f"task {task.name!r} does not support shared noise",
             hint=f"use a TorchTask without a cluster, or {USE_LOCAL_NOISE}",
         )
-    if callable(getattr(task, "optimizer", None)):
+    is_tuned = job.privacy is not None and job.privacy.tunes("learning_rate")  # then no run uses the task's optimizer
+    if callable(getattr(task, "optimizer", None)) and not is_tuned:
         raise ConfigError(
             f"task {task.name!r} has its own optimizer, but with shared noise the server takes every step",
             hint=f"replace the task's optimizer with the plan's [server_optimizer], or {USE_LOCAL_NOISE}",
@@ -52,11 +77,4 @@ def compute_clipped_sum(task: Task, received: Model, job: TrainingJob) -> Clippe
         ConfigError: the task does not support it.
     """
     with use_parameters(job.training.parameters):
-        sum_D, terms = require_shared_noise(task).sum_clipped_gradients(received, job)
-    return ClippedSum(
-        sum_D=sum_D,
-        clip_norm=terms.privacy.clip_norm,
-        noise_multiplier=terms.noise_multiplier,
-        batch_size=terms.batch_size,
-        num_examples=terms.num_examples,
-    )
+        return require_shared_noise(task, job).sum_clipped_gradients(received, job)

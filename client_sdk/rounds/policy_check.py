@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from ...algorithms.compression.uploads import find_secagg_obstacle
+from ...algorithms.tuning.algorithm import AutoTune
 from ...core.protections import MODES
 from ...errors import SiteVeto
 from ...plan import Protection
@@ -51,7 +52,8 @@ def check_assignment(
 def _check_shared_step(home: SiteHome, assignment: Assignment) -> PolicyRefusal | None:
     """Check, before anything is charged, that a step with shared noise can only end in one masked sum."""
     training, privacy = assignment.training, assignment.privacy
-    has_other_route = assignment.algorithm or assignment.compression or assignment.split or assignment.staleness
+    has_algorithm = assignment.algorithm is not None and assignment.algorithm.name != AutoTune.name
+    has_other_route = has_algorithm or assignment.compression or assignment.split or assignment.staleness
     is_masked = get_protection(assignment) == "masks" and assignment.work.phase is Phase.TRAIN
     if has_other_route or not is_masked or training.steps != 1 or (privacy and privacy.clipping == "adaptive"):
         reason = "shared noise needs one step per synchronous round, a fixed clip norm, masks and nothing else"

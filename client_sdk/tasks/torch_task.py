@@ -7,9 +7,6 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, Literal, get_args
 
-import numpy as np
-import numpy.typing as npt
-
 from ...core.extras import explain_imports
 
 with explain_imports():
@@ -23,7 +20,9 @@ from ...errors import ConfigError
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
 from ...privacy.guarantee import Unit
+from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ..algorithm.runner import with_proximal_term
+from ..algorithm.shared_noise import build_clipped_sum
 from ..cluster_settings import Precision
 from ..dpsgd.calibration import calibrate_dp_sgd, require_charged
 from ..dpsgd.checks.validation import choose_path, infer_example_losses
@@ -289,16 +288,18 @@ class TorchTask:
         """
         return self._train(received, job, partial(self._build_dp_sgd, self.private_terms(job), job))
 
-    def sum_clipped_gradients(
-        self, received: Model, job: TrainingJob
-    ) -> tuple[npt.NDArray[np.float32], DpSgdParameters]:
+    def sum_clipped_gradients(self, received: Model, job: TrainingJob) -> ClippedSum:
         """Take this site's part in a step with shared noise; see ``SharedNoiseTask``."""
         terms, module = self.private_terms(job), self._load_module(received)
         data = self.training_batches(job, self.checked_device, private=True)
         people = self.find_people(data.examples, data.check)
-        sums = self._build_dp_sgd(terms, job, module, data, people).sum_first_step()
+        method = self._build_dp_sgd(terms, job, module, data, people)
+        if terms.privacy.tune == "auto":
+            sums, statistics_S = TunedDpSgd(method, self.layout(), job).sum_without_noise()
+        else:
+            sums, statistics_S = method.sum_first_step(), None
         parts = [sums[tensor.name].flatten().float().cpu() for tensor in received.layout.of(Role.TRAINABLE)]
-        return torch.cat(parts).numpy(), terms
+        return build_clipped_sum(terms, torch.cat(parts).numpy(), statistics_S)
 
     def _build_dp_sgd(
         self, terms: DpSgdParameters, job: TrainingJob, module: nn.Module, data: Batches, people: People | None

@@ -27,14 +27,6 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
         yield from describe_committee(plan)
     elif plan.mode.uses_session:
         yield from _describe_sums(plan)
-    if plan.shares_noise:
-        yield Notice(
-            "shared_noise",
-            "Each site adds a share of DP-SGD's noise, so its ε holds only if secure aggregation does, within that "
-            "bound on colluding sites. Every site needs a pinned roster key, and shared_noise = true under [secure] in "
-            "its policy.toml. An attempt at a round that fails after the uploads have begun is charged as a step.",
-            "info",
-        )
     visible = ["the aggregate and the models", "who took part", "each site's step count"]
     if is_example_weighted(plan):
         visible.append(

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from ...core.notice import Notice
 from ...plan import Plan
 from ..effects import warn_of_ignored_protection
+from ..shared_noise import describe_shared_noise
 from ..tuning import describe_tuning
 from .algorithm import check_algorithm, state_algorithm
 from .compression import check_norm_bounds, check_rounds
@@ -22,6 +23,7 @@ PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (
     state_algorithm,
     check_algorithm,
     describe_protection,
+    describe_shared_noise,
     check_single_site_abort,
     check_rule_under_dp_sgd,
     describe_evaluation,

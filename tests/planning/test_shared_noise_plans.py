@@ -84,3 +84,8 @@ def test_a_site_of_an_earlier_release_gets_no_assignment():
     old, new = (Hello("0", (), 0.0, features=frozenset({feature})) for feature in (SPLIT_LEARNING, SHARED_NOISE))
     assert "lacks shared noise: upgrade foedus" in describe_missing_features(plan, old)
     assert not describe_missing_features(plan, new)
+
+
+@pytest.mark.parametrize(("rounds", "warns"), [(10, True), (30, False)])
+def test_a_run_of_few_steps_gets_a_warning(rounds, warns):
+    assert ("shared_noise_few_steps" in {notice.code for notice in resolve_with({"rounds": rounds}).notices}) == warns

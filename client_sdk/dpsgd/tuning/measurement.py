@@ -48,12 +48,21 @@ def measure(
     """
     if (event := terms.measurement) is None:
         raise AssertionError("this round was not charged for a measurement")
-    wrap = partial(_StatisticsClipper, structure=structure, centred=centred, initial=not terms.trains)
-    limit = max(1, _MAX_VALUES // (1 + sum(one.num_weights for one in centred.values())))
-    zeros_S = torch.zeros(count_statistics(structure), dtype=torch.float64)
-    sum_S = summer.sum_sample(wrap, limit, event.sampling_probability, {_SUM: zeros_S})[_SUM]
+    sum_S = sum_statistics(summer, terms, structure, centred)
     noisy_S = GaussianNoise().add(sum_S, deviation(event.noise_multiplier, 1.0, len(sum_S)), step=0, name=_SUM)
     return np.asarray(noisy_S.numpy() / (event.sampling_probability * terms.num_examples), np.float32)
+
+
+def sum_statistics(
+    summer: SampleSummer, terms: DpSgdParameters, structure: Structure, centred: Mapping[Layer, CentredLayer]
+) -> Tensor:
+    """Return the sum that ``measure`` adds noise to, or zeros if the round was not charged for a measurement."""
+    zeros_S = torch.zeros(count_statistics(structure), dtype=torch.float64)
+    if terms.measurement is None:
+        return zeros_S
+    wrap = partial(_StatisticsClipper, structure=structure, centred=centred, initial=not terms.trains)
+    limit = max(1, _MAX_VALUES // (1 + sum(one.num_weights for one in centred.values())))
+    return summer.sum_sample(wrap, limit, terms.measurement.sampling_probability, {_SUM: zeros_S})[_SUM]
 
 
 @dataclass(frozen=True, slots=True)

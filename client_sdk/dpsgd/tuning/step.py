@@ -7,12 +7,14 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 
 from ....algorithms.interface import Tensors
 from ....algorithms.tuning.algorithm import NOISE, STATISTICS, Tuning, read_tuning
+from ....algorithms.tuning.direction import choose_rate
 from ....algorithms.tuning.recipe import divide_sensitivity
-from ....algorithms.tuning.statistics import count_statistics
+from ....algorithms.tuning.statistics import Floats, count_statistics
 from ....algorithms.tuning.structure import Layer, Structure, find_structure
 from ....models.layout import Layout
 from ...task import DpSgdParameters, TrainingJob
@@ -23,7 +25,7 @@ from ..clipping import ClipGroup
 from ..mechanism import GaussianNoise
 from ..step import DpSgd
 from .centring import CentredLayer, centre_layers
-from .measurement import SampleSummer, measure
+from .measurement import SampleSummer, measure, sum_statistics
 
 
 class RoundTuning:
@@ -40,7 +42,7 @@ class RoundTuning:
     def __init__(self, terms: DpSgdParameters, layout: Layout, job: TrainingJob) -> None:
         self._terms, self._structure = terms, find_structure(layout)
         tuning = read_tuning(self._structure, job.broadcast) if terms.trains else _no_tuning(self._structure)
-        rate, unit = _choose_rate(tuning, job), terms.privacy.clip_norm
+        rate, unit = choose_rate(tuning, job.training, terms.privacy), terms.privacy.clip_norm
         training = job.training.model_copy(update={"learning_rate": rate})
         self.job = replace(job, training=training, round=job.round - 1, rounds=max(1, job.rounds - 1))
         fractions, groups = divide_sensitivity(self._structure), []
@@ -69,6 +71,10 @@ class RoundTuning:
         for layer, centred in self._centred.items():
             if layer.weight in gradients and layer.bias in gradients:
                 centred.correct_bias(gradients[layer.weight], gradients[layer.bias])
+
+    def sum_statistics(self, summer: SampleSummer) -> Floats:
+        """Return the sum of the statistics without noise. Shared noise is added when it is masked."""
+        return sum_statistics(summer, self._terms, self._structure, self._centred).numpy()
 
     def finish(self, summer: SampleSummer) -> Tensors:
         """Measure the current weights if this round was charged for that, and return the algorithm's extras."""
@@ -108,6 +114,13 @@ class TunedDpSgd:
         """Return the algorithm's extras. See ``RoundTuning.finish``."""
         return self._tuning.finish(self)
 
+    def sum_without_noise(self) -> tuple[dict[str, Tensor], Floats]:
+        """Return one step's clipped sums, which are zero in round 1, and the sum of the statistics."""
+        statistics_S, parameters = self._tuning.sum_statistics(self), trainable_parameters(self._method.module)
+        if self.terms.trains:
+            return self._method.sum_first_step(), statistics_S
+        return {name: torch.zeros_like(one) for name, one in parameters.items()}, statistics_S
+
     def sum_sample(
         self, wrap: Callable[[Clipper], Clipper], limit: int, rate: float, outputs: Mapping[str, Tensor]
     ) -> dict[str, Tensor]:
@@ -119,12 +132,3 @@ class TunedDpSgd:
 
 def _no_tuning(structure: Structure) -> Tuning:
     return Tuning({}, {layer: np.zeros(layer.width, np.float32) for layer in structure.layers})
-
-
-def _choose_rate(tuning: Tuning, job: TrainingJob) -> float:
-    """Return the optimizer's learning rate. The gains make up for it, so it only scales weight decay and FedProx."""
-    main = tuning.groups.get("head") or tuning.groups.get("body")
-    if main is None or main.step <= 0 or not (job.privacy and job.privacy.tunes("learning_rate")):
-        return job.training.learning_rate
-    decay = job.training.weight_decay + job.training.proximal_mu  # a longer step would overshoot these terms' minimum
-    return min(main.step / main.clip_norm, 1 / decay if decay else math.inf)

@@ -133,7 +133,7 @@ def dry_run_plan(
         secure = plan.secure.model_copy(update={"colluders": policy.colluders(num_sites)})
         plan = plan.model_copy(update={"secure": secure})
 
-    num_values = len(update_D.sum_D if isinstance(update_D, ClippedSum) else update_D)
+    num_values = update_D.num_values if isinstance(update_D, ClippedSum) else len(update_D)
 
     def describe(roster: Roster) -> SessionDescriptor:
         return build_session(
@@ -306,9 +306,9 @@ def _create_server(session: SessionDescriptor, roster: Roster) -> MaskingServer 
 
 
 def _make_zero(update_D: Update) -> Update:
-    if isinstance(update_D, ClippedSum):
-        return replace(update_D, sum_D=np.zeros_like(update_D.sum_D))
-    return np.zeros_like(update_D)
+    if not isinstance(update_D, ClippedSum):
+        return np.zeros_like(update_D)
+    return replace(update_D, sum_D=np.zeros(update_D.num_values), statistics=None)
 
 
 def _encode_input(state: SiteState, update_D: Update, member: Member, weight: int | None) -> Step | None:

@@ -12,6 +12,7 @@ from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout, require_maskable
 from ....core.configuration import load
 from ....errors import InvalidUpdate
+from ....planning.shared_noise import count_shared_statistics
 from ....privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ....protos.messages import Assignment
 from ...ledger.entries import Use
@@ -82,6 +83,7 @@ class SessionProtection(SiteProtection):
         require_maskable(assignment.algorithm, layout)
         num_extras = build_update_layout(assignment.algorithm, layout).num_extras
         num_sent = shrink_layout(layout, assignment.compression).num_trainable
+        num_sent += count_shared_statistics(assignment.privacy, layout)
         local = build_local_context(assignment, num_sent, prepared, layout.num_buffers, num_extras)
         await self._secagg.expect(assignment, local, epsilon=await self._forecast_epsilon(job, update))
 

@@ -20,6 +20,7 @@ from ....errors import InvalidUpdate
 from ....privacy.secagg.client.state import SiteState
 from ....privacy.secagg.parameters.shared_noise import ClippedSum
 from ....protos.messages import UploadHeader, Work
+from ...algorithm.broadcast import read_broadcast
 from ...algorithm.shared_noise import compute_clipped_sum
 from ...frozen import guard_base
 from ...isolation.call import Call, Control, Interrupted
@@ -32,39 +33,46 @@ from ..interface import UpdateSpent
 
 @dataclass(frozen=True, slots=True)
 class SumTerms:
-    """The fields of a ``ClippedSum`` other than the sum."""
+    """The numbers of one part of a ``ClippedSum``."""
 
     clip_norm: float
     noise_multiplier: float
-    batch_size: int
+    batch_size: float
     num_examples: int
 
 
 @dataclass(frozen=True, slots=True)
-class SumGradients(Call[SumTerms]):
-    """Take a step with shared noise, and write its clipped sum to ``output`` as float32 values."""
+class SumGradients(Call[list[SumTerms]]):
+    """Take a step with shared noise, and write the parts of its clipped sum to ``output`` as consecutive arrays."""
 
     model: StoredModel
     job: JobSettings
     output: Path
 
-    def perform(self, task: Task, control: Control) -> SumTerms:
-        job = self.job.to_job(replace(control, report=lambda _: control.check()))
-        with guard_base(self.model.read(), task) as model:
-            clipped = compute_clipped_sum(task, model, job)
+    def perform(self, task: Task, control: Control) -> list[SumTerms]:
+        received, job = self.model.read(), self.job.to_job(replace(control, report=lambda _: control.check()))
+        job = replace(job, broadcast=read_broadcast(self.model.broadcast, job.algorithm, received.layout))
+        with guard_base(received, task) as model:
+            parts = compute_clipped_sum(task, model, job).parts
         if job.should_stop():  # the sum may be partial
             raise Interrupted
         with atomic_write(self.output, mode=0o600, durable=False) as file:
-            file.write(clipped.sum_D.astype("<f4", copy=False).data)
-        return SumTerms(clipped.clip_norm, clipped.noise_multiplier, clipped.batch_size, clipped.num_examples)
+            for part in parts:
+                np.save(file, part.sum_D, allow_pickle=False)
+        return [SumTerms(part.clip_norm, part.noise_multiplier, part.batch_size, part.num_examples) for part in parts]
 
 
 async def sum_gradients(executor: JobExecutor, use: Use, received: StoredModel) -> ClippedSum:
     """Charge ``use``, and return the clipped sum of the executor's job."""
     with executor.accounts.home.open_scratch_file() as output:
         terms = await executor.run_step(use, received, partial(SumGradients, received, output=output))
-        with storage_errors(f"reading {output}"):
-            return ClippedSum(sum_D=await asyncio.to_thread(np.fromfile, output, "<f4"), **asdict(terms))
+        return await asyncio.to_thread(_read_sum, output, terms)
+
+
+def _read_sum(path: Path, terms: list[SumTerms]) -> ClippedSum:
+    with storage_errors(f"reading {path}"), path.open("rb") as file:
+        gradients, *others = (ClippedSum(sum_D=np.load(file), **asdict(one)) for one in terms)
+    return replace(gradients, statistics=others[0] if others else None)
 
 
 @dataclass(slots=True)

@@ -58,7 +58,7 @@ def mask(
             f"cannot mask an update while secure aggregation is in stage {state.stage.name.lower()}",
         )
         return Step(state, refusal=state.refusal or refusal)
-    if (length := len(update_D.sum_D if isinstance(update_D, ClippedSum) else update_D)) != session.num_values:
+    if (length := update_D.num_values if isinstance(update_D, ClippedSum) else len(update_D)) != session.num_values:
         raise InvalidUpdate(f"the update has {length} coordinates, expected {session.num_values}")
     if (weight is not None) != session.weighted:
         raise InvalidUpdate(

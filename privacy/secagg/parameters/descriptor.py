@@ -33,6 +33,7 @@ FRESH_WEIGHT = MAX_WEIGHT  # staleness weight of an update trained from the newe
 MAX_SITES = 10_000
 INTEGER_SUM = "sum"  # rule name of sessions that sum integers, as federated analytics does
 GRADIENT_SUM = "gradient-sum"  # rule name of sessions that sum clipped gradients with shared noise
+SHARED_NOISE_TRAILER = 3  # words after the values of such a session: two weights and the number of examples
 NUM_DEADLINES = 5  # for Keys, Shares, Masked, Ack, Unmask
 
 
@@ -226,7 +227,7 @@ class SessionDescriptor:
         if self.fixed_point is not None:
             return self.fixed_point.count_words(self.num_coordinates)
         if self.shares_noise:
-            return self.num_coordinates + 2  # the weight and the number of examples
+            return self.num_coordinates + SHARED_NOISE_TRAILER
         return self.num_coordinates + self.num_blinds + self.weighted
 
     @property

@@ -11,6 +11,7 @@ from ....algorithms.extras import build_update_layout
 from ....errors import ConfigError
 from ....models.layout import Layout
 from ....plan import Plan
+from ....planning.shared_noise import count_shared_statistics
 from ....privacy.secagg.crypto.prg import Suite
 from ....privacy.secagg.crypto.roster import Roster
 from ....privacy.secagg.parameters.descriptor import (
@@ -56,6 +57,7 @@ def build_descriptor(
         )
     if equal_weights and not assignment.examples_per_weight:  # the sites then send no weight
         plan = plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update={"weighting": "uniform"})})
+    num_values = shrink_layout(layout, plan.upload_compression).num_trainable
     return build_session(
         plan,
         quorum=round.quorum,
@@ -64,7 +66,7 @@ def build_descriptor(
         attempt=round.attempt,
         roster=roster,
         participants=participants,
-        num_coordinates=shrink_layout(layout, plan.upload_compression).num_trainable,
+        num_coordinates=num_values + count_shared_statistics(plan.example_privacy, layout),
         layout_digest=bytes.fromhex(layout.digest),
         model_digest=bytes.fromhex(round.base_sha256),
         config_digest=config_sha256(assignment),

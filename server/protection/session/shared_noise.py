@@ -1,32 +1,35 @@
 """The server's step of DP-SGD with shared noise: from the masked sum of clipped gradients to a model update.
 
-Shape suffix: D trainable values.
+Shape suffixes: D trainable values, E extras.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import numpy.typing as npt
 
 from ....aggregators.decision import WeightedSum
+from ....algorithms.extras import build_update_layout
+from ....algorithms.tuning.algorithm import read_tuning
+from ....algorithms.tuning.direction import choose_rate, precondition
+from ....algorithms.tuning.structure import find_structure
+from ....core.files import atomic_write
 from ....models.layout import Role
-from ....plan import Plan
+from ....plan import ExamplePrivacy
 from ....planning.learning_rate import learning_rate
 from ....privacy.secagg.parameters.shared_noise import GradientMean, decode_gradient_mean
 from ....privacy.secagg.server.state_machine import MaskingServer
 from ....privacy.secagg.server.unmasking import recover_masks, unmask_sum
+from ...model_update.algorithm_state import AlgorithmState
+from ...model_update.update_file import UpdateFile
 from ...rounds.closed_round import ClosedRound
 from ...storage.records import UpdateScore
 from .state import get_uploaders
-from .unmasking import UnmaskedAggregate, read_vector, write_mean
-
-
-def compute_step_size(plan: Plan, round: int, rounds: int, _mean: GradientMean) -> float:
-    """Return the learning rate of a round, in a run that was planned with ``rounds``."""
-    return learning_rate(plan.training, min(round, rounds) - 1, rounds)
+from .unmasking import UnmaskedAggregate, read_vector
 
 
 def unmask_gradient_step(state: MaskingServer, round: ClosedRound, row: Callable[[bytes], Path]) -> UnmaskedAggregate:
@@ -39,18 +42,44 @@ def unmask_gradient_step(state: MaskingServer, round: ClosedRound, row: Callable
         SecureSumFailed: Shares are missing or invalid.
         InvalidUpdate: The sum of the weights is invalid.
     """
-    plan, number, model, session = round.run.plan, round.record.number, round.context.model, state.descriptor
+    plan, model, session, masks = round.run.plan, round.context.model, state.descriptor, recover_masks(state)
     assert plan.example_privacy is not None  # noqa: S101  (no other plan has such a session)
-    masks = recover_masks(state)
     total = unmask_sum(session, masks, ((site, read_vector(session, row(site))) for site in masks.survivors))
-    mean = decode_gradient_mean(total.sum_D, len(total.survivors))
-    update_D = mean.mean_D * plan.example_privacy.clip_norm
-    if plan.training.weight_decay:
-        update_D += plan.training.weight_decay * model.vector(Role.TRAINABLE)
-    update_D *= -compute_step_size(plan, number, round.run.announced_rounds, mean)
-    step = replace(total, sum_D=update_D, total_weight=1, scale=1.0)
-    file, _ = write_mean(step, model.layout, round.temporary.add("sum"))
-    scores = {site: UpdateScore(number, weight=None, score=None) for site in get_uploaders(state)}
-    return UnmaskedAggregate(
-        (file,), WeightedSum(np.ones(1)), scores, buffers=WeightedSum(np.zeros(1)), total_weight=mean.num_examples
-    )
+    mean = decode_gradient_mean(total.sum_D, len(total.survivors), model.layout.num_trainable)
+    update_D = _compute_update(round, plan.example_privacy, mean)
+    extras_E = _list_extras(mean, len(total.survivors), _count_steps(round))
+    with atomic_write(path := round.temporary.add("sum"), durable=False) as file:
+        for values in (update_D, extras_E, model.vector(Role.BUFFER)):
+            file.write(values.astype("<f4").data)
+        file.write(model.vector(Role.COUNTER).astype("<i8").data)
+    step = UpdateFile.open(path, build_update_layout(plan.algorithm, model.layout))
+    scores = {site: UpdateScore(round.record.number, weight=None, score=None) for site in get_uploaders(state)}
+    return UnmaskedAggregate((step,), WeightedSum(np.ones(1)), scores, total_weight=mean.num_examples)
+
+
+def _count_steps(round: ClosedRound) -> int:
+    """Return the planned number of steps. The first round of a tuned run takes none."""
+    return max(1, round.run.announced_rounds - round.run.plan.is_tuned)
+
+
+def _compute_update(round: ClosedRound, privacy: ExamplePrivacy, mean: GradientMean) -> npt.NDArray[np.float64]:
+    plan, context, num_steps = round.run.plan, round.context, _count_steps(round)
+    training, gradient_D = plan.training, privacy.clip_norm * mean.mean_D
+    if plan.is_tuned:
+        if context.aggregator_state is None:  # the first round only measures
+            return np.zeros_like(gradient_D)
+        structure = find_structure(context.model.layout)
+        tuning = read_tuning(structure, AlgorithmState.open(context.aggregator_state).read_broadcast())
+        training = training.model_copy(update={"learning_rate": choose_rate(tuning, training, privacy)})
+        gradient_D = precondition(context.model.layout, tuning, mean.mean_D) / training.learning_rate
+    if training.weight_decay:
+        gradient_D += training.weight_decay * context.model.vector(Role.TRAINABLE)
+    return -learning_rate(training, min(context.number - plan.is_tuned, num_steps) - 1, num_steps) * gradient_D
+
+
+def _list_extras(mean: GradientMean, num_sites: int, num_steps: int) -> npt.NDArray[np.float64]:
+    """Return the extras of ``AutoTune``, which expects the noise of one site and averages it over the sites."""
+    if mean.statistics is None:
+        return np.zeros(0)
+    noise = np.array([mean.statistics.deviation, mean.deviation * math.sqrt(num_steps)]) * math.sqrt(num_sites)
+    return np.concatenate([mean.statistics.mean_D, noise])

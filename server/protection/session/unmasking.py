@@ -108,7 +108,7 @@ def unmask_means(
     def write(name: str, total: UnmaskedSum) -> UpdateFile:
         weights.append(total.total_weight)
         limits.update(total.trailer.limits if total.trailer else ())
-        mean, norm = write_mean(total, layout, out(name))
+        mean, norm = _write_mean(total, layout, out(name))
         notices.extend(check_sum(plan, state.descriptor, total, norm))
         return mean
 
@@ -224,7 +224,7 @@ def read_vector(session: SessionDescriptor, path: Path) -> Words:
         return np.memmap(path, session.ring.unsigned, "r", shape=(session.num_words,))
 
 
-def write_mean(total: UnmaskedSum, layout: Layout, out: Path) -> tuple[UpdateFile, float]:
+def _write_mean(total: UnmaskedSum, layout: Layout, out: Path) -> tuple[UpdateFile, float]:
     """Write the mean of a sum as an update file; return it and the norm of its trainable part."""
     divisor, squared = total.scale * total.total_weight, 0.0
     with atomic_write(out, durable=False) as file:

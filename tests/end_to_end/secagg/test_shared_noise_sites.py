@@ -34,6 +34,7 @@ TASK = f"""
 import time
 from pathlib import Path
 import numpy as np
+from foedus.client_sdk.algorithm.shared_noise import build_clipped_sum
 from foedus.client_sdk.dpsgd.calibration import calibrate_dp_sgd
 from foedus.client_sdk.tasks.array_task import ArrayTask
 
@@ -52,7 +53,7 @@ class Toy(ArrayTask):
         with (HOME / "trained").open("a") as note:
             note.write(f"{{job.round}}\\n")
         terms = self.private_terms(job)
-        return np.full({NUM_VALUES}, {GRADIENT} * terms.batch_size, np.float32), terms
+        return build_clipped_sum(terms, np.full({NUM_VALUES}, {GRADIENT} * terms.batch_size, np.float32))
 
 toy = Toy(name="toy", initial=lambda seed: {{"w": np.zeros({NUM_VALUES}, np.float32)}}, train=None, evaluate=None)
 """
@@ -227,7 +228,7 @@ async def test_a_preview_masks_the_sum_and_needs_consent(tmp_path):
     assert "its share of the noise" in sent["holds"]
     assert sent["privacy_report"]["unmasked_epsilon"] > sent["privacy_report"]["training_epsilon"]
     words_W = np.fromfile(tmp_path / "out" / "update.bin", "<u8")
-    assert (len(words_W), np.mean(words_W / 2.0**64)) == (NUM_VALUES + 2, pytest.approx(0.5, abs=0.03))
+    assert (len(words_W), np.mean(words_W / 2.0**64)) == (NUM_VALUES + 3, pytest.approx(0.5, abs=0.03))
     assert list_charged_events(trial.homes[0]) == []
     with pytest.raises(SiteVeto, match="shared_noise = true"):
         preview(trial.homes[1].path, "toy", tmp_path / "refused", model=None, plan=path)

@@ -54,7 +54,7 @@ def test_a_sum_with_dropouts_is_the_mean_over_the_examples_of_the_survivors():
     talk = open_session(made, described, sums, absent=made.ids[-1:])
     talk.send(made.ids[-1:])
     talk.send(made.ids[-1:])
-    mean = decode_gradient_mean(talk.result().sum_D, 6)
+    mean = decode_gradient_mean(talk.result().sum_D, 6, d)
     total = sum(sizes[:-1])
     deviation = 3.0 * math.sqrt(6 / 4) / total  # four honest survivors already have the whole noise
     error_D = mean.mean_D - sum(size * size / 1e5 for size in sizes[:-1]) / 2.0 / total
@@ -65,7 +65,7 @@ def test_a_sum_with_dropouts_is_the_mean_over_the_examples_of_the_survivors():
 
 def test_a_share_is_gaussian_down_to_its_lowest_bits():
     described = session(federation(5), **SHARED, num_coordinates=100_000)
-    noise_D = encode(described, make_sum(np.zeros(100_000)))[:-2]
+    noise_D = encode(described, make_sum(np.zeros(100_000)))[:-3]
     assert stats.kstest(noise_D / SHARE_DEVIATION, "norm").pvalue > 1e-4
     for shift in (0, 8, 16):  # a missing or repeated level would leave gaps in one of the bytes
         assert stats.chisquare(np.bincount((noise_D >> shift) & 255, minlength=256)).pvalue > 1e-4
@@ -85,9 +85,20 @@ def test_one_example_moves_the_rounded_sum_by_at_most_the_honest_noise_over_the_
     shifts = []
     for others in np.linspace(0, clip_norm / 100, 5):
         difference_W = encode_constant(others + clip_norm / 100) - encode_constant(others)
-        assert not difference_W[-2:].any()
+        assert not difference_W[-3:].any()
         shifts.append(np.linalg.norm(difference_W))
     assert 0.95 * sensitivity < max(shifts) <= sensitivity * (1 + 1e-6)
+
+
+def test_statistics_have_their_own_noise_and_weight():
+    d, described = 10_000, session(federation(5), **SHARED, num_coordinates=20_000)
+    statistics = make_sum(np.full(d, 4.0), clip_norm=1.0, noise_multiplier=0.5, batch_size=40)
+    clipped = replace(make_sum(np.full(d, 20.0), batch_size=10), statistics=statistics)
+    total_W = sum(encode(described, clipped, Secret(bytes([site]) * 32)) for site in range(5))
+    gradients = decode_gradient_mean(total_W, 5, d)
+    for mean, expected, deviation in ((gradients, 1.0, 3.0 / 50), (gradients.statistics, 0.1, 0.5 / 200)):
+        assert mean.mean_D.mean() == pytest.approx(expected, rel=0.005)
+        assert (mean.mean_D.std(), mean.deviation) == pytest.approx(2 * (deviation * math.sqrt(5 / 4),), rel=0.04)
 
 
 def test_no_parameter_of_a_session_or_an_assignment_changes_a_share():
@@ -97,7 +108,7 @@ def test_no_parameter_of_a_session_or_an_assignment_changes_a_share():
         ({"scale": 2.0**30, "clip_norm": 1e-6}, {"noise_multiplier": 100.0, "batch_size": 1}),
     ):
         described = session(made, **SHARED | changes, num_coordinates=d)
-        assert encode(described, make_sum(np.zeros(d), **terms))[:-2].std() == pytest.approx(SHARE_DEVIATION, rel=0.03)
+        assert encode(described, make_sum(np.zeros(d), **terms))[:-3].std() == pytest.approx(SHARE_DEVIATION, rel=0.03)
 
 
 @pytest.mark.parametrize(("noise_multiplier", "message"), [(1e-9, "could overflow"), (1e8, "too large")])
@@ -156,4 +167,4 @@ def test_a_descriptor_cannot_combine_shared_noise_with_another_encoding(changes)
 
 def test_an_invalid_sum_of_weights_is_refused():
     with pytest.raises(InvalidUpdate, match="weights is out of range"):
-        decode_gradient_mean(np.array([3, -7, 100]), 5)
+        decode_gradient_mean(np.array([3, -7, 0, 100]), 5, 1)
