@@ -1,6 +1,6 @@
 """Benchmark the accuracy of DP-SGD with shared noise against local noise and against pooled data.
 
-    python benchmarks/shared_noise.py --seeds 5 --page docs/results/privacy.md
+    python benchmarks/shared_noise.py --seeds 6 --page docs/results/privacy.md
 
 A linear model classifies scikit-learn's digits, which are split among sites of unequal size. Shared noise runs the
 sites' own clipping, encoding and noise and the server's decoding. It leaves out the masks, which cancel exactly.
@@ -111,7 +111,7 @@ def measure(method: str, epsilon: float, seed: int) -> float:
 def main() -> None:
     """Run every method at every ε, and print the table."""
     parser = make_parser(__doc__)
-    parser.add_argument("--seeds", type=int, default=5, help="runs per cell, each with its own split")
+    parser.add_argument("--seeds", type=int, default=6, help="runs per cell, each with its own split")
     parser.add_argument("--page", type=Path, help="write the table into this results page")
     options = parser.parse_args()
     torch.set_num_threads(1)
