@@ -1,0 +1,156 @@
+"""DP-SGD with privacy.tune = "auto": its accounting, its gradients, and the models that it gives by default."""
+
+from dataclasses import replace
+
+import foedus
+import numpy as np
+import pytest
+import torch
+from foedus import TorchTask
+from foedus.algorithms.tuning.algorithm import SETTINGS, STATISTICS
+from foedus.client_sdk.algorithm.runner import dp_sgd_parameters
+from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
+from foedus.client_sdk.dpsgd.clipping import ClipBound, ClipGroup
+from foedus.client_sdk.losses import BinaryLoss, ClassificationLoss, RegressionLoss
+from foedus.client_sdk.task import TrainingJob
+from foedus.client_sdk.training.conversion import load_model
+from foedus.plan import Plan
+from foedus.privacy import epsilon
+from sklearn.linear_model import LogisticRegression
+from torch import nn
+from torch.utils.data import TensorDataset
+
+SIZES = (120, 180, 240, 300, 360)
+
+
+def make_task(model, loss, inputs, targets, **options):
+    data = TensorDataset(inputs, targets)
+    return TorchTask(
+        name="a", model=model, loss=loss, example_losses=loss.per_example, train_data=lambda: data, **options
+    )
+
+
+def make_job(round, target_epsilon=8.0, rounds=6, broadcast=None, **keys):
+    plan = Plan(name="a", task="a", rounds=rounds, privacy={"tune": "auto", "target_epsilon": target_epsilon}, **keys)
+    settings = {"training": plan.training, "privacy": plan.privacy, "broadcast": broadcast or {}}
+    return TrainingJob(run="r", round=round, site="a", seed=0, rounds=rounds, **settings)
+
+
+def simulate(model, loss, inputs, targets, target_epsilon=8.0, **keys):
+    parts = zip(inputs[: sum(SIZES)].split(SIZES), targets[: sum(SIZES)].split(SIZES), strict=True)
+    tasks = {f"site-{number}": make_task(model, loss, *part) for number, part in enumerate(parts)}
+    privacy = {"tune": "auto", "target_epsilon": target_epsilon}
+    history = foedus.simulate(tasks, rounds=6, privacy=privacy, evaluation={"every": 0}, **keys)
+    load_model(module := model(), history.model)
+    return module.requires_grad_(False), history
+
+
+def make_embeddings(scale=1.0):
+    """Return five classes of vectors that mostly share one direction, as those of a pretrained encoder do."""
+    generator = torch.Generator().manual_seed(0)
+    labels, centres = torch.randint(5, (2200,), generator=generator), torch.randn(5, 48, generator=generator)
+    return scale * (5 + 0.4 * centres[labels] + torch.randn(2200, 48, generator=generator)), labels
+
+
+@pytest.mark.parametrize(
+    ("size", "target", "rounds"),
+    [(300, 8.0, 6), (40, 0.5, 2), (300, 2.0, 40), pytest.param(60_000, 3.0, 6, marks=pytest.mark.slow)],
+)
+def test_all_rounds_together_spend_the_target_epsilon(size, target, rounds):
+    task = make_task(lambda: nn.Linear(2, 2), ClassificationLoss(), torch.randn(size, 2), torch.arange(size) % 2)
+    charges = [dp_sgd_parameters(task, make_job(round, target, rounds)).events for round in range(1, rounds + 1)]
+    assert 0.99 * target < epsilon([event for events in charges for event in events], 1e-5) <= target
+    assert epsilon(charges[0], 1e-5) < 0.3 * target
+
+
+def test_statistics_have_the_noise_that_was_charged():
+    task = make_task(lambda: nn.Linear(3000, 2), ClassificationLoss(), torch.zeros(20, 3000), torch.arange(20) % 2)
+    job, model = make_job(1), task.initial(0)
+    result, (event,) = task.train_privately(model, job), dp_sgd_parameters(task, job).events
+    assert result.extras[STATISTICS][:3000].std() == pytest.approx(event.noise_multiplier / 20, rel=0.07)
+    assert result.num_examples == 20
+    np.testing.assert_array_equal(result.model.trainable_D, model.trainable_D)
+
+
+def test_a_round_that_was_not_charged_for_statistics_sends_none():
+    task = make_task(lambda: nn.Linear(2, 2), ClassificationLoss(), torch.randn(20, 2), torch.arange(20) % 2)
+    job = make_job(4, broadcast={SETTINGS: np.ones(6, np.float32)})
+    assert len(dp_sgd_parameters(task, job).events) == 1
+    assert not task.train_privately(task.initial(0), job).extras[STATISTICS].any()
+
+
+@pytest.mark.parametrize("batched", [True, False])
+def test_a_step_is_gradient_descent_on_centred_inputs(batched):
+    torch.manual_seed(0)
+    inputs, labels, centre = 3 + torch.randn(200, 4), torch.arange(200) % 3, torch.full((4,), 3.0)
+    task = make_task(lambda: nn.Linear(4, 3), ClassificationLoss(), inputs, labels)
+    task = task if batched else replace(task, examples_at_once=1)
+    (weight_clip, weight_step), (bias_clip, bias_step) = settings = (1.5, 2.0), (2.0, 0.5)
+    broadcast = {SETTINGS: np.array([*np.ravel(settings), *centre], np.float32)}
+    start = task.initial(0)
+    job = make_job(2, target_epsilon=50.0, rounds=2, broadcast=broadcast, training={"steps": 1})
+    trained = task.train_privately(start, job).model.arrays()
+    weight, bias = (torch.tensor(start.arrays()[name]) for name in ("weight", "bias"))
+    errors = (inputs @ weight.T + bias).softmax(1) - nn.functional.one_hot(labels)
+    gradients = errors[:, :, None] * (inputs - centre)[:, None]
+    change = -weight_step * (gradients / gradients.norm(dim=(1, 2), keepdim=True).clamp(min=weight_clip)).mean(0)
+    np.testing.assert_allclose(trained["weight"], weight + change, atol=0.02)
+    mean_output = torch.tensor(trained["weight"]) @ centre + torch.tensor(trained["bias"])
+    np.testing.assert_allclose(mean_output, weight @ centre + bias - bias_step * errors.mean(0) / bias_clip, atol=0.02)
+    assert change.abs().max() > 0.04
+
+
+@pytest.mark.parametrize("build", [GhostClipper, SingleExampleClipper])
+@pytest.mark.parametrize("limit", [1e-6, 1.0, 1e6])
+def test_groups_keep_the_bound_whatever_clip_norms_the_server_sends(build, limit):
+    torch.manual_seed(0)
+    model = nn.Linear(4, 3)
+    groups = (ClipGroup(frozenset({"weight"}), limit, 0.8), ClipGroup(frozenset({"bias"}), 1e-6, 0.6))
+    sums = build(model)(lambda: model(1e9 * torch.randn(1, 4)).sum(1), 1, ClipBound(2.0, groups=groups)).sums
+    assert [float(sums[name].norm()) for name in ("weight", "bias")] == pytest.approx([1.6, 1.2], rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    "scale", [pytest.param(0.01, marks=pytest.mark.slow), 1.0, pytest.param(30.0, marks=pytest.mark.slow)]
+)
+def test_a_head_comes_close_to_training_without_privacy_at_any_scale(scale):
+    inputs, labels = make_embeddings(scale)
+    reference = LogisticRegression(max_iter=1000).fit(inputs[:1200] / scale - 5, labels[:1200])
+    module, history = simulate(lambda: nn.Linear(48, 5), ClassificationLoss(), inputs, labels)
+    accuracy = float((module(inputs[1200:]).argmax(1) == labels[1200:]).float().mean())
+    assert accuracy > reference.score(inputs[1200:] / scale - 5, labels[1200:]) - 0.05
+    assert [notice.text for notice in history.notices if notice.level == "warning"] == []
+    assert any("The clip norm and the learning rate start at" in notice.text for notice in history.notices)
+    assert "ε = 8" in history.privacy or "ε = 7.99" in history.privacy
+
+
+@pytest.mark.slow
+def test_the_mean_predicted_risk_of_a_rare_outcome_is_the_observed_rate():
+    generator = torch.Generator().manual_seed(0)
+    inputs = torch.randn(1200, 3, generator=generator)
+    events = (torch.rand(1200, generator=generator) < (inputs @ torch.tensor([0.55, 0.7, 0.5]) - 2.8).sigmoid()).float()
+    modules = [simulate(lambda: nn.Linear(3, 1), BinaryLoss(), inputs, events, 3.0)[0] for _ in range(12)]
+    predicted = np.mean([float(module(inputs).sigmoid().mean()) for module in modules])
+    assert predicted == pytest.approx(float(events.mean()), rel=0.15)
+
+
+@pytest.mark.slow
+def test_a_regression_needs_no_scaled_target():
+    generator = torch.Generator().manual_seed(0)
+    inputs = torch.randn(1200, 3, generator=generator)
+    targets = 5000 + inputs @ torch.tensor([900.0, -400.0, 0.0]) + 300 * torch.randn(1200, generator=generator)
+    module, _ = simulate(lambda: nn.Linear(3, 1), RegressionLoss(), inputs, targets)
+    assert float((module(inputs)[:, 0] - targets).square().mean().sqrt()) < 400
+
+
+@pytest.mark.slow
+def test_the_run_warns_of_drowned_gradients_and_of_a_learning_rate_from_plain_training():
+    inputs, labels = make_embeddings()
+
+    def wide():
+        return nn.Sequential(nn.Linear(48, 1000), nn.ReLU(), nn.Linear(1000, 5))
+
+    _, history = simulate(wide, ClassificationLoss(), inputs, labels, 0.5, training={"steps": 1, "learning_rate": 1e-4})
+    (warning,) = [notice.text for notice in history.notices if notice.code == "algorithm_warning"]
+    assert "The noise will drown the gradients" in warning
+    assert "times the automatic one" in warning
