@@ -22,6 +22,7 @@ import click
 from foedus import cli
 from foedus.aggregators.registry import list_rules
 from foedus.algorithms.registry import BUILT_IN
+from foedus.algorithms.tuning.algorithm import AutoTune
 from foedus.client_sdk.config import SiteConfig
 from foedus.client_sdk.policy import Policy
 from foedus.core.protections import MODES, Access
@@ -369,16 +370,17 @@ def render_algorithms() -> Iterator[str]:
             return "no"
         return "yes" if fitted.cohort.late == plan.cohort.late else "dropped"
 
-    if unusable := [name for name in BUILT_IN if format_supported(name, {}) == "no"]:
+    offered = {name: kind for name, kind in BUILT_IN.items() if kind is not AutoTune}  # privacy.tune selects that
+    if unusable := [name for name in offered if format_supported(name, {}) == "no"]:
         raise SystemExit(f"{unusable[0]} refuses the default plan; update ALGORITHM_OPTIONS in docs/generate.py")
     for changes in ALGORITHM_SETTINGS.values():  # a row that FedAvg fails would blame the algorithms
         fit_plan(Plan.model_validate(make_plan("mean", "none", 10) | changes), 10)
     yield "The built-in values of `[algorithm] name`. The [guide](../guides/algorithms.md) says which to choose."
     yield "## Combinations"
     yield "Whether submission accepts each setting, with default options. `foedus plan check` gives the reason if not."
-    rows = [(label, *(format_supported(name, row) for name in BUILT_IN)) for label, row in ALGORITHM_SETTINGS.items()]
-    yield render_table(("", *(f"`{name}`" for name in BUILT_IN)), rows)
-    for name, kind in BUILT_IN.items():
+    rows = [(label, *(format_supported(name, row) for name in offered)) for label, row in ALGORITHM_SETTINGS.items()]
+    yield render_table(("", *(f"`{name}`" for name in offered)), rows)
+    for name, kind in offered.items():
         yield f"## `{name}`"
         summary, options = render_settings(kind)
         yield from (summary, options if kind.model_fields else "It has no options.")
