@@ -182,7 +182,7 @@ def preview(
         "algorithm": _describe_algorithm(run_plan, received.layout) if run_plan else None,
         "committee": None,
         "epsilon": None,
-        "charge": _compute_charge(budgets, use) if use else None,
+        "charge": _compute_training_charge(budgets, use, task, run_plan) if use and run_plan else None,
         "privacy_report": _build_privacy_report(use, policy, run_plan) if use and run_plan else None,
         "ready": asdict(Ready(Work(RUN, 1, Phase.PREPARE), model_sha256)) if run_plan and _prepares(run_plan) else None,
         "secure": [],
@@ -309,6 +309,15 @@ def _build_privacy_report(use: Use, policy: Policy, plan: Plan) -> dict[str, Any
     if plan.evaluation.privacy is None and not group_private_runs([use]):
         return None
     return {"run": RUN, "round": 1} | compute_guarantee([use], policy.limits_of(use.dataset)).to_json()
+
+
+def _compute_training_charge(budgets: PrivacyBudgets, use: Use, task: str, plan: Plan) -> dict[str, Any]:
+    """Return the charge of round 1. That of a tuned run is not typical, so the whole run's ε is added."""
+    charge = _compute_charge(budgets, use)
+    if plan.is_tuned:
+        total = charge["run_epsilon"] = budgets.forecast_run_epsilon(task, RUN, plan.rounds, use, plan.example_privacy)
+        charge["says"] += f"; round 1 only measures and sends a zero update, and all rounds cost ε = {total:.3g}"
+    return charge
 
 
 def _compute_charge(budgets: PrivacyBudgets, use: Use) -> dict[str, Any]:

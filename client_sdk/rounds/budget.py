@@ -13,8 +13,9 @@ from ...core.logs import log_event
 from ...core.parameters import list_statistics
 from ...core.protections import MODES
 from ...errors import BudgetExhausted, ConfigError, SiteVeto
-from ...plan import Evaluation, LocalTraining, Protection
+from ...plan import Evaluation, ExamplePrivacy, LocalTraining, Protection
 from ...privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
+from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.sessions import DELTA
 from ...privacy.evaluation import calibrate
@@ -140,10 +141,13 @@ class PrivacyBudgets:
         runs = [group for group in groups if run in (None, group[-1].run)]
         return [summarise_run(one, policy.limits_of(one[-1].dataset), per_example=per_example) for one in runs[-limit:]]
 
-    def forecast_run_epsilon(self, task: str, run: str, rounds: int, planned: Use | None = None) -> float:
+    def forecast_run_epsilon(
+        self, task: str, run: str, rounds: int, planned: Use | None = None, privacy: ExamplePrivacy | None = None
+    ) -> float:
         """Return the ε of a run's training: that of ``rounds`` trainings like the latest, or more if already charged.
 
         ``planned`` is a training that is not charged yet. The result is infinite if there is no training at all.
+        The rounds of a tuned run differ, so its forecast is the target of ``privacy``, converted to the site's δ.
         """
         policy = load(Policy, self.home.policy)
         dataset, this_run = policy.dataset_of(task), ("training", self.federation, run)
@@ -154,6 +158,9 @@ class PrivacyBudgets:
             return math.inf
         uses = convert_uses(uses, find_unit(uses, "example"))
         forecast = [self_compose(event, max(1, rounds)) for event in uses[-1].events]
+        if privacy is not None and privacy.tune == "auto" and privacy.target_epsilon:
+            multiplier = find_noise_multiplier(privacy.target_epsilon, privacy.delta, 1.0, 1)
+            forecast = [PoissonSampledGaussian(noise_multiplier=multiplier, sampling_probability=1.0, steps=1)]
         delta = policy.limits_of(dataset).delta
         return max(compute_privacy_loss(events, delta).epsilon for events in (forecast, list_events(uses)))
 

@@ -10,6 +10,7 @@ from random import Random
 from ...client_sdk.algorithm.runner import dp_sgd_parameters, train_model
 from ...client_sdk.dpsgd.calibration import resolve_privacy
 from ...client_sdk.task import LocalResult, Task, TrainingJob
+from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...plan import Plan
 from ..inprocess.cohort import sample_cohort
@@ -22,7 +23,15 @@ def add_stragglers(tasks: Mapping[str, Task], plan: Plan, *, share: float, dropp
 
     A straggler completes a uniformly random number of the planned epochs, at least one, and sends its partial work.
     With ``dropped``, it sends an update of zero weight instead.
+
+    Raises:
+        ConfigError: The plan chooses its DP-SGD settings automatically.
     """
+    if plan.is_tuned:
+        raise ConfigError(
+            'stragglers cannot be simulated with privacy.tune = "auto", whose calibration they would change',
+            hint="remove that key and set [training] and privacy.clip_norm",
+        )
 
     @cache
     def resolve_plan() -> Plan:

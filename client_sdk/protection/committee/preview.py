@@ -100,7 +100,7 @@ def begin_preview(round: PreviewRound) -> CommitteePreview:
     shape, dp_sgd = RoundShape(plan.aggregator, descriptor.min_updates, num_sites, num_sites), plan.example_privacy
 
     def forecast_epsilon() -> float | None:
-        return budgets.forecast_run_epsilon(task, planned.run, plan.rounds, planned) if dp_sgd else None
+        return budgets.forecast_run_epsilon(task, planned.run, plan.rounds, planned, dp_sgd) if dp_sgd else None
 
     try:
         checks.require_round(policy, descriptor, num_sites)

@@ -99,7 +99,9 @@ class SessionProtection(SiteProtection):
         ):
             return math.inf
         planned, forecast = None if update else await self._plan_use(job), self._budgets.forecast_run_epsilon
-        return await asyncio.to_thread(forecast, assignment.task, job.work.run, assignment.rounds, planned)
+        return await asyncio.to_thread(
+            forecast, assignment.task, job.work.run, assignment.rounds, planned, assignment.privacy
+        )
 
     async def _mask(self, job: Job, payload: UploadPayload) -> UploadPayload:
         """Mask an update once the other sites' shares have arrived. The result is the same within a session."""
