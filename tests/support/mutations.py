@@ -71,7 +71,7 @@ MUTATIONS = {
         "UnitClipper.add", "test_a_person_is_bounded_and_matches_reference", "self._rows is None", "True"
     ),
     "people-evaluated-per-example": Mutation(
-        "evaluation.evaluate_units", "test_each_person_counts_once", "== 'person'", "== ''"
+        "evaluation.evaluate_units", "test_a_held_out_person_counts_once", "== 'person'", "== ''"
     ),
     "person-in-both-sets": Mutation(
         "identifiers.fingerprint_held_out",

@@ -64,7 +64,7 @@ TASKS = [torch_task, loader_task, frame_task, array_task]
 
 
 @pytest.mark.parametrize("make", TASKS)
-def test_each_person_counts_once(make):
+def test_a_held_out_person_counts_once(make):
     task = make([("x", 0.0)], HELD_OUT)
     found = evaluate_task(task, task.initial(0), PRIVATE, 1)
     assert (found.num_examples, found.metrics["loss"]) == (3, pytest.approx(MEAN, abs=0.06))
