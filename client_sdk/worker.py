@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from functools import partial
 
+from ..core.clock import SystemClock
 from ..core.configuration import load
 from ..core.counts.layout import CountLayout
 from ..core.logs import log_event
@@ -324,6 +325,6 @@ class SiteWorker(BaseWorker):
         return SiteTrainer(executor, self._home, self._connect, self.add_progress, turn)
 
     def _make_executor(self, job: Job, task: SiteTask) -> JobExecutor:
-        training = build_training_job(job, self._site, self._home.checkpoints, self.add_progress)
+        training = build_training_job(job, self._site, self._home.checkpoints, self.add_progress, SystemClock())
         bases = BaseFetcher(job, task, self._home, self._connect, self.add_progress)
         return JobExecutor(job, task, training, self._budgets, self._reporter, self.add_progress, bases)

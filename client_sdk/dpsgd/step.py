@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -29,6 +30,8 @@ from .mechanism import DpSgdMechanism, GaussianNoise
 from .precision import AutocastRunner, ScaledClipper
 from .sampling import MicroBatch, PoissonSampler, list_loads
 from .units import UnitClipper
+
+CHECK_SECONDS = 5.0
 
 
 @dataclass(slots=True)
@@ -142,11 +145,21 @@ class DpSgd:
         retry = partial(retry_in_parts, reload, self.data, self._failures)
         with isolated_randomness(seed, device):
             loaded = self._failures.drop_unloaded(self._prefetcher.take(step, indices))
-            parts = self._units.feed(self._units.list_groups(indices), loaded)
+            parts = _check_regularly(self._units.feed(self._units.list_groups(indices), loaded), self.data.check)
             bound = replace(self._mechanism.bound, groups=self.groups)
             return accumulate(
                 self.module, losses, parameters, parts, clip, bound, retry, writes_frozen=self.writes_frozen
             )
+
+
+def _check_regularly(parts: Iterator[MicroBatch], check: Callable[[], None]) -> Iterator[MicroBatch]:
+    """Yield the parts, and call ``check`` during a long step, so that it shows progress and can be cancelled."""
+    last = time.monotonic()
+    for part in parts:
+        if (now := time.monotonic()) - last >= CHECK_SECONDS:
+            check()
+            last = now
+        yield part
 
 
 def _list_loads(

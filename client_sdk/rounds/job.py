@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
+from ...core.clock import Clock
 from ...errors import FoedusError
 from ...protos.bounds import MAX_EXAMPLES
 from ...protos.config_digest import training_sha256
@@ -24,6 +25,7 @@ from .timing import JobTimer
 R = TypeVar("R")
 
 HANG_SHARE = 0.9  # of the deadline, so that a hang is reported while the server still waits for the site
+LONG_STEP_SHARE = 0.25
 
 
 class Refused(Exception):
@@ -92,21 +94,30 @@ class Job:
         return self.assignment.work
 
 
-def build_training_job(job: Job, site: str, checkpoints: Path | None, moved: Callable[[int], None]) -> TrainingJob:
+def build_training_job(
+    job: Job, site: str, checkpoints: Path | None, moved: Callable[[int], None], clock: Clock | None = None
+) -> TrainingJob:
     """Build the job description that a task receives.
 
     Args:
         site: this site's name.
         checkpoints: the folder for the task's checkpoints, if any.
         moved: called with the number of newly completed steps.
+        clock: if given, a step of DP-SGD that outlasts a part of the deadline also counts while it runs. Its batch can
+            be the whole dataset.
     """
     assignment, steps_seen = job.assignment, 0
+    last_moved = clock.monotonic() if clock else 0.0
 
     def report(steps: int) -> None:
-        nonlocal steps_seen
+        nonlocal steps_seen, last_moved
         job.check()
         steps = min(int(steps), MAX_EXAMPLES)
-        moved(max(0, steps - steps_seen))
+        new_steps, now = max(0, steps - steps_seen), clock.monotonic() if clock else 0.0
+        if assignment.privacy is not None and now - last_moved > LONG_STEP_SHARE * assignment.deadline_seconds:
+            new_steps = max(1, new_steps)
+        moved(new_steps)
+        last_moved = now if new_steps else last_moved
         steps_seen = max(steps, steps_seen)
 
     return TrainingJob(

@@ -39,6 +39,24 @@ class Mutation:
 
 
 MUTATIONS = {
+    "statistics-without-noise": Mutation(
+        "tuning.measurement.measure",
+        "test_statistics_have_the_noise_that_was_charged",
+        "deviation(event.noise_multiplier, 1.0, len(sum_S))",
+        "deviation(event.noise_multiplier, 0.5, len(sum_S))",
+    ),
+    "unclipped-statistics": Mutation(
+        "tuning.statistics._clip", "test_no_record_has_statistics_longer_than_one", "max(1.0, norm)", "1.0"
+    ),
+    "uncharged-statistics": Mutation(
+        "calibrate_tuned", "test_all_rounds_together_spend_the_target_epsilon", "measurements.get(round)", "None"
+    ),
+    "unscaled-groups": Mutation(
+        "clip_factors",
+        "test_groups_keep_the_bound_whatever_clip_norms_the_server_sends",
+        "group.fraction / group.limit",
+        "group.fraction",
+    ),
     "unclipped-counts": Mutation(
         "clip_counts",
         "test_no_example_moves_the_counts_by_more_than_the_sensitivity",

@@ -9,10 +9,11 @@ import numpy as np
 import pytest
 from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.rounds import download as fetching
-from foedus.client_sdk.rounds.job import Job
+from foedus.client_sdk.rounds.job import Job, build_training_job
 from foedus.client_sdk.storage.local_buffers import save_local_buffers
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.array_task import ArrayTask
+from foedus.core.clock import ManualClock
 from foedus.errors import ConfigError, ProtocolError
 from foedus.models.layout import Role, infer_layout
 from foedus.models.modelfile import Model, write_model
@@ -106,3 +107,13 @@ def test_task_without_dp_sgd_support_never_trains():
     with pytest.raises(ConfigError, match="'toy' does not support DP-SGD"):
         train_model(task, task.initial(0), job)
     assert not started
+
+
+@pytest.mark.parametrize(("privacy", "expected"), [(ExamplePrivacy(target_epsilon=8.0), [0, 1, 0, 1]), (None, [0] * 4)])
+def test_a_step_of_dp_sgd_that_nears_the_deadline_counts_as_progress(privacy, expected):
+    clock, moves = ManualClock(), []
+    job = build_training_job(Job(order(privacy)), "a", None, moves.append, clock)
+    for _ in expected:
+        clock.advance(10.0)
+        job.report(0)
+    assert moves == expected
