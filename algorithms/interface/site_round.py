@@ -31,7 +31,6 @@ class SiteRound(Protocol):
         task: The site's task, for algorithms that need more of it than training.
         num_examples: Examples of the latest call of ``train`` without ``local``.
         num_steps: Optimizer steps of that call.
-        task_extras: The vectors that the task returned from that call, as ``LocalResult.extras``.
     """
 
     received: Model
@@ -45,7 +44,6 @@ class SiteRound(Protocol):
     task: Any
     num_examples: int
     num_steps: int
-    task_extras: Tensors
 
     @property
     def learning_rates(self) -> npt.NDArray[np.float64]:

@@ -75,12 +75,13 @@ class AutoTune(Algorithm):
         return (Extra(SETTINGS, size, "the clip norms, the step lengths and the mean inputs of up to two layers"),)
 
     def finish(self, site: SiteRound, trained: Model) -> Contribution:
-        if STATISTICS not in site.task_extras:
+        extras: Tensors = getattr(site, "task_extras", {})  # not a member of the public protocol
+        if STATISTICS not in extras:
             raise ConfigError(
                 f'task {site.task.name!r} does not support privacy.tune = "auto"',
                 hint="use a TorchTask, or remove that key and set [training] and privacy.clip_norm",
             )
-        return Contribution(trained, site.task_extras)
+        return Contribution(trained, extras)
 
     def broadcast(self, state: Tensors) -> Tensors:
         return {SETTINGS: state[SETTINGS]}
