@@ -108,7 +108,7 @@ def test_repeated_tabular_submission_continues_its_run(federation):
 
 def test_released_sites_make_a_classifier_report_averages(federation):
     plan = federation.folder / "wards.toml"
-    tabular = 'tabular = { target = "ward", features = ["days", "cost"], model = "logistic" }'
+    tabular = '[tabular]\ntarget = "ward"\nfeatures = ["days"]\nmodel = "logistic"\nclasses = ["medicine", "surgery"]'
     plan.write_text(f'name = "wards"\nrounds = 2\nprivacy = {{ target_epsilon = 2.0 }}\n{tabular}\n')
     shown = federation.finish(federation.json("run", "submit", plan)["id"])
     assert "accuracy" in shown.rounds[-1].evaluation_metrics
