@@ -229,8 +229,8 @@ class RequirePerExample(Call[Coverage]):
     training: LocalTraining
 
     def perform(self, task: Task, _control: Control) -> Coverage:
-        require_per_example(task)
         with use_parameters(self.training.parameters):  # they may select the data
+            require_per_example(task)
             return get_privacy_unit(task)
 
 
