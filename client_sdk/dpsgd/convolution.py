@@ -14,7 +14,14 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from .per_sample_gradients import NORM_FLOOR, DenseGradient, PerSampleGradient, inner, keep_rows, squared_norm_bound
+from .per_sample_gradients import (
+    NORM_FLOOR,
+    DenseGradient,
+    PerSampleGradient,
+    compute_gram_norms,
+    keep_rows,
+    squared_norm_bound,
+)
 
 # Patch values in memory at a time: few enough for a CPU's cache, and enough to occupy a GPU.
 _CPU_CHUNK, _GPU_CHUNK = 1 << 18, 1 << 26
@@ -89,11 +96,10 @@ def kernel_gradient(layer: Convolution, input_B: Tensor, grad_B: Tensor) -> PerS
 
 def _squared_norms(patches_BGIT: Tensor, grad_BGOT: Tensor) -> Tensor:
     inputs, positions, outputs = *patches_BGIT.shape[2:], grad_BGOT.shape[2]
+    if positions * positions < inputs * outputs:
+        return compute_gram_norms(grad_BGOT.mT, patches_BGIT.mT)
     # Norms are floored relative to this upper bound, so that rounding errors cannot escape clipping.
     bound_B = squared_norm_bound(grad_BGOT, patches_BGIT).sum(1)
-    if positions * positions < inputs * outputs:
-        products_B = inner(grad_BGOT.mT @ grad_BGOT, patches_BGIT.mT @ patches_BGIT)
-        return products_B.maximum(NORM_FLOOR * bound_B)
     return (grad_BGOT @ patches_BGIT.mT).square().sum((1, 2, 3)).maximum(NORM_FLOOR**2 * bound_B)
 
 

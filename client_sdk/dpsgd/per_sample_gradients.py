@@ -19,6 +19,7 @@ from torch import Tensor
 # their upper bound, or at the square root of this fraction if they are computed from Gram matrices.
 NORM_FLOOR = 2.0**-12
 
+_NEGLIGIBLE = 1e-20  # a squared norm far below that of the smallest clip norm
 _NARROW = 16  # a product with fewer columns, as for LoRA's B, is faster to compute transposed
 
 
@@ -95,10 +96,10 @@ class LinearGradient:
     def squared_norms(self) -> Tensor:
         positions, inputs, outputs = *self.input_BTI.shape[1:], self.grad_BTO.shape[2]
         if positions == 1:
-            return self.input_BTI.square().sum((1, 2)) * self.grad_BTO.square().sum((1, 2))
+            grads_B, inputs_B = self.grad_BTO.square().sum((1, 2)), self.input_BTI.square().sum((1, 2))
+            return grads_B * inputs_B + bound_underflow(grads_B, inputs_B, inputs + outputs)
         if positions * positions < inputs * outputs:
-            products_B = inner(self.grad_BTO @ self.grad_BTO.mT, self.input_BTI @ self.input_BTI.mT)
-            return products_B.maximum(NORM_FLOOR * self.squared_norm_bound())
+            return compute_gram_norms(self.grad_BTO[:, None], self.input_BTI[:, None])
         return self.materialise().square().sum((1, 2)).maximum(NORM_FLOOR**2 * self.squared_norm_bound())
 
     def squared_norm_bound(self) -> Tensor:
@@ -225,6 +226,24 @@ def squared_norm_bound(grads: Tensor, inputs: Tensor) -> Tensor:
     """Return the Cauchy-Schwarz bound Σ|g|² Σ|x|² for backprops [..., T, O] and activations [..., T, I]."""
     norms: Tensor = torch.linalg.vector_norm(grads, dim=(-2, -1)) * torch.linalg.vector_norm(inputs, dim=(-2, -1))
     return norms.square()
+
+
+def compute_gram_norms(grad_BGTO: Tensor, input_BGTI: Tensor) -> Tensor:
+    """Return the squared norms of a weight with G groups from Gram matrices, with margins for rounding, [B]."""
+    grams = grad_BGTO @ grad_BGTO.mT, input_BGTI @ input_BGTI.mT
+    grads_BG, inputs_BG = (gram.diagonal(dim1=2, dim2=3).sum(2) for gram in grams)
+    lost_BG = bound_underflow(grads_BG, inputs_BG, grad_BGTO.shape[2:].numel() + input_BGTI.shape[2:].numel())
+    return inner(*grams).maximum(NORM_FLOOR * (grads_BG * inputs_BG).sum(1)) + lost_BG.sum(1)
+
+
+def bound_underflow(squared_grads: Tensor, squared_inputs: Tensor, num_values: int) -> Tensor:
+    """Bound what a product of two squared norms loses if the squares of one factor underflow.
+
+    A server can make the other factor so large that the gradient still exceeds the clip norm. A negligible loss is
+    left out, so that a zero gradient has the norm zero.
+    """
+    lost = (squared_grads + squared_inputs) * (num_values * torch.finfo(squared_grads.dtype).tiny)
+    return torch.where(lost < _NEGLIGIBLE, 0, lost)
 
 
 def inner(left_BXY: Tensor, right_BXY: Tensor) -> Tensor:

@@ -57,6 +57,12 @@ MUTATIONS = {
         "group.fraction / group.limit",
         "group.fraction",
     ),
+    "underflowing-norms": Mutation(
+        "bound_underflow",
+        "test_gradients_with_an_underflowing_factor_stay_within_the_bound",
+        "lost < _NEGLIGIBLE",
+        "lost >= 0",
+    ),
     "unclipped-counts": Mutation(
         "clip_counts",
         "test_no_example_moves_the_counts_by_more_than_the_sensitivity",

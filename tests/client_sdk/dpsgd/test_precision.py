@@ -68,3 +68,15 @@ def test_cancelling_gradients_stay_within_the_bound(settings, clipper, autocast)
             found = clipper(layer)(lambda: (layer(inputs) * weights).sum(), 1, ClipBound(1.0))  # noqa: B023
         assert 0.01 < found.sums["weight"].double().norm() <= 1 + 1e-5
     assert read_settings() == settings
+
+
+@pytest.mark.parametrize(("activation", "backprop"), [(1e18, 2e-23), (2e-23, 1e18)])
+def test_gradients_with_an_underflowing_factor_stay_within_the_bound(activation, backprop):
+    for layer, shape in (
+        (nn.Linear(16, 16, bias=False), (1, 16)),
+        (nn.Linear(16, 16, bias=False), (1, 2, 16)),
+        (nn.Conv1d(16, 16, 1, bias=False), (1, 16, 2)),
+    ):
+        inputs = torch.full(shape, activation)
+        found = GhostClipper(layer)(lambda: (layer(inputs) * backprop).sum(), 1, ClipBound(1e-6))  # noqa: B023
+        assert 0 < found.sums["weight"].double().norm() <= 1e-6
