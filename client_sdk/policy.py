@@ -14,7 +14,16 @@ from pydantic import Field, NonNegativeInt, PositiveInt, PrivateAttr, field_vali
 from ..core.configuration import Settings
 from ..core.parameters import Scalar, to_json
 from ..errors import BudgetExhausted, PolicyRefused, SiteVeto
-from ..plan import MIN_MASKED_SITES, PROTECTIONS, AlgorithmPlan, Name, Protection, RegisteredProtection, SplitLearning
+from ..plan import (
+    MIN_MASKED_SITES,
+    PROTECTIONS,
+    AlgorithmPlan,
+    Evaluation,
+    Name,
+    Protection,
+    RegisteredProtection,
+    SplitLearning,
+)
 from ..privacy.accounting.renyi import epsilon
 from ..privacy.analytics.policy import QueryPolicy
 from ..privacy.analytics.query import KINDS, Column, Kind, Query
@@ -296,8 +305,9 @@ class Policy(Settings):
         max_rounds: The maximum number of training rounds per run; unlimited if unset.
         evaluate: Allow evaluating models and reporting the metrics to the server.
         evaluation_counts: When the counts behind pooled metrics may leave the site. Exact ones for an AUC reveal every
-            held-out example's score and label. "protected" requires masks or noise. If unset, it is "any" for a task
-            whose plain updates are allowed and whose dataset has no ``min_examples``, and otherwise "protected".
+            held-out example's score and label. "protected" requires masks or noise. If unset, a dataset with a
+            privacy budget sends only noisy counts. For others it is "any" if the task's plain updates are allowed and
+            ``min_examples`` is not set, and otherwise "protected".
         protections: The allowed secure aggregation modes. Omit "none" to refuse sending plain updates.
         algorithms: The allowed algorithms besides FedAvg. "*" stands for all installed ones that need no consent. One
             that stores records ("replay") or sends a sensitive vector must be named, as must a third-party one that
@@ -352,11 +362,14 @@ class Policy(Settings):
         """Whether the site refuses plain updates or sets a limit, which invented participants would defeat."""
         return "none" not in self.protections or not self.secure.model_fields_set <= {"repeat_starts", "shared_noise"}
 
-    def allows_counts(self, task: str, *, protected: bool) -> bool:
-        """Return whether a task's evaluation counts may be sent, with or without masks or noise."""
+    def allows_counts(self, task: str, evaluation: Evaluation) -> bool:
+        """Return whether a task's evaluation counts may be sent under the plan's settings."""
+        protected, limits = evaluation.protected, self.limits_of(self.dataset_of(task))
         if self.evaluation_counts is not None:
             return self.evaluation_counts == "any" or (protected and self.evaluation_counts == "protected")
-        is_open = "none" in self.for_task(task).protections and not self.limits_of(self.dataset_of(task)).min_examples
+        if limits.limited:  # exempting a few means from the budget is no consent to releasing each record's score
+            return evaluation.privacy is not None
+        is_open = "none" in self.for_task(task).protections and not limits.min_examples
         return protected or is_open
 
     def has_budget(self, task: str) -> bool:

@@ -287,8 +287,8 @@ class SiteWorker(BaseWorker):
 
     def _withhold_counts(self, job: Job, result: Measurement) -> Measurement:
         """Remove the counts of a result, unless the policy allows them."""
-        policy, protected = load(Policy, self._home.policy), job.assignment.evaluation_settings.protected
-        return result if policy.allows_counts(job.assignment.task, protected=protected) else replace(result, counts="")
+        policy, settings = load(Policy, self._home.policy), job.assignment.evaluation_settings
+        return result if policy.allows_counts(job.assignment.task, settings) else replace(result, counts="")
 
     async def _compute_metrics(self, job: Job, task: SiteTask) -> Measurement:
         executor = self._make_executor(job, task)

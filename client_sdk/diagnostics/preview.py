@@ -24,6 +24,7 @@ from ...models.layout import Layout, Role
 from ...models.modelfile import Model, ModelFile, write_model
 from ...models.site_state import SiteState
 from ...plan import DEFAULT_MIN_SITES, LocalTraining, Plan, Protection, SplitLearning
+from ...plan import Evaluation as EvaluationPlan
 from ...planning.resolver import RunSpec, resolve
 from ...privacy.accounting.accountant import compute_privacy_loss
 from ...privacy.peers.records import PeerRecord
@@ -360,10 +361,8 @@ def _evaluate(
         budgets.require_examples(use, result.num_examples)
     except PolicyRefused:
         return None
-    policy, protected = load(Policy, budgets.home.policy), settings is not None and settings.protected
-    sends_counts = (
-        result.counts and phase is Phase.EVALUATE and policy.allows_counts(task.task.name, protected=protected)
-    )
+    is_allowed = load(Policy, budgets.home.policy).allows_counts(task.task.name, settings or EvaluationPlan())
+    sends_counts = result.counts and phase is Phase.EVALUATE and is_allowed
     counts = {"counts": CountLayout.from_text(result.counts).describe() if sends_counts else ""}
     if settings is not None and settings.pooled_metrics:
         return (

@@ -2,7 +2,7 @@
 
 The factors are a layer's activations and backprops (Goodfellow 2015, arXiv 1510.01799; ghost clipping: Li et al. 2022,
 arXiv 2110.05679). Shape suffixes: B examples, T and S positions (such as tokens), I input features, O output features,
-P the parameter's shape, X and Y any dimensions.
+G groups of a convolution, P the parameter's shape, X and Y any dimensions.
 """
 
 from __future__ import annotations

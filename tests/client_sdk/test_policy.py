@@ -5,6 +5,7 @@ import pytest
 from foedus.client_sdk.policy import Policy, WorkRequest, check, format_policy_toml, is_within_hours
 from foedus.core.configuration import load
 from foedus.errors import ConfigError, PolicyRefused, error_classes
+from foedus.plan import Evaluation
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
@@ -142,3 +143,19 @@ def test_the_written_policy_reads_back_as_default_deny(tmp_path):
     with pytest.raises(ConfigError) as caught:
         load(Policy, path)
     assert caught.value.hint == "did you mean hours?"
+
+
+@pytest.mark.parametrize(
+    ("evaluation", "allowed"),
+    [
+        ({}, False),
+        ({"protection": "masks"}, False),
+        ({"privacy": {"bounds": {"auc": [0, 1]}, "target_epsilon": 1}}, True),
+    ],
+)
+def test_a_dataset_with_a_budget_sends_exact_counts_only_by_consent(evaluation, allowed):
+    settings = Evaluation.model_validate({"metric": "auc"} | evaluation)
+    datasets = {"heart": {"max_epsilon": 8, "metrics": "non-private"}}
+    assert policy(datasets=datasets).allows_counts("heart", settings) == allowed
+    assert policy(datasets=datasets, evaluation_counts="any").allows_counts("heart", settings)
+    assert policy().allows_counts("heart", settings)
