@@ -77,10 +77,7 @@ class AutoTune(Algorithm):
     def finish(self, site: SiteRound, trained: Model) -> Contribution:
         extras: Tensors = getattr(site, "task_extras", {})  # not a member of the public protocol
         if STATISTICS not in extras:
-            raise ConfigError(
-                f'task {site.task.name!r} does not support privacy.tune = "auto"',
-                hint="use a TorchTask, or remove that key and set [training] and privacy.clip_norm",
-            )
+            raise unsupported_task_error(site.task.name)
         return Contribution(trained, extras)
 
     def broadcast(self, state: Tensors) -> Tensors:
@@ -151,6 +148,14 @@ def _check_rate(
             f"training.learning_rate is {ratio:.2g} times the automatic one, so the run may learn little. Remove it "
             "unless it was chosen for DP-SGD."
         )
+
+
+def unsupported_task_error(name: str) -> ConfigError:
+    """Return the error for a task that cannot measure the statistics."""
+    return ConfigError(
+        f'task {name!r} does not support privacy.tune = "auto"',
+        hint="use a TorchTask, or remove that key and set [training] and privacy.clip_norm",
+    )
 
 
 def list_measured_rounds(rounds: int) -> list[int]:

@@ -9,11 +9,13 @@ import torch
 from foedus import TorchTask
 from foedus.algorithms.tuning.algorithm import SETTINGS, STATISTICS
 from foedus.client_sdk.algorithm.runner import dp_sgd_parameters
+from foedus.client_sdk.dpsgd.calibration import calibrate_dp_sgd
 from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.clipping import ClipBound, ClipGroup
 from foedus.client_sdk.losses import BinaryLoss, ClassificationLoss, RegressionLoss
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.conversion import load_model
+from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.privacy import epsilon
 from sklearn.linear_model import LogisticRegression
@@ -61,6 +63,16 @@ def test_all_rounds_together_spend_the_target_epsilon(size, target, rounds):
     charges = [dp_sgd_parameters(task, make_job(round, target, rounds)).events for round in range(1, rounds + 1)]
     assert 0.99 * target < epsilon([event for events in charges for event in events], 1e-5) <= target
     assert epsilon(charges[0], 1e-5) < 0.3 * target
+
+
+def test_a_task_with_its_own_dp_sgd_is_refused_before_the_charge():
+    class OwnLoop(TorchTask):
+        def private_terms(self, job):
+            return calibrate_dp_sgd(job.privacy, job.training, 100, job.rounds)
+
+    task = OwnLoop(name="a", model=lambda: nn.Linear(2, 2), loss=ClassificationLoss(), train_data=list)
+    with pytest.raises(ConfigError, match=r"does not support privacy\.tune"):
+        dp_sgd_parameters(task, make_job(1))
 
 
 def test_statistics_have_the_noise_that_was_charged():
