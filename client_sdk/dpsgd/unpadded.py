@@ -17,6 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ...core.counts.layout import Counts
+from ...core.counts.predictions import CountedMetrics
 from ...core.logs import log_event
 from ..task import Measurement
 from ..training.batch_types import batch_leaves
@@ -42,12 +44,20 @@ def evaluate_unpadded(batches: Batches, evaluate: Callable[[Batches], Measuremen
         # Repeating every example changes no mean, but it does change a count.
         twice, thrice = (evaluate(_UnpaddedBatches(**settings, copies=copies)) for copies in (2, 3))
         if all(_is_close(value, thrice.metrics.get(name, math.nan)) for name, value in twice.metrics.items()):
-            return twice
+            return _halve_counts(twice)
     except _NEEDS_TWO as error:
         cause = error
     hint = "DP-SGD trains without padding; make the loss and the metrics accept a batch of one example"
     log_event(log, "evaluation_padded", logging.WARNING, cause, hint=hint)
     return padded
+
+
+def _halve_counts(twice: Measurement) -> Measurement:
+    """Make each example count once in the pooled metrics, after an evaluation on two copies of it."""
+    if not isinstance(metrics := twice.metrics, CountedMetrics):
+        return twice
+    counts = Counts(metrics.layout, metrics.count(metrics.layout) // 2)
+    return replace(twice, metrics=CountedMetrics(metrics, metrics.layout, [counts]))
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,9 @@ import pytest
 import torch
 from foedus import TorchTask
 from foedus.client_sdk.rounds.evaluation import evaluate_task
+from foedus.core.counts.layout import Counts
 from torch import nn
+from torch.nn.functional import binary_cross_entropy_with_logits as bce
 from torch.nn.functional import mse_loss
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader
@@ -88,3 +90,15 @@ def test_a_bare_squeeze_works_for_means_and_is_reported_for_counts(caplog):
         assert not caplog.messages
         assert evaluate(squeezed(len)) == pytest.approx({"loss": by_hand(model, padded=True)["loss"], "out": 9})
     assert caplog.messages == ["evaluation_padded"]
+
+
+def test_repeated_examples_count_once_in_the_pooled_metrics():
+    pooled = foedus.PooledMetrics("binary", predict=lambda model, batch: (predict(model, batch[0]), batch[1]))
+    whole = replace(TASK, metrics=pooled)
+    squeezed = replace(whole, loss=lambda model, batch: bce(predict(model, batch[0]).squeeze(), batch[1]))
+    expected, found = (
+        Counts.from_text(evaluate_task(task, TASK.initial(0), None, 1, dp_sgd=True).counts)
+        for task in (whole, squeezed)
+    )
+    assert found.layout.split(found.values_K)[0]["table"].sum() == len(SERIES)
+    assert abs(found.values_K - expected.values_K).max() <= 1
