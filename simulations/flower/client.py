@@ -58,9 +58,14 @@ def client_app(
         algorithm: An algorithm that only changes local training, without site state or a server half.
 
     Raises:
-        ConfigError: The algorithm needs a foedus server or site.
+        ConfigError: The algorithm or ``privacy.tune`` needs a foedus server or site.
     """
     _validate_algorithm(algorithm, private=privacy is not None)
+    if privacy is not None and privacy.tune == "auto":
+        raise ConfigError(
+            'privacy.tune = "auto" needs a foedus server, which chooses the settings',
+            hint="use foedus.simulate, or remove tune and set training and privacy.clip_norm",
+        )
     app = ClientApp()
 
     def get_task(context: Context) -> Task:

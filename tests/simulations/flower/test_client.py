@@ -98,6 +98,11 @@ def test_only_an_algorithm_without_state_runs() -> None:
         client_app(task, algorithm=AlgorithmPlan(name="scaffold"))
 
 
+def test_automatic_privacy_settings_are_refused() -> None:
+    with pytest.raises(ConfigError, match="needs a foedus server"):
+        client_app(private_task, privacy=ExamplePrivacy(tune="auto", target_epsilon=8.0))
+
+
 def private_task(_context: Any = None) -> TorchTask:
     return task_of(0, lambda: nn.Linear(3, 1))
 
