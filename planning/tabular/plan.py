@@ -85,12 +85,14 @@ class TabularPrivacy(Settings):
         delta: δ of the (ε, δ) guarantee.
         clip_norm: L2 bound on each record's gradient. By default it follows from the numbers of inputs and records.
         unit: Only "example" is supported.
+        tune: Only "auto" is supported: a tabular plan always chooses the settings that it leaves out.
     """
 
     target_epsilon: Annotated[float, Field(ge=0.05, le=1000)]
     delta: Annotated[float, Field(gt=0, lt=1)] = 1e-5
     clip_norm: ClipNorm | None = None
     unit: Literal["example"] = "example"
+    tune: Literal["auto"] = "auto"
 
 
 class TabularTraining(Settings):

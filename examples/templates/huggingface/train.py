@@ -1,4 +1,4 @@
-"""Run plan.toml in a simulation, in a local federation or in a real one."""
+"""Run a plan in a simulation, in a local federation or in a real one."""
 
 import argparse
 from pathlib import Path
@@ -7,7 +7,6 @@ import foedus
 from task import make_task
 
 HERE = Path(__file__).parent
-PLAN = HERE / "plan.toml"
 SITES = {name: {"data": HERE / "data" / f"{name}.csv"} for name in ("north", "south", "east", "west")}
 
 
@@ -16,35 +15,46 @@ def make_site_tasks():
 
 
 def print_round(number, metrics):
-    print(f"round {number}:", ", ".join(f"{name} {value:.3f}" for name, value in sorted(metrics.items())), flush=True)
+    if metrics:
+        values = ", ".join(f"{name} {value:.3f}" for name, value in sorted(metrics.items()))
+        print(f"round {number}: {values}", flush=True)
 
 
-def simulate():
-    for result in foedus.simulate(make_site_tasks(), PLAN).rounds:
+def simulate(plan):
+    history = foedus.simulate(make_site_tasks(), plan)
+    for result in history.rounds:
         print_round(result.number, result.metrics)
+    if history.privacy:
+        print(history.privacy)
 
 
-def train(client):
-    run = client.submit(PLAN, make_task())
+def train(client, plan):
+    run = client.submit(plan, make_task())
     print(f"run {run.id} uses secure aggregation mode {run.plan['protection']!r}", flush=True)
     for event in client.watch(run, trackers=[foedus.CsvTracker(HERE / "metrics.csv")]):
         if event.name == "round_evaluated":
             print_round(event.round, event.metrics)
         elif event.name in ("run_waiting", "round_failed", "work_refused"):
             print(event.site, event.detail, flush=True)
-    client.wait(run)  # raises an error if the run failed
+    finished = client.wait(run)  # raises an error if the run failed
+    for notice in finished.notices:
+        if notice.level == "warning":
+            print("warning:", notice.text)
+    if finished.privacy:
+        print(finished.privacy)
     print("saved", client.fetch(run, "best", HERE / "model.safetensors").path)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("where", choices=["simulation", "local", "federation"])
+    parser.add_argument("--plan", default=HERE / "plan.toml", help="the plan file; plan.toml by default")
     parser.add_argument("--operator", help="folder with the operator's credentials, for a real federation")
     options = parser.parse_args()
     if options.where == "simulation":
-        simulate()
+        simulate(options.plan)
     elif options.where == "local":
         with foedus.local_federation(make_site_tasks()) as federation:
-            train(federation.client)
+            train(federation.client, options.plan)
     else:
-        train(foedus.connect(options.operator))
+        train(foedus.connect(options.operator), options.plan)

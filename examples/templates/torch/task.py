@@ -22,9 +22,10 @@ def build_model():
     return nn.Sequential(nn.Linear(NUM_FEATURES, 32), nn.ReLU(), nn.Linear(32, NUM_CLASSES))
 
 
-def compute_loss(model, batch):
+def compute_losses(model, batch):
+    """Return the loss of each example."""
     features, labels = batch
-    return nn.functional.cross_entropy(model(features), labels)
+    return nn.functional.cross_entropy(model(features), labels, reduction="none")
 
 
 def make_task(site=0):
@@ -32,7 +33,9 @@ def make_task(site=0):
     return TorchTask(
         name="{{name}}",
         model=build_model,
-        loss=compute_loss,
+        loss=lambda model, batch: compute_losses(model, batch).mean(),
+        # This lets DP-SGD process whole batches. Remove it if your model or loss mixes the examples of a batch.
+        example_losses=compute_losses,
         metrics=PooledMetrics("multiclass", NUM_CLASSES),
         train_data=lambda: load_data(site, "train"),
         test_data=lambda: load_data(site, "test"),

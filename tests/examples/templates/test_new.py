@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 from foedus.errors import ConfigError, StoreError
 from foedus.examples.templates.cli import TEMPLATES, create_project, derive_name, new
+from foedus.planning.tabular.plan import TabularPlan
 
 
 def list_contents(folder):
@@ -89,7 +90,8 @@ def test_readme_trains_the_same_model_in_a_simulation_and_a_local_federation(tmp
     create_project(folder, template)
     if template == "huggingface":
         use_small_model(folder, tmp_path / "model")
-    simulated, local = run_readme(folder)
+    simulated, local, private = run_readme(folder)
+    assert "ε = 7.99" in private
     assert "uses secure aggregation mode 'masks'" in local
     with (folder / "metrics.csv").open() as file:
         rows = list(csv.DictReader(file))
@@ -99,7 +101,27 @@ def test_readme_trains_the_same_model_in_a_simulation_and_a_local_federation(tmp
     assert losses == pytest.approx([float(loss) for loss in re.findall(r"loss ([\d.]+)", simulated)], abs=0.02)
     if template == "torch":
         assert float(rows[-1]["accuracy"]) > 0.85
+        assert float(re.findall(r"accuracy ([\d.]+)", private)[-1]) > 0.85
     assert list((folder / "exported").glob("*.safetensors"))
+
+
+@pytest.mark.slow
+def test_private_plan_runs_in_a_local_federation(tmp_path):
+    create_project(tmp_path, "torch")
+    command = [sys.executable, "train.py", "local", "--plan", "private_plan.toml"]
+    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert float(re.findall(r"accuracy ([\d.]+)", ran.stdout)[-1]) > 0.85
+    assert ran.stdout.count("ε = 7.99") == 2  # for the training and the held-out examples
+    assert (tmp_path / "model.safetensors").exists()
+
+
+def test_tabular_plan_is_the_same_with_automatic_settings_stated(tmp_path):
+    create_project(tmp_path, "tabular")
+    values = tomllib.loads((tmp_path / "plan.toml").read_text())
+    stated = TabularPlan.model_validate(values)
+    assert values["privacy"].pop("tune") == "auto"
+    assert stated == TabularPlan.model_validate(values)
 
 
 @pytest.mark.slow
