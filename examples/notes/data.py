@@ -17,29 +17,29 @@ Dialogue = dict[str, str]
 
 TEXT, LABEL = "dialogue", "section_header"
 MAX_BYTES = 16 << 20
-# The dataset's labels, in the order of the model's outputs, and their meanings.
-SECTIONS = {
-    "ALLERGY": "allergies",
-    "ASSESSMENT": "assessment",
-    "CC": "chief complaint",
-    "DIAGNOSIS": "diagnosis",
-    "DISPOSITION": "disposition",
-    "EDCOURSE": "emergency department course",
-    "EXAM": "physical exam",
-    "FAM/SOCHX": "family and social history",
-    "GENHX": "history of present illness",
-    "GYNHX": "gynecologic history",
-    "IMAGING": "imaging",
-    "IMMUNIZATIONS": "immunizations",
-    "LABS": "lab results",
-    "MEDICATIONS": "medications",
-    "OTHER_HISTORY": "other history",
-    "PASTMEDICALHX": "past medical history",
-    "PASTSURGICAL": "past surgeries",
-    "PLAN": "plan",
-    "PROCEDURES": "procedures",
-    "ROS": "review of systems",
-}
+# The dataset's labels, in the order of the model's outputs.
+SECTIONS = (
+    "ALLERGY",
+    "ASSESSMENT",
+    "CC",  # chief complaint
+    "DIAGNOSIS",
+    "DISPOSITION",
+    "EDCOURSE",  # emergency department course
+    "EXAM",  # physical exam
+    "FAM/SOCHX",  # family and social history
+    "GENHX",  # history of present illness
+    "GYNHX",  # gynecologic history
+    "IMAGING",
+    "IMMUNIZATIONS",
+    "LABS",  # lab results
+    "MEDICATIONS",
+    "OTHER_HISTORY",
+    "PASTMEDICALHX",  # past medical history
+    "PASTSURGICAL",  # past surgeries
+    "PLAN",
+    "PROCEDURES",
+    "ROS",  # review of systems
+)
 
 _DELIMITERS = ",;\t|"
 _MAX_TITLE_LINES = 20  # lines above the header

@@ -8,6 +8,7 @@ import itertools
 import json
 import os
 import time
+import tomllib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
@@ -26,7 +27,7 @@ from ...client_sdk.ledger.balance import compute_guarantee, list_uses
 from ...client_sdk.policy import Policy
 from ...client_sdk.rounds.budget import open_ledger
 from ...client_sdk.training.conversion import load_model
-from ...core.configuration import load
+from ...core.configuration import load, validate
 from ...core.files import private_folder, write
 from ...core.output import table
 from ...errors import ConfigError
@@ -39,7 +40,7 @@ from ..heart.protection import describe_protection
 from .adapter import export_adapter, measure_accuracy, measure_adapter
 from .data import LABEL, Dialogue, read_dialogues, write_dialogues
 from .download import download_files, find_files
-from .task import ATTACK_SCALE, MODEL, initial_model, task_for
+from .task import ATTACK_SCALE, MODEL, task_for
 
 if TYPE_CHECKING:
     from ..dashboard import DemoDashboard
@@ -81,8 +82,7 @@ def run(
     training, *test_sets = map(read_dialogues, find_files(data) if data else download_files())
     test = list(itertools.chain(*test_sets))
     model = str(Path(model).resolve()) if model and Path(model).is_dir() else model or MODEL
-    plan = load(Plan, Path(__file__).with_name("plan.toml"))
-    plan = plan.model_copy(update={"rounds": rounds or plan.rounds})
+    plan = _load_plan(rounds)
     # transformers would report the new head as missing from the checkpoint.
     transformers.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
@@ -92,7 +92,7 @@ def run(
         files = _divide(training, private_folder(folder / "data"), plan.seed)
         with console.status(f"loading {model}"):
             task: Any = task_for(data=str(files[ATTACKER]), model=model)
-            initial, module = initial_model(task), task.fresh()
+            initial, module = task.initial(plan.seed), task.fresh()
             load_model(module, initial)
             before = measure_accuracy(module, task.collate.tokenizer, test)
         with console.status("starting a server and five sites"):
@@ -104,6 +104,9 @@ def run(
         if dashboard:
             dashboard.show(federation, id)
         finished = asyncio.run(watch(federation.operator, id, RunDisplay(plan.rounds, NAMES, "site"), console))
+        for notice in finished.notices:
+            if notice.code.startswith("algorithm_"):  # the chosen settings, and any warning about them
+                console.print(notice.text, soft_wrap=True, markup=False)
         homes = {site: SiteHome(folder / site) for site in HOSPITALS}
         spent = {site: _read_epsilon(home) for site, home in homes.items()}
         sent_bytes = _read_sent_bytes(federation)
@@ -137,6 +140,12 @@ def run(
     print(_format_result(result, len(test)))
     if json_file:
         write(json_file, json.dumps(result, indent=2) + "\n")
+
+
+def _load_plan(rounds: int | None) -> Plan:
+    """Load the plan, and spread its steps over ``rounds``. It needs two at least, because the first does not train."""
+    values = tomllib.loads(Path(__file__).with_name("plan.toml").read_text())
+    return validate(Plan, values | {"rounds": max(2, rounds or values["rounds"])}, "the demo's plan")
 
 
 def _choose_adapter_folder() -> Path:

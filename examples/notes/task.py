@@ -16,29 +16,30 @@ from ...core.extras import explain_imports
 
 with explain_imports():
     import peft
-    import torch
     import transformers
     from torch import nn
 
 from ...client_sdk.tasks.huggingface.task import huggingface_task
 from ...client_sdk.tasks.torch_task import TorchTask
-from ...client_sdk.training.conversion import module_to_model
 from ...errors import ConfigError
-from ...models.modelfile import Model
 from ...simulations.attacks import Attack, Malicious
 from ...simulations.attacks.ipm import sign_flip
 from .data import LABEL, SECTIONS, TEXT, read_dialogues
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
-MAX_LENGTH = 64  # tokens; a dialogue's opening usually shows its topic
-ADAPTED_LAYERS = 2  # the last ones, so that the backward pass is short
-HEAD_SCALE = 3.0  # norm of each class's initial weights
+MAX_LENGTH = 32  # tokens; a dialogue's opening usually shows its topic
 ATTACK_SCALE = 10.0  # enough to reverse the plain mean of five updates
 
 
-def task_for(*, data: str, model: str = MODEL) -> TorchTask:
-    """Create a site's task from its CSV file. ``model`` is the name or folder of a BERT model."""
-    num_layers = _read_config(model).num_hidden_layers
+def task_for(*, data: str, model: str = MODEL, lora: bool = True) -> TorchTask:
+    """Create a site's task from its CSV file.
+
+    Args:
+        data: The path of the file.
+        model: The name or folder of a BERT model.
+        lora: Adapt the last layer with LoRA. Otherwise only the classification head is trained.
+    """
+    last_layer = _read_config(model).num_hidden_layers - 1  # adapting no other keeps the backward pass short
     task = huggingface_task(
         name="notes",
         model=model,
@@ -50,50 +51,43 @@ def task_for(*, data: str, model: str = MODEL) -> TorchTask:
         max_length=MAX_LENGTH,
         peft_config=peft.LoraConfig(
             r=8,
-            lora_alpha=1,  # the adapters share the head's large learning rate and its clip norm
+            lora_alpha=16,
             target_modules=["query", "value"],
-            layers_to_transform=list(range(num_layers))[-ADAPTED_LAYERS:],
+            layers_to_transform=[last_layer],
             modules_to_save=["pooler"],
         ),
         frozen_a=True,
         model_options={"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0},
         independent_examples=True,
     )
-    return replace(task, model=lambda: _bypass_pooler(task.model()))
+
+    def build() -> Any:
+        module: Any = task.model()
+        _bypass_pooler(module.bert)
+        _skip_unused_tokens(module.bert)
+        if not lora:
+            module.bert.requires_grad_(False)
+        return module
+
+    return replace(task, model=build)
 
 
-def attacker_for(*, data: str, model: str = MODEL) -> Malicious:
+def attacker_for(*, data: str, model: str = MODEL, lora: bool = True) -> Malicious:
     """Create a Byzantine site's task, which sends its honest update multiplied by ``-ATTACK_SCALE``."""
-    return Malicious(task_for(data=data, model=model), Attack(lambda known: ATTACK_SCALE * sign_flip(known)))
+    return Malicious(task_for(data=data, model=model, lora=lora), Attack(lambda known: ATTACK_SCALE * sign_flip(known)))
 
 
-def initial_model(task: Any) -> Model:
-    """Return the model from which a run of ``task_for`` starts. It depends on the section titles, not on any dialogue.
-
-    The mean embedding of the titles is subtracted from every dialogue's. Otherwise the part that all embeddings share
-    would take up most of each clipped gradient. Each class's weights start in the direction of its title.
-    """
-    module = task.fresh().eval()
-    titles = [f"Doctor: {title}? Patient:" for title in SECTIONS.values()]
-    with torch.no_grad():
-        inputs = task.collate.tokenizer(titles, padding=True, return_tensors="pt")
-        titles_CW = module.bert(**inputs).last_hidden_state[:, 0]
-        mean_W = titles_CW.mean(0)
-        _saved(module.bert.pooler).dense.bias.copy_(-mean_W)
-        _saved(module.classifier).weight.copy_(HEAD_SCALE * nn.functional.normalize(titles_CW - mean_W))
-    return module_to_model(module, task.layout())
-
-
-def _bypass_pooler(model: Any) -> Any:
+def _bypass_pooler(bert: Any) -> None:
     """Freeze the adapter's copy of BERT's pooler as the identity: a sentence encoder never trains that layer."""
-    pooler = _saved(model.bert.pooler).requires_grad_(False)
-    nn.init.eye_(pooler.dense.weight)
-    return model
+    dense = bert.pooler.modules_to_save["default"].dense.requires_grad_(False)
+    nn.init.eye_(dense.weight)
+    nn.init.zeros_(dense.bias)
 
 
-def _saved(wrapper: Any) -> Any:
-    """Return the copy of a module that peft uses and saves with the adapter."""
-    return wrapper.modules_to_save["default"]
+def _skip_unused_tokens(bert: Any) -> None:
+    """Finish the last layer for the first token alone. The head reads no other, so this only saves time."""
+    after_attention = bert.encoder.layer[-1].attention.output
+    after_attention.register_forward_pre_hook(lambda _, inputs: tuple(states[:, :1] for states in inputs))
 
 
 def _read_config(model: str) -> Any:

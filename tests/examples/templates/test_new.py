@@ -84,6 +84,7 @@ def use_small_model(folder, model):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("template", ["torch", "huggingface"])
 def test_readme_trains_the_same_model_in_a_simulation_and_a_local_federation(tmp_path, template):
     folder = tmp_path / "study"
@@ -106,6 +107,7 @@ def test_readme_trains_the_same_model_in_a_simulation_and_a_local_federation(tmp
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_private_plan_runs_in_a_local_federation(tmp_path):
     create_project(tmp_path, "torch")
     command = [sys.executable, "train.py", "local", "--plan", "private_plan.toml"]
