@@ -79,7 +79,7 @@ def encode_record(structure: Structure, record: RecordGradient, *, initial: bool
     error, loss, body = record.norms.get("bias", 1.0), abs(record.loss), record.norms.get("body", 0.0)
     with np.errstate(all="ignore"):
         norms = {"body": np.divide(body, error), "head": np.divide(record.norms.get("head", 0.0), error)}
-        if first in record.errors:
+        if first is not None and first in record.errors:
             norms["first"] = np.divide(body, record.errors[first])
         shifts = {layer: one_I / norms["head" if layer == head else "first"] for layer, one_I in record.inputs.items()}
     if head is not None and loss > 0 and 0.9 < error / -math.expm1(-loss) < 1.45:

@@ -122,7 +122,8 @@ def _list_types(example: Any) -> Hashable:
         return tuple(map(_list_types, example))
     if isinstance(example, Mapping):
         return tuple((key, _list_types(value)) for key, value in example.items())
-    return getattr(example, "dtype", type(example))
+    kind: object = getattr(example, "dtype", type(example))
+    return kind
 
 
 def _is_stacking(collate: Collate) -> bool:

@@ -163,7 +163,7 @@ class PooledMetrics:
         else:
             odds_NC = _compare_to_rest(scores_NC) if self.scores == "logits" else self._to_log_odds(scores_NC)
         # A NaN counts as the worst prediction. Leaving it out would reward a model for failing on hard examples.
-        invalid_N = np.isnan(odds_NC).any(axis=1)
+        invalid_N = np.asarray(np.isnan(odds_NC).any(axis=1))
         predicted_N = scores_NC.argmax(axis=1) if chosen_N1 is None else chosen_N1[:, 0].astype(np.int64)
         predicted_N = np.where(invalid_N, (labels_N + 1) % number, predicted_N)
         correct_N = predicted_N == labels_N

@@ -119,7 +119,7 @@ class CountedMetrics(dict[str, float]):
     def __or__(self, other: Any) -> CountedMetrics:
         return self.with_values({**self, **other})
 
-    def __ror__(self, other: Any) -> CountedMetrics:
+    def __ror__(self, other: Any) -> CountedMetrics:  # type: ignore[override]
         return self.with_values({**other, **self})
 
 

@@ -58,7 +58,8 @@ def render(run: Mapping[str, Any]) -> str:
     series = {"Evaluation": evaluation, "Training": _collect_series(rounds, "training_metrics", metric)}
     spending, uncounted = list_spending(plan, run.get("privacy_by_site", {})), _group_uncounted(rounds)
     finished = [round["finished"] for round in rounds if round["finished"]]
-    last = next((round for round in reversed(rounds) if round["evaluation_metrics"]), {"evaluation_metrics": {}})
+    evaluated = [round for round in rounds if round["evaluation_metrics"]]
+    last = evaluated[-1] if evaluated else {"evaluation_metrics": {}}
     return environment.get_template("report.html").render(
         run=run,
         outcome=_describe_outcome(run, evaluation.get(metric, ())),

@@ -112,7 +112,8 @@ class TaskExecutor:
             layout = None if lacking else layout
             sum_K = np.zeros(1, np.int64)
             for site, count, values in reports:
-                sum_K = sum_K + encode_metrics(count, values, names, layout and Counts.from_text(counts[site]))
+                own = None if layout is None else Counts.from_text(counts[site])
+                sum_K = sum_K + encode_metrics(count, values, names, own)
             outcome = combine_sum(plan, number, sum_K, models, layout, lacking)
         else:
             outcome = combine_reports(plan, number, reports, counts)

@@ -29,6 +29,7 @@ from foedus.privacy.analytics.answer import Answers
 from foedus.privacy.analytics.counters import decode, encode
 from hypothesis import given
 from hypothesis import strategies as st
+from sklearn.metrics import roc_auc_score
 from sklearn.model_selection import train_test_split
 
 
@@ -100,12 +101,17 @@ def test_the_tasks_of_all_hospitals_share_one_model() -> None:
 
 
 def test_a_hospital_measures_itself_and_leaves_out_an_auc_it_has_not() -> None:
-    def measured(hospital: str):
+    def train(hospital: str):
         task = task_for(hospital=hospital)
         job = TrainingJob(run="r", round=1, site=hospital, training=heart_plan().training, seed=0)
-        return task.evaluate(task.train(task.initial(0), job).model)
+        return task.train(task.initial(0), job).model
 
-    assert 0.8 < measured("cleveland").metrics["auc"] < 1
+    def measured(hospital: str):
+        return task_for(hospital=hospital).evaluate(train(hospital))
+
+    test = split_patients("cleveland", 0)[1]
+    expected = roc_auc_score(test.disease_N, test.features_NF @ train("cleveland").arrays()["linear.weight"].ravel())
+    assert measured("cleveland").metrics["auc"] == pytest.approx(expected, abs=0.002)
     assert measured("cleveland").num_examples == len(split_patients("cleveland", 0)[1])
     assert np.isnan(measured("switzerland").metrics["auc"])
 

@@ -40,13 +40,13 @@ class Mutation:
 
 MUTATIONS = {
     "statistics-without-noise": Mutation(
-        "tuning.measurement.measure",
+        "measurement.measure",
         "test_statistics_have_the_noise_that_was_charged",
         "deviation(event.noise_multiplier, 1.0, len(sum_S))",
         "deviation(event.noise_multiplier, 0.5, len(sum_S))",
     ),
     "unclipped-statistics": Mutation(
-        "tuning.statistics._clip", "test_no_record_has_statistics_longer_than_one", "max(1.0, norm)", "1.0"
+        "statistics._clip", "test_no_record_has_statistics_longer_than_one", "max(1.0, norm)", "1.0"
     ),
     "uncharged-statistics": Mutation(
         "calibrate_tuned", "test_all_rounds_together_spend_the_target_epsilon", "measurements.get(round)", "None"
@@ -189,7 +189,7 @@ MUTATIONS = {
     "no-distributed-noise": Mutation("noise.add_noise", "test_a_mean_under_masks_has_the_noise_that_the_plan_says"),
     "no-charge": Mutation("PrivacyBudgets.charge", "test_what_was_done_for_one_federation_counts_for_another"),
     "no-charge-before-training": Mutation(
-        "JobExecutor._train",
+        "JobExecutor._charge",
         "test_in_an_asynchronous_run_each_training_is_charged_whenever_its_update_comes",
         "self.accounts.charge_training",
         "lambda *_: None",

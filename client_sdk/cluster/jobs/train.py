@@ -180,7 +180,7 @@ def _load_model(
             if rank.local.job.privacy is None or not isinstance(examples, Batches):
                 raise
         # Under DP-SGD one faulty record must not fail the job, so the last examples get a trial too.
-        backwards = Subset(examples.examples, range(len(examples.examples))[::-1])  # type: ignore[arg-type]
+        backwards: Subset[object] = Subset(examples.examples, range(len(examples.examples))[::-1])  # type: ignore[arg-type]
         last = load_sample_batch(task, replace(examples, examples=backwards), TRIAL_EXAMPLES)
         return find_tp_config(task, blocks, last, mesh.axis("tp"))
 

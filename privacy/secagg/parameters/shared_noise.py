@@ -98,7 +98,7 @@ def compute_scale(session: SessionDescriptor, clipped: ClippedSum) -> float:
             f"noise_multiplier {multiplier:g} is too small for shared noise: the sum could overflow",
             hint="raise privacy.noise_multiplier",
         )
-    return sensitivity - rounding
+    return float(sensitivity - rounding)
 
 
 def encode_clipped_sum(session: SessionDescriptor, clipped: ClippedSum, seed: Secret) -> Words:

@@ -37,7 +37,7 @@ def combine_reports(
     """Combine the sites' own metrics and their encoded ``counts``. A notice names absent ``expected`` metrics."""
     pooling = pool_reports(plan, reports, counts)
     averages = aggregate_metrics(plan, [(count, values) for _, count, values in reports])
-    metrics = clamp_metrics(averages, plan.evaluation) | pooling.metrics
+    metrics = clamp_metrics(averages, plan.evaluation) | dict(pooling.metrics)
     score = score_reports(plan, round, metrics, reports)
     if plan.evaluation.metric in pooling.metrics:  # it also covers the sites with one class, which have no value
         score = replace(score, sites=pooling.sites, from_counts=True)
@@ -67,7 +67,7 @@ def combine_sum(
     pooling = Pooling(notices=(warn_of_lacking(plan, lacking),) if lacking else ())
     if counts is not None:
         pooling = pool_sum(plan, counts, len(sites))
-    metrics = clamp_metrics(decode_metrics(means_K, names), plan.evaluation) | pooling.metrics
+    metrics = clamp_metrics(decode_metrics(means_K, names), plan.evaluation) | dict(pooling.metrics)
     sizes = {name: size for name, size in decode_counts(means_K, names).items() if name not in pooling.metrics}
     sizes |= {name: max(sizes.values(), default=1) for name in names if name in pooling.metrics}
     score = replace(
