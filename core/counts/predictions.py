@@ -116,7 +116,7 @@ class CountedMetrics(dict[str, float]):
             self._encoded[layout] = Counts(layout, self.count(layout)).to_text()
         return self._encoded[layout]
 
-    def __or__(self, other: Any) -> CountedMetrics:
+    def __or__(self, other: Any) -> CountedMetrics:  # type: ignore[override]
         return self.with_values({**self, **other})
 
     def __ror__(self, other: Any) -> CountedMetrics:  # type: ignore[override]
