@@ -199,7 +199,7 @@ TRAINING = common_pb2.Work(run="r", round=1, phase=common_pb2.PHASE_TRAIN)
             session_pb2.ServerMessage(
                 secure=session_pb2.SecureMessage(work=QUESTION, words=bytes(bounds.MAX_WORDS_BYTES + 1))
             ),
-            "the masked vector of a query has 1048577 bytes",
+            "the masked vector of a query has 4194305 bytes",
         ),
     ],
 )

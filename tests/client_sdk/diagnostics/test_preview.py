@@ -197,7 +197,8 @@ def train(""",
     shown = preview(home, "toy", tmp_path / "out", model=None, plan=plan)
     charge = shown["charge"]
     assert charge["epsilon"] == charge["epsilon_after"] == pytest.approx(0.7945, abs=1e-4)
-    assert set(shown["privacy_report"]) == {field.name for field in fields(PrivacyReport)}
+    only_with_shared_noise = {"colluders", "unmasked_epsilon"}
+    assert set(shown["privacy_report"]) == {field.name for field in fields(PrivacyReport)} - only_with_shared_noise
     assert shown["privacy_report"]["training_epsilon"] == charge["epsilon"]
     assert "neighbours: add or remove one" in charge["says"]
     assert shown["upload"]["metrics"] == {}
