@@ -43,7 +43,7 @@ def simulate_halving(evaluation, **plan):
 def test_simulation_runs_until_the_error_falls_to_the_target(plan):
     history = simulate_halving({"metric": "rmse", "target": 0.1}, **plan)
     assert history.curve("rmse")[-1] == (4, pytest.approx(0.0625))
-    (notice,) = history.notices
+    (notice,) = [notice for notice in history.notices if notice.code != "metrics_averaged"]
     assert (notice.level, "lower is better" in notice.text) == ("info", True)
 
 
