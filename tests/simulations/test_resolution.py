@@ -55,7 +55,7 @@ def list_codes(history):
         {"privacy": FAINT_NOISE | {"clip_norm": 1.0}},
         {"secure": {"clip_norm": 1.0}} | ASYNCHRONOUS,
         {"secure": {"clip_norm": 1.0}, "coordinator": "gossip", "gossip": {"topology": "leader"}},
-        {"protection": "masks", "aggregator": {"clip_norm": 1.0}},
+        pytest.param({"protection": "masks", "aggregator": {"clip_norm": 1.0}}, marks=slow),
         pytest.param({"protection": "masks", "secure": {"clip_norm": 1.0}}, marks=slow),
         pytest.param({"protection": "masks", "privacy": FAINT_NOISE | {"clip_norm": 1.0}}, marks=slow),
     ],
