@@ -33,11 +33,12 @@ pytestmark = pytest.mark.slow
 
 @asynccontextmanager
 async def federation(folder, budget="8", bystanders=0):
+    shares = (0.05, 0.1, 0.15, 0.2, 0.5) if budget == "none" else (0.05, 0.25, 0.7)  # only a budget allows three sites
     async with loopback(folder) as local:
         key = Ed25519PrivateKey.generate()
-        homes = [await enrolled(local, key, f"site-{index}", 0.0) for index in range(3 + bystanders)]
+        homes = [await enrolled(local, key, f"site-{index}", 0.0) for index in range(len(shares) + bystanders)]
         sign_roster(local, key)
-        for home, file in zip(homes, write_sites(folder, make_patients(3000)), strict=False):
+        for home, file in zip(homes, write_sites(folder, make_patients(3000), shares), strict=False):
             options = ["--columns", ",".join([*FEATURES, "cost", "outcome"]), "--max-epsilon", budget]
             added = CliRunner().invoke(root, ["site", "data", "add", str(file), "--home", str(home.path), *options])
             assert added.exit_code == 0, added.output
@@ -132,7 +133,7 @@ async def test_second_plan_fits_the_budget_after_rows_are_added(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("protection", "min_sites", "reason"), [("none", 3, "evaluation.protection"), ("masks", 4, "tables need 4")]
+    ("protection", "min_sites", "reason"), [("none", 3, "evaluation.protection"), ("masks", 6, "tables need 6")]
 )
 async def test_metrics_obey_the_consent(tmp_path, monkeypatch, protection, min_sites, reason):
     """A plan that evaluates without masks, and a minimum of sites that only the metrics miss."""
