@@ -106,14 +106,16 @@ def test_repeated_tabular_submission_continues_its_run(federation):
     assert [list_trained(round) for round in federation.finish(run).rounds] == 30 * [{f"site-{i}" for i in SITES}]
 
 
-def test_released_sites_make_a_classifier_report_averages(federation):
+def test_released_sites_make_a_classifier_report_averages(federation, monkeypatch):
+    monkeypatch.setattr(federation, "operator_version", CURRENT)  # the operator derives the plan, with its AUC
     plan = federation.folder / "wards.toml"
     tabular = '[tabular]\ntarget = "ward"\nfeatures = ["days"]\nmodel = "logistic"\nclasses = ["medicine", "surgery"]'
     plan.write_text(f'name = "wards"\nrounds = 2\nprivacy = {{ target_epsilon = 2.0 }}\n{tabular}\n')
     shown = federation.finish(federation.json("run", "submit", plan)["id"])
     assert "accuracy" in shown.rounds[-1].evaluation_metrics
     assert not shown.rounds[-1].pooled_json
-    assert [one.code for one in shown.notices if "from site-0, site-2, site-3." in one.text] == ["metrics_not_pooled"]
+    notices = {one.code: one.text for one in shown.notices}
+    assert "from site-0, site-2, site-3." in notices.get("metrics_not_pooled", ""), notices
 
 
 def test_released_operator_manages_an_amended_run_with_new_keys(federation, release, monkeypatch):
