@@ -83,6 +83,8 @@ def describe_tuning(plan: Plan) -> Iterator[Notice]:
         sentences.append("A model whose hidden layers train from scratch takes more.")
     if privacy.tunes("batch_size"):
         sentences.append("Each site derives its batch size from its number of records.")
+    if privacy.tunes("learning_rate") and not plan.shares_noise:
+        sentences.append("Sites train with plain SGD, also if their task has its own optimizer.")
     if chosen := [key.replace("_", " ") for key in ("clip_norm", "learning_rate") if privacy.tunes(key)]:
         sentences.append(f"The run shows the {' and the '.join(chosen)} once they are estimated.")
     yield Notice("dp_sgd_tuning", " ".join(sentences), "info")

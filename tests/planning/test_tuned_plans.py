@@ -102,3 +102,9 @@ def test_noise_that_drowns_the_gradients_gets_a_warning():
 
 def test_a_small_batch_that_overrides_the_tuning_gets_a_warning():
     assert "dp_sgd_untuned" in list_codes(make_plan(training={"epochs": 1, "batch_size": 8, "learning_rate": 0.1}))
+
+
+@pytest.mark.parametrize(("training", "is_replaced"), [({}, True), ({"learning_rate": 1.0}, False)])
+def test_the_run_says_when_it_replaces_the_optimizer_of_a_task(training, is_replaced):
+    notices = resolve(make_plan(training=training), 5).notices
+    assert any("has its own optimizer" in notice.text for notice in notices) == is_replaced
