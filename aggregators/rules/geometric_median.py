@@ -9,7 +9,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -17,9 +17,10 @@ import numpy.typing as npt
 from ...errors import ConfigError
 from ..decision import Decision, decide_weighted_sum
 from ..geometry import MAX_DISTANCE_RATIO, Geometry, clip_to_radius
-from ..protocols import Reference, require_count, require_positive, require_sites
+from ..protocols import Reference, require_count, require_sites
 
 _MAX_PERIOD = 16  # longest cycle of iterates to detect
+_AUTO_SMOOTHING = 0.45  # chosen on a validation split: less loses a rare class, more helps an attacker among four sites
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,17 +35,22 @@ class GeometricMedian:
     treats updates beyond 1e5 s as being at that distance. If s = 0, the ball's centre is the median.
 
     Byzantine sites must hold less than half of the weight. They can still cause a bounded shift that grows with the
-    spread of the honest updates, so use nearest-neighbour mixing on non-IID data.
+    spread of the honest updates.
+
+    With ``smoothing="auto"``, ν = 0.45 s √((n - f) / f). Updates within ν of the result get equal weights, so an honest
+    site with unusual data keeps its influence, and a more distant update counts as if it were clipped to ν. The radius
+    grows with n / f as that of centered clipping does (Karimireddy, He & Jaggi 2021), because each attacker then has
+    less weight.
 
     Attributes:
         f: Number of Byzantine sites to tolerate. If None, any number of sites is accepted.
         iterations: Number of Weiszfeld steps.
-        smoothing: ν / s, from 1e-12 to 1. It is relative, so that the result scales with the updates.
+        smoothing: ν / s, from 1e-12 to 1, or "auto". It is relative, so that the result scales with the updates.
     """
 
     f: int | None = None
     iterations: int = 100
-    smoothing: float = 1e-6
+    smoothing: float | Literal["auto"] = 1e-6
     weighable: ClassVar[bool] = True
     reference: ClassVar[Reference] = "none"
 
@@ -52,9 +58,9 @@ class GeometricMedian:
         if self.f is not None:
             require_count("f", self.f)
         require_count("iterations", self.iterations, at_least=1)
-        require_positive("smoothing", self.smoothing)
-        if not 1e-12 <= self.smoothing <= 1:
-            raise ConfigError(f"smoothing is {self.smoothing!r}, expected a number from 1e-12 to 1")
+        is_number = isinstance(self.smoothing, int | float) and not isinstance(self.smoothing, bool)
+        if self.smoothing != "auto" and not (is_number and 1e-12 <= self.smoothing <= 1):
+            raise ConfigError(f'smoothing is {self.smoothing!r}, expected a number from 1e-12 to 1, or "auto"')
 
     def require(self, n: int) -> None:
         """Raise ``TooFewUpdates`` unless n > 2f."""
@@ -63,8 +69,11 @@ class GeometricMedian:
 
     def judge(self, geometry: Geometry, shares_N: npt.NDArray[np.float64]) -> Decision:
         """Compute the weights of the updates in the geometric median."""
-        self.require(geometry.num_updates)
-        squared_NN = geometry.squared_NN
+        return self.weigh(geometry.squared_NN, shares_N)
+
+    def weigh(self, squared_NN: npt.NDArray[np.float64], shares_N: npt.NDArray[np.float64]) -> Decision:
+        """Compute the weights from the squared distances between the updates, and input weights that sum to 1."""
+        self.require(len(squared_NN))
         centre, scale = _find_majority_ball(squared_NN, shares_N)
         from_centre_N = np.sqrt(squared_NN[centre])
         weights_N = np.zeros_like(shares_N)
@@ -74,14 +83,22 @@ class GeometricMedian:
         points = clip_to_radius(squared_NN, centre, MAX_DISTANCE_RATIO * scale)
         clipped_N = shares_N * np.minimum(1, scale / np.maximum(from_centre_N, scale))
         weights_N = clipped_N + (1 - clipped_N.sum()) * weights_N
+        radius = self.relative_radius(len(squared_NN)) * scale
 
         def step(current_N: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
-            return weiszfeld_step(np.sqrt(points.squared_distances(current_N)), shares_N, self.smoothing * scale)
+            return weiszfeld_step(np.sqrt(points.squared_distances(current_N)), shares_N, radius)
 
         weights_N = _iterate(step, weights_N, self.iterations)
         distances_N = np.sqrt(points.squared_distances(weights_N))
         scores_N = np.where(points.factors_P < 1, from_centre_N, distances_N)
         return decide_weighted_sum(points.to_original_weights(weights_N), scores_N)
+
+    def relative_radius(self, n: int) -> float:
+        """Return ν / s for n updates. If ``f`` is None, "auto" assumes the largest minority."""
+        if self.smoothing != "auto":
+            return self.smoothing
+        f = max(1, (n - 1) // 2 if self.f is None else self.f)
+        return _AUTO_SMOOTHING * math.sqrt(max(n - f, 1) / f)
 
 
 def weiszfeld_step(

@@ -121,7 +121,7 @@ def test_updates_of_which_no_majority_lies_together_have_no_median_but_one_of_th
 
 
 def test_bad_parameters_are_refused() -> None:
-    for smoothing in (0.0, -1.0, 2.0, float("nan")):
+    for smoothing in (0.0, -1.0, 2.0, float("nan"), "automatic", True):
         with pytest.raises(ConfigError, match="smoothing is"):
             GeometricMedian(smoothing=smoothing)
     with pytest.raises(ConfigError, match="iterations is 0"):
@@ -141,3 +141,25 @@ def test_skipping_repeated_iterates_gives_the_bits_of_all_steps(seed: int, monke
     skipping = weights()
     monkeypatch.setattr("foedus.aggregators.rules.geometric_median._MAX_PERIOD", 0)
     assert skipping == weights()
+
+
+@pytest.mark.parametrize("n", [4, 5, 7, 10])
+def test_auto_smoothing_averages_similar_updates_equally(n: int) -> None:
+    updates_ND = np.random.default_rng(n).standard_normal((n, 500))
+    decision = GeometricMedian(1, smoothing="auto").weigh(geometry(updates_ND).squared_NN, uniform(n))
+    np.testing.assert_allclose(decision.weights_N, uniform(n))
+
+
+@pytest.mark.parametrize("n", [4, 5, 7, 10])
+@pytest.mark.parametrize("scale", [10.0, 1e4, 1e20])
+def test_auto_smoothing_clips_an_outlier_to_its_radius(n: int, scale: float) -> None:
+    updates_ND = np.random.default_rng(n).standard_normal((n, 500))
+    updates_ND[0] *= scale
+    distances_NN = np.linalg.norm(updates_ND[:, None] - updates_ND, axis=2)
+    radius = 0.45 * (n - 1) ** 0.5 * np.sort(distances_NN, axis=1)[:, n // 2].min()
+    expected_D = np.median(updates_ND, axis=0)
+    for _ in range(200):  # centered clipping has the same fixed point
+        offsets_ND = updates_ND - expected_D
+        expected_D += (offsets_ND * np.minimum(1, radius / np.linalg.norm(offsets_ND, axis=1))[:, None]).mean(axis=0)
+    found_D = _found(updates_ND, uniform(n), GeometricMedian(1, smoothing="auto"))
+    assert np.linalg.norm(found_D - expected_D) < 0.02 * radius
