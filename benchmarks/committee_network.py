@@ -15,7 +15,6 @@ import os
 import platform
 import statistics
 import tempfile
-import urllib.request
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +24,7 @@ from foedus.privacy.peers.records import SERVER_NAME
 from foedus.simulations.local import LocalFederation
 from support.delay_proxy import delay_proxy
 from support.report import make_parser, make_row, print_json, table
-from support.rounds import TASK, status_mb
+from support.rounds import TASK, count_received_bytes, status_mb
 
 TIMEOUT_SECONDS = 3600.0
 
@@ -67,18 +66,9 @@ def measure(options: argparse.Namespace, round_trip_ms: float) -> dict[str, Any]
             "seconds": statistics.median(seconds[1:] or seconds),  # the first round includes connecting
             "peak_mb": max(peaks[name] for name in members if name != SERVER_NAME),
             "server_peak_mb": peaks["server"],
-            "relayed_mb": _read_relayed_bytes(federation) / options.rounds / 1e6,
+            "relayed_mb": count_received_bytes(federation, "committee") / options.rounds / 1e6,
             "jobs": federation.log(members[0]).count("committee_job_computed"),
         }
-
-
-def _read_relayed_bytes(federation: LocalFederation) -> float:
-    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with direct.open(f"http://127.0.0.1:{federation.web_port}/metrics") as page:
-        lines = page.read().decode().splitlines()
-    return sum(
-        float(line.split()[1]) for line in lines if line.startswith('foedus_committee_bytes_total{direction="up"')
-    )
 
 
 def main() -> None:

@@ -1,14 +1,13 @@
-"""Benchmark secure aggregation: site and server CPU time, upload size and whole rounds.
+"""Benchmark secure aggregation: the CPU time of each step, and upload sizes. secure_rounds.py times whole rounds.
 
-    python benchmarks/secure.py [--n 20] [--d 1e6] [--rounds 4] [--only masks|committee] [--json]
+    python benchmarks/secure.py [--n 20] [--d 1e6] [--only masks|committee] [--json]
 
 Steps are timed in median CPU seconds, interleaved with Flower's SecAgg+ primitives and with these baselines:
 
 - masks: expand and add the same number of AES-256-CTR keystreams;
 - masked upload: also draw the rounding randomness and hash the vector once;
 - server sum: also read every masked vector; for selected updates, remove one mask from each;
-- upload size: a plain float32 update;
-- whole rounds: unmasked rounds between real processes, in wall and CPU time.
+- upload size: a plain float32 update.
 
 The "shares" rows secret-share whole updates of the same size with the widest possible packing.
 
@@ -39,7 +38,6 @@ from support.committee import SITES, measure_committee
 from support.flower_secagg import flower_workloads
 from support.processes import run_isolated
 from support.report import make_parser, make_row, print_json
-from support.rounds import RoundTimes, time_foedus_rounds
 from support.secagg_session import (
     Session,
     count_upload_bytes,
@@ -63,9 +61,6 @@ def main() -> None:
     parser.add_argument("--n", type=int, default=20, help="sites for the step timings; at least 6")
     parser.add_argument("--d", type=lambda text: int(float(text)), default=10**6, help="parameters per update")
     parser.add_argument("--repeats", type=int, default=5, help="number of measurements")
-    parser.add_argument("--sites", type=int, default=10, help="sites for the whole rounds")
-    parser.add_argument("--mb", type=float, default=25.0, help="model size in MB for the whole rounds")
-    parser.add_argument("--rounds", type=int, default=5, help="whole rounds per measurement; 0 skips them")
     parser.add_argument("--without-peers", action="store_true", help="skip other libraries")
     parser.add_argument("--only", choices=("masks", "committee"), help="run one part; masks includes shares")
     parser.add_argument("--growth", type=int, nargs="*", default=[7, 20, 100], help="sites for the committee's growth")
@@ -75,7 +70,7 @@ def main() -> None:
     if min(options.growth, default=SITES) < SITES:
         parser.error(f"--growth includes {min(options.growth)}, but Bulyan needs {SITES} or more sites")
     if options.json:
-        names = ("n", "d", "repeats", "sites", "mb", "rounds", "only", "growth")
+        names = ("n", "d", "repeats", "only", "growth")
         print_json("secure", {name: getattr(options, name) for name in names}, machine(), list(_measure(options)))
         return
     for row in _measure(options):
@@ -85,8 +80,6 @@ def main() -> None:
 def _measure(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
     if options.only != "committee":
         yield from run_isolated(measure_steps, options.n, options.d, options.repeats, not options.without_peers)
-        if options.rounds:
-            yield measure_rounds(options.sites, options.mb, options.rounds, options.repeats)
     if options.only != "masks":
         yield from measure_committee(options.d, options.repeats, options.growth)
 
@@ -123,32 +116,12 @@ def measure_steps(n: int, d: int, repeats: int, with_peers: bool) -> Rows:
     return rows
 
 
-def measure_rounds(sites: int, mb: float, rounds: int, repeats: int) -> dict[str, Any]:
-    """Time interleaved masked and plain rounds of a task that only transfers data."""
-    masked: list[RoundTimes] = []
-    plain: list[RoundTimes] = []
-    for _ in range(repeats):
-        masked.append(time_foedus_rounds(sites, mb, rounds, "masks"))
-        plain.append(time_foedus_rounds(sites, mb, rounds))
-    seconds, limit = (statistics.median(run.median for run in runs) for runs in (masked, plain))
-    cpu, limit_cpu = (statistics.median(run.cpu_seconds for run in runs) for runs in (masked, plain))
-    result = make_row(
-        f"a round, {sites} sites, {mb:g} MB", seconds, limit, peak_mb=max(run.peak_mb or 0 for run in masked)
-    )
-    return result | {
-        "cpu_seconds": cpu,
-        "limit_cpu_seconds": limit_cpu,
-        "cpu_ratio_to_limit": cpu / limit_cpu if limit_cpu else None,
-    }
-
-
 def format_row(row: Mapping[str, Any]) -> str:
     """Format a row as text."""
     unit = 1 if (row["seconds"] or 0) > 0.5 else 1000
     figures = (
         ("", row["seconds"], unit, " s" if unit == 1 else " ms"),
         ("ratio to baseline ", row["ratio_to_limit"], 1, ""),
-        ("CPU ratio to baseline ", row.get("cpu_ratio_to_limit"), 1, ""),
         (f"{row['peer']} takes ", row["ratio_to_peer"], 1, " times as long"),
         ("ratio to the plain rule ", row.get("ratio_to_plain"), 1, ""),
         ("with links ", row.get("linked_seconds"), 1, " s"),

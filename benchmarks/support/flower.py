@@ -6,7 +6,6 @@ store cannot deduplicate the replies.
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import os
 import signal
@@ -122,27 +121,100 @@ def main(grid: Grid, context: Context) -> None:
 """
 
 
-def time_flower_rounds(nodes: int, mb: float, rounds: int, timeout: float = 900.0) -> dict[str, Any] | None:
-    """Return seconds per round and the combined peak memory of SuperLink and ServerApp, or None without flwr."""
-    if importlib.util.find_spec("flwr") is None:
-        return None
-    with tempfile.TemporaryDirectory(prefix="foedus-flower-") as name:
-        return _measure(Path(name), nodes, mb, rounds, timeout)
+# SecAgg+ is available only through Flower's older client and strategy interfaces.
+SECAGG_CLIENT = """
+from flwr.client import NumPyClient
+from flwr.client.mod import secaggplus_mod
+from flwr.clientapp import ClientApp
 
 
-def _measure(folder: Path, nodes: int, mb: float, rounds: int, timeout: float) -> dict[str, Any] | None:
+class Echo(NumPyClient):
+    def __init__(self, bump):
+        self.bump = bump
+
+    def fit(self, parameters, config):
+        return [a + self.bump for a in parameters], 10, {}
+
+
+def make_client(context):
+    return Echo((context.node_id % 997) / 997.0).to_client()
+
+
+app = ClientApp(client_fn=make_client, mods=[secaggplus_mod])
+"""
+
+SECAGG_SERVER = """
+import json
+import time
+
+import numpy as np
+from flwr.common import ndarrays_to_parameters
+from flwr.server import LegacyContext, ServerConfig
+from flwr.server.strategy import FedAvg
+from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
+from flwr.serverapp import ServerApp
+
+app = ServerApp()
+
+
+class Counted(FedAvg):
+    summed = 0
+
+    def aggregate_fit(self, server_round, results, failures):
+        self.summed += len(results)
+        return super().aggregate_fit(server_round, results, failures)
+
+
+@app.main()
+def main(grid, context):
+    cfg = context.run_config
+    layers, n, rounds = int(cfg["layers"]), int(cfg["nodes"]), []
+    per = int(cfg["size-mb"] * 1e6 / 4 / layers)
+    rng = np.random.default_rng(0)
+    initial = ndarrays_to_parameters([rng.random(per, dtype=np.float32) for _ in range(layers)])
+    strategy = Counted(fraction_evaluate=0.0, min_fit_clients=n, min_available_clients=n, initial_parameters=initial)
+    secagg = SecAggPlusWorkflow(num_shares=n, reconstruction_threshold=n - 1)
+
+    def fit(grid, context):
+        started = time.perf_counter()
+        secagg(grid, context)
+        rounds.append({"total_s": time.perf_counter() - started})
+
+    DefaultWorkflow(fit)(grid, LegacyContext(context, ServerConfig(num_rounds=int(cfg["rounds"])), strategy))
+    with open(cfg["out"], "w") as f:
+        json.dump({"rounds": rounds, "ok": strategy.summed // len(rounds)}, f)
+"""
+
+
+def time_flower_rounds(
+    nodes: int, mb: float, rounds: int, timeout: float = 900.0, *, secagg: bool = False
+) -> dict[str, Any] | None:
+    """Return seconds per round and the combined peak memory of SuperLink and ServerApp.
+
+    Flower comes from this environment, or else from that of ``make flower``. The result is None if neither has it, or
+    if the run fails. With ``secagg``, the rounds use SecAgg+ and every node shares its keys with all others.
+    """
+    for binaries in (Path(sys.executable).parent, Path(__file__).resolve().parents[2] / ".venv-flower" / "bin"):
+        if (binaries / "flower-superlink").exists():
+            with tempfile.TemporaryDirectory(prefix="foedus-flower-") as name:
+                return _measure(Path(name), binaries, secagg, nodes, mb, rounds, timeout)
+    return None
+
+
+def _measure(
+    folder: Path, binaries: Path, secagg: bool, nodes: int, mb: float, rounds: int, timeout: float
+) -> dict[str, Any] | None:
     app, home, out = folder / "app", folder / "home", folder / "out.json"
     (app / "echoapp").mkdir(parents=True)
     home.mkdir()
     (app / "echoapp" / "__init__.py").write_text("")
-    (app / "echoapp" / "client_app.py").write_text(CLIENT)
-    (app / "echoapp" / "server_app.py").write_text(SERVER)
+    (app / "echoapp" / "client_app.py").write_text(SECAGG_CLIENT if secagg else CLIENT)
+    (app / "echoapp" / "server_app.py").write_text(SECAGG_SERVER if secagg else SERVER)
     (app / "pyproject.toml").write_text(PYPROJECT)
     port = free_port()
     (home / "config.toml").write_text(
         f'[superlink]\ndefault = "b"\n\n[superlink.b]\naddress = "127.0.0.1:{port}"\ninsecure = true\n'
     )
-    binaries = Path(sys.executable).parent
     environment = dict(
         os.environ,
         PATH=f"{binaries}{os.pathsep}{os.environ['PATH']}",
@@ -196,7 +268,7 @@ def _measure(folder: Path, nodes: int, mb: float, rounds: int, timeout: float) -
         finally:
             for process in reversed(processes):
                 _stop(process)
-    if not out.exists():
+    if not out.exists() or json.loads(out.read_text())["ok"] < nodes:
         return None
     seconds = [entry["total_s"] for entry in json.loads(out.read_text())["rounds"]]
     # The first round also starts every node's executor.

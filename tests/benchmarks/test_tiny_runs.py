@@ -153,7 +153,7 @@ def test_missing_images_are_named_with_where_they_are(tmp_path: Path) -> None:
 
 
 def test_masks_are_measured() -> None:
-    measured = rows("secure", "--n", "7", "--d", "3000", "--rounds", "0", "--only", "masks")
+    measured = rows("secure", "--n", "7", "--d", "3000", "--only", "masks")
     for name in ("masks", "masked upload", "server: add up", "server: add up, 6 selected"):
         row = measured[name]
         assert row["ratio_to_limit"] == pytest.approx(row["seconds"] / row["limit_seconds"])
@@ -166,10 +166,16 @@ def test_masks_are_measured() -> None:
         assert measured[name]["peak_mb"] > 0
 
 
-def test_a_masked_round_is_measured_against_a_plain_one() -> None:
-    options = ("--n", "6", "--d", "100", "--sites", "5", "--mb", "0.01", "--rounds", "2", "--repeats", "1")
-    row = rows("secure", *options, "--without-peers", "--only", "masks")["a round, 5 sites, 0.01 MB"]
+def test_protected_rounds_are_measured_against_plain_ones(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("<!-- rounds -->\n<!-- /rounds -->\n")
+    options = ("--rules", "trimmed-mean", "--mb", "0.1", "--rounds", "2", "--without-peers", "--page", str(page))
+    (row,) = rows("secure_rounds", *options).values()
     assert row["ratio_to_limit"] == pytest.approx(row["seconds"] / row["limit_seconds"])
+    # In each round, five sites upload 16 bits per value, and four members a share of the 18-bit sum.
+    assert row["first_upload_ratio"] + row["upload_ratio"] == pytest.approx(2 * (5 * 16 + 4 * 18) / (5 * 32), abs=0.02)
+    assert min(row["cpu_ratio_to_limit"], row["relayed_mb"], row["peak_mb"]) > 0
+    assert f"| `trimmed-mean`, committee | {row['limit_seconds']:.1f} s | {row['seconds']:.1f} s |" in page.read_text()
 
 
 def test_the_committee_is_measured_against_its_baseline() -> None:
