@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager, suppress
 
 from ..core.output import echo
 from ..errors import ConnectionFailed
-from ..server.dashboard.serving import open_browser
 from ..simulations.local import FOEDUS, LocalFederation
+from ..web.serving import open_browser
 
 
 class DemoDashboard:

@@ -10,11 +10,12 @@ from typing import Any, NamedTuple
 from ... import __version__
 from ...core.counts.labels import describe_pooling
 from ...core.output import format_metrics, format_parameters, rank_metrics
-from ..dashboard.pages.axes import fit_axis
+from ...web.axes import fit_axis
+from ...web.templates import make_environment
+from ..dashboard import pages
 from ..dashboard.pages.budgets import find_largest, list_spending
 from ..dashboard.pages.personal import compare_latest
 from ..dashboard.pages.scores import FAINTEST, FULL_SHADE, Cell, Row, is_unselected, score_map
-from ..dashboard.pages.templates import make_environment
 from ..monitoring.refusals import group_sites
 
 __all__ = ["FAINTEST", "FULL_SHADE", "Cell", "Row", "render", "score_map"]
@@ -51,7 +52,7 @@ class _SiteRow(NamedTuple):
 
 def render(run: Mapping[str, Any]) -> str:
     """Render the report from the output of ``foedus run show --json``, escaping all text."""
-    plan, rounds, environment = run["plan"], run["rounds"], make_environment("foedus.server.commands")
+    plan, rounds, environment = run["plan"], run["rounds"], make_environment(__package__, also=pages.__name__)
     metric = plan["evaluation"]["metric"]
     environment.filters["format_metrics"] = lambda metrics: format_metrics(metrics, metric)
     evaluation = _collect_series(rounds, "evaluation_metrics", metric)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from importlib.resources import files
 from typing import Any
 
 from starlette.applications import Starlette
@@ -15,31 +14,26 @@ from starlette.types import ASGIApp
 
 from ...errors import FoedusError, NotFound
 from ...protos.v1 import operations_pb2 as pb
+from ...web.assets import route_assets
+from ...web.guard import Guard
+from ...web.templates import make_environment
 from ..api.credentials import OperatorHome
 from ..api.operator import operations
+from . import pages
 from .federation_views import build_audit, build_runs, build_sites
-from .guard import Guard
-from .pages.templates import make_environment
 from .parameters import Parameters
 from .run_views import TABS, build_run
 from .source import Cache, Source
 
 VIEW_SECONDS = 30.0  # longest wait for the server
-MEDIA_TYPES = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml", "txt": "text/plain"}
 
 Build = Callable[[Source, Parameters], Awaitable[dict[str, Any]]]
 
 
 def make_app(home: OperatorHome, token: str) -> ASGIApp:
     """Return the guarded application. Only the shell and its assets, which hold no data, are served without a token."""
-    environment, cache = make_environment(__package__, "templates"), Cache()
-    paths = [*(files(__package__) / "static").iterdir(), files("foedus.server.dashboard.pages") / "style.css"]
-    assets = {f"/static/{path.name}": (path.read_bytes(), MEDIA_TYPES[path.name.split(".")[-1]]) for path in paths}
-    assets["/"] = (environment.get_template("shell.html").render().encode(), "text/html")
-
-    async def send_asset(request: Request) -> Response:
-        content, media_type = assets[request.scope["path"]]
-        return Response(content, media_type=media_type)
+    environment, cache = make_environment(__package__, "templates", also=pages.__name__), Cache()
+    assets = route_assets(__package__, environment.get_template("shell.html").render())
 
     async def send_view(request: Request, template: str, build: Build) -> Response:
         # A connection per request finds a restarted server at once, and uses renewed credentials.
@@ -70,10 +64,10 @@ def make_app(home: OperatorHome, token: str) -> ASGIApp:
         )
 
     routes = [
-        *(Route(path, send_asset) for path in assets),
+        *assets,
         route("runs", "runs.html", build_runs),
         route("sites", "sites.html", build_sites),
         route("audit", "audit.html", build_audit),
         Route("/views/runs/{id}/{tab}", send_run),
     ]
-    return Guard(Starlette(routes=routes), token, assets.keys())
+    return Guard(Starlette(routes=routes), token, {asset.path for asset in assets})

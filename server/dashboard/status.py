@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...protos.v1 import common_pb2
 from ...protos.v1 import operations_pb2 as pb
-from .pages.templates import capitalise, format_duration
+from ...web.templates import capitalise, format_duration
 
 MAX_NAMED = 4
 RESPONSES = {

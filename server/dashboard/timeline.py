@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from ...protos.v1 import operations_pb2 as pb
 from ...protos.v1.common_pb2 import PHASE_PREPARE, PHASE_TRAIN
-from .pages.axes import fit_axis
+from ...web.axes import fit_axis
 from .pages.scores import is_unselected
 
 MAX_BY_NAME = 12  # with more sites, the slowest come first

@@ -1,4 +1,4 @@
-"""The checks on every request to the dashboard, and the policy headers on every response."""
+"""The checks on every request to a dashboard, and the policy headers on every response."""
 
 from __future__ import annotations
 
@@ -22,20 +22,23 @@ POLICY_HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
 }
 
 
 class Guard:
-    """ASGI middleware that admits only reads from loopback host names, and needs the token outside ``public`` paths.
+    """ASGI middleware that admits only loopback host names, and needs the token outside ``public`` paths.
 
     The token is accepted only as ``Authorization: Bearer``. A query string would reach logs, and a cookie would be sent
-    to every other port on the machine.
+    to every other port on the machine. Only the paths in ``actions`` accept a POST, and only as JSON with the
+    dashboard's own ``Origin``, neither of which a form on another page can send.
     """
 
-    def __init__(self, app: ASGIApp, token: str, public: Collection[str]) -> None:
+    def __init__(self, app: ASGIApp, token: str, public: Collection[str], actions: Collection[str] = ()) -> None:
         self._app = app
         self._authorization = f"Bearer {token}".encode()
         self._public = public
+        self._actions = actions
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async def send_with_policy(message: Message) -> None:
@@ -53,10 +56,13 @@ class Guard:
             return PlainTextResponse("The dashboard answers only at 127.0.0.1 and localhost.", 403)
         if any(origin != f"http://{hosts[0]}" for origin in headers.getlist("origin")):
             return PlainTextResponse("The dashboard does not answer other web pages.", 403)
-        if scope["method"] not in ("GET", "HEAD"):
-            return PlainTextResponse("The dashboard is read-only.", 405, {"Allow": "GET, HEAD"})
+        if scope["method"] == "POST" and scope["path"] in self._actions:
+            if "origin" not in headers or headers.get("content-type") != "application/json":
+                return PlainTextResponse("The dashboard accepts changes only from its own page.", 403)
+        elif scope["method"] not in ("GET", "HEAD"):
+            return PlainTextResponse("This page is read-only.", 405, {"Allow": "GET, HEAD"})
         given = headers.get("authorization", "").encode("latin-1")
         if scope["path"] not in self._public and not secrets.compare_digest(given, self._authorization):
-            text = "Open the full link that 'foedus dashboard' printed. Each launch has a new one."
+            text = "Open the full link that the dashboard's command printed. Each launch has a new one."
             return PlainTextResponse(text, 401, {"WWW-Authenticate": "Bearer"})
         return None

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import math
 
-from ....core.extras import explain_imports
-from ....core.output import escape, format_share, format_time
+from ..core.extras import explain_imports
+from ..core.output import escape, format_share, format_time
 
 with explain_imports():
     import jinja2
 
 
-def make_environment(package: str, folder: str = ".") -> jinja2.Environment:
-    """Return an environment with a package's templates and the shared ones.
+def make_environment(package: str, folder: str = ".", *, also: str = "") -> jinja2.Environment:
+    """Return an environment with a package's templates, those of the package ``also`` and the shared ones.
 
     Markup is escaped. Control codes and bidi overrides, which could disguise a text, are shown as escapes.
     """
+    places = [(package, folder), (also, "."), (__package__, "."), (__package__, "static")]
     environment = jinja2.Environment(
-        loader=jinja2.ChoiceLoader([jinja2.PackageLoader(package, folder), jinja2.PackageLoader(__package__, ".")]),
+        loader=jinja2.ChoiceLoader([jinja2.PackageLoader(name, path) for name, path in places if name]),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         finalize=lambda value: escape(value) if type(value) is str else value,

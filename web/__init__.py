@@ -1,0 +1,1 @@
+"""Parts that the operator's and the site's dashboards and reports share."""
