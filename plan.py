@@ -401,8 +401,8 @@ class Compression(Settings):
     """Lossy compression of uploads and downloads. See docs/guides/compression.md.
 
     Attributes:
-        name: Codec for uploads: "bf16", "int8", "top-k", "random-k" or an installed plugin. Secure aggregation needs
-            "random-k".
+        name: Codec for uploads: "bf16", "int8", "top-k", "random-k" or an installed plugin. Under "masks", "int8" and
+            "bf16" select integers of 8 and 16 bits. Secure aggregation cannot use "top-k".
         fraction: Fraction of the values that "top-k" (default 0.04) or "random-k" (default 0.25) sends.
         error_feedback: Whether a site adds what an upload left out to its next update. Defaults to true, except for
             "random-k".
@@ -490,7 +490,8 @@ class SecureAggregation(_AdaptiveSettings):
             "groups" without distributed or central DP: they clip only if this key is set, or in rounds with a site
             of release 0.1.0.
         scale: Fixed-point quantisation steps per unit. Chosen automatically if unset.
-        max_word_bits: Largest width of a masked integer. If unset, it is wide enough to match plain aggregation.
+        max_word_bits: Largest width of a masked integer if the sites agree on no ranges. If unset, it is wide enough to
+            match plain aggregation.
         examples_per_weight: If set, a site's weight is its example count in units of this size, at most 1024. If unset,
             the exact count is used: the listed default applies only in rounds with a site of release 0.1.0.
         min_sites: Fewest sites with which any protocol stage may continue. Under "masks", the default is lowered to fit
@@ -1072,10 +1073,20 @@ class Plan(_AdaptiveSettings):
 
     @property
     def upload_compression(self) -> Compression | None:
-        """The codec for uploads and its options, if the plan has one."""
-        if self.compression is None or self.compression.name == "none":
+        """The codec for uploads and its options, if the plan has one that secure aggregation does not replace."""
+        if self.compression is None or self.compression.name == "none" or self.compressed_word_bits is not None:
             return None
         return self.compression.model_copy(update={"download": "none", "download_fraction": None})
+
+    @property
+    def compressed_word_bits(self) -> int | None:
+        """The width of the integers that stand for "int8" or "bf16" under secure aggregation, if the plan uses them."""
+        settings, is_noised = self.compression, self.noises_sum or self.site_privacy is not None
+        if settings is None or settings.fraction or settings.parameters:
+            return None
+        if self.protection not in ("masks", "committee") or is_noised:
+            return None
+        return {"int8": 8, "bf16": 16}.get(settings.name)
 
     @property
     def download_compression(self) -> Compression | None:

@@ -137,6 +137,11 @@ class SiteHome:
         return self.sums / "files"
 
     @property
+    def residuals(self) -> Path:
+        """Rounding errors of masked updates, which error feedback adds to the next ones."""
+        return self.sums / "residuals"
+
+    @property
     def peers(self) -> Path:
         """Messages to and from other sites, and their encryption keys."""
         return self.path / "peers"

@@ -223,6 +223,10 @@ class SecAggSettings(Settings):
             This needs a pinned roster key, and trusts secure aggregation and the bound on colluding sites.
         optimizer_state: Allow ``training.keep_optimizer_state`` although the site requires secure aggregation. This
             trusts the server not to isolate the part of an update that comes from that state.
+        error_feedback: Keep the rounding error of 8- and 16-bit masked updates although the site requires secure
+            aggregation. This trusts the server not to isolate that residual. Otherwise the site rounds stochastically.
+        share_ranges: Let the server learn each tensor's largest magnitude among the sites, to a power of two. If false,
+            every masked upload in this site's rounds has at least 64 bits per value.
         smallest_clip_norm: The smallest clip norm that a run may use.
         largest_clip_norm: The largest clip norm that a run may use.
     """
@@ -243,6 +247,8 @@ class SecAggSettings(Settings):
     min_noise_multiplier: Annotated[float, Field(ge=0)] = 0.0
     shared_noise: bool = False
     optimizer_state: bool = False
+    error_feedback: bool = False
+    share_ranges: bool = True
     smallest_clip_norm: Annotated[float, Field(gt=0)] = 1e-6
     largest_clip_norm: Annotated[float, Field(gt=0)] = 1e6
 
@@ -363,7 +369,7 @@ class Policy(Settings):
     @property
     def needs_roster_key(self) -> bool:
         """Whether the site refuses plain updates or sets a limit, which invented participants would defeat."""
-        consents = {"repeat_starts", "shared_noise", "optimizer_state"}
+        consents = {"repeat_starts", "shared_noise", "optimizer_state", "error_feedback"}
         return "none" not in self.protections or not self.secure.model_fields_set <= consents
 
     def allows_counts(self, task: str, evaluation: Evaluation) -> bool:
@@ -393,6 +399,10 @@ class Policy(Settings):
     def hides_updates(self, dp_sgd_task: str | None = None) -> bool:
         """Return whether the site relies on secure aggregation to hide its updates from a malicious server."""
         return "none" not in self.protections and not self.allows_repeats(dp_sgd_task)
+
+    def allows_error_feedback(self, task: str, *, dp_sgd: bool) -> bool:
+        """Return whether a task's masked updates may carry the rounding error of earlier ones."""
+        return self.secure.error_feedback or not self.for_task(task).hides_updates(task if dp_sgd else None)
 
     def for_training(
         self, task: str, mode: Mode, *, noised: bool = False, dp_sgd: bool = False, epsilon: float = math.inf
@@ -499,6 +509,7 @@ class Policy(Settings):
             mixed_models=required.mixed_models,
             min_noise_multiplier=required.min_noise_multiplier,
             clip_norms=(required.smallest_clip_norm, required.largest_clip_norm),
+            shares_ranges=required.share_ranges,
         )
 
     def dataset_of(self, task: str) -> str:

@@ -21,7 +21,7 @@ from ..core.configuration import load
 from ..core.logs import log_event
 from ..errors import AccessDenied, ConfigError, ConnectionFailed, FoedusError, StaleRound, VersionMismatch
 from ..planning.tabular import TASK_NAME
-from ..privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION, SessionDescriptor
+from ..privacy.secagg.parameters.descriptor import NARROW_VERSION, SessionDescriptor
 from ..protos.locator import ServerLocator
 from ..protos.messages import (
     COMMITTEE_VERSION,
@@ -245,7 +245,7 @@ class ServerConnection:
                 offers,
                 time.time(),
                 self.peer_transport.begin_session(),
-                secagg_version=FIXED_POINT_VERSION,
+                secagg_version=NARROW_VERSION,
                 watermarks=self.outbox.list_watermarks(),
                 committee_version=COMMITTEE_VERSION,
                 committee_record=keys.record,

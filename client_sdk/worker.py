@@ -57,6 +57,7 @@ from .rounds.upload import Uploader, find_update
 from .split_learning.data_site import run_split_job
 from .storage.evaluations import EvaluationStore, StoredEvaluation
 from .storage.outbox import Outbox, UpdateMetadata
+from .storage.residuals import ResidualStore
 from .storage.state_store import StateStore
 from .task import Measurement
 from .transport.inline import InlineUploads
@@ -93,6 +94,7 @@ class SiteWorker(BaseWorker):
         self._tasks = tasks
         self._outbox = outbox
         self._states = StateStore(home.state)
+        self._residuals = ResidualStore(home.residuals)
         self._states.recover()
         self._states.expire(time.time())
         self._budgets = accounts
@@ -138,6 +140,7 @@ class SiteWorker(BaseWorker):
         self._states.record(release)
         if release.run_ended:
             self._states.expire(time.time())
+            self._residuals.remove(work.run)
         if release.run_ended and work.run == self._latest_run:
             self._spawn(self._end_ranks())
         if release.outcome is Outcome.CANCELLED:

@@ -17,7 +17,7 @@ from ..privacy.secagg.crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES
 from ..privacy.secagg.crypto.roster import Roster
 from ..privacy.secagg.frozen.planning.validation import count_selected
 from ..privacy.secagg.parameters.descriptor import FRESH_WEIGHT, Mode, Noise, SessionDescriptor
-from ..privacy.secagg.planning.session import build_session, count_averaged_buffers
+from ..privacy.secagg.planning.session import build_session, count_averaged_buffers, list_tensor_sizes
 from .sampling import sample_uniform
 
 # The limits of a site that requires secure aggregation and sets nothing else.
@@ -117,6 +117,7 @@ def find_refusal(session: SessionDescriptor, limits: SumPolicy) -> str | None:
 def _build_session(outline: RoundOutline) -> SessionDescriptor:
     plan, digest = outline.plan, bytes(DIGEST_BYTES)
     participants = tuple(site.to_bytes(SITE_ID_BYTES) for site in range(outline.num_invited))
+    sent = shrink_layout(outline.layout, plan.upload_compression)
     return build_session(
         plan,
         quorum=outline.quorum,
@@ -125,7 +126,8 @@ def _build_session(outline: RoundOutline) -> SessionDescriptor:
         attempt=1,
         roster=Roster("check", 1, (), bytes(64)),
         participants=participants,
-        num_coordinates=shrink_layout(outline.layout, plan.upload_compression).num_trainable,
+        num_coordinates=sent.num_trainable,
+        tensor_sizes=list_tensor_sizes(sent),
         num_buffers=count_averaged_buffers(plan, build_update_layout(plan.algorithm, outline.layout)),
         layout_digest=digest,
         model_digest=digest,

@@ -106,7 +106,8 @@ def find_secagg_obstacle(settings: Compression) -> tuple[str, str] | None:
     if not isinstance(codec_for(settings), LinearCodec):
         return (
             f"secure aggregation sums the uploads unseen, and those of {settings.name!r} do not add up",
-            'set compression.name = "random-k", which sends the same coordinates at every site',
+            'set compression.name = "random-k", which sends the same coordinates at every site, or "int8" under masks '
+            "without central, distributed or shared noise",
         )
     if uses_error_feedback(settings):
         return (

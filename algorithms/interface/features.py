@@ -58,7 +58,7 @@ def _clips_updates(plan: Plan) -> bool:
 def _drops_error(plan: Plan) -> bool:
     """Return whether the error of compressed uploads is lost. A plugin's feedback counts only if the plan sets it."""
     if (upload := plan.upload_compression) is None:
-        return False
+        return plan.compressed_word_bits is not None  # under secure aggregation, a strict site keeps no residual
     return upload.name not in ("bf16", "int8", "top-k") if upload.error_feedback is None else not upload.error_feedback
 
 
@@ -94,7 +94,10 @@ _USES: dict[Feature, tuple[Callable[[Plan], object], str]] = {
     Feature.SERVER_OPTIMIZER: (lambda plan: plan.server_optimizer != FedAvg(), "remove [server_optimizer]"),
     Feature.CENTRAL_DP: (lambda plan: plan.site_privacy is not None, "remove [privacy]"),
     Feature.DP_SGD: (lambda plan: plan.example_privacy is not None, "remove [privacy]"),
-    Feature.COMPRESSED_UPLOADS: (lambda plan: plan.upload_compression, "remove compression.name"),
+    Feature.COMPRESSED_UPLOADS: (
+        lambda plan: plan.upload_compression or plan.compressed_word_bits,
+        "remove compression.name",
+    ),
     Feature.SPARSE_UPLOADS: (
         lambda plan: plan.upload_compression and plan.upload_compression.name in ("top-k", "random-k"),
         'set compression.name = "int8"',

@@ -28,7 +28,7 @@ from ...plan import Evaluation as EvaluationPlan
 from ...planning.resolver import RunSpec, resolve
 from ...privacy.accounting.accountant import compute_privacy_loss
 from ...privacy.peers.records import PeerRecord
-from ...privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION
+from ...privacy.secagg.parameters.descriptor import NARROW_VERSION
 from ...privacy.secagg.parameters.staleness import to_round_plan
 from ...protos.bounds import MAX_REASON_LENGTH
 from ...protos.messages import (
@@ -257,7 +257,7 @@ def _build_hello(
         offers,
         SystemClock().now(),
         peer_record,
-        secagg_version=FIXED_POINT_VERSION,
+        secagg_version=NARROW_VERSION,
         committee_version=COMMITTEE_VERSION,
         committee_record=member_record,
         committee_keys=(PeerRecord.from_bytes(member_record).exchange_key,) if member_record else (),

@@ -62,6 +62,9 @@ def estimate_round_traffic(outline: RoundOutline) -> RoundTraffic:
 
 def _estimate_session(session: SessionDescriptor) -> tuple[int, int]:
     """Return the bytes that a site sends and receives in a secure aggregation session."""
+    if (narrow := session.narrow) is not None:
+        ranges = (0,) * len(narrow.tensor_sizes)
+        return session.count_words(ranges) * session.ring.word_bytes + narrow.vote_bytes, 0
     masked = 0 if session.mode is Mode.SHARES else session.num_words * session.ring.word_bytes
     if session.mode in (Mode.MASKS, Mode.GROUPS):
         return masked, 0

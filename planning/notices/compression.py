@@ -52,6 +52,13 @@ def check_rounds(plan: Plan) -> Iterator[Notice]:
 
 def check_savings(plan: Plan, layout: Layout) -> Iterator[Notice]:
     """Warn if the codec makes this model's uploads no smaller."""
+    if plan.compressed_word_bits is not None and plan.protection == "committee":
+        yield Notice(
+            "compression_without_effect",
+            "uploads to the committee have 16 or 17 bits per value with or without compression.name; only "
+            '"random-k" makes them smaller',
+            "info" if plan.compressed_word_bits == 16 else "warning",
+        )
     compressor = UpdateCompressor.for_plan(plan)
     if compressor is not None and compressor.max_bytes(layout) >= layout.update_bytes:
         yield Notice(

@@ -121,7 +121,5 @@ def list_contributors(fed: Federation, run: Run, round: Round) -> list[tuple[int
 
 
 def _keeps_site_state(plan: Plan) -> bool:
-    algorithm, codec = algorithm_for(plan.algorithm), plan.compression
-    return bool(algorithm and algorithm.keeps_state) or bool(
-        codec and codec.name != "none" and uses_error_feedback(codec)
-    )
+    algorithm, codec = algorithm_for(plan.algorithm), plan.upload_compression
+    return bool(algorithm and algorithm.keeps_state) or bool(codec and uses_error_feedback(codec))

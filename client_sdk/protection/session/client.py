@@ -56,7 +56,9 @@ async def run_to_completion(coroutine: Coroutine[None, None, None]) -> None:
 
 
 MAX_WAITING = 64  # limit on queued server messages, and on offers that await the policy check
+_MASKING_STAGES = (Stage.DELIVERED, Stage.RANGED, Stage.MASKED)
 _SENDING_STAGES = {Mode.SHARES: (Stage.SETTLED, Stage.DEALT)}  # stages in which the update is sent or resent
+_AGREEING_STAGES = (Stage.READY, Stage.VOTED)  # on the ranges of narrow words
 MODEL_REUSED = (
     "; the difference of two aggregates can reveal an update: start from a model that no earlier run has used, "
     "or ask the "
@@ -153,7 +155,7 @@ class SecAggClient:
         """
         work, summed = request.work, SummedInput(task, query=query)
         if isinstance(request, Assignment):
-            summed = SummedInput(request.task, trains=True, dp_sgd=request.privacy is not None, epsilon=epsilon)
+            summed = SummedInput(request.task, trains=True, privacy=request.privacy, epsilon=epsilon)
         self._steps.load_member(summed.task)
         if work not in self._expected or self._expected[work].request is not request:
             return
@@ -207,12 +209,14 @@ class SecAggClient:
                 joined = state is not None and state.descriptor.sid == self._current.get(work)
                 expected = self._expected.get(work)
                 if state and joined and expected and expected.local and _is_same_work(expected.request, request):
-                    if state.stage in _SENDING_STAGES.get(state.descriptor.mode, (Stage.DELIVERED, Stage.MASKED)):
+                    if state.stage in _SENDING_STAGES.get(state.descriptor.mode, _MASKING_STAGES):
                         step = await asyncio.to_thread(self._steps.mask, state, update, weight, expected.summed)
                         if step.refusal is not None:
                             self._leave(work, step.refusal)
-                        return step
-                    if state.stage >= Stage.ACKED:  # the protocol is past the upload
+                        if step.state.stage is not Stage.READY:
+                            return step
+                        self.send(SecureMessage(work, step.state.ready))
+                    elif state.stage >= Stage.ACKED and state.stage not in _AGREEING_STAGES:  # past the upload
                         return Step(state)
                 changed = self._changed
             await changed.wait()
@@ -306,13 +310,13 @@ class SecAggClient:
                 self._current[work] = step.state.descriptor.sid  # with groups, the ID of the group's session
             if kind is Kind.SURVIVORS:
                 step = await asyncio.to_thread(self._steps.sketch, step)
-            if not step.reply:
-                return
-            if get_attachment_name(step.state, step.reply):
+            if step.reply and get_attachment_name(step.state, step.reply):
                 payload = build_sum_shares_payload(step, self.attachment_path(step.state, step.reply))
                 self._transfers.begin(queued.message, partial(self._run_handler, work, partial(self.upload, payload)))
-            else:
+            elif step.reply:
                 self.send(SecureMessage(work, step.reply))
+            if kind is Kind.DELIVER and step.state.stage is Stage.READY:  # the server may have missed the message
+                self.send(SecureMessage(work, step.state.ready))
 
     def _hold_offer(self, offer: SecureMessage) -> None:
         """Hold an offer until the policy check is done. Evict the oldest if the server sends too many."""
@@ -350,6 +354,7 @@ def build_local_context(
     prepared: BufferedUpdate | None = None,
     num_buffers: int = 0,
     num_extras: int = 0,
+    tensor_sizes: tuple[int, ...] = (),
 ) -> LocalContext:
     """Return the locally known values that a session offer for this assignment must match."""
     return LocalContext(
@@ -360,6 +365,7 @@ def build_local_context(
         prepared=prepared,
         num_buffers=num_extras + (0 if request.local_buffers else num_buffers),
         shares_noise=request.shares_noise,
+        tensor_sizes=tensor_sizes,
     )
 
 

@@ -57,6 +57,9 @@ def describe_message(kind: Kind, session: SessionDescriptor) -> str:
     return {
         Kind.KEYS: "two public keys of this session, and a commitment to this site's own mask",
         Kind.SHARES: "shares of this site's mask secrets, encrypted for each other site; the server cannot read them",
+        Kind.READY: "that this site has finished training",
+        Kind.VOTE: "the largest magnitude in each tensor of the weighted update, masked; the server learns only the "
+        "largest among all sites, to a power of two",
         Kind.MASKED: f"the digest of the {'encrypted shares' if shares else 'masked vector'}, uploaded separately",
         Kind.DEAL: f"shares of this site's {dealt}, encrypted for each other site; the server cannot read them",
         Kind.AGREE: "the digest of the secret shares that all sites sent" + proof * session.strict,
@@ -117,6 +120,7 @@ def dry_run_plan(
     policy: SumPolicy,
     scratch: Path,
     num_buffers: int = 0,
+    tensor_sizes: tuple[int, ...] = (),
 ) -> DryRun:
     """Run the session that a server would offer to the plan's smallest cohort, using throwaway keys.
 
@@ -150,6 +154,7 @@ def dry_run_plan(
             model_digest=digest,
             config_digest=digest,
             equal_weights=not policy.example_weights,
+            tensor_sizes=tensor_sizes,
         )
 
     with TemporaryDirectory(dir=scratch) as folder:
@@ -224,6 +229,7 @@ class _LocalSession:
             model_digest=descriptor.model_digest,
             config_digest=descriptor.config_digest,
             shares_noise=descriptor.shares_noise,
+            tensor_sizes=descriptor.narrow.tensor_sizes if descriptor.narrow else (),
         )
         for site, member in self.members.items():
             self._apply_step(site, join(offer, member, local))
@@ -317,7 +323,7 @@ def _encode_input(state: SiteState, update_D: Update, member: Member, weight: in
             return share_update(state, update_D, member)
         case Mode.SKETCH, Stage.SETTLED if not isinstance(update_D, ClippedSum):
             return share_sketch(state, update_D, member)
-        case _, Stage.DELIVERED:  # the other sites' mask shares have arrived
+        case _, Stage.DELIVERED | Stage.RANGED:  # the other sites' mask shares, or the ranges, have arrived
             return mask(state, update_D, member, weight=weight)
         case _:
             return None

@@ -14,6 +14,7 @@ from ....core.configuration import load
 from ....errors import InvalidUpdate
 from ....planning.shared_noise import count_shared_statistics
 from ....privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
+from ....privacy.secagg.planning.session import list_tensor_sizes
 from ....protos.messages import Assignment
 from ...ledger.entries import Use
 from ...policy import Policy
@@ -82,9 +83,11 @@ class SessionProtection(SiteProtection):
             layout = await admit()
         require_maskable(assignment.algorithm, layout)
         num_extras = build_update_layout(assignment.algorithm, layout).num_extras
-        num_sent = shrink_layout(layout, assignment.compression).num_trainable
-        num_sent += count_shared_statistics(assignment.privacy, layout)
-        local = build_local_context(assignment, num_sent, prepared, layout.num_buffers, num_extras)
+        sent = shrink_layout(layout, assignment.compression)
+        num_sent = sent.num_trainable + count_shared_statistics(assignment.privacy, layout)
+        local = build_local_context(
+            assignment, num_sent, prepared, layout.num_buffers, num_extras, list_tensor_sizes(sent)
+        )
         await self._secagg.expect(assignment, local, epsilon=await self._forecast_epsilon(job, update))
 
     async def _forecast_epsilon(self, job: Job, update: UploadPayload | None) -> float:

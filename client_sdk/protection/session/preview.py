@@ -12,7 +12,7 @@ from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
 from ....privacy.secagg.parameters.descriptor import Mode
 from ....privacy.secagg.parameters.staleness import to_round_plan
-from ....privacy.secagg.planning.session import count_averaged_buffers, is_example_weighted
+from ....privacy.secagg.planning.session import count_averaged_buffers, is_example_weighted, list_tensor_sizes
 from ...rounds.budget import compute_session_epsilon
 from ..interface import Disclosure, PreviewRound, PreviewUpdate
 from ..plain.preview import write_upload
@@ -48,7 +48,8 @@ class SessionPreview:
     def _run_session(self, update: PreviewUpdate) -> DryRun:
         round, plan, layout = self.round, self.round.plan, self.round.layout
         num_buffers = count_averaged_buffers(plan, build_update_layout(plan.algorithm, layout))
-        num_values = shrink_layout(layout, plan.upload_compression).num_trainable + num_buffers
+        sent = shrink_layout(layout, plan.upload_compression)
+        num_values = sent.num_trainable + num_buffers
         values = update.clipped or np.frombuffer(b"".join(update.chunks), "<f4", num_values)
         weight = None
         if is_example_weighted(plan):
@@ -65,4 +66,6 @@ class SessionPreview:
             dp_sgd=dp_sgd,
             epsilon=epsilon,
         )
-        return dry_run_plan(values, weight, to_round_plan(plan), limits, round.budgets.home.path, num_buffers)
+        return dry_run_plan(
+            values, weight, to_round_plan(plan), limits, round.budgets.home.path, num_buffers, list_tensor_sizes(sent)
+        )

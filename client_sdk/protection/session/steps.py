@@ -17,6 +17,7 @@ import numpy.typing as npt
 
 from ....core.configuration import load
 from ....errors import ConfigError, SecureSumFailed
+from ....plan import ExamplePrivacy
 from ....privacy.analytics.query import Query
 from ....privacy.analytics.sessions import guard_against_differencing, require_session
 from ....privacy.pki.certificates import read_identity
@@ -37,6 +38,7 @@ from ....privacy.secagg.protocol.messages import Offer, unframe
 from ....protos.messages import Phase, Work
 from ...home import PIN_ROSTER_KEY, SiteHome
 from ...policy import Policy, check_shared_noise
+from ...storage.residuals import ResidualStore
 from ...storage.secagg_store import SecAggStore
 from .frozen.files import SecAggFiles
 
@@ -50,16 +52,21 @@ class SummedInput:
     Attributes:
         task: the task of an update or of evaluation metrics.
         trains: whether the input is an update.
-        dp_sgd: whether the update is trained with DP-SGD.
+        privacy: the settings of DP-SGD, if the update is trained with it.
         epsilon: the run's total ε at this site, if it is known.
         query: the query, if the input answers one.
     """
 
     task: str = ""
     trains: bool = False
-    dp_sgd: bool = False
+    privacy: ExamplePrivacy | None = None
     epsilon: float = math.inf
     query: Query | None = None
+
+    @property
+    def dp_sgd(self) -> bool:
+        """Whether the update is trained with DP-SGD."""
+        return self.privacy is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,9 +199,28 @@ class SecAggSteps:
             update_D = update(session)
             assert not isinstance(update_D, ClippedSum)  # noqa: S101  (``HeldSums.take`` refuses this mode)
             step = share_update(state, update_D, self.load_member())
+        elif self._keeps_residual(session, summed):
+            step = self._mask_with_feedback(state, update(session), weight, summed)
         else:
             step = mask(state, update(session), self.load_member(), weight=weight)
         return self._save(step, state)
+
+    def _keeps_residual(self, session: SessionDescriptor, summed: SummedInput) -> bool:
+        """Return whether the session uses error feedback and the site allows it. Otherwise it rounds stochastically."""
+        if session.narrow is None or not session.narrow.error_feedback:
+            return False
+        return load(Policy, self.home.policy).allows_error_feedback(summed.task, dp_sgd=summed.dp_sgd)
+
+    def _mask_with_feedback(self, state: SiteState, update_D: Update, weight: int | None, summed: SummedInput) -> Step:
+        session, residuals = state.descriptor, ResidualStore(self.home.residuals)
+        # A residual from training without noise must not enter an update that is accounted as private.
+        privacy = summed.privacy.model_dump_json() if summed.privacy else ""
+        scope = f"{summed.task}/{session.layout_digest.hex()}/{min(weight or 1, session.max_weight)}/{privacy}"
+        residual_D = residuals.read(session.run, session.round, scope, session.num_coordinates)
+        step = mask(state, update_D, self.load_member(), weight=weight, residual_D=residual_D)
+        if step.words is not None:
+            residuals.write(session.run, session.round, scope, residual_D)
+        return step
 
     def sketch(self, step: Step) -> Step:
         """In sketch mode, answer the list of remaining sites with secret shares of the update's random projection.

@@ -125,6 +125,9 @@ def _require_same_work(session: SessionDescriptor, local: LocalContext) -> None:
             f"{local.num_coordinates}"
         )
         raise abort(AbortCode.POLICY, reason)
+    # Tensors of the server's choice could show the largest magnitude of any single coordinate.
+    if session.narrow is not None and session.narrow.tensor_sizes != local.tensor_sizes:
+        raise abort(AbortCode.POLICY, "the secure aggregation session lists other tensors than this site's model has")
 
 
 def _require_own_staleness(session: SessionDescriptor, site: bytes, local: LocalContext) -> None:

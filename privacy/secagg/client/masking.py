@@ -22,12 +22,14 @@ from ..crypto.prg import Words, stream
 from ..crypto.quantise import MAX_WEIGHT, encode_integers, quantise
 from ..crypto.signing import Kind, sign
 from ..parameters.descriptor import Mode, SessionDescriptor
+from ..parameters.narrow_words import Ranges
 from ..parameters.noise import add_noise
 from ..parameters.shared_noise import ClippedSum, encode_clipped_sum
 from ..protocol.checks import session_graph
 from ..protocol.messages import Keys
-from ..protocol.vectors import apply_session_masks, encode_vector
+from ..protocol.vectors import apply_session_masks, encode_vector, find_exponents
 from .member import Member
+from .ranges import report_ready
 from .state import SharingState, SiteState, Stage, Step
 
 
@@ -37,22 +39,26 @@ def mask(
     member: Member,
     *,
     weight: int | None = None,
+    residual_D: npt.NDArray[np.float32] | None = None,
 ) -> Step:
     """Quantise and mask this site's update. Return a Masked message and the masked vector to upload with it.
 
     After a restart, calling this with the same update reproduces the same vector from the stored seeds.
+
+    With narrow words, the first call returns only a Ready message. Call this again once the ranges have arrived.
 
     Args:
         state: the state after the shares were delivered.
         update_D: the float32 update followed by the session's floating buffers, int64 values for an integer sum,
             or a ``ClippedSum`` for a session with shared noise.
         weight: a positive integer if the session is weighted. It is capped at the limit of the session.
+        residual_D: for error feedback with narrow words; see ``encode_vector``.
 
     Raises:
         InvalidUpdate: the update is invalid, or differs from the one masked before. The state remains usable.
     """
     session, sid = state.descriptor, state.descriptor.sid
-    if state.stage not in (Stage.DELIVERED, Stage.MASKED):
+    if state.stage not in (Stage.DELIVERED, Stage.RANGED, Stage.MASKED):
         refusal = Rejection(
             AbortCode.BAD_MESSAGE,
             f"cannot mask an update while secure aggregation is in stage {state.stage.name.lower()}",
@@ -66,7 +72,14 @@ def mask(
             f"{'' if session.weighted else 'not '}weighted"
         )
     discount, site_clip_norm = session.discount(state.site), member.policy.clip_norms[1]
-    words_D = encode_input(session, update_D, state.rounding, weight, discount, site_clip_norm)
+    if session.narrow is not None and state.stage is Stage.DELIVERED and not isinstance(update_D, ClippedSum):
+        exponents = find_exponents(
+            session, update_D, 1 if weight is None else weight, discount, site_clip_norm, residual_D
+        )
+        return report_ready(state, exponents, member)
+    words_D = encode_input(
+        session, update_D, state.rounding, weight, discount, site_clip_norm, ranges=state.ranges, residual_D=residual_D
+    )
     sharing = SharingState(hash_input(words_D)) if session.mode is Mode.SKETCH else None
     digest = _apply_masks(state, words_D)
     if state.masked is not None:
@@ -91,6 +104,8 @@ def encode_input(
     site_clip_norm: float = math.inf,
     *,
     rounds_first: bool = False,
+    ranges: Ranges = (),
+    residual_D: npt.NDArray[np.float32] | None = None,
 ) -> Words:
     """Encode this site's unmasked input as ring elements, with noise and padding if the session uses them.
 
@@ -104,8 +119,16 @@ def encode_input(
     if isinstance(update_D, ClippedSum):
         return encode_clipped_sum(session, update_D, seed)
     if session.fixed_point is not None:
-        weight = 1 if weight is None else weight
-        return encode_vector(session, update_D, seed, weight=weight, discount=discount, site_clip_norm=site_clip_norm)
+        return encode_vector(
+            session,
+            update_D,
+            seed,
+            weight=1 if weight is None else weight,
+            discount=discount,
+            site_clip_norm=site_clip_norm,
+            ranges=ranges,
+            residual_D=residual_D,
+        )
     if session.whole:  # an integer sum, as in federated analytics
         words_D = encode_integers(update_D, largest=math.floor(session.clip_norm), ring=session.ring)
     else:
@@ -133,7 +156,7 @@ def hash_input(words_D: Words) -> Secret:
 def _apply_masks(state: SiteState, words_D: Words) -> bytes:
     """Mask an encoded input in place, and return the SHA-256 of the result."""
     plus, minus = _derive_mask_seeds(state)
-    apply_session_masks(state.descriptor, words_D, add=plus, subtract=minus)
+    apply_session_masks(state.descriptor, words_D, add=plus, subtract=minus, ranges=state.ranges)
     return hashlib.sha256(words_D.data).digest()
 
 

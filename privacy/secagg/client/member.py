@@ -96,6 +96,7 @@ class LocalContext:
         prepared: the update, if it was trained before the session.
         num_buffers: floating buffer values that the assignment asks it to contribute.
         shares_noise: whether the assignment is a step of DP-SGD with shared noise.
+        tensor_sizes: the sizes of the update's tensors.
     """
 
     num_coordinates: int
@@ -108,6 +109,7 @@ class LocalContext:
     prepared: BufferedUpdate | None = None
     num_buffers: int = 0
     shares_noise: bool = False
+    tensor_sizes: tuple[int, ...] = ()
 
     @property
     def base_digest(self) -> bytes:

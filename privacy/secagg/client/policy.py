@@ -47,6 +47,7 @@ class SumPolicy:
         clip_norms: minimum and maximum clip norm.
         scales: minimum and maximum quantisation scale.
         min_noise_multiplier: minimum noise in a sum of updates, in units of the clip norm.
+        shares_ranges: whether the site's update enters the vote on ranges. Otherwise it votes for wide words.
 
     Raises:
         ConfigError: a value is out of range, such as ``min_honest`` below 2.
@@ -68,6 +69,7 @@ class SumPolicy:
     min_noise_multiplier: float = 0.0
     example_weights: bool = True
     colluding_all_but: int | None = None
+    shares_ranges: bool = True
 
     def __post_init__(self) -> None:
         if self.min_honest < 2:

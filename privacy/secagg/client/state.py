@@ -14,6 +14,7 @@ from ..abort import AbortCode, Rejection
 from ..crypto.prg import Words
 from ..crypto.signing import Kind, SignedMessage
 from ..parameters.descriptor import Mode, SessionDescriptor
+from ..parameters.narrow_words import Ranges
 from ..protocol.messages import encode_signed_list, read_messages
 from .member import Member
 
@@ -35,6 +36,9 @@ class Stage(IntEnum):
     AGREED = 10  # signed the list of deals
     CONFIRMED = 11  # signed the list of norm proofs
     ANSWERED = 12  # sent its shares of the inner products
+    READY = 13  # with narrow words: has trained, and waits for the other sites
+    VOTED = 14  # sent its vote on the ranges
+    RANGED = 15  # knows the ranges, and has yet to mask
 
 
 _DEALT = (Stage.DEALT, Stage.AGREED, Stage.CONFIRMED, Stage.ANSWERED)
@@ -116,6 +120,9 @@ class SiteState:
         keys: all sites' Keys messages (U1), once known.
         dealers: the sites that dealt shares (U2).
         held: the shares this site holds, its own among them, sorted by owner.
+        ready: this site's Ready message, in a session with narrow words.
+        exponents: the ranges that this site's update needs, until it has voted.
+        ranges: the ranges that the server has announced.
         masked_digest: SHA-256 of the masked vector.
         masked: this site's Masked message.
         survivors: the sites in the sum (U3). In the sketch and shares modes, the selected sites once revealed.
@@ -140,6 +147,9 @@ class SiteState:
     keys: tuple[SignedMessage, ...] = ()
     dealers: tuple[bytes, ...] = ()
     held: tuple[HeldShares, ...] = ()
+    ready: bytes = b""
+    exponents: Ranges = field(default=(), repr=False)
+    ranges: Ranges = ()
     masked_digest: bytes = b""
     masked: SignedMessage | None = None
     survivors: tuple[bytes, ...] = ()
@@ -216,7 +226,7 @@ class SiteState:
 
     def without_secrets(self) -> SiteState:
         """Erase this site's own secrets, keeping the shares that it holds."""
-        return replace(self, seal_key=ERASED, mask_key=ERASED, seed=ERASED, rounding=ERASED)
+        return replace(self, seal_key=ERASED, mask_key=ERASED, seed=ERASED, rounding=ERASED, exponents=())
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -274,6 +284,9 @@ def _state_to_json(state: SiteState) -> dict[str, Any]:
             [item.owner.hex(), item.seed_share.reveal_bytes().hex(), item.mask_share.reveal_bytes().hex()]
             for item in state.held
         ],
+        "ready": state.ready.hex(),
+        "exponents": state.exponents,
+        "ranges": state.ranges,
         "masked_digest": state.masked_digest.hex(),
         "masked": state.masked.to_bytes().hex() if state.masked else None,
         "survivors": [site.hex() for site in state.survivors],
@@ -307,6 +320,9 @@ def _state_from_json(table: dict[str, Any]) -> SiteState:
             HeldShares(bytes.fromhex(owner), Secret(bytes.fromhex(seed_share)), Secret(bytes.fromhex(mask_share)))
             for owner, seed_share, mask_share in table["held"]
         ),
+        ready=bytes.fromhex(table.get("ready", "")),
+        exponents=tuple(table.get("exponents", ())),
+        ranges=tuple(table.get("ranges", ())),
         masked_digest=bytes.fromhex(table["masked_digest"]),
         masked=SignedMessage.from_bytes(bytes.fromhex(table["masked"])) if table["masked"] else None,
         survivors=_parse_ids(table["survivors"]),

@@ -38,6 +38,7 @@ from .consistency import (
     select_revealed_shares,
 )
 from .member import Member
+from .ranges import RANGE_HANDLERS
 from .state import Handlers, HeldShares, SiteState, Stage, Step, record_reply
 
 
@@ -176,7 +177,9 @@ _SETUP_HANDLERS: Handlers = {
     Kind.KEY_LIST: (Stage.KEYS_SENT, _handle_key_list),
     Kind.DELIVER: (Stage.SHARES_SENT, _handle_delivery),
 }
-_MASKING_HANDLERS: Handlers = _SETUP_HANDLERS | {
+_MASKING_HANDLERS: Handlers = {
+    **_SETUP_HANDLERS,
+    **RANGE_HANDLERS,
     Kind.SURVIVORS: (Stage.MASKED, _handle_survivors),
     Kind.ACK_LIST: (Stage.ACKED, _handle_acks),
 }

@@ -99,7 +99,7 @@ def apply_masks(
     over memory applies up to ``MAX_OPEN_STREAMS`` masks.
 
     Args:
-        words_D: contiguous ``<u2``, ``<u4`` or ``<u8``.
+        words_D: contiguous, of a little-endian unsigned type.
     """
     buffer = make_keystream_buffer()
     operations = [(seed, np.add) for seed in add] + [(seed, np.subtract) for seed in subtract]

@@ -18,7 +18,7 @@ HEADER_BYTES = 1 + DIGEST_BYTES + SITE_ID_BYTES + 4
 
 
 class Kind(IntEnum):
-    """Message kinds: 1-11 are the masking protocol in order; the rest belong to the sketch and shares modes."""
+    """Message kinds: 1-11 are the masking protocol in order, and 12-20 belong to the sketch and shares modes."""
 
     OFFER = 1
     KEYS = 2
@@ -40,6 +40,10 @@ class Kind(IntEnum):
     SUM = 18
     PROOFS = 19
     CONFIRM = 20
+    READY = 21  # this and the following: sessions with narrow words, before MASKED
+    READY_LIST = 22
+    VOTE = 23
+    RANGES = 24
 
     @property
     def label(self) -> str:

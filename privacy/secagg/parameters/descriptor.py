@@ -24,11 +24,13 @@ from ..crypto.padding import count_padding
 from ..crypto.prg import Ring, Suite
 from ..crypto.quantise import MAX_STEPS, MAX_WEIGHT, fits_ring, largest_coordinate
 from .fixed_point import FixedPoint
+from .narrow_words import NarrowWords, Ranges
 from .thresholds import majority, share_threshold
 
 VERSION = 1
 STALE_VERSION = 2  # adds staleness weights
 FIXED_POINT_VERSION = 3  # adds the fixed-point format
+NARROW_VERSION = 4  # adds narrow words
 FRESH_WEIGHT = MAX_WEIGHT  # staleness weight of an update trained from the newest model
 MAX_SITES = 10_000
 INTEGER_SUM = "sum"  # rule name of sessions that sum integers, as federated analytics does
@@ -96,6 +98,7 @@ class SessionDescriptor:
         staleness: each participant's staleness weight in 1024ths; empty if all start from the session's model.
         fixed_point: format of the masked vectors. If None, updates are clipped, rounded and then multiplied by a weight
             of at most 1024, in words of ``ring``.
+        narrow: if set, the sites agree on ranges before they mask, and use these words instead if that succeeds.
 
     Raises:
         ConfigError: a field is out of range. Privacy conditions are checked by ``SumPolicy``, not here.
@@ -136,6 +139,7 @@ class SessionDescriptor:
     noise_multiplier: float = 0.0
     staleness: tuple[int, ...] = ()
     fixed_point: FixedPoint | None = None
+    narrow: NarrowWords | None = None
 
     def __post_init__(self) -> None:
         sites = self.participants
@@ -203,6 +207,16 @@ class SessionDescriptor:
                 "the integer width does not match the fixed-point format",
             ),
             (
+                self.narrow is not None
+                and (self.fixed_point is None or self.mode is not Mode.MASKS or self.degree > 0),
+                "narrow words need masks in the fixed-point format, on the complete graph",
+            ),
+            (
+                self.narrow is not None
+                and (sum(self.narrow.tensor_sizes) != self.num_coordinates or not self.narrow.count_steps(len(sites))),
+                "the narrow words do not fit the update or the number of sites",
+            ),
+            (
                 self.shares_noise
                 and (
                     (self.mode, self.ring, self.noise) != (Mode.MASKS, Ring.W64, Noise.NONE)
@@ -230,6 +244,12 @@ class SessionDescriptor:
             return self.num_coordinates + SHARED_NOISE_TRAILER
         return self.num_coordinates + self.num_blinds + self.weighted
 
+    def count_words(self, ranges: Ranges) -> int:
+        """Return ``num_words``, or the length of a vector of narrow words if the sites have agreed on ranges."""
+        if self.fixed_point is None or self.narrow is None or not ranges:
+            return self.num_words
+        return self.narrow.update_bytes // self.ring.word_bytes + self.fixed_point.count_words(0)
+
     @property
     def num_buffers(self) -> int:
         """Floating buffer values that are averaged along with the update."""
@@ -243,6 +263,8 @@ class SessionDescriptor:
     @property
     def version(self) -> int:
         """Lowest descriptor version that can express this session."""
+        if self.narrow is not None:
+            return NARROW_VERSION
         return FIXED_POINT_VERSION if self.fixed_point else STALE_VERSION if self.staleness else VERSION
 
     @property
@@ -359,6 +381,7 @@ class SessionDescriptor:
                 encode_float(self.noise_multiplier),
                 encode_list(encode_uint(part, 2) for part in self.staleness) if self.version >= STALE_VERSION else b"",
                 _write_fixed_point(self.fixed_point) if self.fixed_point else b"",
+                _write_narrow_words(self.narrow) if self.narrow else b"",
             )
         )
 
@@ -371,10 +394,10 @@ class SessionDescriptor:
         """
         reader = Reader(data, "the secure aggregation parameter block")
         try:
-            if (version := reader.number(2)) not in (VERSION, STALE_VERSION, FIXED_POINT_VERSION):
+            if (version := reader.number(2)) not in range(VERSION, NARROW_VERSION + 1):
                 reason = (
                     f"the secure aggregation session uses protocol version {version}, expected {VERSION} to "
-                    f"{FIXED_POINT_VERSION}"
+                    f"{NARROW_VERSION}"
                 )
                 raise abort(AbortCode.POLICY, reason)
             return _read(reader, version)
@@ -418,7 +441,8 @@ def _read(reader: Reader, version: int) -> SessionDescriptor:
         noise=Noise(reader.number(1)),
         noise_multiplier=reader.real(),
         staleness=tuple(reader.number(2) for _ in range(reader.count(2))) if version >= STALE_VERSION else (),
-        fixed_point=_read_fixed_point(reader) if version == FIXED_POINT_VERSION else None,
+        fixed_point=_read_fixed_point(reader) if version >= FIXED_POINT_VERSION else None,
+        narrow=_read_narrow_words(reader) if version >= NARROW_VERSION else None,
     )
     reader.end()
     return found
@@ -439,6 +463,19 @@ def _read_fixed_point(reader: Reader) -> FixedPoint:
         max_weight=reader.number(8),
         num_buffers=reader.number(8),
         clips=_to_flag(reader.number(1)),
+    )
+
+
+def _write_narrow_words(narrow: NarrowWords) -> bytes:
+    sizes = encode_list(encode_uint(size, 8) for size in narrow.tensor_sizes)
+    return encode_uint(narrow.bits, 1) + sizes + encode_uint(narrow.error_feedback, 1)
+
+
+def _read_narrow_words(reader: Reader) -> NarrowWords:
+    return NarrowWords(
+        bits=reader.number(1),
+        tensor_sizes=tuple(reader.number(8) for _ in range(reader.count(8))),
+        error_feedback=_to_flag(reader.number(1)),
     )
 
 

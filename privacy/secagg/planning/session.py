@@ -6,11 +6,11 @@ These functions are pure, so a preview computes the same session that the server
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
 
-from ....models.layout import Layout
+from ....models.layout import Layout, Role
 from ....plan import DEFAULT_MIN_SITES, Plan
 from ..crypto.prg import Ring, Suite
 from ..crypto.quantise import choose_ring, choose_scale
@@ -20,10 +20,11 @@ from ..frozen.parameters.sketch import choose_sketch_scale
 from ..frozen.planning.session import choose_frozen_parameters
 from ..frozen.protocol.share_sizes import choose_shares_scale
 from ..parameters.colluders import MIN_HONEST, resolve_colluders
-from ..parameters.descriptor import FIXED_POINT_VERSION, GRADIENT_SUM, Mode, Noise, SessionDescriptor
+from ..parameters.descriptor import FIXED_POINT_VERSION, GRADIENT_SUM, NARROW_VERSION, Mode, Noise, SessionDescriptor
 from ..parameters.fixed_point import choose_fixed_point, supports_fixed_point
 from ..parameters.graph import COMPLETE_UP_TO
 from ..parameters.mode_parameters import ModeParameters
+from ..parameters.narrow_words import choose_narrow_words
 from ..parameters.noise import choose_noisy_scale
 from ..parameters.staleness import balance_weights
 from ..parameters.thresholds import ring_degree, share_threshold
@@ -48,8 +49,9 @@ def build_session(
     config_digest: bytes,
     staleness: Mapping[bytes, int] = MappingProxyType({}),
     num_buffers: int = 0,
-    version: int = FIXED_POINT_VERSION,
+    version: int = NARROW_VERSION,
     equal_weights: bool = False,
+    tensor_sizes: Sequence[int] = (),
 ) -> SessionDescriptor:
     """Build the descriptor for one attempt at a round. Arguments not listed here are copied into it.
 
@@ -61,6 +63,7 @@ def build_session(
         version: the highest descriptor version that all participants support.
         equal_weights: whether to override the plan's example and staleness weights. The fixed-point format caps the
             example weights at 1, which leaves the sites' assignments valid.
+        tensor_sizes: the sizes of the update's tensors, without which the session offers no narrow words.
 
     Raises:
         ConfigError: a parameter is out of range.
@@ -68,11 +71,13 @@ def build_session(
     secure, n, d = plan.secure, len(participants), num_coordinates
     colluders = resolve_colluders(plan, n)
     params = _choose_parameters(plan, n, colluders, quorum)
-    weighted, fixed_point = is_example_weighted(plan), None
+    weighted, fixed_point, narrow = is_example_weighted(plan), None, None
     if version >= FIXED_POINT_VERSION and supports_fixed_point(plan):
         fixed_point, scale = choose_fixed_point(
             plan, num_sites=n, num_coordinates=d, num_buffers=num_buffers, weighted=weighted and not equal_weights
         )
+        if version >= NARROW_VERSION and not params.degree:
+            narrow = choose_narrow_words(plan, fixed_point, n, tensor_sizes)
     else:
         weighted = weighted and not equal_weights
         scale = secure.scale or _select_scale(plan, params, n, d)
@@ -94,6 +99,7 @@ def build_session(
         config_digest=config_digest,
         ring=fixed_point.ring if fixed_point else _select_ring(plan, params, n, scale),
         fixed_point=fixed_point,
+        narrow=narrow,
         clip_norm=1.0 if plan.shares_noise else secure.clip_norm,
         scale=scale,
         weighted=weighted,
@@ -145,6 +151,11 @@ def count_averaged_buffers(plan: Plan, layout: Layout) -> int:
     if plan.shares_noise:  # DP-SGD changes no buffer
         return 0
     return layout.num_buffers if plan.aggregator.buffers == "average" else layout.num_extras
+
+
+def list_tensor_sizes(layout: Layout) -> tuple[int, ...]:
+    """Return the sizes of the trainable tensors, each of which gets its own range with narrow words."""
+    return tuple(tensor.size for tensor in layout.of(Role.TRAINABLE))
 
 
 def _count_honest(plan: Plan, params: ModeParameters, num_sites: int) -> int:

@@ -19,6 +19,7 @@ from ..crypto.shamir import is_share
 from ..crypto.signing import Kind, SignedMessage
 from ..parameters.descriptor import SessionDescriptor
 from ..parameters.graph import MaskingGraph
+from ..parameters.narrow_words import Ranges
 from ..protocol.checks import require_distinct_keys, require_enough, require_signed, session_graph, view_digest
 from ..protocol.messages import (
     Complaint,
@@ -34,6 +35,7 @@ from ..protocol.messages import (
     max_message_bytes,
     require_sorted,
 )
+from ..protocol.ranges import count_votes, encode_ranges
 
 
 @dataclass(slots=True)
@@ -94,6 +96,8 @@ class MaskingPhase(IntEnum):
     MASKED = Kind.MASKED
     ACKS = Kind.ACK
     UNMASK = Kind.UNMASK
+    READY = Kind.READY  # this and the next: with narrow words, between SHARES and MASKED
+    VOTES = Kind.VOTE
     DEALS = Kind.DEAL  # this and the following: sketch and shares modes only
     AGREEMENTS = Kind.AGREE
     PRODUCTS = Kind.PRODUCTS
@@ -104,9 +108,12 @@ class MaskingPhase(IntEnum):
 _NEXT = {
     MaskingPhase.KEYS: MaskingPhase.SHARES,
     MaskingPhase.SHARES: MaskingPhase.MASKED,
+    MaskingPhase.READY: MaskingPhase.VOTES,
+    MaskingPhase.VOTES: MaskingPhase.MASKED,
     MaskingPhase.MASKED: MaskingPhase.ACKS,
     MaskingPhase.ACKS: MaskingPhase.UNMASK,
 }
+_TAKES_COMPLAINTS = (MaskingPhase.READY, MaskingPhase.MASKED)  # either can follow the delivery of shares
 
 
 def encode_offer(descriptor: SessionDescriptor, roster: Roster) -> bytes:
@@ -134,6 +141,7 @@ class MaskingServer:
     masked: dict[bytes, SignedMessage] = field(default_factory=dict)
     acks: dict[bytes, SignedMessage] = field(default_factory=dict)
     unmask: dict[bytes, Unmask] = field(default_factory=dict)
+    ranges: Ranges = ()
     _inbox: SessionInbox = field(init=False)
     _expected: frozenset[bytes] = frozenset()
     _sid: bytes = b""
@@ -169,6 +177,16 @@ class MaskingServer:
         return self._view
 
     @property
+    def ready(self) -> frozenset[bytes]:
+        """Sites that have reported a trained update, in a session with narrow words."""
+        return self._inbox.senders(Kind.READY)
+
+    @property
+    def upload_bytes(self) -> int:
+        """Size of a masked vector. Valid from the Masked phase on."""
+        return self.descriptor.count_words(self.ranges) * self.descriptor.ring.word_bytes
+
+    @property
     def revealing(self) -> bool:
         """Whether sites may have revealed shares, after which the round must not be retried."""
         return self.phase is MaskingPhase.UNMASK
@@ -199,7 +217,8 @@ class MaskingServer:
         return None
 
     def _accept(self, data: bytes, words_digest: bytes | None, num_bytes: int) -> None:
-        limit = max_message_bytes(self.descriptor.num_sites)
+        narrow = self.descriptor.narrow
+        limit = max_message_bytes(self.descriptor.num_sites) + (narrow.vote_bytes if narrow else 0)
         if len(data) > limit:
             raise abort(
                 AbortCode.BAD_MESSAGE, f"the secure aggregation message has {len(data)} bytes, expected at most {limit}"
@@ -207,7 +226,7 @@ class MaskingServer:
         self._inbox.take(
             SignedMessage.from_bytes(data),
             lambda message: self._record(message, words_digest, num_bytes),
-            expected={Kind.MASKED, Kind.COMPLAINT} if self.phase is MaskingPhase.MASKED else {Kind(self.phase)},
+            expected={Kind(self.phase), Kind.COMPLAINT} if self.phase in _TAKES_COMPLAINTS else {Kind(self.phase)},
             asked=self._expected,
         )
 
@@ -237,8 +256,14 @@ class MaskingServer:
                     )
                 for dealer in dealers:
                     self.complaints.setdefault(dealer, set()).add(sender)
+            case Kind.READY | Kind.VOTE:  # the inbox keeps them
+                narrow = self.descriptor.narrow
+                size = narrow.vote_bytes if narrow and message.kind is Kind.VOTE else 0
+                if len(body) != size:
+                    reason = f"the {message.kind.label} message has {len(body)} bytes, expected {size}"
+                    raise abort(AbortCode.BAD_MESSAGE, reason, [sender])
             case Kind.MASKED:
-                size = self.descriptor.num_words * self.descriptor.ring.word_bytes
+                size = self.upload_bytes
                 if num_bytes != size or words_digest != body:
                     reason = f"the masked update does not match its signed digest or the expected size of {size} bytes"
                     raise abort(AbortCode.BAD_MESSAGE, reason, [sender])
@@ -288,7 +313,7 @@ class MaskingServer:
     @property
     def bad_dealers(self) -> tuple[bytes, ...]:
         """Dealers with more complaints than there are colluders, so that at least one complaint is honest."""
-        if self.phase is not MaskingPhase.MASKED:
+        if self.phase not in _TAKES_COMPLAINTS:
             return ()
         c = self.descriptor.colluders
         return tuple(dealer for dealer, accusers in sorted(self.complaints.items()) if len(accusers) > c)
@@ -308,11 +333,14 @@ class MaskingServer:
         messages = {
             MaskingPhase.KEYS: self._close_keys,
             MaskingPhase.SHARES: self._close_shares,
+            MaskingPhase.READY: self._close_ready,
+            MaskingPhase.VOTES: self._close_votes,
             MaskingPhase.MASKED: self._close_masked,
             MaskingPhase.ACKS: self._close_acks,
         }[self.phase]()
         self._expected = frozenset(messages)
-        self.phase = _NEXT[self.phase]
+        agrees_on_ranges = self.phase is MaskingPhase.SHARES and self.descriptor.narrow is not None
+        self.phase = MaskingPhase.READY if agrees_on_ranges else _NEXT[self.phase]
         return messages
 
     def narrow(self, selected: Collection[bytes], view: bytes, asked: Collection[bytes]) -> None:
@@ -344,7 +372,25 @@ class MaskingServer:
         sid = self._sid
         return {site: frame(Kind.DELIVER, sid, Deliver(dealers, tuple(pairs[site])).to_bytes()) for site in dealers}
 
-    def _close_masked(self) -> dict[bytes, bytes]:
+    def _close_ready(self) -> dict[bytes, bytes]:
+        self._require_valid_shares()
+        ready = self._inbox.sent(Kind.READY)
+        require_enough(len(ready), self._needed_to_finish, "sites have an update for secure aggregation")
+        return dict.fromkeys(ready, frame(Kind.READY_LIST, self._sid, encode_signed_list(list(ready.values()))))
+
+    def _close_votes(self) -> dict[bytes, bytes]:
+        votes = self._inbox.sent(Kind.VOTE)
+        require_enough(len(votes), self._needed_to_finish, "sites have voted on the ranges for secure aggregation")
+        # The masks of the votes cancel only if every ready site has voted. Otherwise the others use wide words.
+        if votes.keys() == self.ready:
+            self.ranges = count_votes(vote.body for vote in votes.values())
+        return dict.fromkeys(votes, frame(Kind.RANGES, self._sid, encode_ranges(self.ranges)))
+
+    @property
+    def _needed_to_finish(self) -> int:
+        return max(self.descriptor.needed_survivors, self.descriptor.needed_acks)
+
+    def _require_valid_shares(self) -> None:
         if blamed := self.bad_dealers:
             raise abort(
                 AbortCode.BAD_DEALER,
@@ -354,6 +400,9 @@ class MaskingServer:
         require_enough(
             self._min_valid_shares, self.threshold, "sites hold valid shares of one site's masking secrets"
         )  # blames nobody
+
+    def _close_masked(self) -> dict[bytes, bytes]:
+        self._require_valid_shares()
         require_enough(len(self.masked), self.descriptor.needed_survivors, "masked updates have arrived")
         self.masked = dict(sorted(self.masked.items()))
         masked = list(self.masked.values())

@@ -20,6 +20,7 @@ from ..crypto.keys import commit_to_seed, derive_pairwise_seed, derive_self_seed
 from ..crypto.prg import Words
 from ..crypto.reconstruction import can_blame_dealer, recover
 from ..parameters.descriptor import SessionDescriptor
+from ..parameters.narrow_words import Ranges
 from ..protocol.messages import Keys
 from ..protocol.vectors import Trailer, add_vector, apply_session_masks, decode_vector
 from .state_machine import MaskingServer
@@ -33,12 +34,14 @@ class RecoveredMasks:
         survivors: the sites in the sum, sorted.
         plus, minus: seeds of the masks that the survivors added and subtracted.
         faulty: holders proven to have revealed a wrong share.
+        ranges: the agreed ranges, if the updates are in narrow words.
     """
 
     survivors: tuple[bytes, ...]
     plus: tuple[Secret, ...]
     minus: tuple[Secret, ...]
     faulty: tuple[bytes, ...]
+    ranges: Ranges = ()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -46,12 +49,13 @@ class UnmaskedSum:
     """Result of a secure aggregation session.
 
     Attributes:
-        sum_D: the signed sum of the quantised updates (int16 to int64; float64 in wider rings).
+        sum_D: the signed sum of the quantised updates (int16 to int64; float64 in wider rings and with ``ranges``).
         total_weight: the sum of the weights, or the number of survivors in an unweighted session.
         scale: quantisation steps per unit.
         survivors: the sites in the sum, sorted.
         faulty: holders that revealed a wrong share.
         trailer: flags and buffers, if the session has a fixed-point format.
+        ranges: the agreed ranges, if the updates were in narrow words.
     """
 
     sum_D: npt.NDArray[Any]
@@ -60,6 +64,7 @@ class UnmaskedSum:
     survivors: tuple[bytes, ...]
     faulty: tuple[bytes, ...]
     trailer: Trailer | None = None
+    ranges: Ranges = ()
 
     def mean_D(self) -> npt.NDArray[np.float32]:  # noqa: N802 (it carries its shape)
         """Return the weighted mean of the updates."""
@@ -90,7 +95,7 @@ def recover_masks(collection: MaskingServer) -> RecoveredMasks:
             for partner in partners:
                 mask = derive_pairwise_seed(sid, key, bodies[partner].mask_key, owner, partner)
                 (plus if partner < owner else minus).append(mask)
-    return RecoveredMasks(tuple(sorted(survivors)), tuple(plus), tuple(minus), tuple(sorted(faulty)))
+    return RecoveredMasks(tuple(sorted(survivors)), tuple(plus), tuple(minus), tuple(sorted(faulty)), collection.ranges)
 
 
 def _group_shares(collection: MaskingServer) -> dict[bytes, dict[bytes, Secret]]:
@@ -146,7 +151,7 @@ def unmask_sum(session: SessionDescriptor, opening: RecoveredMasks, rows: Iterab
     Raises:
         SecureSumFailed: "bad-list": the rows are not those of the survivors.
     """
-    total_D = np.zeros(session.num_words, session.ring.unsigned)
+    total_D = np.zeros(session.count_words(opening.ranges), session.ring.unsigned)
     seen = []
     for site, words_D in rows:
         if words_D.dtype != total_D.dtype or words_D.shape != total_D.shape:
@@ -155,18 +160,18 @@ def unmask_sum(session: SessionDescriptor, opening: RecoveredMasks, rows: Iterab
                 f"a masked update has the wrong type or size: {words_D.dtype} of shape {words_D.shape}",
                 [site],
             )
-        add_vector(session, total_D, words_D)
+        add_vector(session, total_D, words_D, opening.ranges)
         seen.append(site)
     if sorted(seen) != list(opening.survivors):
         raise abort(
             AbortCode.BAD_LIST,
             f"the {len(seen)} masked updates to unmask are not exactly those that the sites confirmed",
         )
-    apply_session_masks(session, total_D, add=opening.minus, subtract=opening.plus)
+    apply_session_masks(session, total_D, add=opening.minus, subtract=opening.plus, ranges=opening.ranges)
     if session.fixed_point is not None:
-        sum_D, trailer = decode_vector(session, total_D)
+        sum_D, trailer = decode_vector(session, total_D, opening.ranges)
         weight = trailer.total_weight if session.weighted else len(seen)
-        return UnmaskedSum(sum_D, weight, session.scale, opening.survivors, opening.faulty, trailer)
+        return UnmaskedSum(sum_D, weight, session.scale, opening.survivors, opening.faulty, trailer, opening.ranges)
     sum_D = total_D.view(session.ring.signed)
     weight = int(sum_D[-1]) if session.weighted else len(seen)
     return UnmaskedSum(sum_D[: len(sum_D) - session.weighted], weight, session.scale, opening.survivors, opening.faulty)

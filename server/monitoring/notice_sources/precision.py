@@ -10,17 +10,21 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 
+import numpy as np
+
 from ....aggregators.registry import aggregator_for
 from ....plan import Plan
 from ....privacy.secagg.crypto.quantise import MAX_WEIGHT
 from ....privacy.secagg.frozen.server.share_phases import SharingServer
 from ....privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ....privacy.secagg.parameters.fixed_point import SMALLEST_NORM, Limit, supports_fixed_point
+from ....privacy.secagg.parameters.narrow_words import EXACT_BITS, MIN_EXPONENT, NarrowWords
 from ....privacy.secagg.planning.session import is_example_weighted
 from ....privacy.secagg.server.unmasking import UnmaskedSum
 from ...storage.records import Notice, Participation
 
 TOLERANCE = 0.01  # rounding error, relative to the aggregate's norm, above which the operator is warned
+COMPRESSED_TOLERANCE = 0.7  # the same with 8- or 16-bit words, at which half of the aggregate's energy is error
 # A norm above this fraction of the clip norm counts as clipped. Sketches estimate norms to about 1.6%.
 _CLIPPED_ABOVE = {Mode.SKETCH: 0.92, Mode.SHARES: 0.99}
 
@@ -34,6 +38,12 @@ COUNTERS_KEPT = Notice(
     "secagg_counters_kept",
     "integer buffers, such as num_batches_tracked, keep their initial values under secure aggregation",
     "info",
+)
+WORDS_NOT_COMPRESSED = Notice(
+    "secagg_uncompressed",
+    "a round's masked uploads were not compressed. Compression needs every site's vote on the ranges, which a site "
+    "withholds if it drops out, runs foedus 0.2.0 or older, or sets secure.share_ranges = false. It also needs at most "
+    "256 sites, and tensors of more than about 60 values on average",
 )
 
 
@@ -52,6 +62,11 @@ def check_sum(plan: Plan, session: SessionDescriptor, total: UnmaskedSum, mean_n
         yield from (_report_limit(plan, limit) for limit in Limit if limit in limits)
     elif supports_fixed_point(plan):
         yield _report_old_format(plan, session)
+    if session.narrow is not None and total.ranges:
+        yield from _check_narrow_words(session, session.narrow, total)
+        return
+    if plan.compressed_word_bits is not None:
+        yield WORDS_NOT_COMPRESSED
     reference, name = mean_norm or SMALLEST_NORM, f"the aggregate's norm ({mean_norm:.2g})"
     if plan.site_privacy is not None:
         reference, name = session.clip_norm, "the clip norm"
@@ -79,6 +94,31 @@ def check_norms(state: SharingServer) -> Iterator[Notice]:
             "secagg_clipped",
             f"at least one selected update reaches the clip norm {session.clip_norm:g} and was probably clipped; "
             "raise secure.clip_norm",
+        )
+
+
+def _check_narrow_words(session: SessionDescriptor, narrow: NarrowWords, total: UnmaskedSum) -> Iterator[Notice]:
+    """Report a tensor that lost precision in 32-bit words, or compression that leaves mostly rounding error."""
+    count, sums = len(total.survivors), [total.sum_D[tensor] for tensor in narrow.list_tensors()]
+    steps_T = 1 / np.array(narrow.list_scales(total.ranges, session.num_sites))
+    norms_T = np.sqrt([np.einsum("c,c", sum_C, sum_C) for sum_C in sums]) / total.scale
+    if narrow.bits == EXACT_BITS:
+        bounds_T = np.sqrt(count * np.array(narrow.tensor_sizes)) / 2 * steps_T
+        if (bounds_T > TOLERANCE * np.maximum(norms_T, 2.0**MIN_EXPONENT)).any():
+            yield Notice(
+                "secagg_rounding",
+                f"secure aggregation's rounding error may exceed {TOLERANCE:.0%} of a tensor's aggregate, because the "
+                "updates nearly cancel, or a site with much larger values dropped out after it voted on the ranges",
+            )
+        return
+    # Zeros are exact, so a bound would be far too high for sparse updates. Other values have a variance of 1/6 step².
+    error = math.sqrt(count / 6 * np.dot([np.count_nonzero(sum_C) for sum_C in sums], steps_T**2))
+    if error > COMPRESSED_TOLERANCE * (norm := float(np.linalg.norm(norms_T))):
+        fix = 'set compression.name = "bf16"' if narrow.bits == 8 else "remove compression.name"
+        yield Notice(
+            "secagg_rounding",
+            f"with {narrow.bits}-bit masked words, the rounding error is about {min(error / norm, 1):.0%} of the "
+            f"aggregate's norm; {fix}",
         )
 
 

@@ -40,6 +40,7 @@ from .sessions import SecAggSession
 from .site_limits import (
     drop_assigned_weights,
     fall_back_to_equal_weights,
+    find_common_version,
     list_outdated,
     list_refusing_weights,
     raise_colluders,
@@ -177,9 +178,11 @@ def _open_session(fed: Federation, run: Run, round: Round, work: Work) -> SecAgg
         plan = raise_colluders(fed, run, plan, cohort, roster, round.quorum)
     weights = weigh_by_staleness(fed, run, round)
     staleness = {site_id(keys[site]): weights[site] for site in cohort if weights}
-    outdated = list_outdated(fed, cohort)
+    outdated, version = list_outdated(fed, cohort), find_common_version(fed, cohort)
     assignment, layout = build_assignment(fed, run, round, Phase.TRAIN), fed.layout(round.base_sha256)
-    descriptor = build_descriptor(plan, round, assignment, layout, roster, ids, staleness, outdated, equal_weights)
+    descriptor = build_descriptor(
+        plan, round, assignment, layout, roster, ids, staleness, outdated, equal_weights, version
+    )
     return fed.secagg.open(work, round.attempt, descriptor, roster)
 
 
@@ -198,11 +201,12 @@ async def _wait_for_phase(
 
     Unless the plan limits attempts, the wait ends once too few sites can upload, so that the others need not.
     """
-    cohort, trains, required = run.plan.cohort, is_upload_phase(session), count_required_sites(session)
+    cohort, required = run.plan.cohort, count_required_sites(session)
+    trains = is_upload_phase(session) or session.state.phase is SumPhase.READY
     extends = trains or (
         is_out_of_band(session.descriptor) and session.state.phase in (SumPhase.PRODUCTS, SumPhase.SUMS)
     )
-    started = find_start(fed, round.started, resumed=trains and bool(session.masked))
+    started = find_start(fed, round.started, resumed=trains and bool(session.trained))
     count, lenience = (max(required, round.quorum), choose_lenience(run.plan)) if trains else (required, 1.0)
     decision = await collect_phase(
         fed,

@@ -21,7 +21,7 @@ from ....privacy.secagg.parameters.descriptor import (
     SessionDescriptor,
 )
 from ....privacy.secagg.parameters.mode_parameters import ModeParameters
-from ....privacy.secagg.planning.session import build_session, count_averaged_buffers
+from ....privacy.secagg.planning.session import build_session, count_averaged_buffers, list_tensor_sizes
 from ....protos.config_digest import config_sha256
 from ....protos.messages import Assignment, Work
 from ...storage.records import Round
@@ -37,6 +37,7 @@ def build_descriptor(
     staleness: Mapping[bytes, int],
     outdated: Collection[str] = (),
     equal_weights: bool = False,
+    version: int = FIXED_POINT_VERSION,
 ) -> SessionDescriptor:
     """Build the descriptor of one attempt at a training round.
 
@@ -45,6 +46,7 @@ def build_descriptor(
         staleness: Each participant's staleness weight in an asynchronous run, otherwise empty.
         outdated: The names of the participants that do not support the fixed-point format.
         equal_weights: Whether the run has fallen back to equal weights.
+        version: The highest descriptor version that the participants support, if none is outdated.
 
     Raises:
         ConfigError: A session parameter is out of range.
@@ -57,7 +59,7 @@ def build_descriptor(
         )
     if equal_weights and not assignment.examples_per_weight:  # the sites then send no weight
         plan = plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update={"weighting": "uniform"})})
-    num_values = shrink_layout(layout, plan.upload_compression).num_trainable
+    sent = shrink_layout(layout, plan.upload_compression)
     return build_session(
         plan,
         quorum=round.quorum,
@@ -66,14 +68,15 @@ def build_descriptor(
         attempt=round.attempt,
         roster=roster,
         participants=participants,
-        num_coordinates=num_values + count_shared_statistics(plan.example_privacy, layout),
+        num_coordinates=sent.num_trainable + count_shared_statistics(plan.example_privacy, layout),
         layout_digest=bytes.fromhex(layout.digest),
         model_digest=bytes.fromhex(round.base_sha256),
         config_digest=config_sha256(assignment),
         staleness=staleness,
         num_buffers=num_buffers,
-        version=STALE_VERSION if outdated else FIXED_POINT_VERSION,  # STALE_VERSION: the previous format
+        version=STALE_VERSION if outdated else version,  # STALE_VERSION: the previous format
         equal_weights=equal_weights,
+        tensor_sizes=list_tensor_sizes(sent),
     )
 
 

@@ -22,6 +22,8 @@ from ...storage.records import Participation, Round, Run, Verdict
 from .sessions import SecAggSession
 from .state import uses_shares
 
+_BEFORE_UPLOAD = (MaskingPhase.KEYS, MaskingPhase.SHARES, MaskingPhase.READY, MaskingPhase.VOTES)
+
 
 def is_upload_phase(session: SecAggSession) -> bool:
     """Return whether the session is collecting the updates, as secret shares or as masked vectors."""
@@ -30,7 +32,7 @@ def is_upload_phase(session: SecAggSession) -> bool:
 
 def is_past_upload(session: SecAggSession) -> bool:
     """Return whether the session has collected the updates."""
-    return not is_upload_phase(session) and session.state.phase not in (MaskingPhase.KEYS, MaskingPhase.SHARES)
+    return not is_upload_phase(session) and session.state.phase not in _BEFORE_UPLOAD
 
 
 def count_required_sites(session: SecAggSession) -> int:

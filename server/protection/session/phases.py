@@ -68,7 +68,7 @@ async def collect_phase(
         asked: The assigned sites and their statuses.
         silence_seconds: The time a site may go without progress.
         seconds: The time limit of the phase.
-        enough: The number of masked updates that ends the phase early, or None to wait for all sites.
+        enough: The number of trained or masked updates that ends the phase early, or None to wait for all sites.
         required: The phase ends early, with its quorum missed, once this many responses can no longer arrive.
         limits: Straggler limits.
     """
@@ -78,7 +78,7 @@ async def collect_phase(
 
     def count_responses() -> None:
         current = fed.secagg.find(work) or session
-        collection.accepted = {*current.masked} if enough else list_responders(current)
+        collection.accepted = {*current.trained} if enough else list_responders(current)
 
     taking_part = {one.site for one in asked if one.verdict in (Verdict.ASKED, Verdict.ACCEPTED)}
     collection.ask(session.waiting & taking_part & fed.registry.active_sites(), now)

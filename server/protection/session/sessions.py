@@ -23,6 +23,7 @@ from ....privacy.secagg.frozen.server.share_phases import SharingServer
 from ....privacy.secagg.frozen.server.share_verification import Candidates
 from ....privacy.secagg.frozen.sharing.sums import ColumnReader
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
+from ....privacy.secagg.server.state_machine import MaskingPhase, MaskingServer
 from ....privacy.secrets import Secret
 from ....protos.messages import SecureMessage, Work
 from ...storage.blobs import FileSlice, Inbox
@@ -30,7 +31,7 @@ from ...storage.registry import Registry
 from ...storage.rosters import Rosters
 from ...storage.secagg import SecAggRecords, StoredSession
 from .share_files import open_sum_shares, read_recorded_shares
-from .state import SecAggState, apply_message, get_uploaders, new_state
+from .state import SecAggState, apply_message, compute_upload_size, get_uploaders, new_state
 
 SECRET_BYTES = 32  # size of the seed for the server's private randomness in a session
 
@@ -77,6 +78,13 @@ class SecAggSession:
     def masked(self) -> frozenset[str]:
         """Names of the sites whose masked updates have arrived."""
         return frozenset(self.names[id] for id in get_uploaders(self.state))
+
+    @property
+    def trained(self) -> frozenset[str]:
+        """``masked``, or the names of the sites that are ready to mask while the session waits for that."""
+        if isinstance(self.state, MaskingServer) and self.state.phase is MaskingPhase.READY:
+            return frozenset(self.names[id] for id in self.state.ready)
+        return self.masked
 
 
 @dataclass(slots=True)
@@ -274,4 +282,4 @@ class SecAggSessions:
                 named = SumDigest.from_bytes(signed.body)
                 return apply_message(state, message, named.sha256, state.sum_bytes, sums=open_sum_shares(path))
         digest = signed.body if signed.kind is Kind.MASKED else None
-        return apply_message(state, message, digest, descriptor.num_words * descriptor.ring.word_bytes)
+        return apply_message(state, message, digest, compute_upload_size(state, signed.sender) if digest else 0)

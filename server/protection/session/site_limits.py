@@ -11,7 +11,7 @@ from ....plan import DEFAULT_MIN_SITES, Plan
 from ....privacy.secagg.client.policy import UNEQUAL_WEIGHTS
 from ....privacy.secagg.crypto.roster import Roster
 from ....privacy.secagg.parameters.colluders import MIN_HONEST, resolve_colluders
-from ....privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION
+from ....privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION, NARROW_VERSION
 from ....privacy.secagg.planning.session import is_example_weighted
 from ....protos.features import find_colluding_all_but
 from ....protos.messages import Phase, Refusal
@@ -73,6 +73,12 @@ def list_outdated(fed: Federation, sites: Iterable[str]) -> list[str]:
     """Return those of the connected sites that run release 0.1.0, which lacks the fixed-point format."""
     connected = filter(None, map(fed.sessions.get, sites))
     return sorted(live.site for live in connected if live.hello.secagg_version < FIXED_POINT_VERSION)
+
+
+def find_common_version(fed: Federation, sites: Iterable[str]) -> int:
+    """Return the highest descriptor version that all sites support. One that is offline may be of release 0.2.0."""
+    versions = (live.hello.secagg_version if live else FIXED_POINT_VERSION for live in map(fed.sessions.get, sites))
+    return min(NARROW_VERSION, *versions)
 
 
 def drop_assigned_weights(fed: Federation, run: Run, round: Round) -> str:

@@ -96,6 +96,8 @@ def compute_upload_size(state: SecAggState, site: bytes) -> int:
         if site not in state.survivors:
             raise StaleRound("secure aggregation has moved on to secret-sharing the updates without this site")
         return state.deal_bytes(site)
+    if isinstance(state, MaskingServer):
+        return state.upload_bytes
     return state.descriptor.num_words * state.descriptor.ring.word_bytes
 
 

@@ -29,6 +29,7 @@ from ....privacy.secagg.frozen.server.share_reconstruction import (
 )
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....privacy.secagg.parameters.fixed_point import Limit
+from ....privacy.secagg.parameters.narrow_words import Ranges
 from ....privacy.secagg.server.unmasking import UnmaskedSum, recover_masks, unmask_sum
 from ...model_update.combine import map_trainable_rows
 from ...model_update.selection import draw_seed, explain_exclusion, get_score
@@ -127,8 +128,8 @@ def _unmask(
 ) -> UnmaskedAggregate:
     session = state.descriptor
 
-    def read(site: bytes) -> Words:
-        return read_vector(session, row(site))
+    def read(site: bytes, ranges: Ranges = ()) -> Words:
+        return read_vector(session, row(site), ranges)
 
     unscored = {site: UpdateScore(round, weight=None, score=None) for site in get_uploaders(state)}
     match state:
@@ -151,7 +152,7 @@ def _unmask(
             scores = unscored | _score_candidates(state, plan, round, _decide(state, plan), scale)
         case _:
             masks = recover_masks(state)
-            total = unmask_sum(session, masks, ((site, read(site)) for site in masks.survivors))
+            total = unmask_sum(session, masks, ((site, read(site, masks.ranges)) for site in masks.survivors))
             scores = unscored
             if plan.site_privacy is not None:  # central DP divides by the expected, public number of sites
                 scale = total.total_weight / expected_sites(plan)
@@ -218,10 +219,10 @@ def _score_candidates(
     return found
 
 
-def read_vector(session: SessionDescriptor, path: Path) -> Words:
+def read_vector(session: SessionDescriptor, path: Path, ranges: Ranges = ()) -> Words:
     """Map a site's masked vector into memory."""
     with storage_errors(f"reading {path}"):
-        return np.memmap(path, session.ring.unsigned, "r", shape=(session.num_words,))
+        return np.memmap(path, session.ring.unsigned, "r", shape=(session.count_words(ranges),))
 
 
 def _write_mean(total: UnmaskedSum, layout: Layout, out: Path) -> tuple[UpdateFile, float]:

@@ -107,7 +107,11 @@ def next_attempt(described: SessionDescriptor, without: Collection[bytes]) -> Se
 
 def local(described: SessionDescriptor, **changes: Any) -> LocalContext:
     known = LocalContext(
-        num_coordinates=described.num_coordinates, layout_digest=LAYOUT, model_digest=MODEL, config_digest=CONFIG
+        num_coordinates=described.num_coordinates,
+        layout_digest=LAYOUT,
+        model_digest=MODEL,
+        config_digest=CONFIG,
+        tensor_sizes=described.narrow.tensor_sizes if described.narrow else (),
     )
     return replace(known, **changes)
 

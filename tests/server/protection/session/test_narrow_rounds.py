@@ -1,0 +1,175 @@
+"""Real servers and sites that agree on ranges, against FedAvg in NumPy."""
+
+from dataclasses import replace
+
+import compressed_task
+import numpy as np
+import pytest
+from committee_federation import consortium
+from compressed_task import make, step
+from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.enrolment import join
+from foedus.client_sdk.home import SiteHome
+from foedus.core.clock import SystemClock
+from foedus.core.configuration import validate
+from foedus.plan import Plan
+from foedus.protos.messages import Phase, Work
+from foedus.protos.v1 import operations_pb2
+
+pytestmark = pytest.mark.slow
+
+SIZE = 100_000
+INITIAL_D = make(size=SIZE).initial(0).trainable_D
+
+
+@pytest.fixture
+async def group(tmp_path):
+    async with consortium(tmp_path) as group:
+        yield group
+
+
+async def set_up(group, count, policy=""):
+    for index in range(count):
+        home = group.homes[f"s{index}"] = SiteHome(group.folder / f"s{index}")
+        request = operations_pb2.InviteRequest(name=f"s{index}", role="site", lifetime_seconds=3600, approved=True)
+        invitation = group.local.invitation((await group.local.operator().Invite(request)).invitation)
+        invitation = replace(invitation, roster_key=group.operator.public_key().public_bytes_raw())
+        parameters = {"index": index, "gates": str(group.folder), "size": SIZE}
+        await join(
+            invitation,
+            home,
+            clock=SystemClock(),
+            tasks={"toy": TaskEntry(entry=compressed_task.ENTRY, parameters=parameters)},
+        )
+        if policy:
+            lines = [line for line in home.policy.read_text().splitlines() if not line.startswith("protections")]
+            home.policy.write_text("\n".join(['protections = ["masks"]', *lines, policy]))
+    group.sign()
+    await group.start(range(count))
+
+
+async def submit(group, rounds, sites, **keys):
+    values = {"name": "toy", "task": "toy", "rounds": rounds, "training": {"steps": 1}, "protection": "auto"}
+    values |= {"cohort": {"minimum": sites}, "evaluation": {"every": 0}}
+    return await group.local.submit(validate(Plan, values | keys, "a test"), make(size=SIZE).initial(0))
+
+
+def hold(group, index, round):
+    (path := group.folder / f"hold-{index}-{round}").touch()
+    return path
+
+
+async def until_ready(group, run, count, round=1):
+    work = Work(run, round, Phase.TRAIN)
+    await group.until(lambda: (session := group.fed.secagg.find(work)) and len(session.trained) == count)
+
+
+async def find_error(group, run, rounds, sites):
+    """Return the final model's distance from that of FedAvg, relative to the change since the start."""
+    model_D = INITIAL_D
+    for _ in range(rounds):
+        model_D = model_D + np.average([step(model_D, i) for i in sites], 0, [i + 1 for i in sites]).astype("float32")
+    found_D = (await group.finished(run)).trainable_D
+    return np.linalg.norm(found_D - model_D) / np.linalg.norm(model_D - INITIAL_D)
+
+
+def list_uploads(group, run):
+    group.fed.activity.flush()
+    return {row[0] for row in group.fed.runs.store.query("SELECT upload_bytes FROM traffic WHERE run = ?", run)} - {0}
+
+
+def list_warnings(group, run):
+    return [notice.code for notice in group.fed.runs.list_notices(run) if notice.code.startswith("secagg")]
+
+
+@pytest.mark.quick
+async def test_default_masks_upload_as_many_bytes_as_plain_rounds_from_the_first_on(group):
+    await set_up(group, 3)
+    run = await submit(group, 2, 3)
+    assert await find_error(group, run, 2, range(3)) < 1e-5
+    assert list_uploads(group, run) == {4 * SIZE + 64}
+    assert list_warnings(group, run) == []
+
+
+@pytest.mark.quick
+async def test_int8_uploads_a_quarter_and_keeps_residuals_until_the_run_ends(group):
+    await set_up(group, 3)
+    gate = hold(group, 0, 4)
+    run = await submit(group, 4, 3, compression={"name": "int8"})
+    await until_ready(group, run, 2, round=4)
+    assert sorted(path.stem for path in (group.homes["s1"].residuals / run).iterdir()) == ["2", "3"]
+    gate.unlink()
+    assert await find_error(group, run, 4, range(3)) < 0.1
+    assert list_uploads(group, run) == {SIZE + 64}
+    await group.until(lambda: not (group.homes["s1"].residuals / run).exists())
+
+
+@pytest.mark.parametrize("consents", [False, True])
+async def test_a_strict_site_keeps_a_residual_only_with_consent(group, consents):
+    await set_up(group, 5, f"[secure]\nexample_weights = true\nerror_feedback = {str(consents).lower()}\n")
+    gate = hold(group, 0, 2)
+    run = await submit(group, 2, 5, compression={"name": "bf16"})
+    await until_ready(group, run, 4, round=2)
+    assert group.homes["s1"].residuals.exists() == consents
+    gate.unlink()
+    assert await find_error(group, run, 2, range(5)) < 0.003
+    assert list_uploads(group, run) == {2 * SIZE + 64}
+    assert list_warnings(group, run) == []
+
+
+async def test_a_site_that_drops_out_in_training_does_not_widen_the_words(group):
+    await set_up(group, 4)
+    hold(group, 3, 1)
+    run = await submit(group, 1, 4, cohort={"minimum": 4, "quorum": 3})
+    await until_ready(group, run, 3)
+    await group.stop(3)
+    group.skip(1000, run)
+    assert await find_error(group, run, 1, range(3)) < 1e-5
+    assert list_uploads(group, run) == {4 * SIZE + 64}
+
+
+async def test_ready_sites_outlast_a_restart_of_the_server_and_of_a_site(group):
+    await set_up(group, 3)
+    gate = hold(group, 2, 2)
+    run = await submit(group, 2, 3, compression={"name": "bf16"})
+    await until_ready(group, run, 2, round=2)
+    await group.server.aclose()
+    await group.stop(0)
+    await group.start_server()
+    await group.start([0])
+    gate.unlink()
+    assert await find_error(group, run, 2, range(3)) < 0.003
+    assert group.fed.rounds.last(run).attempt == 1
+
+
+async def test_a_round_waits_for_a_ready_site_that_is_offline_at_the_vote(group):
+    await set_up(group, 3)
+    gate = hold(group, 2, 1)
+    run = await submit(group, 1, 3)
+    await until_ready(group, run, 2)
+    await group.stop(0)
+    gate.unlink()
+    await group.until(lambda: group.fed.secagg.current(Work(run, 1, Phase.TRAIN)).waiting == {"s0"})
+    await group.start([0])
+    assert await find_error(group, run, 1, range(3)) < 1e-5
+    assert list_uploads(group, run) == {4 * SIZE + 64}
+
+
+async def test_a_round_goes_on_in_wide_words_without_a_site_that_misses_the_vote(group):
+    await set_up(group, 4)
+    gate = hold(group, 2, 1)
+    run = await submit(group, 1, 4, cohort={"minimum": 4, "quorum": 3})
+    await until_ready(group, run, 3)
+    await group.stop(3)
+    gate.unlink()
+    await group.until(lambda: group.fed.secagg.current(Work(run, 1, Phase.TRAIN)).waiting == {"s3"})
+    group.skip(1000, run)
+    assert await find_error(group, run, 1, range(3)) < 1e-5
+    assert list_uploads(group, run) == {8 * SIZE + 64}
+
+
+async def test_asynchronous_rounds_use_narrow_words(group):
+    await set_up(group, 3)
+    run = await submit(group, 3, 3, coordinator="asynchronous", buffer={"size": 3}, compression={"name": "bf16"})
+    assert await find_error(group, run, 3, range(3)) < 0.003
+    assert list_uploads(group, run) == {2 * SIZE + 64}
