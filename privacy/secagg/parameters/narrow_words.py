@@ -25,7 +25,7 @@ NUM_EXPONENTS = WIDE_EXPONENT - MIN_EXPONENT + 1
 VOTE_BYTES_PER_TENSOR = 4 * NUM_EXPONENTS
 
 MIN_STEPS = 7  # fewest quantisation steps from zero to the end of a site's range
-MIN_SAVED_BYTES = 1 << 18  # a smaller saving is not worth two more round trips, unless the plan asks for compression
+MIN_SAVED_BYTES = 1 << 17  # a smaller saving is not worth two more round trips, unless the plan asks for compression
 
 Ranges: TypeAlias = tuple[int, ...]  # each tensor's exponent; empty if the sites use wide words
 
