@@ -27,6 +27,8 @@ CASES: dict[str, dict[str, Any]] = {
     "uncompressed": {},
     "top-k, int8 down": {"compression": {"name": "top-k", "download": "int8"}},
     "masks": {"protection": "masks"},
+    "masks, bf16": {"protection": "masks", "compression": {"name": "bf16"}},
+    "masks, int8, int8 down": {"protection": "masks", "compression": {"name": "int8", "download": "int8"}},
     "masks, random-k, int8 down": {"protection": "masks", "compression": {"name": "random-k", "download": "int8"}},
 }
 

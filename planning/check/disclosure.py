@@ -43,6 +43,8 @@ def _describe_session(protection: str, session: SessionDescriptor) -> dict[str, 
     colluding = f"server with {session.colluders} colluding site{'' if session.colluders == 1 else 's'}"
     visible = VISIBLE_TO_SERVER[protection].format(n=session.needed_survivors)
     learns = {"server": f"of the updates, {visible}", "sites": _MODELS}
+    if session.mode is Mode.MASKS and session.fixed_point is not None:  # the model's size may be unknown here
+        learns["server"] += "; for all but small models, each tensor's range over all sites"
     if not session.has_equal_weights:
         learns["server"] += (
             "; example weights can reveal more, so the run uses equal weights if a site requires secure aggregation "

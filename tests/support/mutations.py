@@ -39,6 +39,21 @@ class Mutation:
 
 
 MUTATIONS = {
+    "masks-ignore-ranges": Mutation(
+        "vectors.apply_session_masks",
+        "test_ranges_that_single_out_a_site_give_the_server_only_noise",
+        "encode_ranges(ranges)",
+        "b''",
+    ),
+    "unmasked-vote": Mutation(
+        "ranges.encode_vote",
+        "test_the_server_learns_the_largest_exponents_and_not_how_many_sites_reach_them",
+        "add=add, subtract=subtract",
+        "add=(), subtract=()",
+    ),
+    "vote-among-few": Mutation(
+        "_handle_ready_list", "test_a_site_votes_once_and_only_among_enough_sites", "session.needed_survivors", "1"
+    ),
     "evaluation-reads-training-records": Mutation(
         "JobExecutor.evaluate", "test_a_dataset_with_a_budget_is_always_evaluated_as_under_dp_sgd", " or has_budget"
     ),
