@@ -37,7 +37,7 @@ def _check_uploads(plan: Plan, settings: Compression) -> Iterator[Conflict]:
         "asynchronous-sum": (
             secure and plan.buffer is not None,
             "asynchronous secure aggregation sums updates of different rounds, whose compressed forms do not add up",
-            f'use "int8" under masks without noise, or coordinator = "synchronous" with "random-k", or {only_downloads}',
+            f'use "int8" without distributed DP, or coordinator = "synchronous" with "random-k", or {only_downloads}',
         ),
         "sparse-rule": (
             codec.sparse and rule != "mean",

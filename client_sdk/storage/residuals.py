@@ -29,7 +29,9 @@ class ResidualStore:
         with storage_errors(f"reading {path}"):
             if path is None or path.stat().st_size != 4 * size:
                 return np.zeros(size, np.float32)
-            return np.nan_to_num(np.fromfile(path, "<f4"), copy=False, posinf=0.0, neginf=0.0)
+            residual_D = np.fromfile(path, np.float32)
+        residual_D[~np.isfinite(residual_D)] = 0  # only a damaged file has such values
+        return residual_D
 
     def write(self, run: str, round: int, scope: str, residual_D: npt.NDArray[np.float32]) -> None:
         """Store a round's residual. The previous one stays, so that the round's update can be masked again."""
@@ -40,7 +42,7 @@ class ResidualStore:
                 if other != previous:
                     other.unlink()
         with atomic_write(path, mode=0o600) as file:
-            file.write(residual_D.astype("<f4", copy=False).data)
+            file.write(residual_D.data)
 
     def remove(self, run: str) -> None:
         """Delete the residuals of a run that has ended."""

@@ -214,7 +214,7 @@ def _add_residual(
     """Return a tensor's values with their residual, which is stored after weighting with ``factor``."""
     if residual_D is None:
         return update_D[tensor]
-    return np.add(update_D[tensor], residual_D[tensor] / np.float64(factor))
+    return update_D[tensor] + residual_D[tensor].astype(np.float64) / factor
 
 
 def _round_tensors(

@@ -38,7 +38,8 @@ def check(compression=None, **keys):
 @pytest.mark.parametrize(
     ("compression", "keys", "fix"),
     [
-        ({"name": "int8"}, {"protection": "auto"}, '"random-k"'),
+        ({"name": "top-k"}, {"protection": "auto"}, '"int8"'),
+        ({"name": "int8"}, {"protection": "masks", "secure": {"noise": "skellam", "noise_multiplier": 1}}, "random-k"),
         ({"name": "top-k"}, {"protection": "auto", **MEDIAN}, '"random-k"'),
         ({"name": "random-k", "error_feedback": True}, {"protection": "auto"}, "error_feedback = false"),
         ({"name": "random-k"}, {"protection": "auto", **ASYNCHRONOUS}, "compression.download"),
@@ -140,8 +141,11 @@ def test_the_preview_masks_the_compressed_update(tmp_path):
     assert preview_plan(tmp_path, "random-k", 'protection = "auto"')["upload"]["num_bytes"] == 8 * SIZE // 4 + 64
     shared = preview_plan(tmp_path, "random-k", 'protection = "auto"\naggregator = { name = "median", f = 1 }')
     assert shared["upload"]["num_bytes"] < 4 * SIZE / 3
+    narrow = preview_plan(tmp_path, "int8", 'protection = "auto"')
+    assert narrow["upload"]["num_bytes"] == SIZE + 64
+    assert [one["message"] for one in narrow["secure"]][2:5] == ["ready", "vote", "masked"]
     with pytest.raises(ConfigError, match="do not add up"):
-        preview_plan(tmp_path, "int8", 'protection = "auto"')
+        preview_plan(tmp_path, "top-k", 'protection = "auto"')
 
 
 def test_the_codec_in_the_guide_trains_once_it_is_installed(tmp_path, monkeypatch):

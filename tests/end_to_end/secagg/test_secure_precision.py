@@ -179,14 +179,14 @@ async def test_notices_do_not_depend_on_the_sum_under_central_dp(tmp_path):
 
 
 async def test_old_sites_get_the_old_format_with_a_warning(tmp_path, monkeypatch):
-    monkeypatch.setattr(session, "FIXED_POINT_VERSION", 0)
+    monkeypatch.setattr(session, "NARROW_VERSION", 0)
     model, codes = await run(tmp_path, [10, 500, 9000], 1e-3)
     assert_close(model, np.average(draw(3, 1e-3), 0, [10, 500, 1024]))
     assert codes == {"secagg_old_format"}
 
 
 async def test_old_sites_are_named_if_the_model_has_buffers(tmp_path, monkeypatch):
-    monkeypatch.setattr(session, "FIXED_POINT_VERSION", 0)
+    monkeypatch.setattr(session, "NARROW_VERSION", 0)
     reason, _ = await run(tmp_path, [1] * 3, 1, buffers=True)
     assert "foedus at s0, s1, s2 is too old" in reason
 

@@ -140,7 +140,7 @@ class SketchServer(Talk):
 
     def upload_words(self, site: Site, words_D: Words) -> None:
         """An attacker masks whatever it likes."""
-        with patch.object(masking, "encode_input", lambda *_: words_D.copy()):
+        with patch.object(masking, "encode_input", lambda *_, **__: words_D.copy()):
             self.upload(site)
         self.plain[site.id] = words_D
 

@@ -11,6 +11,7 @@ from foedus.errors import ConfigError, SecureSumFailed
 from foedus.privacy.secagg.crypto.prg import Ring, Suite
 from foedus.privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
 from foedus.privacy.secagg.parameters.fixed_point import FixedPoint
+from foedus.privacy.secagg.parameters.narrow_words import NarrowWords
 from hypothesis import given
 from hypothesis import strategies as st
 from masked_sessions import federation, session
@@ -98,6 +99,7 @@ def test_every_field_is_in_the_id() -> None:
         "noise_multiplier": 2.0,
         "staleness": (1024,) * 6,
         "fixed_point": FixedPoint(bits=32, max_weight=1, num_buffers=0, clips=True),
+        "narrow": NarrowWords(bits=16, tensor_sizes=(BASE.num_coordinates,)),
     }
     noisy = replace(BASE, noise=Noise.SKELLAM, noise_multiplier=1.0)
     ids = {BASE.sid, noisy.sid, replace(noisy, noise=Noise.DISCRETE_GAUSSIAN).sid}
@@ -106,7 +108,8 @@ def test_every_field_is_in_the_id() -> None:
             continue
         old = getattr(BASE, field.name)
         new = other[field.name] if field.name in other else bytes(32) if isinstance(old, bytes) else old + 1
-        changed = noisy if field.name == "noise_multiplier" else BASE
+        bases = {"noise_multiplier": noisy, "narrow": replace(BASE, fixed_point=other["fixed_point"])}
+        changed = bases.get(field.name, BASE)
         ids.add(replace(changed, **{field.name: new}).sid)
     assert len(ids) == len(fields(BASE)) + 2
 

@@ -262,7 +262,7 @@ def test_ids_of_the_servers_own_without_noise_leave_as_much_as_is_counted_on(mon
     survivors, seeds = TEN.ids[:7], {site.id: site.state.rounding for site in run.sites.values()}
     for site in survivors[2:]:
         run.upload(run.sites[site])
-    monkeypatch.setattr(masking, "encode_input", lambda _, *rest: real(bare, *rest))
+    monkeypatch.setattr(masking, "encode_input", lambda _, *rest, **keys: real(bare, *rest, **keys))
     for site in survivors[:2]:
         run.upload(run.sites[site])
     monkeypatch.undo()
