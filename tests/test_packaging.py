@@ -89,7 +89,7 @@ def test_one_wheel_for_every_python_of_a_platform(wheel: Path) -> None:
 def test_the_wheel_holds_the_compiled_kernel(wheel: Path, tmp_path: Path) -> None:
     script = "from foedus.aggregators.compute.kernel_compiled import best_kernel; print(best_kernel().name)"
     assert run_installed(wheel, tmp_path, script).startswith("compiled (")
-    script = "from foedus.privacy.committee.mpc import gates; print(gates.best_gates() is gates.multiply_in_numpy)"
+    script = "from foedus.privacy.committee.mpc import compiled; print(compiled.find_library() is None)"
     assert run_installed(wheel, tmp_path, script) == "False\n"
 
 

@@ -12,6 +12,7 @@ from itertools import combinations, combinations_with_replacement
 import numpy as np
 
 from .circuits import Circuits
+from .halves import MIXED_PAIRS
 from .party import BITS, INTEGERS, PAIRS, JointInput, Party
 from .planes import GROUP, WORD, Words, to_values
 from .steps import Steps
@@ -59,7 +60,7 @@ def to_integers(party: Party, circuits: Circuits, rows_SNBG: Words) -> Steps[Wor
     def cross_term(g: int, h: int) -> Callable[[], Words]:
         return lambda: factors[g] * factors[h]
 
-    terms = [JointInput(g, h, result, cross_term(g, h)) for g, h in ((0, 2), (2, 1), (1, 3), (3, 0))]
+    terms = [JointInput(g, h, result, cross_term(g, h)) for g, h in MIXED_PAIRS]
     steps = party.add_inputs(terms, INTEGERS)
     factors.clear()
     yield from steps

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, TypeAlias
 
 import numpy as np
 
 from ....aggregators.decision import Closest, Middle
 from .channel import NUM_MEMBERS
+from .chunked_distances import MAX_WIDTH, Chunk, ChunkedDistances, count_chunked_bits, list_chunks
 from .circuits import Circuits, count_kept, sum_width
 from .distances import DistanceSums, to_integers
 from .party import PAIRS, Party
@@ -42,6 +44,8 @@ INTEGER_BLOCK_BYTES: Final = 4 << 20
 MIN_BLOCK_BYTES: Final = 2 << 20
 # Inputs up to this size use shallow circuits, whose extra traffic takes less time than the round trips that they save.
 SHALLOW_BYTES: Final = 64 << 10
+# From this size on, inputs are converted by ``halves``, which sends less but takes more steps.
+MIN_HALVES_BYTES: Final = 1 << 20
 
 _TRANSPOSE_GROUPS: Final = 1024  # stays in the cache, which halves the time of transposing a block
 
@@ -93,16 +97,26 @@ def find_ranges(party: Party, section: Section, rows: Sequence[int], rank: int, 
 
 
 def reveal_distances(
-    party: Party, section: Section, rows: Sequence[int], sizes: Sequence[int], shifts: Sequence[int]
+    party: Party,
+    section: Section,
+    rows: Sequence[int],
+    sizes: Sequence[int],
+    shifts: Sequence[int],
+    *,
+    allow_chunks: bool = True,
 ) -> Words:
     """Return the N x N weighted squared distances between ``rows``, modulo 2^64. All members learn them.
 
     Args:
         sizes: Number of values in each tensor.
         shifts: The squared differences in tensor t have the weight 4^shifts[t].
+        allow_chunks: Whether large inputs may use ``chunked_distances``, which members of protocol 1 lack.
     """
     if sum(sizes) != section.num_values or len(sizes) != len(shifts):
         raise ValueError(f"{len(sizes)} tensors and {len(shifts)} shifts do not cover {section.num_values} values")
+    chunks = list_chunks(sizes, shifts, len(rows))
+    if allow_chunks and _prefers_chunks(chunks, section.num_values, section.width, len(rows)):
+        return ChunkedDistances(party, len(rows), partial(_read_block, section, rows)).reveal(chunks)
     circuits = Circuits(party.multiply, _is_small(section.num_values, section.width, len(rows)))
     sums = DistanceSums(party, len(rows))
     # A site can put anything in the padding of the last group, so the padding is a tensor of weight 0.
@@ -128,6 +142,21 @@ def estimate_sum_bytes(num_values: int, width: int, num_rows: int, statistic: Mi
 
 def estimate_distance_bytes(num_values: int, width: int, num_rows: int) -> int:
     """Return the bytes that the busiest member sends in ``reveal_distances``, without tags and headers."""
+    chunks = list_chunks([num_values], [0], num_rows)
+    if _prefers_chunks(chunks, num_values, width, num_rows):
+        return count_chunked_bits(chunks, width, num_rows) // 8 // NUM_MEMBERS
+    return _estimate_unchunked_bytes(num_values, width, num_rows)
+
+
+def _prefers_chunks(chunks: Sequence[Chunk], num_values: int, width: int, num_rows: int) -> bool:
+    """Return whether chunks save traffic, and enough of it to pay for their round trips."""
+    if width > MAX_WIDTH or num_rows < 2 or num_rows * packed_bytes(num_values, width) < MIN_HALVES_BYTES:
+        return False
+    num_bytes = count_chunked_bits(chunks, width, num_rows) // 8 // NUM_MEMBERS
+    return num_bytes < _estimate_unchunked_bytes(num_values, width, num_rows)
+
+
+def _estimate_unchunked_bytes(num_values: int, width: int, num_rows: int) -> int:
     shallow = _is_small(num_values, width, num_rows)
     gates = _count_gates(lambda circuits, rows: circuits.add(rows, rows, width + 1), width, num_rows, shallow)
     # Per value, members 2 and 3 each open `width` bits, and every member sends two of the eight joint inputs.

@@ -17,7 +17,7 @@ import numpy as np
 
 from .blame import Evidence
 from .channel import NUM_MEMBERS, Channel
-from .gates import best_gates
+from .gates import multiply_locally
 from .keystream import Keystream, derive_key, draw_rows
 from .messenger import Messenger, Transfer
 from .planes import Words
@@ -119,21 +119,28 @@ class Party:
         """
         return self._messenger.exchange(self._pad_inputs(inputs, ring), ring.add)
 
-    def multiply(self, x_S: Words, y_S: Words) -> Steps[Words]:
+    def exchange(self, transfers: Iterable[Transfer]) -> Steps[None]:
+        """XOR jointly known words into their receivers' arrays, in one step. The caller must have padded them."""
+        return self._messenger.exchange(transfers, BITS.add)
+
+    def multiply(self, x_S: Words, y_S: Words, pairs: Sequence[tuple[int, int]] = PAIRS) -> Steps[Words]:
         """Return the bitwise AND of two shared arrays, with broadcasting. Costs one step and six bits per gate.
 
         It is ``add_inputs`` for the six cross terms x_g y_h + x_h y_g, with the local work fused into one pass.
+
+        Args:
+            pairs: The cross terms to include. The others must be zero for every input.
         """
         shape, slots = np.broadcast_shapes(x_S.shape, y_S.shape)[1:], self.by_share(range(len(self.shares)))
-        known = [(g, h) for g, h in PAIRS if g != self.position]
+        known = [(g, h) for g, h in pairs if g != self.position]
         pads = draw_rows([self._pads[g] for g, _ in known], math.prod(shape)).reshape(len(known), *shape)
-        product_S = best_gates()(x_S, y_S, pads, [(slots[g], slots.get(h, -1)) for g, h in known])
+        product_S = multiply_locally(x_S, y_S, pads, [(slots[g], slots.get(h, -1)) for g, h in known])
         transfers = [
             Transfer(g, h, product_S[slots[h]] if g == self.position else pads[known.index((g, h))])
-            for g, h in PAIRS
+            for g, h in pairs
             if h != self.position
         ]
-        return _then(self._messenger.exchange(transfers, BITS.add), product_S)
+        return _then(self.exchange(transfers), product_S)
 
     def reveal(self, x_S: Words, ring: Ring, to: Sequence[int] = range(NUM_MEMBERS)) -> Steps[Words | None]:
         """Open a shared array to the members ``to``, in one step. The others get None."""

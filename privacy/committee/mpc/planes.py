@@ -12,6 +12,8 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from . import compiled
+
 GROUP: Final = 64
 WORD: Final = np.dtype("<u8")
 
@@ -61,6 +63,13 @@ def to_values(planes_BG: Words) -> Words:
     return _transpose(squares).view(f"<u{size // 8}").T.astype(WORD, order="C").ravel()
 
 
+def planes_to_words(planes_BG: Words) -> Words:
+    """Return a new 64 x G array whose row i holds value i of each group. Applied to such rows, it returns planes."""
+    squares = np.empty((GROUP, planes_BG.shape[1]), WORD)
+    squares[: len(planes_BG)], squares[len(planes_BG) :] = planes_BG, 0
+    return _transpose(squares)
+
+
 def _container_bits(width: int) -> int:
     if not 1 <= width <= 64:
         raise ValueError(f"the width is {width} bits, expected 1 to 64")
@@ -69,6 +78,9 @@ def _container_bits(width: int) -> int:
 
 def _transpose(squares: Words) -> Words:
     """Transpose, in place, every square bit matrix whose rows are the array's rows."""
+    if squares.flags.carray and (library := compiled.find_library()) is not None:
+        library.foedus_transpose(squares.ctypes.data, *squares.shape)
+        return squares
     span = len(squares) // 2
     while span and squares.size:
         low, high = squares.reshape(-1, 2, span, squares.shape[1]).swapaxes(0, 1)

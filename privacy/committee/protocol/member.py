@@ -193,7 +193,7 @@ class _Member:
             exponents = descriptor.exponents[: len(sizes)]
             floor = smallest_exponent(sizes, exponents)
             shifts = [exponent - floor if size else 0 for size, exponent in zip(sizes, exponents, strict=True)]
-            squared_NN = reveal_distances(party, sections[0], rows, sizes, shifts)
+            squared_NN = reveal_distances(party, sections[0], rows, sizes, shifts, allow_chunks=self._job.is_checked)
             distances = tuple(squared_NN[np.triu_indices(len(uploads), 1)].tolist())
         selection = select(job, len(self._dropped), distances)
         for section, combination in zip(sections, (selection.trainable, selection.buffers), strict=True):

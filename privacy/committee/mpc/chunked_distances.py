@@ -1,0 +1,227 @@
+"""Squared distances between large shared rows, with half the traffic of ``distances``.
+
+Values become two halves of 48 bits, which determine their squared differences modulo 2^49. That suffices for the sum
+over a chunk of values, so only the chunks' sums are extended to 64 bits. They stay shared until they have been added.
+
+A *packed* array holds four 48-bit integers in three words, as N x 48 x G. Value i < 48 of a group is in the low bits
+of word i. Value 48 + k is in the top 16 bits of the words k, 16 + k and 32 + k.
+Shape suffixes: S shares, N rows, B and W bit positions, G groups of 64 values, P pairs of rows i < j, K sums.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import groupby
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from ....aggregators.decision import Middle
+from . import compiled
+from .circuits import Circuits
+from .distances import to_integers
+from .halves import HALVES, MIXED_PAIRS, count_split_bits, split
+from .messenger import Transfer
+from .party import BITS, INTEGERS, JointInput, Party
+from .planes import GROUP, WORD, Words, count_groups, pack, planes_to_words
+from .steps import Steps, finish, interleave
+
+HALF_BITS: Final = 48
+SUM_BITS: Final = HALF_BITS + 1  # since (x + 2^48)² = x² modulo 2^49
+MAX_WIDTH: Final = 17  # of the values, so that a chunk can have 2^15 of them
+
+# The following sizes determine the messages, so all members must use the same ones.
+CHUNK_GROUPS: Final = (1 << SUM_BITS - 2 * MAX_WIDTH) // GROUP
+# The number of groups in all rows of a block, and of the part of a block whose halves are shared in one step.
+BLOCK_GROUPS: Final = 1 << 16
+STEP_GROUPS: Final = 1 << 13
+EXTENDED_SUMS: Final = 1 << 14  # sums that are extended together
+
+# All members together send about this many bits to extend one sum.
+_EXTENSION_BITS: Final = 6000
+_TERMS: Final = (*HALVES, *MIXED_PAIRS)
+_LOW: Final = np.uint64((1 << HALF_BITS) - 1)
+_PIECE_SHIFTS: Final = np.array([0, 16, 32], WORD)[:, None, None]
+
+
+class Chunk(NamedTuple):
+    """Consecutive values whose squared differences have the weight 4^shift."""
+
+    start: int
+    stop: int
+    shift: int
+
+    @property
+    def groups(self) -> range:
+        """The groups that hold its values. The first and the last may also belong to other chunks."""
+        return range(self.start // GROUP, count_groups(self.stop))
+
+
+def list_chunks(sizes: Sequence[int], shifts: Sequence[int], num_rows: int) -> list[Chunk]:
+    """Split the tensors into chunks. Adjacent tensors with the same shift can share one."""
+    chunks, start, max_groups = [], 0, max(1, min(CHUNK_GROUPS, 2 * STEP_GROUPS // num_rows))
+    for shift, tensors in groupby(zip(sizes, shifts, strict=True), key=lambda tensor: tensor[1]):
+        end = start + sum(size for size, _ in tensors)
+        while start < end:
+            stop = min(end, (start // GROUP + max_groups) * GROUP)
+            chunks.append(Chunk(start, stop, int(shift)))
+            start = stop
+    return chunks
+
+
+def count_chunked_bits(chunks: Sequence[Chunk], width: int, num_rows: int) -> int:
+    """Estimate the bits that all members send in ``ChunkedDistances.reveal``."""
+    num_values = GROUP * sum(len(chunk.groups) for chunk in chunks)
+    converted = num_rows * num_values * (count_split_bits(width, HALF_BITS) + len(HALVES) * HALF_BITS)
+    return converted + len(chunks) * num_rows * (num_rows - 1) // 2 * _EXTENSION_BITS
+
+
+class ChunkedDistances:
+    """One member's computation of the squared distances between rows of at most ``MAX_WIDTH`` bits.
+
+    Args:
+        read: Returns the member's shares of a range of groups, as S x N x B x G.
+    """
+
+    def __init__(self, party: Party, num_rows: int, read: Callable[[range], Words]) -> None:
+        self._party, self._num_rows, self._read = party, num_rows, read
+        self._total_SP = np.zeros((len(party.shares), num_rows * (num_rows - 1) // 2), WORD)
+        # For each chunk whose sums await their extension, its shift and this member's terms of the sums.
+        self._pending: list[tuple[int, dict[frozenset[int], Words]]] = []
+
+    def reveal(self, chunks: Sequence[Chunk]) -> Words:
+        """Open the N x N squared distances, modulo 2^64, to all members."""
+        for _ in interleave(map(self._add_block, self._batch(chunks, BLOCK_GROUPS))):
+            pass
+        if self._pending:
+            finish(self._extend())
+        distances_NN = np.zeros((self._num_rows, self._num_rows), WORD)
+        opened_P = finish(self._party.reveal(self._total_SP, INTEGERS))
+        distances_NN[np.triu_indices(self._num_rows, 1)] = np.asarray(opened_P)
+        return distances_NN + distances_NN.T
+
+    def _batch(self, chunks: Sequence[Chunk], max_groups: int) -> Iterator[list[Chunk]]:
+        batch: list[Chunk] = []
+        num_groups = 0
+        for chunk in chunks:
+            size = self._num_rows * max(len(chunk.groups), self._num_rows)  # a short chunk has as many sums as any
+            if batch and num_groups + size > max_groups:
+                yield batch
+                batch, num_groups = [], 0
+            batch.append(chunk)
+            num_groups += size
+        yield batch
+
+    def _add_block(self, block: Sequence[Chunk]) -> Steps[None]:
+        half_NWG = yield from split(self._party, self._read_chunks(block), HALF_BITS)
+        for turn, chunks in enumerate(self._batch(block, STEP_GROUPS)):
+            *halves, half_NWG = np.split(half_NWG, np.cumsum([len(chunk.groups) for chunk in chunks]), axis=2)
+            yield from self._add_chunks(chunks, halves, turn % 2)
+        del half_NWG, halves
+        if len(self._pending) * self._total_SP.shape[1] >= EXTENDED_SUMS:
+            yield from self._extend()
+
+    def _read_chunks(self, chunks: Sequence[Chunk]) -> Words:
+        """Return each chunk's groups in turn, with zeros in place of other chunks' values and of the padding."""
+        groups = range(chunks[0].groups.start, chunks[-1].groups.stop)
+        rows_SNBG = self._read(groups)
+        if sum(len(chunk.groups) for chunk in chunks) > len(groups):
+            spans = [slice(chunk.groups.start - groups.start, chunk.groups.stop - groups.start) for chunk in chunks]
+            rows_SNBG = np.concatenate([rows_SNBG[..., span] for span in spans], axis=3)
+        first = 0
+        for chunk in chunks:
+            rows_SNBG[..., first] &= np.uint64(2**64 - (1 << chunk.start % GROUP))
+            first += len(chunk.groups)
+            rows_SNBG[..., first - 1] &= np.uint64(2**64 - 1 >> -chunk.stop % GROUP)
+        return rows_SNBG
+
+    def _add_chunks(self, chunks: Sequence[Chunk], halves: Sequence[Words], turn: int) -> Steps[None]:
+        """Share both halves modulo 2^48 as joint inputs, and compute this member's terms of the chunks' sums.
+
+        Args:
+            turn: Which member of each pair is the receiver. Taking turns balances their traffic.
+        """
+        party, side = self._party, self._party.position // 2
+        size = sum(half_NWG.size for half_NWG in halves)
+        (padded, sent), (other_padded, other_sent) = ((HALVES[k][turn], HALVES[k][1 - turn]) for k in (side, 1 - side))
+        # As in `Party.add_inputs`, the pad is the share that the receiver lacks.
+        pad, rest = party.draw(padded, (size,)), np.empty(size, WORD)
+        is_receiver = party.position == other_padded
+        other = np.zeros(size, WORD) if is_receiver else party.draw(other_padded, (size,))
+        bounds = np.cumsum([half_NWG.size for half_NWG in halves[:-1]], dtype=int)
+        parts = [
+            [part.reshape(self._num_rows, HALF_BITS, -1) for part in arrays]
+            for arrays in zip(*(np.split(array, bounds) for array in (pad, rest, other)), strict=True)
+        ]
+        for half_NWG, (pad_NWG, rest_NWG, _) in zip(halves, parts, strict=True):
+            _subtract(half_NWG, pad_NWG, out=rest_NWG)
+        transfers = [Transfer(padded, sent, rest), *([Transfer(other_padded, other_sent, other)] * is_receiver)]
+        yield from party.exchange(transfers)
+
+        other_share = other_sent if is_receiver else other_padded
+        terms = [frozenset(pair) for pair in ((padded, sent), (padded, other_share), (sent, other_share))]
+        for chunk, arrays in zip(chunks, parts, strict=True):
+            sums_KP = sum_products(*arrays)
+            sums_KP[1:] *= np.uint64(2**64 - 2)  # (s - r)² = s² + r² - 2 s r
+            sums_KP &= np.uint64((1 << SUM_BITS) - 1)
+            self._pending.append((chunk.shift, dict(zip(terms, sums_KP, strict=True))))
+
+    def _extend(self) -> Steps[None]:
+        """Add the six terms of each pending sum modulo 2^49 on bit planes, and add the results to the total."""
+        party, circuits = self._party, Circuits(self._party.multiply, shallow=True)
+        pending, self._pending = self._pending, []
+        num_sums = len(pending) * self._total_SP.shape[1]
+
+        def to_planes(pair: tuple[int, int]) -> Words:
+            sums_K = np.concatenate([terms[frozenset(pair)] for _, terms in pending])
+            return pack(sums_K, SUM_BITS).reshape(-1, SUM_BITS).T
+
+        terms_SNBG = np.zeros((len(party.shares), len(_TERMS), SUM_BITS, count_groups(num_sums)), WORD)
+        inputs = [
+            JointInput(*pair, party.by_share(terms_SNBG[:, row]), partial(to_planes, pair))
+            for row, pair in enumerate(_TERMS)
+        ]
+        yield from party.add_inputs(inputs, BITS)
+        sums_SBG = yield from circuits.sum_kept(terms_SNBG, Middle(0))
+        sums_SNK = yield from to_integers(party, circuits, sums_SBG[:, None, :SUM_BITS])
+        weights = np.array([4**shift % 2**64 for shift, _ in pending], WORD)
+        self._total_SP += weights @ sums_SNK[:, 0, :num_sums].reshape(len(party.shares), len(pending), -1)
+
+
+def sum_products(a_NWG: Words, b_NWG: Words, c_NWG: Words) -> Words:
+    """Return Σ (a + b)², Σ a c and Σ b c for the differences of each pair of rows of three packed arrays, as 3 x P.
+
+    The top 16 bits of a word count as part of its low value. The caller discards the bits that this changes.
+    """
+    num_rows, arrays = len(a_NWG), [np.ascontiguousarray(array, WORD) for array in (a_NWG, b_NWG, c_NWG)]
+    if not a_NWG.shape == b_NWG.shape == c_NWG.shape or a_NWG.shape[1] != HALF_BITS:
+        raise ValueError(f"the shapes {[array.shape for array in arrays]} are not those of equal packed arrays")
+    sums_KP = np.zeros((3, num_rows * (num_rows - 1) // 2), WORD)
+    if (library := compiled.find_library()) is not None:
+        library.foedus_sum_products(*(x.ctypes.data for x in (*arrays, sums_KP)), num_rows, a_NWG[0].size // 3)
+        return sums_KP
+    values = [np.concatenate([x, _join_tops(x)], axis=1).reshape(num_rows, -1) for x in arrays]
+    for pair, (i, j) in enumerate(zip(*np.triu_indices(num_rows, 1), strict=True)):
+        a, b, c = (x[i] - x[j] for x in values)
+        both = a + b
+        sums_KP[:, pair] = [np.einsum("d,d", x, y) for x, y in ((both, both), (a, c), (b, c))]
+    return sums_KP
+
+
+def _subtract(half_NWG: Words, pad_NWG: Words, out: Words) -> None:
+    """Subtract a packed array from bit planes, and pack the result."""
+    for planes_WG, pad_WG, out_WG in zip(half_NWG, pad_NWG, out, strict=True):  # one row stays in the cache
+        values = planes_to_words(planes_WG)
+        np.subtract(values[:HALF_BITS], pad_WG, out=out_WG)
+        out_WG &= _LOW
+        tops = values[HALF_BITS:] - _join_tops(pad_WG)
+        out_WG |= (tops << np.uint64(HALF_BITS) - _PIECE_SHIFTS & ~_LOW).reshape(out_WG.shape)
+
+
+def _join_tops(packed: Words) -> Words:
+    """Return the last 16 values of each group of a packed array."""
+    pieces = packed.reshape(*packed.shape[:-2], 3, -1, packed.shape[-1]) >> np.uint64(HALF_BITS)
+    pieces <<= _PIECE_SHIFTS
+    tops: Words = np.bitwise_or.reduce(pieces, axis=-3)
+    return tops
