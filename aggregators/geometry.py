@@ -56,6 +56,24 @@ class Geometry:
         return tuple(sorted(groups))
 
 
+MAX_REPRODUCIBLE_POINTS = 257  # the updates of the largest committee round, and the origin
+
+
+def multiply_matrices(left: npt.NDArray[np.float64], right: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
+    """Return ``left @ right`` for vectors or matrices, with the same bits on every machine unless they are large.
+
+    A committee's members must compute identical weights, and the order of a BLAS sum depends on the processor.
+    """
+    if len(right) > MAX_REPRODUCIBLE_POINTS:
+        return np.asarray(left @ right)
+    if right.ndim == 1:
+        return np.asarray(np.multiply(left, right, order="C").sum(axis=-1))
+    product = np.zeros((*left.shape[:-1], right.shape[1]))
+    for column, row in zip(left.T, right, strict=True):
+        product += np.multiply.outer(column, row)
+    return product
+
+
 # Largest usable ratio of two distances. Their squares then differ by 1e10, which leaves six digits of float64.
 MAX_DISTANCE_RATIO = 1e5
 
@@ -76,8 +94,8 @@ class ClippedPoints:
 
     def squared_distances(self, weights_P: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
         """Return ‖Σ λ_j y_j - y_i‖² for every point i, given weights λ that sum to 1."""
-        mixed_P = self.squared_PP @ weights_P
-        return np.asarray(np.maximum(mixed_P - weights_P @ mixed_P / 2, 0))
+        mixed_P = multiply_matrices(self.squared_PP, weights_P)
+        return np.asarray(np.maximum(mixed_P - multiply_matrices(weights_P, mixed_P) / 2, 0))
 
     def to_original_weights(self, weights_P: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
         """Convert weights of the clipped points to weights of the original points with the same weighted sum."""

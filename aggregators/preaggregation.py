@@ -14,7 +14,7 @@ from typing import ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from .geometry import Geometry
+from .geometry import Geometry, multiply_matrices
 from .protocols import require_count, require_sites, require_updates
 
 
@@ -107,7 +107,7 @@ def mix_geometry(geometry: Geometry, mix_MN: npt.NDArray[np.float64]) -> Geometr
     mix_QP[:num_mixed, : geometry.num_updates] = mix_MN
     mix_QP[num_mixed:, geometry.num_updates :] = np.eye(num_fixed)
     infinite_PP = np.isinf(geometry.squared_PP)
-    within_QQ = mix_QP @ np.where(infinite_PP, 0, geometry.squared_PP) @ mix_QP.T
+    within_QQ = multiply_matrices(multiply_matrices(mix_QP, np.where(infinite_PP, 0, geometry.squared_PP)), mix_QP.T)
     spreads_Q = within_QQ.diagonal()
     squared_QQ = np.maximum(within_QQ - (spreads_Q[:, None] + spreads_Q[None, :]) / 2, 0)
     squared_QQ = (squared_QQ + squared_QQ.T) / 2  # remove the asymmetry caused by rounding

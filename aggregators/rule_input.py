@@ -18,7 +18,7 @@ from .compute.engine import find_non_finite_rows, gather_columns, squared_distan
 from .compute.rows import Rows, ScaledRows, select_rows, stack_rows
 from .compute.workers import Workers
 from .decision import Combination, Coordinatewise, Decision, WeightedSum
-from .geometry import Geometry
+from .geometry import Geometry, multiply_matrices
 from .preaggregation import Bucketing, NearestNeighbourMixing, mix_geometry
 from .protocols import Rule, SampleRule, is_distance_rule, is_plain_rule, is_sample_rule
 
@@ -126,12 +126,12 @@ class RuleInput:
         geometry = self.geometry
         for number, step in enumerate(pre, 1):
             step_MM = step.mix(len(mix_MK), geometry, seed)
-            mix_MK = step_MM @ mix_MK
+            mix_MK = multiply_matrices(step_MM, mix_MK)
             if isinstance(step, Bucketing):  # nearest-neighbour mixing preserves positions
                 mixture_K = np.argmax(step_MM[:, mixture_K] > 0, axis=0)
             needed = is_distance_rule(rule) or any(later.needs_distances for later in pre[number:])
             geometry = mix_geometry(geometry, step_MM) if geometry and needed else None
-        shares_M = mix_MK @ shares_N[list(self.indices)]
+        shares_M = multiply_matrices(mix_MK, shares_N[list(self.indices)])
         if not shares_M.any():
             raise TooFewExamples(
                 f"the {len(self.indices)} valid updates were trained on no examples",
@@ -170,7 +170,9 @@ class RuleInput:
         match combination:
             case WeightedSum(weights_M):
                 num_mixed = K if mix_MK is None else len(mix_MK)
-                weights_K = weights_M[:num_mixed] if mix_MK is None else weights_M[:num_mixed] @ mix_MK
+                weights_K = (
+                    weights_M[:num_mixed] if mix_MK is None else multiply_matrices(weights_M[:num_mixed], mix_MK)
+                )
                 weights_N = np.zeros(self.num_updates)
                 weights_N[indices] = weights_K * self.factors_K
                 return WeightedSum(np.concatenate([weights_N, weights_M[num_mixed:]]))

@@ -274,8 +274,11 @@ class CommitteeSettings(Settings):
         serve: Serve as a member if the roster names this site and ``protections`` includes "committee".
         allow_exposure: Consent to results that can expose this site's update, such as Krum's or any result of fewer
             than five sites. A site that allows plain updates and sets no limit in ``[secure]`` needs no consent.
-        dp_sgd_epsilon: DP-SGD replaces that consent if the run's total ε is at most this value, or if the dataset has a
-            ``max_epsilon``. With 0, DP-SGD never replaces consent.
+        allow_unequal_weights: Consent only to the unequal public weights of the geometric median, nearest-neighbour
+            mixing and norm clipping, which can show which site sent a value. The members then cap this site's weight,
+            so that its update cannot dominate the result. ``allow_exposure`` includes this consent, without the cap.
+        dp_sgd_epsilon: DP-SGD replaces both consents if the run's total ε is at most this value, or if the dataset has
+            a ``max_epsilon``. With 0, DP-SGD never replaces consent.
         allow_unchecked_rounds: Take part although the server or the members run release 0.2.0, and so trust the server
             with the ranges and with the number of uploads. A malicious server can then learn this site's update.
     """
@@ -283,6 +286,7 @@ class CommitteeSettings(Settings):
     candidates: tuple[CandidateName, ...] | Literal["any"] = "any"
     serve: bool = True
     allow_exposure: bool = False
+    allow_unequal_weights: bool = False
     dp_sgd_epsilon: Annotated[float, Field(ge=0)] = 10.0
     allow_unchecked_rounds: bool = False
 

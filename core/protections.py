@@ -16,7 +16,7 @@ class Access(StrEnum):
 
     SINGLE_UPDATES = "individual updates at the server"
     COMPARISON = "a comparison of individual updates"
-    VECTORS = "individual updates or group means at the server"
+    VECTORS = "individual updates or group means to mix"
     NORMS = "the norms of the updates"
     CLIPPING = "updates that are clipped to a norm"
     EXAMPLE_WEIGHTS = "a mean weighted by example counts"
@@ -85,8 +85,8 @@ register_mode(
 register_mode(
     ProtectionMode(
         "committee",
-        {Access.COMPARISON, Access.NOISED_EXTRAS},
-        "protection 'committee' computes only the rule, with equal weights",
+        {Access.COMPARISON, Access.VECTORS, Access.CLIPPING, Access.NOISED_EXTRAS},
+        "protection 'committee' computes only the rule, without example counts",
         hides_updates=True,
         bounds_updates=True,
         matches_plain_rule=True,

@@ -15,7 +15,7 @@ from ..core.configuration import validate_json
 from ..errors import ConfigError
 from ..models.layout import Layout
 from ..plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan, SecureAggregation
-from ..privacy.committee.limits import find_exposure
+from ..privacy.committee.limits import find_exposure, is_large_enough
 from .check.disclosure import find_strict_refusal
 from .outline import count_sites_needed
 from .resolver import RunSpec, resolve
@@ -168,7 +168,8 @@ def _lower_min_sites(values: Values, plan: Plan, amendment: Amendment, num_sites
     if not MIN_MASKED_SITES <= reachable < floor:  # the resolver explains why fewer are never enough
         return
     is_default = _has_default_min_sites(plan)
-    exposure = find_exposure(plan.aggregator, reachable) if plan.protection == "committee" else None
+    is_too_small = plan.protection == "committee" and not is_large_enough(plan.aggregator, reachable)
+    exposure = find_exposure(plan.aggregator, reachable) if is_too_small else None
     if amendment.quorum is None and (exposure or not is_default):
         raise ConfigError(
             f"only {_format_sites(num_sites)} would remain, but secure.min_sites is {floor}"

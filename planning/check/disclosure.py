@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ...plan import Gossip
-from ...privacy.committee.limits import DISTANCE_RULES
+from ...privacy.committee.limits import describe_opened
 from ...privacy.committee.upload_limits import STRICT_UPLOAD_LIMITS, RoundShape, UploadLimits
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ..notices.secagg import VISIBLE_TO_SERVER
@@ -30,7 +30,8 @@ def describe_disclosure(outline: RoundOutline) -> dict[str, str]:
         }
     if plan.protection == "none":
         return {"server": "every site's update", "sites": _MODELS}
-    distances = ", the distances between the updates and the selection" * (plan.aggregator.name in DISTANCE_RULES)
+    opened = describe_opened(plan.aggregator)
+    distances = opened and f", {opened}"
     return {
         "server": f"the result of {plan.aggregator.name}, each tensor's range{distances}",
         "sites": f"{_MODELS} and each tensor's range",
@@ -78,6 +79,8 @@ def find_strict_refusal(outline: RoundOutline) -> str | None:
         return find_refusal(outline.session, replace(STRICT_LIMITS, example_weights=True))
     shape = RoundShape(plan.aggregator, outline.quorum, outline.num_invited, outline.num_sites)
     obstacle = shape.find_obstacle(STRICT_UPLOAD_LIMITS)
+    if obstacle and shape.find_obstacle(replace(STRICT_UPLOAD_LIMITS, allows_weights=True)) is None:
+        obstacle += ", so it needs committee.allow_unequal_weights in its policy"
     if obstacle is None or (privacy := plan.example_privacy) is None:
         return obstacle
     if privacy.target_epsilon is not None and privacy.target_epsilon <= DP_SGD_EPSILON:

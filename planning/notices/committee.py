@@ -7,11 +7,15 @@ from collections.abc import Iterator
 from ...core.notice import Notice
 from ...plan import Plan
 from ...privacy.committee.limits import (
-    DISTANCE_RULES,
+    MAX_WEIGHT_RATIO,
     TRUST_MODEL,
     count_coordinate_sources,
+    describe_opened,
     describe_unchanged_share,
+    describe_unequal_weights,
     find_exposure,
+    is_large_enough,
+    is_weighted,
     resolve_quorum,
 )
 from ...privacy.committee.planning import count_lowest_quorum
@@ -20,9 +24,8 @@ from ...privacy.committee.upload_limits import STRICT_UPLOAD_LIMITS, RoundShape
 
 def describe_committee(plan: Plan) -> Iterator[Notice]:
     """Yield what the server and the members learn, and the trust model."""
-    distances = ""
-    if plan.aggregator.name in DISTANCE_RULES:
-        distances = " The server and the members also learn the distances between the updates, and which are selected."
+    opened = describe_opened(plan.aggregator)
+    distances = opened and f" The server and the members also learn {opened}."
     yield Notice(
         "committee_protected",
         f"Four committee members compute {plan.aggregator.name} on secret shares of the updates. The server learns the "
@@ -52,7 +55,16 @@ def check_exposure(plan: Plan, num_sites: int) -> Iterator[Notice]:
     if plan.protection != "committee":
         return
     yield from _check_strict_uploads(plan, num_sites)
-    if (exposure := find_exposure(plan.aggregator, count_lowest_quorum(plan), num_sites or None)) is None:
+    if is_weighted(plan.aggregator):
+        text = (
+            f"The rule {describe_unequal_weights(plan.aggregator)}. One update can also get most of the weight. A site "
+            "that requires secure aggregation takes part only with DP-SGD, committee.allow_exposure or "
+            f"committee.allow_unequal_weights. The last caps its weight at {MAX_WEIGHT_RATIO} times that of the sites "
+            "that hide it."
+        )
+        yield Notice("committee_unequal_weights", text, "info")
+    exposure = find_exposure(plan.aggregator, count_lowest_quorum(plan), num_sites or None)
+    if exposure is None or exposure.kind == "weights":
         if num_sources := count_coordinate_sources(plan.aggregator, count_lowest_quorum(plan)):
             text = f"Without naming the site, {describe_unchanged_share(plan.aggregator, num_sources)}."
             yield Notice("committee_coordinates", text, "info")
@@ -63,6 +75,6 @@ def check_exposure(plan: Plan, num_sites: int) -> Iterator[Notice]:
         return
     text += " A site that requires secure aggregation stays out of such a result unless it consents or uses DP-SGD."
     quorums = range(count_lowest_quorum(plan) + 1, num_sites + 1)
-    if safe := next((n for n in quorums if find_exposure(plan.aggregator, n, num_sites) is None), None):
+    if safe := next((n for n in quorums if is_large_enough(plan.aggregator, n, num_sites)), None):
         text += f" Rounds of at least {safe} updates avoid this (cohort.quorum)."
     yield Notice("committee_exposure", text)

@@ -8,7 +8,7 @@ from ...core.notice import Notice
 from ...plan import Plan
 from ...privacy.committee.limits import DISTANCE_RULES
 
-_COMPARE_DISTANCES = (*DISTANCE_RULES, "geometric-median", "centered-clipping")
+_COMPARE_DISTANCES = (*DISTANCE_RULES, "centered-clipping")
 _ENDS_RUN = {  # how one site ends a run in each mode
     "masks": "by sending wrong secret shares",
     "groups": "by sending wrong secret shares",

@@ -13,6 +13,7 @@ from typing import Literal
 from ...aggregators.registry import aggregator_for
 from ...aggregators.rules.bulyan import Bulyan, BulyanSelection
 from ...aggregators.rules.coordinatewise import Median, TrimmedMean
+from ...aggregators.rules.geometric_median import GeometricMedian
 from ...aggregators.rules.krum import Krum, MultiKrum
 from ...aggregators.rules.mda import MinimumDiameter
 from ...errors import ConfigError
@@ -24,13 +25,16 @@ TRUST_MODEL = (
 )
 
 COORDINATE_RULES = ("trimmed-mean", "median")
-DISTANCE_RULES = ("multi-krum", "krum", "bulyan", "bulyan-selection", "mda")  # these also reveal pairwise distances
+SUMMING_RULES = ("geometric-median", "multi-krum", "krum", "bulyan-selection", "mda")  # these add whole updates
+DISTANCE_RULES = (*SUMMING_RULES, "bulyan")  # these also reveal pairwise distances
 RULES = (*COORDINATE_RULES, *DISTANCE_RULES)
-UNSUPPORTED_OPTIONS = ("pre", "clip_norm", "reject_norm", "reference")  # keys of [aggregator]
+UNSUPPORTED_OPTIONS = ("reject_norm", "reference")  # keys of [aggregator]
+MAX_ITERATIONS = 10_000  # bounds the work that a server can ask of the members
 
 MIN_SITES = 3  # with two, each site can compute the other's update from the result
 MIN_AVERAGED = 3  # fewest whole updates in a mean from which no contributor can compute another
 MAX_EXPOSING_SOURCES = 3  # a result exposes a site if it shows a third or more of its coordinates unchanged
+MAX_WEIGHT_RATIO = 3  # of a protected update's weight to the weights of the honest updates that hide it
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,11 +42,12 @@ class Exposure:
     """A way in which a rule's result reveals an individual update, however it is computed.
 
     Attributes:
-        kind: What is revealed: a whole update, a third of its coordinates, or too much because there are few sites.
+        kind: What is revealed: a whole update, a third of its coordinates, too much because there are few sites, or
+            what unequal weights show.
         reason: One clause for messages, without a final period.
     """
 
-    kind: Literal["update", "coordinates", "few-sites"]
+    kind: Literal["update", "coordinates", "few-sites", "weights"]
     reason: str
 
 
@@ -55,16 +60,45 @@ def find_unsupported(aggregator: AggregatorPlan) -> str | None:
     for key in UNSUPPORTED_OPTIONS:
         if getattr(aggregator, key):
             return f"the committee does not support aggregator.{key}: remove it"
+    if aggregator.pre not in ((), ("nnm",)):
+        return 'the committee does not support this aggregator.pre: remove it, or use ["nnm"]'
+    for key in ("pre", "clip_norm"):
+        if getattr(aggregator, key) and aggregator.name not in SUMMING_RULES:
+            rules = ", ".join(SUMMING_RULES)
+            return f"the committee does not support aggregator.{key} with {aggregator.name}: remove it, or use {rules}"
     if aggregator.weighting == "examples":
-        return "the committee weights all sites equally: remove aggregator.weighting"
+        return "the committee does not learn the sites' example counts: remove aggregator.weighting"
+    if (aggregator.iterations or 0) > MAX_ITERATIONS:
+        return f"the committee runs at most {MAX_ITERATIONS} iterations: lower aggregator.iterations"
     return None
+
+
+def is_weighted(aggregator: AggregatorPlan) -> bool:
+    """Return whether a supported rule's result is a sum of the updates with weights that can differ."""
+    return aggregator.name == "geometric-median" or bool(aggregator.pre) or aggregator.clip_norm is not None
+
+
+def describe_opened(aggregator: AggregatorPlan) -> str:
+    """Return what the members and the server learn to evaluate a rule, as a phrase, or "" if they learn nothing."""
+    if aggregator.name not in DISTANCE_RULES:
+        return ""
+    norms = ", their norms" * (aggregator.clip_norm is not None)
+    decision = "their weights" if is_weighted(aggregator) else "the selection"
+    return f"the distances between the updates{norms} and {decision}"
+
+
+def describe_unequal_weights(aggregator: AggregatorPlan) -> str:
+    """Return a clause for messages about the result of a weighted rule."""
+    steps = " and ".join(["clip_norm"] * (aggregator.clip_norm is not None) + list(aggregator.pre))
+    rule = f"{aggregator.name} with {steps}" if steps else aggregator.name
+    return f"{rule} gives the updates unequal public weights, which can show which site sent a value"
 
 
 def count_fewest_sites(aggregator: AggregatorPlan) -> int:
     """Return the fewest updates with which the committee evaluates a rule, or raise ConfigError if it never does."""
     f = aggregator.f or 0
     match aggregator_for(aggregator).rule:
-        case TrimmedMean() | Median() | MinimumDiameter():
+        case TrimmedMean() | Median() | GeometricMedian() | MinimumDiameter():
             fewest = 2 * f + 1
         case Krum() | MultiKrum():
             fewest = max(2 * f + 3, (aggregator.m or 0) + f + 2)
@@ -144,7 +178,13 @@ def find_exposure(aggregator: AggregatorPlan, min_updates: int, num_sites: int |
     if n < DEFAULT_MIN_SITES - 1 or (num_sites or math.inf) < DEFAULT_MIN_SITES:
         few = f"{n} updates" if n < DEFAULT_MIN_SITES - 1 else f"{num_sites} sites"
         return Exposure("few-sites", f"with only {few}, a site can learn much about the others from the result")
-    return None
+    return Exposure("weights", describe_unequal_weights(aggregator)) if is_weighted(aggregator) else None
+
+
+def is_large_enough(aggregator: AggregatorPlan, min_updates: int, num_sites: int | None = None) -> bool:
+    """Return whether ``find_exposure`` finds nothing that more updates would cure."""
+    exposure = find_exposure(aggregator, min_updates, num_sites)
+    return exposure is None or exposure.kind == "weights"
 
 
 def count_coordinate_sources(aggregator: AggregatorPlan, min_updates: int) -> int | None:
@@ -165,7 +205,12 @@ def describe_unchanged_share(aggregator: AggregatorPlan, num_sources: int) -> st
 
 
 def count_selected(aggregator: AggregatorPlan, n: int, f: int) -> int | None:
-    """Return how many of n updates a distance rule selects, or None for a coordinate-wise rule."""
+    """Return how many of n updates a distance rule selects, or None for a coordinate-wise rule.
+
+    After mixing, this is the size of one mixture. The geometric median selects all, though not with equal weights.
+    """
+    if aggregator.pre:
+        return n - f
     bulyan = n - 2 * f - (0 if aggregator.selections == "n-2f" else 2)
-    counts = {"krum": 1, "multi-krum": aggregator.m or n - f - 2, "mda": n - f}
+    counts = {"krum": 1, "multi-krum": aggregator.m or n - f - 2, "mda": n - f, "geometric-median": n}
     return (counts | {"bulyan": bulyan, "bulyan-selection": bulyan}).get(aggregator.name)

@@ -10,8 +10,8 @@ from ...plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
 from .limits import (
     count_fewest_sites,
     count_quorum_floor,
-    find_exposure,
     find_unsupported,
+    is_large_enough,
     resolve_quorum,
 )
 from .protocol.descriptor import MAX_UPLOADS
@@ -48,7 +48,7 @@ def _choose_quorum_floor(plan: Plan, num_sites: int) -> int:
     if plan.buffer is not None:
         full = min(plan.buffer.size, num_sites or plan.buffer.size)
     quorums = range(floor, resolve_quorum(plan, min(full, MAX_UPLOADS)) + 1)
-    return next((quorum for quorum in quorums if find_exposure(plan.aggregator, quorum) is None), floor)
+    return next((quorum for quorum in quorums if is_large_enough(plan.aggregator, quorum)), floor)
 
 
 def count_lowest_quorum(plan: Plan) -> int:

@@ -16,6 +16,8 @@ from .limits import (
     count_defaults_allowed,
     count_selected,
     count_tolerated,
+    describe_unequal_weights,
+    is_weighted,
 )
 
 MAX_UPLOADS = 256
@@ -51,7 +53,8 @@ class UploadLimits:
         colluding_percent: Share of the sites that is assumed to collude with the server. See ``count_colluders``.
         min_colluders: Number of colluders to assume in any case.
         forbids_exposure: Whether ``min_honest`` also applies to the updates that the rule selects, and the result must
-            not show a third of a site's coordinates to the colluders.
+            not show a third of a site's coordinates to the colluders, nor weight the updates unequally.
+        allows_weights: With ``forbids_exposure``, accept unequal weights within the cap of ``find_weight_rank``.
     """
 
     min_uploads: int = 0
@@ -59,6 +62,7 @@ class UploadLimits:
     colluding_percent: int = 0
     min_colluders: int = 0
     forbids_exposure: bool = False
+    allows_weights: bool = False
 
     def count_colluders(self, inputs: Inputs) -> int:
         """Return the number of admitted uploads that are assumed to come from colluders.
@@ -81,6 +85,15 @@ class UploadLimits:
             )
         return self._find_exposure(inputs, colluders) if self.forbids_exposure else None
 
+    def find_weight_rank(self, inputs: Inputs) -> int:
+        """Return the r such that the upload may have ``MAX_WEIGHT_RATIO`` times the r-th largest weight, or 0 for any.
+
+        At least r - 1 other updates then have a comparable weight, of which the colluders know only some.
+        """
+        if not self.forbids_exposure:
+            return 0
+        return max(MIN_AVERAGED, self.count_colluders(inputs) + inputs.num_unranged + max(2, self.min_honest))
+
     def _find_exposure(self, inputs: Inputs, colluders: int) -> str | None:
         """Assume that the rule keeps the colluders' values, which they achieve by sending central ones."""
         rule, total = inputs.aggregator, inputs.num_admitted + inputs.num_missing
@@ -90,6 +103,7 @@ class UploadLimits:
         if selected is None:
             num_sources, num_averaged = inputs.num_admitted, total - 2 * f - inputs.num_missing
         else:
+            selected = min(selected, inputs.num_admitted)
             num_sources, num_averaged = selected, selected - 2 * f * (rule.name == "bulyan")
         if rule.name == "median":
             num_averaged = 2 - total % 2 - inputs.num_missing
@@ -104,14 +118,16 @@ class UploadLimits:
         if num_averaged - known <= 1 and (honest := num_sources - known) <= MAX_EXPOSING_SOURCES:
             helped = f", with the help of {_format_colluders(colluders)}" * (num_averaged > 1)
             return f"{what} can show about 1/{honest} of a contributing site's coordinates unchanged{helped}"
-        return None
+        return describe_unequal_weights(rule) if is_weighted(rule) and not self.allows_weights else None
 
 
 def merge_limits(all_limits: Iterable[UploadLimits]) -> UploadLimits:
     """Return limits that imply all the given ones. Counts that no round can reach are capped, to fit a header."""
-    fields = zip(*(astuple(limits) for limits in (UploadLimits(), *all_limits)), strict=True)
-    min_uploads, min_honest, percent, min_colluders, forbids = (min(max(each), MAX_UPLOADS + 1) for each in fields)
-    return UploadLimits(min_uploads, min_honest, percent, min_colluders, bool(forbids))
+    merged = (UploadLimits(), *all_limits)
+    fields = zip(*(astuple(limits)[:4] for limits in merged), strict=True)
+    min_uploads, min_honest, percent, min_colluders = (min(max(each), MAX_UPLOADS + 1) for each in fields)
+    allows = [limits.allows_weights for limits in merged if limits.forbids_exposure]
+    return UploadLimits(min_uploads, min_honest, percent, min_colluders, bool(allows), bool(allows) and all(allows))
 
 
 # What a site signs that requires secure aggregation and sets nothing else.

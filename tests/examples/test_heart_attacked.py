@@ -82,7 +82,7 @@ def test_under_attack_five_sites_are_waited_for_and_one_may_lie() -> None:
     assert (plan.cohort.minimum, plan.aggregator.name, plan.aggregator.f) == (5, "multi-krum", 1)
     assert (plan.aggregator.weighting, plan.protection) == (None, "committee")
     assert plan.aggregator.pre == ()
-    for plain in (build_plan(None, "ipm", "multi-krum", plain=True), build_plan(None, "ipm", "geometric-median")):
+    for plain in (build_plan(None, "ipm", "multi-krum", plain=True), build_plan(None, "ipm", "meamed")):
         assert (plain.protection, plain.evaluation.protection, plain.aggregator.pre) == ("none", "none", ("nnm",))
     assert build_plan(None, "ipm", "mean").aggregator == heart_plan().aggregator
     assert build_plan(None, None, "krum").aggregator.f == 0

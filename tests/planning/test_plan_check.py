@@ -175,7 +175,7 @@ def test_tolerances_and_exposure_of_ordinary_plans(values, num_sites, attackers,
         (auto("krum", 2), 2, "use 7 sites"),
         (auto("trimmed-mean", None), 5, "set aggregator.f = 1"),
         (auto("trimmed-mean", 2), 3, "set aggregator.f = 1"),
-        (auto("geometric-median"), 5, 'set aggregator.name = "trimmed-mean"'),
+        (auto("meamed"), 5, 'set aggregator.name = "trimmed-mean"'),
         (auto("krum", protection="sketch"), 5, 'set protection = "auto"'),
         (
             auto("median", protection="groups", cohort={"quorum": 10**12}),
@@ -183,7 +183,7 @@ def test_tolerances_and_exposure_of_ordinary_plans(values, num_sites, attackers,
             'remove cohort.quorum; set protection = "auto"',
         ),
         (auto("median", None, protection="groups"), 7, 'set protection = "auto"'),
-        (auto("krum", aggregator={"name": "krum", "f": 1, "clip_norm": 2.0}), 5, "remove aggregator.clip_norm"),
+        (auto("krum", aggregator={"name": "krum", "f": 1, "reject_norm": 2.0}), 5, "remove aggregator.reject_norm"),
     ],
 )
 def test_nearest_plan_changes_little(values, num_sites, nearest):
@@ -206,7 +206,7 @@ def test_notices_about_dp_sgd_large_medians_and_ignored_keys():
 async def test_refusal_at_submission_gives_the_nearest_plan(tmp_path):
     async with loopback(tmp_path) as local:
         with pytest.raises(grpc.aio.AioRpcError) as raised:
-            await local.submit(validate(Plan, auto("geometric-median", **DP_SGD), "plan"))
+            await local.submit(validate(Plan, auto("meamed", **DP_SGD), "plan"))
         error = from_rpc_error(raised.value)
         assert isinstance(error, ConfigError)
         assert error.hint == 'the nearest plan that can run: set aggregator.name = "trimmed-mean"; use 3 sites'

@@ -159,6 +159,15 @@ MUTATIONS = {
     "unconfirmed-ranges": Mutation(
         "Agreement.confirms_ranges", "test_substitutes_accept_the_ranges_that_two_members_confirm", "NUM_WITNESSES", "1"
     ),
+    "uncapped-weights": Mutation(
+        "UploadLimits.find_weight_rank",
+        "test_a_protected_update_is_not_revealed_when_it_is_the_geometric_median",
+        "not self.forbids_exposure",
+        "True",
+    ),
+    "unconfirmed-weights": Mutation(
+        "Admission.confirm_weights", "test_members_with_different_weights_stop_before_they_sum"
+    ),
     "committee-downgrade": Mutation(
         "checks.require_unchecked_round", "test_claim_of_an_old_release_does_not_strip_a_strict_site"
     ),

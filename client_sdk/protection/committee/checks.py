@@ -12,7 +12,13 @@ from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout, list_uploads
 from ....errors import SiteVeto
 from ....models.layout import Layout
-from ....privacy.committee.limits import count_fewest_sites, count_tolerated, find_exposure
+from ....privacy.committee.limits import (
+    count_fewest_sites,
+    count_tolerated,
+    describe_unequal_weights,
+    find_exposure,
+    is_weighted,
+)
 from ....privacy.committee.protocol.descriptor import MIN_UPLOADS, RoundDescriptor
 from ....privacy.committee.roster import MAX_CANDIDATES, NUM_MEMBERS, Candidate
 from ....privacy.committee.upload_limits import Inputs, RoundShape, UploadLimits, merge_limits
@@ -23,6 +29,7 @@ from ...policy import Policy, check_round
 # Largest share of the result's variance that staleness weights may give one update. The default weights stay below it.
 MAX_VARIANCE_SHARE = 0.9
 _CONSENT = "committee.allow_exposure = true in its policy.toml"
+_WEIGHTS_CONSENT = "committee.allow_unequal_weights = true in its policy.toml"
 _UNCHECKED = "the server or the committee runs foedus 0.2.0, which checks neither the ranges nor the number of uploads"
 _UPGRADE = "upgrade them, or trust the server with committee.allow_unchecked_rounds = true in the site's policy.toml"
 
@@ -86,9 +93,13 @@ def choose_limits(
     if _explain_weak_dp_sgd(policy, task, epsilon) is None:
         return limits
     strict = UploadLimits(max(secure.min_sites, secure.min_survivors), secure.min_honest, secure.colluding_percent)
-    limits = replace(merge_limits([limits, strict]), forbids_exposure=True)
+    limits = replace(
+        merge_limits([limits, strict]), forbids_exposure=True, allows_weights=is_weighted(shape.aggregator)
+    )
     if exposure := dominance or shape.find_obstacle(limits):
         require_dp_sgd(policy, task, exposure, epsilon)
+    if limits.allows_weights and not policy.committee.allow_unequal_weights:
+        require_dp_sgd(policy, task, describe_unequal_weights(shape.aggregator), epsilon, _WEIGHTS_CONSENT)
     return limits
 
 
@@ -186,7 +197,7 @@ def needs_dp_sgd(policy: Policy) -> bool:
     return not policy.relaxed and not policy.committee.allow_exposure
 
 
-def require_dp_sgd(policy: Policy, task: str, exposure: str, epsilon: float | None) -> None:
+def require_dp_sgd(policy: Policy, task: str, exposure: str, epsilon: float | None, consent: str = _CONSENT) -> None:
     """Check that DP-SGD protects an exposed update. The server chooses the noise, so the site bounds ε itself.
 
     Args:
@@ -195,24 +206,23 @@ def require_dp_sgd(policy: Policy, task: str, exposure: str, epsilon: float | No
     Raises:
         SiteVeto: it does not.
     """
-    if (weakness := _explain_weak_dp_sgd(policy, task, epsilon)) is not None:
+    if (weakness := _explain_weak_dp_sgd(policy, task, epsilon, consent)) is not None:
         raise SiteVeto(exposure + weakness)
 
 
-def _explain_weak_dp_sgd(policy: Policy, task: str, epsilon: float | None) -> str | None:
+def _explain_weak_dp_sgd(policy: Policy, task: str, epsilon: float | None, consent: str = _CONSENT) -> str | None:
     """Return the end of a refusal if DP-SGD does not replace the site's consent, or None if it does."""
     limit, dataset = policy.committee.dp_sgd_epsilon, policy.limits_of(policy.dataset_of(task))
     if not limit:
-        return f"; the site accepts that only with {_CONSENT}"
+        return f"; the site accepts that only with {consent}"
     if epsilon is None:
         return (
-            '; the site accepts that only with DP-SGD ([privacy] with unit = "example" in the plan), '
-            f"or with {_CONSENT}"
+            f'; the site accepts that only with DP-SGD ([privacy] with unit = "example" in the plan), or with {consent}'
         )
     if dataset.max_epsilon is None and not epsilon <= limit:
         return (
             f", and the run's DP-SGD gives only ε = {epsilon:.3g} at δ = {dataset.delta:g}; the site "
-            f"accepts that only up to its committee.dp_sgd_epsilon of {limit:g}, or with {_CONSENT}"
+            f"accepts that only up to its committee.dp_sgd_epsilon of {limit:g}, or with {consent}"
         )
     return None
 

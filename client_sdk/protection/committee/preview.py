@@ -17,7 +17,7 @@ from ....core.files import atomic_write, private_folder
 from ....errors import SiteVeto
 from ....models.layout import Layout
 from ....plan import Plan
-from ....privacy.committee.limits import TRUST_MODEL, find_exposure
+from ....privacy.committee.limits import TRUST_MODEL, describe_opened, find_exposure
 from ....privacy.committee.planning import count_lowest_quorum
 from ....privacy.committee.protocol import quantise
 from ....privacy.committee.protocol.descriptor import RoundDescriptor, Stage, tensor_sizes
@@ -75,7 +75,7 @@ class CommitteePreview:
     def _describe(self, ranges: UploadHeader, update: UploadHeader) -> dict[str, Any]:
         descriptor, listed = self.descriptor, self.policy.committee.candidates
         narrowed = "" if listed == "any" else f", if they are among {', '.join(listed)}"
-        distances = ", the pairwise distances between updates and the selection" * descriptor.uses_distances
+        distances = f", {describe_opened(descriptor.aggregator)}" * descriptor.uses_distances
         return {
             "recipients": "the server, which forwards both uploads to four of the candidates on the operator's roster"
             f"{narrowed}; 'foedus site doctor' lists the candidates",
@@ -109,7 +109,8 @@ def begin_preview(round: PreviewRound) -> CommitteePreview:
         hint = f"the preview assumes {num_sites} sites, the fewest that the plan allows; cohort.minimum raises that"
         raise SiteVeto(str(error), hint=hint) from None
     allows_repeats = policy.allows_repeats(task if dp_sgd else None)
-    exposure = None if limits.forbids_exposure else find_exposure(plan.aggregator, descriptor.min_updates, num_sites)
+    is_hidden = limits.forbids_exposure and not limits.allows_weights
+    exposure = None if is_hidden else find_exposure(plan.aggregator, descriptor.min_updates, num_sites)
     reason, min_uploads = exposure.reason if exposure else None, shape.count_needed(limits) or num_sites
     return CommitteePreview(descriptor, policy, reason, allows_repeats, limits, min_uploads)
 

@@ -143,12 +143,20 @@ class Circuits:
         return both[:, 0]
 
     def _sum_rows(self, rows_SNBG: Words) -> Steps[Words]:
-        """Reduce the planes of each bit position to two with full adders, in place, and add those."""
         num_rows, before = rows_SNBG.shape[1:3]
         if num_rows == 1:
             return rows_SNBG[:, 0]
         width = sum_width(before, num_rows)
         columns = [list(rows_SNBG[:, :, bit].swapaxes(0, 1)) if bit < before else [] for bit in range(width)]
+        return (yield from self.sum_columns(columns, num_rows))
+
+    def sum_columns(self, columns: list[list[Words]], num_rows: int) -> Steps[Words]:
+        """Reduce the planes of each bit position to two with full adders, in place, and add those modulo 2^B.
+
+        Args:
+            columns: For each bit position, at most ``num_rows`` planes of S x G. The first position has one or more.
+        """
+        width = len(columns)
         # As many gates per step as in a layer of swaps, so that the allocator can reuse those buffers.
         size = num_rows * width if self.shallow else PLANES_PER_STEP * (num_rows // 2)
         while adders := [

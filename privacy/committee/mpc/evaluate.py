@@ -24,15 +24,18 @@ from .distances import DistanceSums, to_integers
 from .party import PAIRS, Party
 from .planes import GROUP, WORD, Buffer, Words, as_words, count_groups, pack, packed_bytes
 from .steps import BLOCKS_IN_FLIGHT, Steps, finish, interleave
+from .weighted import add_weighted, count_terms
 
 __all__ = [
     "Section",
     "count_kept",
     "estimate_distance_bytes",
     "estimate_sum_bytes",
+    "estimate_weighted_bytes",
     "find_ranges",
     "reveal_distances",
     "sum_kept",
+    "sum_weighted",
     "sum_width",
 ]
 
@@ -78,6 +81,16 @@ def sum_kept(party: Party, section: Section, rows: Sequence[int], statistic: Mid
     max_bytes = BLOCK_BYTES if isinstance(statistic, Middle) else -(-BLOCK_BYTES // 2)
     blocks = _split(section, len(rows) * section.width, max_bytes)
     _write_blocks((circuits.sum_kept(_read_block(section, rows, block), statistic) for block in blocks), write)
+
+
+def sum_weighted(party: Party, section: Section, weights: Sequence[int], write: Write) -> None:
+    """Sum the first rows with public weights, as ``weighted.add_weighted`` does. See ``sum_kept`` for ``write``."""
+    rows = [row for row, weight in enumerate(weights) if weight]
+    used, one_S = [weights[row] for row in rows], party.share_public(~np.zeros((), WORD))
+    num_terms = count_terms(used) + 1
+    circuits = Circuits(party.multiply, _is_small(section.num_values, section.width, num_terms))
+    blocks = _split(section, (len(rows) + num_terms) * section.width, BLOCK_BYTES)
+    _write_blocks((add_weighted(circuits, _read_block(section, rows, block), used, one_S) for block in blocks), write)
 
 
 def find_ranges(party: Party, section: Section, rows: Sequence[int], rank: int, headroom: int, write: Write) -> None:
@@ -137,6 +150,13 @@ def estimate_sum_bytes(num_values: int, width: int, num_rows: int, statistic: Mi
     """Return the bytes that each member sends in ``sum_kept``, without tags and headers."""
     shallow = _is_small(num_values, width, num_rows)
     gates = _count_gates(lambda circuits, rows: circuits.sum_kept(rows, statistic), width, num_rows, shallow)
+    return packed_bytes(num_values, gates * len(PAIRS)) // NUM_MEMBERS
+
+
+def estimate_weighted_bytes(num_values: int, width: int, weights: Sequence[int]) -> int:
+    """Return the bytes that each member sends in ``sum_weighted``, without tags and headers."""
+    shallow, one_S = _is_small(num_values, width, count_terms(weights) + 1), np.zeros(1, WORD)
+    gates = _count_gates(lambda circuits, x: add_weighted(circuits, x, weights, one_S), width, len(weights), shallow)
     return packed_bytes(num_values, gates * len(PAIRS)) // NUM_MEMBERS
 
 

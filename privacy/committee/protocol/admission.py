@@ -1,4 +1,4 @@
-"""The members' exchanges before the computation: key set-up, votes on the uploads, and repair of seeds.
+"""The members' control exchanges: key set-up, votes on the uploads, repair of seeds, and agreement on weights.
 
 Every message has a length that the receiver knows, and is checked before any part of it is used.
 """
@@ -6,7 +6,7 @@ Every message has a length that the receiver knows, and is checked before any pa
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final, Protocol
@@ -204,6 +204,12 @@ class Admission:
                 _require(job.headers[upload].is_committed(index, seed), "a seed contradicts its commitment", peer)
                 held[upload][index] = seed
         return dict(held)
+
+    def confirm_weights(self, weights: Sequence[int]) -> None:
+        """Check that all members derived the same weights. Computing with different ones could leak secret bits."""
+        own = b"".join(encode_uint(weight, 4) for weight in weights)
+        for peer, message in self._exchange("weights", lambda _: own, lambda _: len(own)).items():
+            _require(message.take(len(own)) == own, "members computed different weights", peer)
 
     def finish(self) -> None:
         """Wait until every member has checked all blocks."""

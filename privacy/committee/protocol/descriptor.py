@@ -26,7 +26,7 @@ from ...secagg.crypto.encoding import (
 )
 from ...secagg.crypto.roster import Roster
 from ...secagg.parameters.descriptor import FRESH_WEIGHT
-from ..limits import DISTANCE_RULES, find_unsupported
+from ..limits import DISTANCE_RULES, find_unsupported, is_weighted
 from ..roster import MAX_CANDIDATES, NUM_MEMBERS, CommitteeRoster
 from ..upload_limits import MAX_UPLOADS as MAX_UPLOADS
 from .encoding import LABEL, decoding, encode_blob, read_blob, read_count
@@ -132,8 +132,18 @@ class RoundDescriptor:
 
     @property
     def uses_distances(self) -> bool:
-        """Whether the rule selects updates by their pairwise distances, which the committee then reveals."""
+        """Whether the rule selects or weights updates by their pairwise distances, which the committee then reveals."""
         return self.aggregator.name in DISTANCE_RULES
+
+    @property
+    def uses_norms(self) -> bool:
+        """Whether the committee also reveals each update's distance to the origin, in order to clip it."""
+        return self.aggregator.clip_norm is not None
+
+    @property
+    def is_weighted(self) -> bool:
+        """Whether the result is a sum with public weights that can differ. Release 0.2.0 has no such rule."""
+        return is_weighted(self.aggregator)
 
     @cached_property
     def rule(self) -> Aggregator:

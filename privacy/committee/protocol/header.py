@@ -157,14 +157,15 @@ def _encode_limits(limits: UploadLimits | None) -> bytes:
     if limits is None:
         return b""
     counts = (limits.min_uploads, limits.min_honest, limits.colluding_percent, limits.min_colluders)
-    return b"".join(encode_uint(count, 2) for count in counts) + encode_uint(limits.forbids_exposure, 1)
+    flags = limits.forbids_exposure | limits.allows_weights << 1
+    return b"".join(encode_uint(count, 2) for count in counts) + encode_uint(flags, 1)
 
 
 def _read_limits(reader: Reader) -> UploadLimits:
     min_uploads, min_honest, percent, min_colluders = (reader.number(2) for _ in range(4))
-    if (flag := reader.number(1)) > 1:
-        raise ValueError(f"its limits end with {flag}, expected 0 or 1")
-    return UploadLimits(min_uploads, min_honest, percent, min_colluders, bool(flag))
+    if (flags := reader.number(1)) > 3:
+        raise ValueError(f"its limits end with {flags}, expected 0 to 3")
+    return UploadLimits(min_uploads, min_honest, percent, min_colluders, bool(flags & 1), bool(flags & 2))
 
 
 def _commit(descriptor_digest: bytes, site: bytes, index: int, seed: Secret) -> bytes:

@@ -123,15 +123,15 @@ class CommitteeJob:
         rule.require(remaining + self.num_missing)
         return rule
 
-    def require_limits(self, dropped: Collection[int] = (), unranged: Collection[int] = ()) -> None:
-        """Check the limits of every admitted upload, or raise ``TooFewUpdates``.
+    def count_inputs(self, dropped: Collection[int], unranged: Collection[int]) -> Inputs:
+        """Return the counts to which the sites' limits apply.
 
         Args:
             dropped: Indices of the uploads that are not admitted.
             unranged: Indices of the uploads whose sites had no part in the ranges.
         """
         admitted = [index for index in range(len(self.headers)) if index not in dropped]
-        inputs = Inputs(
+        return Inputs(
             aggregator=self.descriptor.aggregator,
             roster_size=len(self.roster.public_keys),
             num_admitted=len(admitted),
@@ -139,7 +139,11 @@ class CommitteeJob:
             num_dropped=len(dropped),
             num_unranged=sum(index in unranged for index in admitted),
         )
-        for header in (self.headers[index] for index in admitted):
+
+    def require_limits(self, dropped: Collection[int] = (), unranged: Collection[int] = ()) -> None:
+        """Check the limits of every admitted upload, or raise ``TooFewUpdates``. See ``count_inputs``."""
+        inputs = self.count_inputs(dropped, unranged)
+        for header in (header for index, header in enumerate(self.headers) if index not in dropped):
             if header.limits is not None and (violation := header.limits.find_violation(inputs)):
                 raise TooFewUpdates(f"the limits of site {header.site.hex()} forbid the result: {violation}")
 
@@ -182,6 +186,8 @@ class CommitteeJob:
 
     def _verify_version(self) -> None:
         if not self.is_checked:
+            if self.descriptor.is_weighted:
+                raise AccessDenied("a job of protocol 1 cannot compute a weighted sum")
             if any(header.limits is not None for header in self.headers):
                 raise AccessDenied("a job of protocol 1 cannot use an upload with limits, since it does not check them")
             return

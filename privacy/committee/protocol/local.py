@@ -38,6 +38,7 @@ from .member import MemberKeys, MemberLocks, run_member
 from .output import combine_ranges, combine_update
 from .ranges import Ranges
 from .report import MemberReport
+from .rounding import RoundingError
 
 _NAME = "local"
 _NO_LIMITS = UploadLimits()
@@ -236,6 +237,7 @@ class LocalResult:
     sent_bytes: tuple[int, ...]
     cpu_seconds: tuple[float, ...]
     upload_bytes: int
+    rounding: tuple[RoundingError, ...] = ()
 
 
 def create_layout(sizes: Sequence[int], buffer_sizes: Sequence[int] = ()) -> Layout:
@@ -283,12 +285,13 @@ def aggregate_locally(
     ranges = combine_ranges(first_job, first.reports, first.open_output)
     job, second = run_stage(replace(first_job.descriptor, stage=Stage.UPDATE, exponents=ranges.exponents))
     out = io.BytesIO()
-    decision = combine_update(job, second.reports, second.open_output, layout, out).decision
+    aggregate = combine_update(job, second.reports, second.open_output, layout, out)
     update_D, buffers_B = np.split(np.frombuffer(out.getbuffer(), "<f4"), [layout.num_trainable])
     return LocalResult(
         update_D=update_D,
         buffers_B=buffers_B,
-        decision=decision,
+        decision=aggregate.decision,
+        rounding=aggregate.rounding,
         ranges=ranges,
         sent_bytes=tuple(map(sum, zip(first.sent_bytes, second.sent_bytes, strict=True))),
         cpu_seconds=tuple(map(sum, zip(first.cpu_seconds, second.cpu_seconds, strict=True))),

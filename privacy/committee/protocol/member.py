@@ -17,20 +17,22 @@ from ...secagg.crypto.keys import public_key
 from ...secrets import Secret
 from ..limits import count_tolerated
 from ..mpc.channel import Channel, Conflict, Stopped
-from ..mpc.evaluate import find_ranges, reveal_distances, sum_kept
+from ..mpc.evaluate import Section, find_ranges, reveal_distances, sum_kept, sum_weighted
 from ..mpc.party import BITS, Party
 from ..mpc.planes import as_words, unpack
 from ..mpc.steps import finish
 from ..roster import NUM_MEMBERS
 from .admission import Admission, Disagreement, StageLock
 from .contribution import contribution_bytes
+from .descriptor import Stage
 from .header import ContributionHeader
 from .job import CommitteeJob
 from .quantise import MAX_HEADROOM, smallest_exponent
 from .ranges import RANGE_BITS, decode_ranges, encode_ranges_record
 from .report import MemberReport, Outcome
-from .selection import select
+from .selection import Selection, select
 from .shares import SharedUpload, derive_mask_key, list_parts, open_section, released_share
+from .weights import IntegerWeights
 
 _READ_BYTES = 1 << 20
 
@@ -161,45 +163,51 @@ class _Member:
         uploads = [self._share(index, files[index], seeds) for index, seeds in admission.repair(agreement).items()]
         self._party = Party(self._position, {g: key.reveal_bytes() for g, key in agreement.keys.items()}, self.channel)
         output = _OutputShares(self._party, out)
-        distances = self._compute(self._party, uploads, output, locks.ranges)
+        sections = [open_section(part, uploads, self._party) for part in list_parts(job.descriptor)]
+        distances: tuple[int, ...] = ()
+        weights: tuple[int, ...] = ()
+        unranged = agreement.unranged if job.needs_ranges and job.descriptor.is_weighted else ()
+        if job.descriptor.stage is Stage.RANGES:
+            self._find_ranges(self._party, sections[0], len(uploads), output, locks.ranges)
+        else:
+            distances = self._reveal_distances(self._party, sections[0], len(uploads))
+            selection = select(job, self._dropped, distances, unranged)
+            if weights := selection.integers:
+                admission.confirm_weights(weights)
+            _combine(self._party, sections, selection, output)
         admission.finish()
         digests = tuple(digest.digest() for digest in output.hashes)
-        return replace(self.report(Outcome.DONE), distances=distances, share_digests=digests)
+        report = self.report(Outcome.DONE)
+        return replace(report, distances=distances, share_digests=digests, weights=weights, unranged=unranged)
 
     def _share(self, index: int, file: BinaryIO, seeds: Mapping[int, Secret]) -> SharedUpload:
         digest, site = self._job.descriptor.digest, self._job.headers[index].site
         keys = {candidate: derive_mask_key(digest, site, candidate, seed) for candidate, seed in seeds.items()}
         return SharedUpload(file, keys, self._job.members)
 
-    def _compute(
-        self, party: Party, uploads: Sequence[SharedUpload], output: _OutputShares, ranges: StageLock
-    ) -> tuple[int, ...]:
-        """Evaluate the stage's circuits, and return the distances that were revealed."""
-        job, descriptor, rows = self._job, self._job.descriptor, range(len(uploads))
-        sections = [open_section(part, uploads, party) for part in list_parts(descriptor)]
-        if descriptor.exponents is None:
-            f = job.adjust_rule(len(self._dropped)).rule.f
-            rank = count_tolerated(descriptor.aggregator, len(uploads) + job.num_missing) if f is None else f
-            blocks: list[list[memoryview]] = []
-            find_ranges(party, sections[0], rows, rank, MAX_HEADROOM, blocks.append)
-            shares = [memoryview(b"".join(parts)) for parts in zip(*blocks, strict=True)]
-            output.write(shares)
-            if job.is_checked:
-                ranges.bind(self._open_ranges(party, shares))
+    def _find_ranges(self, party: Party, codes: Section, count: int, output: _OutputShares, lock: StageLock) -> None:
+        job = self._job
+        f = job.adjust_rule(len(self._dropped)).rule.f
+        rank = count_tolerated(job.descriptor.aggregator, count + job.num_missing) if f is None else f
+        blocks: list[list[memoryview]] = []
+        find_ranges(party, codes, range(count), rank, MAX_HEADROOM, blocks.append)
+        shares = [memoryview(b"".join(parts)) for parts in zip(*blocks, strict=True)]
+        output.write(shares)
+        if job.is_checked:
+            lock.bind(self._open_ranges(party, shares))
+
+    def _reveal_distances(self, party: Party, trainable: Section, count: int) -> tuple[int, ...]:
+        """Return ``MemberReport.distances``."""
+        descriptor = self._job.descriptor
+        if not descriptor.uses_distances or descriptor.exponents is None:
             return ()
-        distances: tuple[int, ...] = ()
-        if descriptor.uses_distances:
-            sizes = descriptor.trainable_sizes
-            exponents = descriptor.exponents[: len(sizes)]
-            floor = smallest_exponent(sizes, exponents)
-            shifts = [exponent - floor if size else 0 for size, exponent in zip(sizes, exponents, strict=True)]
-            squared_NN = reveal_distances(party, sections[0], rows, sizes, shifts, allow_chunks=self._job.is_checked)
-            distances = tuple(squared_NN[np.triu_indices(len(uploads), 1)].tolist())
-        selection = select(job, len(self._dropped), distances)
-        for section, combination in zip(sections, (selection.trainable, selection.buffers), strict=True):
-            if section.num_values:
-                sum_kept(party, section, combination.taken, combination.statistic, output.write)
-        return distances
+        sizes = descriptor.trainable_sizes
+        exponents = descriptor.exponents[: len(sizes)]
+        floor = smallest_exponent(sizes, exponents)
+        shifts = [exponent - floor if size else 0 for size, exponent in zip(sizes, exponents, strict=True)]
+        rows = range(count + descriptor.uses_norms)  # the row after the uploads is zero
+        squared_NN = reveal_distances(party, trainable, rows, sizes, shifts, allow_chunks=self._job.is_checked)
+        return tuple(squared_NN[np.triu_indices(len(rows), 1)].tolist())
 
     def _open_ranges(self, party: Party, shares: Sequence[memoryview]) -> bytes:
         """Reveal the ranges to all members, and return the record to store."""
@@ -209,6 +217,16 @@ class _Member:
         ranges = decode_ranges(job.descriptor, unpack(packed, RANGE_BITS, len(job.descriptor.sizes)).tolist(), ())
         sites = [header.site for index, header in enumerate(job.headers) if index not in self._dropped]
         return encode_ranges_record(job.descriptor, ranges.exponents, sites)
+
+
+def _combine(party: Party, sections: Sequence[Section], selection: Selection, output: _OutputShares) -> None:
+    for section, circuit in zip(sections, (selection.trainable, selection.buffers), strict=True):
+        if not section.num_values:
+            continue
+        if isinstance(circuit, IntegerWeights):
+            sum_weighted(party, section, circuit.integers, output.write)
+        else:
+            sum_kept(party, section, circuit.taken, circuit.statistic, output.write)
 
 
 def _require_intact(file: BinaryIO, header: ContributionHeader, size: int) -> None:

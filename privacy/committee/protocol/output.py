@@ -21,21 +21,26 @@ from ....errors import LayoutMismatch, TooFewUpdates
 from ....models.layout import Layout
 from ..mpc.evaluate import count_kept, sum_width
 from ..mpc.planes import as_words, packed_bytes, unpack
+from ..mpc.weighted import count_units
 from ..roster import NUM_MEMBERS
 from .descriptor import Stage
 from .job import CommitteeJob
 from .quantise import (
     BLOCK_VALUES,
     BUFFER_BITS,
+    MIN_EXPONENT,
     compute_steps,
     dequantise,
     iter_blocks,
+    smallest_exponent,
 )
 from .ranges import RANGE_BITS, Ranges, decode_ranges
 from .report import MemberReport, Outcome
-from .selection import select
+from .rounding import RoundingError, RoundingEstimate
+from .selection import Circuit, select
 from .shares import list_parts, released_share
 from .suspects import blame, find_suspects, select_valid_reports
+from .weights import IntegerWeights
 
 DROPPED: Final = "two committee members could not open its encrypted seeds"
 
@@ -47,11 +52,17 @@ class CommitteeAggregate:
     Attributes:
         decision: The rule's decision, indexed like ``job.headers``. It lists the dropped uploads as refused.
         norm: L2 norm of the aggregate's trainable values.
+        rounding: The trainable tensors whose estimated rounding error is too large.
+        is_capped: Whether a site's limits lowered its weight.
+        has_vanished: Whether the trainable values are all zero, although the ranges show that the updates are not.
     """
 
     decision: Decision
     dropped: tuple[int, ...]
     norm: float
+    rounding: tuple[RoundingError, ...] = ()
+    is_capped: bool = False
+    has_vanished: bool = False
 
 
 def max_output_bytes(job: CommitteeJob) -> int:
@@ -98,22 +109,38 @@ def combine_update(
     if descriptor.exponents is None or not descriptor.matches(layout, sent):
         raise LayoutMismatch("the committee's job is not an update of this model")
     agreed = _require_agreement(job, reports)
-    selection = select(job, len(agreed.dropped), agreed.distances)
+    selection = select(job, agreed.dropped, agreed.distances, agreed.unranged)
+    if selection.integers != agreed.weights:
+        raise blame(job, range(NUM_MEMBERS), "the server computes other weights than the members: install one release")
     trainable, buffers = descriptor.trainable_sizes, descriptor.buffer_sizes
-    exponents, squared = descriptor.exponents, 0.0
+    exponents, bits = descriptor.exponents[: len(trainable)], descriptor.trainable_bits
+    estimate = RoundingEstimate(compute_steps(exponents, bits), *_describe_noise(selection.trainable))
     with _open_verified(job, reports, open_output) as files:
-        bits = descriptor.trainable_bits
-        for mean_C in _decode(files, trainable, exponents[: len(trainable)], bits, selection.trainable):
+        for mean_C, counts_T in _decode(files, trainable, exponents, bits, selection.trainable):
             out.write(mean_C.data)
-            squared += float(np.einsum("c,c", mean_C, mean_C, dtype=np.float64))
-        for mean_C in _decode(files, buffers, exponents[len(trainable) :], BUFFER_BITS, selection.buffers):
+            estimate.add(mean_C, counts_T)
+        for mean_C, _ in _decode(
+            files, buffers, descriptor.exponents[len(trainable) :], BUFFER_BITS, selection.buffers
+        ):
             out.write(mean_C.data)
     num_buffers = (sent or layout).num_buffers
     for start in range(sum(buffers), num_buffers, BLOCK_VALUES):
         out.write(bytes(4 * min(BLOCK_VALUES, num_buffers - start)))
     out.write(np.full(layout.num_counters, np.iinfo(np.int64).min, "<i8").tobytes())
     decision = _index_by_upload(selection.decision, len(job.headers), agreed.dropped)
-    return CommitteeAggregate(decision, agreed.dropped, math.sqrt(squared))
+    is_capped = isinstance(selection.trainable, IntegerWeights) and selection.trainable.is_capped
+    floor = smallest_exponent(trainable, exponents) if descriptor.uses_distances else MIN_EXPONENT
+    rounding = estimate.list_errors(np.array(exponents), floor)
+    has_vanished = estimate.norm == 0 and max(exponents) > MIN_EXPONENT
+    return CommitteeAggregate(decision, agreed.dropped, estimate.norm, rounding, is_capped, has_vanished)
+
+
+def _describe_noise(circuit: Circuit) -> tuple[float, float]:
+    """Return the ``spread`` and ``resolution`` of a ``RoundingEstimate``. A uniform error has the variance 1/12."""
+    if isinstance(circuit, IntegerWeights):  # the sum is rounded once more
+        return math.sqrt((np.square(circuit.real).sum() + circuit.unit**2) / 12), 2 * circuit.unit
+    count = count_kept(circuit.statistic, len(circuit.taken))
+    return math.sqrt(1 / (12 * count)), 1.0
 
 
 def _require_agreement(job: CommitteeJob, reports: Mapping[int, MemberReport]) -> MemberReport:
@@ -130,7 +157,7 @@ def _require_agreement(job: CommitteeJob, reports: Mapping[int, MemberReport]) -
             if position not in valid or not valid[position].succeeded
         )
         raise blame(job, map(job.members.index, find_suspects(job, valid)), "; ".join(causes))
-    claims = {p: (report.dropped, report.distances, len(report.share_digests)) for p, report in valid.items()}
+    claims = {p: (r.dropped, r.distances, r.weights, r.unranged, len(r.share_digests)) for p, r in valid.items()}
     _require_unanimous(job, claims, "the reports differ")
     return valid[0]
 
@@ -175,12 +202,17 @@ def _reconstruct(files: Sequence[BinaryIO], num_values: int, width: int) -> npt.
 
 
 def _decode(
-    files: Sequence[BinaryIO], sizes: Sequence[int], exponents: Sequence[int], bits: int, combination: Coordinatewise
-) -> Iterator[npt.NDArray[np.float32]]:
-    count, steps_T = count_kept(combination.statistic, len(combination.taken)), compute_steps(exponents, bits)
+    files: Sequence[BinaryIO], sizes: Sequence[int], exponents: Sequence[int], bits: int, circuit: Circuit
+) -> Iterator[tuple[npt.NDArray[np.float32], npt.NDArray[np.int64]]]:
+    steps_T = compute_steps(exponents, bits)
+    if isinstance(circuit, IntegerWeights):
+        count = count_units(circuit.integers)
+        steps_T = steps_T * (circuit.unit * count)
+    else:
+        count = count_kept(circuit.statistic, len(circuit.taken))
     for _, counts_T in iter_blocks(sizes):
         sums_C = _reconstruct(files, int(counts_T.sum()), sum_width(bits, count))
-        yield dequantise(sums_C, count, np.repeat(steps_T, counts_T), bits).astype("<f4", copy=False)
+        yield dequantise(sums_C, count, np.repeat(steps_T, counts_T), bits).astype("<f4", copy=False), counts_T
 
 
 def _index_by_upload(decision: Decision, num_uploads: int, dropped: Sequence[int]) -> Decision:

@@ -40,18 +40,19 @@ def encode_magnitude(magnitude: float) -> int:
     return min(max(exponent - (mantissa == 0.5), MIN_EXPONENT + 1), MAX_EXPONENT) - MIN_EXPONENT
 
 
-def choose_exponent(code: int, excess: int, size: int, uses_distances: bool) -> int:
+def choose_exponent(code: int, excess: int, size: int, uses_distances: bool, is_weighted: bool = False) -> int:
     """Return a tensor's exponent: that of the largest site, but at most a few bits above the (f+1)-th largest.
 
     Every bit of headroom doubles the rounding error, which matters only in large tensors, where the maximum can be far
     above a typical value. There, a coordinate-wise rule gets none, since it discards the at most f saturated values. A
-    distance rule gets one bit, so that a saturated update remains an outlier.
+    distance rule gets one bit, so that a saturated update remains an outlier. A weighted rule keeps outliers, and
+    gets all the headroom so that it does not distort them.
 
     Args:
         code: The (f+1)-th largest code.
         excess: The amount by which the largest code exceeds it.
     """
-    headroom = MAX_HEADROOM if size <= SMALL_TENSOR_VALUES else int(uses_distances)
+    headroom = MAX_HEADROOM if is_weighted or size <= SMALL_TENSOR_VALUES else int(uses_distances)
     return min(MIN_EXPONENT + code + min(excess, headroom), MAX_EXPONENT)
 
 

@@ -44,7 +44,7 @@ def decode_ranges(descriptor: RoundDescriptor, results: Sequence[int], dropped: 
     codes = [result % (1 << CODE_BITS) for result in results]
     excesses = [(result >> CODE_BITS).bit_count() for result in results]
     wanted = tuple(
-        choose_exponent(code, excess, size, descriptor.uses_distances)
+        choose_exponent(code, excess, size, descriptor.uses_distances, descriptor.is_weighted)
         for code, excess, size in zip(codes, excesses, sizes, strict=True)
     )
     exponents = wanted

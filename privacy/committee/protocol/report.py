@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
-from ...secagg.crypto.encoding import DIGEST_BYTES, encode_list, encode_uint
+from ...secagg.crypto.encoding import DIGEST_BYTES, Reader, encode_list, encode_uint
 from ...secagg.crypto.signing import SIGNATURE_BYTES
 from ..mpc.blame import MAX_EVIDENCE_BYTES
 from ..roster import NUM_MEMBERS
@@ -14,8 +14,8 @@ from .descriptor import MAX_UPLOADS
 from .encoding import decoding, encode_blob, encode_indices, read_blob, read_count, read_indices
 
 _MAX_REASON_CHARACTERS: Final = 300
-_MAX_DISTANCES: Final = MAX_UPLOADS * (MAX_UPLOADS - 1) // 2
-MAX_REPORT_BYTES: Final = 8 * _MAX_DISTANCES + MAX_EVIDENCE_BYTES + (4 << 10)
+_MAX_DISTANCES: Final = MAX_UPLOADS * (MAX_UPLOADS + 1) // 2
+MAX_REPORT_BYTES: Final = 8 * _MAX_DISTANCES + 6 * MAX_UPLOADS + MAX_EVIDENCE_BYTES + (4 << 10)
 
 
 class Outcome(IntEnum):
@@ -41,9 +41,12 @@ class MemberReport:
         evidence: The encoded ``mpc.blame.Evidence``, which narrows a conflict in the computation to two members.
         dropped: Indices into ``job.headers`` of the uploads that were not admitted.
         distances: For a distance rule, the squared distances between admitted uploads i < j, in row-major order.
+            With clipping, the origin follows the last upload.
         share_digests: SHA-256 of the member's three output shares, in ascending order of their indices.
         locked: The admission to which the member locked the stage in this job, or b"".
         lock_signature: In protocol 2, the member's signature on ``CommitteeJob.describe_lock`` of that admission.
+        weights: For a weighted rule, the integer weight of each admitted upload.
+        unranged: For a weighted rule, the indices of the uploads whose sites had no part in the ranges.
     """
 
     job_digest: bytes
@@ -58,6 +61,8 @@ class MemberReport:
     share_digests: tuple[bytes, ...] = field(default=(), repr=False)
     locked: bytes = b""
     lock_signature: bytes = field(default=b"", repr=False)
+    weights: tuple[int, ...] = field(default=(), repr=False)
+    unranged: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         printable = "".join(c if c.isprintable() else " " for c in self.reason[:_MAX_REASON_CHARACTERS])
@@ -69,7 +74,9 @@ class MemberReport:
         return self.outcome is Outcome.DONE
 
     def to_bytes(self) -> bytes:
-        """Encode the fields in order."""
+        """Encode the fields in order. The last two are omitted without ``weights``, which imply a signature."""
+        weighted = encode_list(encode_uint(weight, 4) for weight in self.weights)
+        weighted += encode_list(encode_uint(index, 2) for index in self.unranged)
         return b"".join(
             (
                 self.job_digest + encode_uint(self.position, 1) + encode_uint(self.outcome, 1),
@@ -78,6 +85,7 @@ class MemberReport:
                 encode_list(encode_uint(index, 2) for index in self.dropped),
                 encode_list(encode_uint(distance, 8) for distance in self.distances),
                 encode_list(self.share_digests) + encode_blob(self.locked) + self.lock_signature,
+                weighted if self.weights else b"",
             )
         )
 
@@ -98,4 +106,10 @@ class MemberReport:
                 share_digests=tuple(reader.take(DIGEST_BYTES) for _ in range(read_count(reader, NUM_MEMBERS - 1))),
                 locked=read_blob(reader, MAX_UPLOADS),
                 lock_signature=b"" if reader.at_end else reader.take(SIGNATURE_BYTES),
+                weights=_read_optional_list(reader, 4),
+                unranged=_read_optional_list(reader, 2),
             )
+
+
+def _read_optional_list(reader: Reader, num_bytes: int) -> tuple[int, ...]:
+    return () if reader.at_end else tuple(reader.number(num_bytes) for _ in range(read_count(reader, MAX_UPLOADS)))

@@ -5,56 +5,73 @@ Shape suffixes: K admitted uploads and defaults, P = K + 1 points (the last is t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from typing import TypeAlias
 
 import numpy as np
+import numpy.typing as npt
 
 from ....aggregators.aggregator import Aggregator
 from ....aggregators.buffers import choose_buffer_combination
-from ....aggregators.decision import Combination, Coordinatewise, Decision, Middle
+from ....aggregators.compute.rows import ArrayRows
+from ....aggregators.decision import Combination, Coordinatewise, Decision, Middle, WeightedSum
 from ....aggregators.geometry import Geometry
 from ....aggregators.protocols import DistanceRule, PlainRule
+from ....aggregators.rule_input import RuleInput
+from ...secagg.parameters.descriptor import FRESH_WEIGHT
 from .job import CommitteeJob
 from .quantise import DISTANCE_BITS, smallest_exponent
+from .weights import IntegerWeights, cap_weights, round_weights
+
+Circuit: TypeAlias = Coordinatewise | IntegerWeights
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The rows and statistics for the circuits of stage UPDATE.
+    """The rows and the statistics or weights for the circuits of stage UPDATE.
 
     Indices count the admitted uploads. Those of a coordinate-wise rule continue with the zero updates that replace the
     missing ones.
     """
 
     decision: Decision
-    trainable: Coordinatewise
-    buffers: Coordinatewise
+    trainable: Circuit
+    buffers: Circuit
+
+    @property
+    def integers(self) -> tuple[int, ...]:
+        """The integer weights of a weighted rule, or () for any other."""
+        return self.trainable.integers if isinstance(self.trainable, IntegerWeights) else ()
 
 
-def select(job: CommitteeJob, num_dropped: int, distances: Sequence[int]) -> Selection:
+def select(
+    job: CommitteeJob, dropped: Collection[int], distances: Sequence[int], unranged: Collection[int] = ()
+) -> Selection:
     """Run the job's rule, given the revealed distances if it needs them.
 
     A missing update is replaced by a value that its site could have sent. A coordinate-wise rule gets zero. A distance
     rule gets an update far from all others: zero would reveal the norms, and would often be selected.
+
+    Args:
+        dropped: Indices into ``job.headers`` of the uploads that were not admitted.
+        unranged: Likewise, of those whose sites had no part in the ranges.
     """
-    descriptor, count = job.descriptor, len(job.headers) - num_dropped
-    # Norms are not revealed, and no supported rule reads the distances to the origin.
+    descriptor, count = job.descriptor, len(job.headers) - len(dropped)
+    # Without clipping, the norms are not revealed, and no supported rule reads the distances to the origin.
     squared_PP = np.zeros((count + 1, count + 1))
     if descriptor.uses_distances and descriptor.exponents is not None:
         floor = smallest_exponent(descriptor.trainable_sizes, descriptor.exponents[: len(descriptor.trainable_sizes)])
-        squared_PP[np.triu_indices(count, 1)] = np.array(distances, np.uint64)
+        squared_PP[np.triu_indices(count + descriptor.uses_norms, 1)] = np.array(distances, np.uint64)
         squared_PP = np.ldexp(squared_PP + squared_PP.T, 2 * (floor - DISTANCE_BITS + 1))
-    if job.num_missing:
-        squared_PP = np.pad(
-            squared_PP[:count, :count], (0, job.num_missing + 1), constant_values=2 * squared_PP.max() + 1
-        )
-        np.fill_diagonal(squared_PP, 0)
-    return decide(descriptor.rule, job.adjust_rule(num_dropped), Geometry(squared_PP), job.num_missing)
+    if descriptor.is_weighted:
+        return _weigh(job, dropped, unranged, Geometry(squared_PP))
+    geometry = _add_defaults(Geometry(squared_PP), job.num_missing, 2 * squared_PP.max() + 1)
+    return decide(descriptor.rule, job.adjust_rule(len(dropped)), geometry, job.num_missing)
 
 
 def decide(configured: Aggregator, adjusted: Aggregator, geometry: Geometry, num_missing: int = 0) -> Selection:
-    """Run the plain rule with equal weights.
+    """Run a plain rule that is not weighted, with equal input weights.
 
     Args:
         adjusted: ``configured`` with f lowered by the invalid uploads.
@@ -69,6 +86,50 @@ def decide(configured: Aggregator, adjusted: Aggregator, geometry: Geometry, num
         decision = rule.decide(shares_K)
     buffers = choose_buffer_combination(configured, decision, count - num_missing)
     return Selection(decision, _as_coordinatewise(decision.combination), _as_coordinatewise(buffers))
+
+
+def _weigh(job: CommitteeJob, dropped: Collection[int], unranged: Collection[int], geometry: Geometry) -> Selection:
+    """Clip, mix and weight the updates as a plain run does. The sites' limits then apply to the final integers."""
+    descriptor, aggregator, count = job.descriptor, job.adjust_rule(len(dropped)), geometry.num_updates
+    admitted = [header for index, header in enumerate(job.headers) if index not in dropped]
+    staleness = [dict(descriptor.staleness).get(header.site, FRESH_WEIGHT) for header in admitted]
+    discounts_K, total = np.array(staleness) / FRESH_WEIGHT, count + job.num_missing
+    factors_K = np.ones(total)
+    if aggregator.clip_norm is not None:  # the bound applies to an update before its discount
+        factors_K[:count] = aggregator.clip_norm / np.maximum(geometry.norms_N / discounts_K, aggregator.clip_norm)
+        geometry = _scale_updates(geometry, factors_K[:count])
+    # At any finite distance, the geometric median would give a default some weight.
+    geometry = _add_defaults(geometry, job.num_missing, np.inf)
+    inputs = RuleInput(ArrayRows(np.empty((total, 0))), tuple(range(total)), factors_K, total, 0, geometry)
+    decision = inputs.decide(aggregator.rule, aggregator.pre, np.full(total, 1 / total), seed=0)
+    assert decision.weights_N is not None  # noqa: S101  (see ``limits.find_unsupported``)
+
+    counts = job.count_inputs(dropped, unranged)
+    ranks = [header.limits.find_weight_rank(counts) if header.limits else 0 for header in admitted]
+    weights = cap_weights(round_weights(decision.weights_N[:count]), staleness, ranks)
+    effective = WeightedSum(weights.real * discounts_K)
+    decision = replace(decision, combination=effective, selected=effective.used)
+    if descriptor.rule.rule.f != 0 or not decision.selected:  # as in ``choose_buffer_combination``, but never zero
+        return Selection(decision, weights, Coordinatewise(Middle((count - 1) // 2), tuple(range(count))))
+    # Sites do not discount their buffers. Only the integers enter here, since the members compare only those.
+    buffers = round_weights(np.multiply(weights.integers, staleness, dtype=np.float64))
+    return Selection(decision, weights, cap_weights(buffers, [1] * count, ranks).normalise())
+
+
+def _scale_updates(geometry: Geometry, factors_K: npt.NDArray[np.float64]) -> Geometry:
+    """Return the geometry of the scaled updates, by ‖ax - by‖² = ab ‖x - y‖² + (a - b)(a ‖x‖² - b ‖y‖²)."""
+    factors_P = np.append(factors_K, 1.0)
+    moments_P = factors_P * geometry.squared_PP[-1]
+    shifts_PP = np.subtract.outer(factors_P, factors_P) * np.subtract.outer(moments_P, moments_P)
+    return Geometry(np.maximum(np.outer(factors_P, factors_P) * geometry.squared_PP + shifts_PP, 0))
+
+
+def _add_defaults(geometry: Geometry, num_missing: int, squared_distance: float) -> Geometry:
+    if not num_missing:
+        return geometry
+    squared_PP = np.pad(geometry.squared_NN, (0, num_missing + 1), constant_values=squared_distance)
+    np.fill_diagonal(squared_PP, 0)
+    return Geometry(squared_PP)
 
 
 def _as_coordinatewise(combination: Combination) -> Coordinatewise:

@@ -1,12 +1,14 @@
-"""Notices about a committee round's quantisation ranges and missing updates."""
+"""Notices about a committee round's quantisation ranges, result and missing updates."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 
+from ....aggregators.decision import Closest, Combination, Coordinatewise
 from ....models.layout import Layout, Role
 from ....plan import Plan
-from ....privacy.committee.limits import DISTANCE_RULES
+from ....privacy.committee.limits import DISTANCE_RULES, is_weighted
+from ....privacy.committee.protocol.output import CommitteeAggregate
 from ...storage.records import Notice
 
 MAX_NAMED = 3  # tensors named in one notice
@@ -21,8 +23,9 @@ def check_ranges(plan: Plan, layout: Layout, saturated: Sequence[int], coarse: S
             "and were clipped to the quantisation range."
         )
         if rule in DISTANCE_RULES and min(saturated) < len(layout.of(Role.TRAINABLE)):  # the others get a median
+            choice = "weight the updates otherwise" if is_weighted(plan.aggregator) else "select other updates"
             effect = (
-                f"The distances were measured after clipping, so {rule} may select other updates than it would in a "
+                f"The distances were measured after clipping, so {rule} may {choice} than it would in a "
                 "plain run. The cause is a Byzantine site, or a site whose data or number of steps differs widely."
             )
             yield Notice("committee_saturated", f"{cause} {effect}")
@@ -35,6 +38,48 @@ def check_ranges(plan: Plan, layout: Layout, saturated: Sequence[int], coarse: S
             "as trimmed-mean keeps the full precision."
         )
         yield Notice("committee_coarse_range", text, "info")
+
+
+def check_result(plan: Plan, layout: Layout, result: CommitteeAggregate) -> Iterator[Notice]:
+    """Report a result that differs from the plain rule's because of rounding or a site's limits, or that is zero."""
+    rule = plan.aggregator.name
+    if result.is_capped:
+        total = 0.0 if result.decision.weights_N is None else result.decision.weights_N.sum()
+        text = (
+            f"{rule} gave most of the weight to so few updates that the result would have exposed a site that requires "
+            f"secure aggregation. The members lowered the weights of such sites, which left a total of {total:.2g}. "
+            'Use aggregator.name = "robust" or more sites, or have those sites set committee.allow_exposure.'
+        )
+        yield Notice("committee_weights_capped", text)
+    if _breaks_ties(result.decision.combination):
+        text = (
+            f"{rule} averages the values closest to the median, and quantisation changes that choice where two are "
+            "almost equally close. The result is then about 1% from that of a plain run, even on ordinary updates."
+        )
+        yield Notice("committee_rounding_ties", text, "info")
+    if result.has_vanished:
+        text = (
+            f"The result of {rule} was zero in every trainable value, although some updates were not. Most updates "
+            "are zero or share no non-zero values, or their weights or values were rounded to zero. Check the sites' "
+            "training and the other notices."
+        )
+        yield Notice("committee_zero_result", text)
+    elif errors := result.rounding:
+        is_minor = errors[0].is_minor
+        tensors = _name_tensors(layout, [error.tensor for error in errors if error.is_minor == is_minor])
+        text = (
+            f"Quantisation changed the result of {rule} in {tensors} by an estimated {errors[0].relative:.1%} of a "
+            "tensor's norm, at worst. "
+        )
+        if is_minor:
+            text += "These updates are over a thousand times smaller than the rest of the result."
+            yield Notice("committee_rounding_minor", text, "info")
+        else:
+            text += (
+                "Most of these values are far below the largest, which set the range. Clip the gradients by value at "
+                "the sites, or check them for divergence."
+            )
+            yield Notice("committee_rounding", text)
 
 
 def check_ranged(contributors: Collection[str], ranged: Collection[str]) -> Iterator[Notice]:
@@ -58,6 +103,13 @@ def check_missing(plan: Plan, contributors: Collection[str], num_missing: int) -
             "To wait for the sites instead, set cohort.quorum."
         )
         yield Notice("committee_missing_updates", text)
+
+
+def _breaks_ties(combination: Combination) -> bool:
+    """Return whether the result jumps when a value moves slightly. Sums, trimmed means and medians do not."""
+    if not isinstance(combination, Coordinatewise) or not isinstance(combination.statistic, Closest):
+        return False
+    return 1 < combination.statistic.count < len(combination.taken)
 
 
 def _name_tensors(layout: Layout, indices: Sequence[int]) -> str:

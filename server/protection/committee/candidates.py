@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from ....errors import AccessDenied, ProtocolError
+from ....plan import AggregatorPlan
+from ....privacy.committee.limits import is_weighted
 from ....privacy.committee.protocol.descriptor import RoundDescriptor
 from ....privacy.committee.protocol.header import ContributionHeader
 from ....privacy.committee.roster import NUM_MEMBERS, Candidate, CommitteeRoster
@@ -59,25 +61,31 @@ def list_allowed(descriptor: RoundDescriptor, headers: Collection[ContributionHe
     ]
 
 
-def explain_absence(fed: Federation, candidates: Iterable[Candidate]) -> dict[str, str]:
+def explain_absence(
+    fed: Federation, candidates: Iterable[Candidate], rule: AggregatorPlan | None = None
+) -> dict[str, str]:
     """Return the reason for each of these candidates that cannot serve now."""
-    missing = [candidate.name for candidate in candidates if find_record(fed, candidate) is None]
+    missing = [
+        candidate.name
+        for candidate in candidates
+        if find_record(fed, candidate) is None or is_outdated(fed, candidate.name, rule)
+    ]
     reasons = dict.fromkeys(missing, "its key differs from the one in the committee roster")
     reasons |= describe_silence(fed, [name for name in missing if fed.sessions.get(name) is None])
     for name in missing:
-        if is_outdated(fed, name):
+        if is_outdated(fed, name, rule):
             reasons[name] = "runs an older foedus and must upgrade"
         elif fed.sessions.get(name) is not None and not fed.sessions.find_committee_record(name):
             reasons[name] = "declines to serve; see [committee] in its policy.toml"
     return reasons
 
 
-def describe_missing_committee(fed: Federation) -> str:
+def describe_missing_committee(fed: Federation, rule: AggregatorPlan) -> str:
     """Return why no committee can be formed now and what to do, or "" if one can."""
     committee = fed.rosters.latest_committee()
     if committee is None:
         return "the roster names no committee: an operator signs one with 'foedus roster sign'"
-    absent = explain_absence(fed, committee.candidates)
+    absent = explain_absence(fed, committee.candidates, rule)
     if (count := len(committee.candidates) - len(absent)) >= NUM_MEMBERS:
         return ""
     return (
@@ -86,7 +94,12 @@ def describe_missing_committee(fed: Federation) -> str:
     )
 
 
-def describe_outdated(fed: Federation, sites: Collection[str]) -> str:
+def describe_outdated(fed: Federation, sites: Collection[str], rule: AggregatorPlan) -> str:
     """Name the sites that must upgrade to contribute, or return "" if there are none."""
-    outdated = ", ".join(sorted(site for site in sites if is_outdated(fed, site)))
-    return outdated and f"not eligible until they upgrade to a foedus with committee aggregation: {outdated}"
+    outdated = ", ".join(sorted(site for site in sites if is_outdated(fed, site, rule)))
+    feature = (
+        "whose committee supports the geometric median, nnm and clip_norm"
+        if is_weighted(rule)
+        else "with committee aggregation"
+    )
+    return outdated and f"not eligible until they upgrade to a foedus {feature}: {outdated}"

@@ -71,14 +71,15 @@ async def collect_contributions(fed: Federation, run: Run, round: Round, on_fail
         QuorumNotMet: This attempt or the committee failed, and no retry is left.
         RoundFailed: Continuing could expose an update; see ``repeated_starts``.
     """
-    if outdated := describe_outdated(fed, fed.available_to(run)):
+    rule = run.plan.aggregator
+    if outdated := describe_outdated(fed, fed.available_to(run), rule):
         record_notice(fed, run.id, Notice("committee_outdated_sites", f"Some sites are {outdated}."), round.number)
     stage = fed.committee.find(run.id, round.number)
     if stage is None or (stage.version < CHECKED_VERSION and stage.uploads is None):  # they may have upgraded
-        await wait_for_sites(fed, run, round.number, lambda: describe_missing_committee(fed))
+        await wait_for_sites(fed, run, round.number, lambda: describe_missing_committee(fed, rule))
     stage = open_stage(fed, run, round)
     if stage is None:
-        return await _retry(fed, run, round, f"round {round.number}: {describe_missing_committee(fed)}")
+        return await _retry(fed, run, round, f"round {round.number}: {describe_missing_committee(fed, rule)}")
     while True:
         while stage.uploads is None:
             collected = await _collect_stage(fed, run, round, stage, on_failure)

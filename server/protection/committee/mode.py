@@ -8,7 +8,7 @@ from dataclasses import replace
 from ....errors import FoedusError, TooFewUpdates
 from ....plan import Cohort, Plan
 from ....planning.sampling import SampledCohort
-from ....privacy.committee.limits import count_replaceable, resolve_quorum
+from ....privacy.committee.limits import count_replaceable, is_weighted, resolve_quorum
 from ....privacy.committee.protocol.descriptor import MAX_UPLOADS
 from ....protos.messages import Assignment, CommitteeOffer, Phase, UploadHeader
 from ...model_update.aggregate import Aggregate
@@ -33,10 +33,12 @@ class CommitteeProtection(ServerProtection):
     sites_detect_invalid = True
 
     def shape_cohort(self, run: Run, attempt: Attempt, available: list[str]) -> CohortRequest:
-        eligible = self._filter_eligible(available)
+        eligible = self._filter_eligible(run, available)
         is_first = attempt.number == 1 and attempt.failed is None
         fallbacks = [] if is_first else _shrink_cohort(run.plan, len(eligible))
-        return CohortRequest(eligible, fallbacks, MAX_UPLOADS, describe_missing_committee(self.fed))
+        return CohortRequest(
+            eligible, fallbacks, MAX_UPLOADS, describe_missing_committee(self.fed, run.plan.aggregator)
+        )
 
     def fit_quorum(self, plan: Plan, cohort: Cohort, selection: SampledCohort, required: int) -> SampledCohort:
         needed = plan.cohort.sites_needed  # including offline sites
@@ -44,7 +46,7 @@ class CommitteeProtection(ServerProtection):
         return SampledCohort(selection.cohort, max(selection.target, needed), quorum)
 
     def list_eligible(self, run: Run, number: int) -> list[str]:
-        eligible = self._filter_eligible(self.fed.available_to(run))
+        eligible = self._filter_eligible(run, self.fed.available_to(run))
         if run.plan.buffer is not None:
             # A site that is always ready first, and then fails the attempt, must not keep the others out of the buffer.
             for culprits in list_culprits(self.fed.runs.store, run.id, number):
@@ -57,11 +59,12 @@ class CommitteeProtection(ServerProtection):
 
     def explain_ineligible(self, run: Run, number: int, sites: Collection[str]) -> dict[str, str]:
         listed = {*list_roster_sites(self.fed)}
-        return {site: "its foedus is too old for the committee" if site in listed else NOT_IN_ROSTER for site in sites}
+        too_old = f"its foedus is too old for the committee{' with this rule' * is_weighted(run.plan.aggregator)}"
+        return {site: too_old if site in listed else NOT_IN_ROSTER for site in sites}
 
     def describe_shortage(self, run: Run, number: int, connected: Collection[str]) -> Iterator[str]:
         yield from describe_roster_gaps(self.fed, connected)
-        if outdated := describe_outdated(self.fed, connected):
+        if outdated := describe_outdated(self.fed, connected, run.plan.aggregator):
             yield outdated
 
     def complete_assignment(self, round: Round, assignment: Assignment) -> Assignment:
@@ -116,8 +119,9 @@ class CommitteeProtection(ServerProtection):
         stage = self.fed.committee.find(round.run, round.number)
         return stage is not None and stage.uploads is not None
 
-    def _filter_eligible(self, available: Collection[str]) -> list[str]:
-        return sorted(filter(self.is_supported, {*available} & {*list_roster_sites(self.fed)}))
+    def _filter_eligible(self, run: Run, available: Collection[str]) -> list[str]:
+        listed = {*available} & {*list_roster_sites(self.fed)}
+        return sorted(site for site in listed if not is_outdated(self.fed, site, run.plan.aggregator))
 
 
 def _shrink_cohort(plan: Plan, num_available: int) -> list[Cohort]:

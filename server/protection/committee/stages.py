@@ -26,6 +26,7 @@ from ...storage.records import Notice, Round, Run
 from .candidates import find_record, list_records
 from .key_rotation import holds_key
 from .substitution import list_connected
+from .uploads import find_lowest_version
 
 
 def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None:
@@ -41,7 +42,7 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
         return stage
     committee = fed.rosters.latest_committee()
     records = list_records(fed, committee, stage.descriptor.candidates if stage else ()) if committee else ()
-    version = _choose_version(fed, records, stage)
+    version = max(_choose_version(fed, records, stage), find_lowest_version(run.plan.aggregator))
     if committee is None or len(usable := _list_usable(fed, records, version)) < NUM_MEMBERS:
         return None
     if version < CHECKED_VERSION:

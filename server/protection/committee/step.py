@@ -16,6 +16,7 @@ from ....privacy.committee.protocol.report import MemberReport
 from ...federation import Federation
 from ...model_update.aggregate import Aggregate
 from ...model_update.selection import explain_exclusion, get_score
+from ...monitoring.notice_sources.ranges import check_result
 from ...rounds.closed_round import ClosedRound
 from ...rounds.compression.updates import open_update
 from ...storage.records import Round, UpdateScore
@@ -51,6 +52,7 @@ async def aggregate_by_committee(fed: Federation, round: ClosedRound) -> Aggrega
         sites=counted,
         total_weight=len(counted),
         norm_bound=None,
+        notices=tuple(check_result(plan, update_layout, result)),
     )
 
 

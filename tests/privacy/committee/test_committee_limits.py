@@ -27,10 +27,12 @@ def make_plan(**changes) -> Plan:
 
 
 def exposes(table: AggregatorPlan, num_uploads: int, num_invalid: int) -> bool:
-    """Run the plain rule, and see whether it averages under three whole updates or shows a third of one."""
+    """Run the plain rule, and see whether it averages under three updates, weights them or shows a third of one."""
     updates_ND = np.random.default_rng(0).standard_normal((num_uploads, 1000), np.float32)
     updates_ND[:num_invalid] = np.nan
     result = aggregator_for(table)(updates_ND)
+    if result.weights_N is not None and np.ptp(result.weights_N[list(result.selected)]):
+        return True
     return len(result.selected) < 3 or (updates_ND == result.update_D).mean(axis=1).max() > 0.29
 
 

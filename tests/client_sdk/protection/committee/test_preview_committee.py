@@ -71,7 +71,7 @@ def test_preview_shows_exposure_and_refuses_it_like_a_real_round(tmp_path):
     policy = STRICT + 'committee = { allow_exposure = true, candidates = ["a", "b", "c", "@server"] }'
     committee = run_preview(tmp_path, krum, policy)["committee"]
     assert "one site's whole update" in committee["exposure"]
-    assert "pairwise distances" in committee["revealed"]
+    assert "the distances between the updates" in committee["revealed"]
     assert "among a, b, c, @server" in committee["recipients"]
 
 

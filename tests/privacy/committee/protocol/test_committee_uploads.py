@@ -235,7 +235,7 @@ def test_members_refuse_dishonest_jobs():
         {"staleness": ((bytes(16), 0),)},
         {"aggregator": AggregatorPlan(name="mean")},
         {"aggregator": AggregatorPlan(name="krum")},
-        {"aggregator": AggregatorPlan(name="krum", f=1, clip_norm=1.0)},
+        {"aggregator": AggregatorPlan(name="krum", f=1, reject_norm=1.0)},
     ],
 )
 def test_an_invalid_descriptor_cannot_be_built(change):
