@@ -95,7 +95,7 @@ class VersionMismatch(ConnectionFailed):
 
 
 class AccessDenied(FoedusError):
-    """The caller's certificate does not allow this call."""
+    """The caller's role does not allow this call."""
 
     exit_status = EXIT_REFUSED
     grpc_status = "PERMISSION_DENIED"

@@ -56,7 +56,7 @@ API = {
     "foedus.server.api.client": "Client",
     "foedus.server.api.results": (
         "RunSummary Run AmendedRun Round Participation SiteShare Notice Event FetchedModel Deletion Member "
-        "QuerySummary QueryResult QuerySite"
+        "AuditEntry QuerySummary QueryResult QuerySite"
     ),
     "foedus.server.api.trackers.points": "Tracker",
     "foedus.privacy.analytics.answer": "Answers Answer Estimate",

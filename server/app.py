@@ -182,7 +182,7 @@ async def _serving(
 ) -> AsyncIterator[Server]:
     config, clock = fed.config, fed.clock
     authority = Authority(home, config, clock, fed.registry, fed.metrics)
-    access = AccessControl(fed.registry, config.federation, authority.certificate_pem, config.limits)
+    access = AccessControl(fed.registry, fed.runs, config.federation, authority.certificate_pem, config.limits)
     runs, queries, intake, relay = RunManager(fed), QueryRunner(fed), UploadReceiver(fed), Relay(fed)
     operations = OperationsService(fed, runs, queries, authority, draining.set)
     interceptor = AccessInterceptor(access, fed.metrics, flush)

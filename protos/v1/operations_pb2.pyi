@@ -63,7 +63,7 @@ class RunRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ...) -> None: ...
 
 class Run(_message.Message):
-    __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports", "site_statuses", "lineage_json")
+    __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports", "site_statuses", "lineage_json", "submitter", "best_value")
     class PrivacyReportsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -94,6 +94,8 @@ class Run(_message.Message):
     PRIVACY_REPORTS_FIELD_NUMBER: _ClassVar[int]
     SITE_STATUSES_FIELD_NUMBER: _ClassVar[int]
     LINEAGE_JSON_FIELD_NUMBER: _ClassVar[int]
+    SUBMITTER_FIELD_NUMBER: _ClassVar[int]
+    BEST_VALUE_FIELD_NUMBER: _ClassVar[int]
     id: str
     name: str
     state: str
@@ -110,7 +112,9 @@ class Run(_message.Message):
     privacy_reports: _containers.MessageMap[str, _common_pb2.PrivacyReport]
     site_statuses: _containers.ScalarMap[str, str]
     lineage_json: str
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., round: _Optional[int] = ..., initial_sha256: _Optional[str] = ..., last_sha256: _Optional[str] = ..., best_sha256: _Optional[str] = ..., rounds: _Optional[_Iterable[_Union[Round, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., calibrated_rounds: _Optional[int] = ..., privacy_reports: _Optional[_Mapping[str, _common_pb2.PrivacyReport]] = ..., site_statuses: _Optional[_Mapping[str, str]] = ..., lineage_json: _Optional[str] = ...) -> None: ...
+    submitter: str
+    best_value: float
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., round: _Optional[int] = ..., initial_sha256: _Optional[str] = ..., last_sha256: _Optional[str] = ..., best_sha256: _Optional[str] = ..., rounds: _Optional[_Iterable[_Union[Round, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., calibrated_rounds: _Optional[int] = ..., privacy_reports: _Optional[_Mapping[str, _common_pb2.PrivacyReport]] = ..., site_statuses: _Optional[_Mapping[str, str]] = ..., lineage_json: _Optional[str] = ..., submitter: _Optional[str] = ..., best_value: _Optional[float] = ...) -> None: ...
 
 class Notice(_message.Message):
     __slots__ = ("code", "text", "level", "round", "num_rounds")
@@ -427,20 +431,22 @@ class AuditPage(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[_Union[AuditEntry, _Mapping]]] = ..., next: _Optional[int] = ..., head: _Optional[int] = ..., head_sha256: _Optional[str] = ...) -> None: ...
 
 class AuditEntry(_message.Message):
-    __slots__ = ("number", "unix_seconds", "name", "fields_json", "truncated", "sha256")
+    __slots__ = ("number", "unix_seconds", "name", "fields_json", "truncated", "sha256", "actor")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     FIELDS_JSON_FIELD_NUMBER: _ClassVar[int]
     TRUNCATED_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
+    ACTOR_FIELD_NUMBER: _ClassVar[int]
     number: int
     unix_seconds: float
     name: str
     fields_json: str
     truncated: bool
     sha256: str
-    def __init__(self, number: _Optional[int] = ..., unix_seconds: _Optional[float] = ..., name: _Optional[str] = ..., fields_json: _Optional[str] = ..., truncated: bool = ..., sha256: _Optional[str] = ...) -> None: ...
+    actor: str
+    def __init__(self, number: _Optional[int] = ..., unix_seconds: _Optional[float] = ..., name: _Optional[str] = ..., fields_json: _Optional[str] = ..., truncated: bool = ..., sha256: _Optional[str] = ..., actor: _Optional[str] = ...) -> None: ...
 
 class ChangeRunRequest(_message.Message):
     __slots__ = ("run", "action")
@@ -526,7 +532,7 @@ class QueryRequest(_message.Message):
     def __init__(self, query: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., with_unmatched: bool = ...) -> None: ...
 
 class Query(_message.Message):
-    __slots__ = ("id", "name", "state", "reason", "query_json", "created_unix_seconds", "finished_unix_seconds", "answer_json", "sites")
+    __slots__ = ("id", "name", "state", "reason", "query_json", "created_unix_seconds", "finished_unix_seconds", "answer_json", "sites", "submitter")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -536,6 +542,7 @@ class Query(_message.Message):
     FINISHED_UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
     ANSWER_JSON_FIELD_NUMBER: _ClassVar[int]
     SITES_FIELD_NUMBER: _ClassVar[int]
+    SUBMITTER_FIELD_NUMBER: _ClassVar[int]
     id: str
     name: str
     state: str
@@ -545,7 +552,8 @@ class Query(_message.Message):
     finished_unix_seconds: float
     answer_json: str
     sites: _containers.RepeatedCompositeFieldContainer[AskedSite]
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., query_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., finished_unix_seconds: _Optional[float] = ..., answer_json: _Optional[str] = ..., sites: _Optional[_Iterable[_Union[AskedSite, _Mapping]]] = ...) -> None: ...
+    submitter: str
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., query_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., finished_unix_seconds: _Optional[float] = ..., answer_json: _Optional[str] = ..., sites: _Optional[_Iterable[_Union[AskedSite, _Mapping]]] = ..., submitter: _Optional[str] = ...) -> None: ...
 
 class AskedSite(_message.Message):
     __slots__ = ("site", "verdict", "code", "reason")
@@ -600,7 +608,7 @@ class ListSitesReply(_message.Message):
     def __init__(self, sites: _Optional[_Iterable[_Union[Site, _Mapping]]] = ...) -> None: ...
 
 class Site(_message.Message):
-    __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device")
+    __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device", "operator_role")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -618,6 +626,7 @@ class Site(_message.Message):
     SIGNING_KEY_FIELD_NUMBER: _ClassVar[int]
     RENEWAL_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
+    OPERATOR_ROLE_FIELD_NUMBER: _ClassVar[int]
     name: str
     role: str
     state: str
@@ -635,7 +644,8 @@ class Site(_message.Message):
     signing_key: bytes
     renewal: str
     device: str
-    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., key_sha256: _Optional[str] = ..., origin: _Optional[str] = ..., last_seen_unix_seconds: _Optional[float] = ..., certificate_expires_unix_seconds: _Optional[float] = ..., connected: bool = ..., tasks: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., clock_skew_seconds: _Optional[float] = ..., working_on: _Optional[str] = ..., rejection_rate: _Optional[float] = ..., rounds_judged: _Optional[int] = ..., signing_key: _Optional[bytes] = ..., renewal: _Optional[str] = ..., device: _Optional[str] = ...) -> None: ...
+    operator_role: str
+    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., key_sha256: _Optional[str] = ..., origin: _Optional[str] = ..., last_seen_unix_seconds: _Optional[float] = ..., certificate_expires_unix_seconds: _Optional[float] = ..., connected: bool = ..., tasks: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., clock_skew_seconds: _Optional[float] = ..., working_on: _Optional[str] = ..., rejection_rate: _Optional[float] = ..., rounds_judged: _Optional[int] = ..., signing_key: _Optional[bytes] = ..., renewal: _Optional[str] = ..., device: _Optional[str] = ..., operator_role: _Optional[str] = ...) -> None: ...
 
 class ShowRosterRequest(_message.Message):
     __slots__ = ()
@@ -654,34 +664,40 @@ class Roster(_message.Message):
     def __init__(self, version: _Optional[int] = ..., signed: _Optional[bytes] = ..., committee: _Optional[bytes] = ..., server_signing_key: _Optional[bytes] = ...) -> None: ...
 
 class ChangeSiteRequest(_message.Message):
-    __slots__ = ("name", "action", "role")
+    __slots__ = ("name", "action", "role", "operator_role")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ACTION_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
+    OPERATOR_ROLE_FIELD_NUMBER: _ClassVar[int]
     name: str
     action: str
     role: str
-    def __init__(self, name: _Optional[str] = ..., action: _Optional[str] = ..., role: _Optional[str] = ...) -> None: ...
+    operator_role: str
+    def __init__(self, name: _Optional[str] = ..., action: _Optional[str] = ..., role: _Optional[str] = ..., operator_role: _Optional[str] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("version", "federation", "draining", "sites_connected", "runs_active", "kernel")
+    __slots__ = ("version", "federation", "draining", "sites_connected", "runs_active", "kernel", "operator", "operator_role")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     DRAINING_FIELD_NUMBER: _ClassVar[int]
     SITES_CONNECTED_FIELD_NUMBER: _ClassVar[int]
     RUNS_ACTIVE_FIELD_NUMBER: _ClassVar[int]
     KERNEL_FIELD_NUMBER: _ClassVar[int]
+    OPERATOR_FIELD_NUMBER: _ClassVar[int]
+    OPERATOR_ROLE_FIELD_NUMBER: _ClassVar[int]
     version: str
     federation: str
     draining: bool
     sites_connected: int
     runs_active: int
     kernel: str
-    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., draining: bool = ..., sites_connected: _Optional[int] = ..., runs_active: _Optional[int] = ..., kernel: _Optional[str] = ...) -> None: ...
+    operator: str
+    operator_role: str
+    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., draining: bool = ..., sites_connected: _Optional[int] = ..., runs_active: _Optional[int] = ..., kernel: _Optional[str] = ..., operator: _Optional[str] = ..., operator_role: _Optional[str] = ...) -> None: ...
 
 class DrainRequest(_message.Message):
     __slots__ = ()

@@ -7,7 +7,7 @@ from foedus.protos.v1 import operations_pb2 as foedus_dot_protos_dot_v1_dot_oper
 
 
 class OperationsStub(object):
-    """For operators only.
+    """For operators only. server/services/permissions.py lists the roles that may call each method.
     """
 
     def __init__(self, channel):
@@ -149,7 +149,7 @@ class OperationsStub(object):
 
 
 class OperationsServicer(object):
-    """For operators only.
+    """For operators only. server/services/permissions.py lists the roles that may call each method.
     """
 
     def SubmitRun(self, request_iterator, context):
@@ -465,7 +465,7 @@ def add_OperationsServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Operations(object):
-    """For operators only.
+    """For operators only. server/services/permissions.py lists the roles that may call each method.
     """
 
     @staticmethod

@@ -25,8 +25,28 @@ from . import operator
 from .credentials import OperatorHome
 from .initial_model import CONNECT_SECONDS
 from .inputs import PlanSource, QuerySource, load_plan, load_query, load_tabular_plan
-from .messages import read_amended, read_event, read_member, read_query, read_query_summary, read_run, read_summary
-from .results import AmendedRun, Deletion, Event, FetchedModel, Member, QueryResult, QuerySummary, Run, RunSummary
+from .messages import (
+    read_amended,
+    read_audit_entry,
+    read_event,
+    read_member,
+    read_query,
+    read_query_summary,
+    read_run,
+    read_summary,
+)
+from .results import (
+    AmendedRun,
+    AuditEntry,
+    Deletion,
+    Event,
+    FetchedModel,
+    Member,
+    QueryResult,
+    QuerySummary,
+    Run,
+    RunSummary,
+)
 from .trackers import Tracker
 from .trackers.following import export, feed_trackers
 
@@ -362,6 +382,27 @@ class Client:
     def sites(self) -> list[Member]:
         """List all sites, whether or not they are connected."""
         return [member for member in self.members() if member.role == "site"]
+
+    def audit_log(self, limit: int = 100, *, with_rounds: bool = False) -> list[AuditEntry]:
+        """List the latest entries of the audit log, oldest first. ``foedus server audit`` verifies their hash chain.
+
+        Args:
+            limit: The largest number of entries.
+            with_rounds: Include the routine entries that every round writes.
+        """
+
+        async def read(stub: OperationsStub) -> list[AuditEntry]:
+            entries: list[AuditEntry] = []
+            request = operations_pb2.AuditRequest(with_rounds=with_rounds)
+            while len(entries) < limit:
+                page = await stub.ListAuditEntries(request)
+                entries += map(read_audit_entry, page.entries)
+                if not page.next:
+                    break
+                request.before = page.next
+            return entries[:limit][::-1]
+
+        return self.call(read)
 
     def query(self, query: QuerySource, *, warn: Callable[[str], None] = log.warning) -> Answers:
         """Run a federated analytics query and return its results. ``run_query`` also returns the participants.

@@ -119,7 +119,7 @@ class OperatorHome:
         return self._locate(certificate, self.other_addresses)
 
     async def recover(self) -> None:
-        """Renew an expired certificate if another operator has approved that. Do nothing if it is valid.
+        """Renew an expired certificate if an administrator has approved that. Do nothing if it is valid.
 
         Raises:
             CertificateExpired: The renewal awaits approval, cannot be requested, or the local clock is wrong.
@@ -143,7 +143,7 @@ class OperatorHome:
         if reply.certificate_pem:
             write(self.certificate, reply.certificate_pem)
         elif reply.renewal:
-            approve = f"ask another operator to run 'foedus server sites approve {name} --as-operator'"
+            approve = f"ask an administrator to run 'foedus server sites approve {name} --as-operator'"
             raise self._expired_error(f"{RENEW_LOCALLY}, or {approve}; then try again")
         else:
             raise CertificateExpired(

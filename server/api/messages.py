@@ -16,6 +16,7 @@ from ...privacy.lineage import read_lineage
 from .privacy import combine_guarantees, describe_privacy, read_guarantees
 from .results import (
     AmendedRun,
+    AuditEntry,
     Event,
     Member,
     Notice,
@@ -49,6 +50,7 @@ def read_summary(message: operations_pb2.Run) -> RunSummary:
         best_sha256=message.best_sha256 or None,
         plan=json.loads(message.plan_json or "{}"),
         notices=tuple(Notice(**fields) for fields in describe_notices(message.notices)),
+        submitter=message.submitter,
     )
 
 
@@ -111,6 +113,22 @@ def read_member(message: operations_pb2.Site) -> Member:
         rounds_judged=message.rounds_judged,
         signing_key_id=site_id(message.signing_key).hex() if message.signing_key else "",
         device=message.device,
+        # All operators of a server without roles are administrators.
+        operator_role=message.operator_role or ("administrator" if message.role == "operator" else ""),
+    )
+
+
+def read_audit_entry(message: operations_pb2.AuditEntry) -> AuditEntry:
+    """Convert an entry of the audit log."""
+    fields = {"truncated": f"{message.fields_json}…"} if message.truncated else json.loads(message.fields_json)
+    fields.pop("actor", None)
+    return AuditEntry(
+        number=message.number,
+        time=message.unix_seconds,
+        actor=message.actor,
+        name=message.name,
+        fields=fields,
+        sha256=message.sha256,
     )
 
 
@@ -123,6 +141,7 @@ def read_query_summary(message: operations_pb2.Query) -> QuerySummary:
         reason=message.reason,
         created=message.created_unix_seconds,
         finished=message.finished_unix_seconds or None,
+        submitter=message.submitter,
     )
 
 

@@ -256,7 +256,8 @@ async def amend(
         if not isinstance(from_rpc_error(error), AccessDenied | VersionMismatch):
             raise
         # A server denies the methods that it does not know. A caller without access fails here too.
-        await stub.Status(operations_pb2.StatusRequest())
+        if (await stub.Status(operations_pb2.StatusRequest())).operator_role in ("researcher", "viewer"):
+            raise
         raise VersionMismatch(
             "this server is too old to amend a run", hint="upgrade it to foedus 0.3.0 or newer; its runs continue"
         ) from None

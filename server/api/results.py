@@ -169,6 +169,7 @@ class RunSummary:
         best_sha256: The digest of the best model, once one was evaluated.
         plan: The plan with all defaults filled in. Empty in the result of ``Client.runs``.
         notices: Notes and warnings. Empty in the result of ``Client.runs``.
+        submitter: The operator who submitted it, or "" if an earlier release stored it.
     """
 
     id: str
@@ -182,6 +183,7 @@ class RunSummary:
     best_sha256: str | None = field(repr=False)
     plan: Mapping[str, Any] = field(repr=False)
     notices: tuple[Notice, ...] = field(repr=False)
+    submitter: str = field(default="", repr=False)
 
     @property
     def ended(self) -> bool:
@@ -191,7 +193,7 @@ class RunSummary:
     def summarise(self) -> dict[str, Any]:
         """Return the object that ``foedus run ls --json`` prints."""
         keys = ("id", "name", "state", "reason", "round", "created", "initial_sha256", "last_sha256", "best_sha256")
-        return {key: getattr(self, key) for key in keys}
+        return {key: getattr(self, key) for key in (*keys, "submitter")}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -368,6 +370,7 @@ class Member:
         rounds_judged: The number of rounds in which a robust rule scored it.
         signing_key_id: The ID of its key for secure aggregation, or "".
         device: The devices of a connected site's torch tasks, such as "CPU" or a GPU's model, or "".
+        operator_role: "administrator", "researcher" or "viewer", or "" for a site.
     """
 
     name: str
@@ -387,6 +390,29 @@ class Member:
     rounds_judged: int = field(repr=False)
     signing_key_id: str = field(repr=False)
     device: str = field(default="", repr=False)
+    operator_role: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class AuditEntry:
+    """An entry of the server's audit log.
+
+    Attributes:
+        number: Its position in the log, starting at 1.
+        time: The server's time.
+        actor: "operator:NAME", "site:NAME", "server", or "local" for a command on the server's machine. It is "" if an
+            earlier release wrote the entry.
+        name: The event's name, such as "run_stopped".
+        fields: The details. Those of an entry with more than 2,000 characters are cut off, as the text "truncated".
+        sha256: Its digest in the hash chain.
+    """
+
+    number: int
+    time: float = field(repr=False)
+    actor: str
+    name: str
+    fields: Mapping[str, Any]
+    sha256: str = field(repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -417,6 +443,7 @@ class QuerySummary:
         reason: The reason why it waits or has failed.
         created: The time of submission.
         finished: The end time.
+        submitter: The operator who submitted it, or "" if an earlier release stored it.
     """
 
     id: str
@@ -425,10 +452,12 @@ class QuerySummary:
     reason: str
     created: float = field(repr=False)
     finished: float | None = field(repr=False)
+    submitter: str = field(default="", repr=False)
 
     def summarise(self) -> dict[str, Any]:
         """Return the object that ``foedus analytics ls --json`` prints."""
-        return {key: getattr(self, key) for key in ("id", "name", "state", "reason", "created", "finished")}
+        keys = ("id", "name", "state", "reason", "created", "finished", "submitter")
+        return {key: getattr(self, key) for key in keys}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -129,19 +129,29 @@ async def _wait_for_sites(stub: Stub, cohort: Cohort, seconds: float, warn: Repo
 async def _gather(stub: Stub, plan: TabularPlan, sites: list[str], note: Report) -> tuple[Statistics, list[str], bool]:
     """Return the statistics, the IDs of their queries, and whether all of those were asked earlier."""
     listed = (await stub.ListQueries(operations_pb2.ListQueriesRequest())).queries
-    earlier = {one.name: one.id for one in listed if one.state != "failed" and plan.tabular.reuse_statistics}
+    earlier = [one for one in reversed(listed) if one.state != "failed" and plan.tabular.reuse_statistics]
     survey, ids = gather_statistics(plan, sites), []
     try:
         query = next(survey)
         while True:
-            shown = await _ask(stub, query, earlier.get(query.name))
+            earlier_id = await find_same_query(stub, query, earlier)
+            shown = await _ask(stub, query, earlier_id)
             answers = operator.read_answers(shown)
-            reused = " (reused at no cost)" if query.name in earlier else ""
+            reused = " (reused at no cost)" if earlier_id else ""
             note(f"statistics of {len(query.questions)} columns at {answers.num_sites} sites: query {shown.id}{reused}")
             ids.append(shown.id)
             query = survey.send(answers)
     except StopIteration as finished:
-        return finished.value, ids, set(ids) <= set(earlier.values())
+        return finished.value, ids, set(ids) <= {one.id for one in earlier}
+
+
+async def find_same_query(stub: Stub, query: Query, earlier: list[operations_pb2.Query]) -> str | None:
+    """Return the ID of the first of ``earlier`` that asks the same. Any researcher can give a query any name."""
+    for id in (one.id for one in earlier if one.name == query.name):
+        stored = Query.model_validate_json((await operator.show_query(stub, id)).query_json)
+        if stored.model_copy(update={"reserve": query.reserve}).digest == query.digest:
+            return id
+    return None
 
 
 async def _ask(stub: Stub, query: Query, earlier_id: str | None) -> operations_pb2.Query:

@@ -43,8 +43,8 @@ def run(query: Path, operator: Path, as_json: bool) -> None:
 def ls(operator: Path, as_json: bool) -> None:
     """List the latest queries, oldest first."""
     queries = open_client(operator).queries()
-    rows = [(q.id, q.name, q.state, format_time(q.created), q.reason) for q in queries]
-    text = table(("ID", "NAME", "STATE", "CREATED", "REASON"), rows)
+    rows = [(q.id, q.name, q.state, q.submitter or "-", format_time(q.created), q.reason) for q in queries]
+    text = table(("ID", "NAME", "STATE", "SUBMITTER", "CREATED", "REASON"), rows)
     emit([q.summarise() for q in queries], text, as_json=as_json)
 
 
@@ -63,6 +63,8 @@ def _emit(message: QueryResult, as_json: bool) -> None:
     lines = [
         f"query {message.id} ({message.name}) is {message.state}" + (f": {message.reason}" if message.reason else "")
     ]
+    if message.submitter:
+        lines.append(f"submitted by {escape(message.submitter)}")
     if answer is not None:
         lines += ["", _format_results(answer), "", _describe_accuracy(answer), *_list_caveats(answer)]
     groups = group_sites(

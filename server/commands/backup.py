@@ -81,7 +81,10 @@ def restore(file: Path, home: Path, as_json: bool) -> None:
     }
     lines = (
         f"restored {escape(header.federation)} as of {format_time(header.created)} to {escape(str(home))}",
-        table(("NAME", "ROLE", "STATE"), [(m["name"], m["role"], m["state"]) for m in restored.members]),
+        table(
+            ("NAME", "ROLE", "STATE"),
+            [(m["name"], m["operator_role"] or m["role"], m["state"]) for m in restored.members],
+        ),
         "Next:",
         *(f"- {escape(step)}" for step in steps),
     )
@@ -99,6 +102,7 @@ def _list_next_steps(restored: Restored, home: ServerHome) -> list[str]:
     steps += [
         f"Make sure that the old server is off, then start this one: foedus server up {home.folder}",
         "Revoke or suspend again the members that were revoked or suspended since the backup.",
+        "Repeat the changes of operators' roles since the backup.",
         "Invite again the members that joined since the backup.",
     ]
     if restored.invitations:

@@ -21,6 +21,7 @@ from ..api.credentials import OperatorHome
 from ..config import DAY_SECONDS, ServerConfig, ServerHome
 from ..hosting.binding import open_bound_store
 from ..hosting.targets import check_database, check_prefix, create_state
+from ..storage.audit_log import LOCAL, acting_as
 from ..storage.database import Store
 from ..storage.objects.client import ObjectClient
 from ..storage.registry import Registry
@@ -148,9 +149,10 @@ def _issue_first_operator(home: ServerHome, config: ServerConfig, store: Store, 
         certificate_pem=certificate,
         other_addresses=config.other_addresses,
     )
-    Registry(store, clock).add(
-        OPERATOR, "operator", key_sha256=certificate_key_sha256(certificate), expires=expires(certificate)
-    )
+    with acting_as(LOCAL):
+        Registry(store, clock).add(
+            OPERATOR, "operator", key_sha256=certificate_key_sha256(certificate), expires=expires(certificate)
+        )
 
 
 def _format_config(config: ServerConfig) -> str:

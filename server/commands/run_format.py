@@ -29,6 +29,7 @@ def format_run(run: Run | operations_pb2.Run) -> str:
     printed: set[str] = set()
     lines = [
         f"run {found.id} ({found.name}) is {found.state}" + (f": {escape(found.reason)}" if found.reason else ""),
+        *([f"submitted by {escape(found.submitter)}"] if found.submitter else []),
         *_format_models(found, gossip=gossip),
         *([f"parameters {format_parameters(parameters)}"] if parameters else []),
         *([f"privacy {found.privacy}"] if found.privacy else []),

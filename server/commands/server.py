@@ -21,6 +21,7 @@ from .migrate import hosting_options, migrate, refuse_url
 if TYPE_CHECKING:
     from ..api.client import Client
 
+ROLES = click.Choice(["administrator", "researcher", "viewer"])
 UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 RENEWAL_LABELS = {"expired": "certificate expired", "requested": "renewal requested", "approved": "renewal approved"}
 
@@ -50,6 +51,7 @@ def server() -> None:
     foedus server init --federation hospitals --address fed.example.org:8443
     foedus server up
     foedus server invite st-anna --approved
+    foedus server invite ada --role researcher --approved
     foedus server sites ls
     """
 
@@ -131,7 +133,7 @@ def up(home: Path, log_format: Any) -> None:
 @operator_option
 @json_option
 def status(operator: Path, as_json: bool) -> None:
-    """Show the server's version, connected sites and active runs."""
+    """Show the server's version, connected sites and active runs, and your own name and role."""
     from ...protos.v1 import operations_pb2
 
     reply = ask_server(operator, lambda stub: stub.Status(operations_pb2.StatusRequest()))
@@ -143,6 +145,8 @@ def status(operator: Path, as_json: bool) -> None:
         "runs_active": reply.runs_active,
         "kernel": reply.kernel,
     }
+    if reply.operator_role:
+        data |= {"operator": reply.operator, "operator_role": reply.operator_role}
     emit(data, "\n".join(f"{key}: {value}" for key, value in data.items()), as_json=as_json)
 
 
@@ -161,7 +165,8 @@ def drain(operator: Path, as_json: bool) -> None:
 @click.argument("name")
 @click.option("--expires", default="24h", show_default=True, help="Lifetime of the invitation, such as 30m, 24h or 7d.")
 @click.option("--approved", is_flag=True, help="Approve the member in advance, skipping 'sites approve'.")
-@click.option("--as-operator", is_flag=True, help="Invite an operator instead of a site.")
+@click.option("--role", type=ROLES, help="Invite an operator with this role instead of a site.")
+@click.option("--as-operator", is_flag=True, help="Invite an operator, by default an administrator.")
 @click.option(
     "--roster-key",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -171,7 +176,14 @@ def drain(operator: Path, as_json: bool) -> None:
 @operator_option
 @json_option
 def invite(
-    name: str, expires: str, approved: bool, as_operator: bool, roster_key: Path | None, operator: Path, as_json: bool
+    name: str,
+    expires: str,
+    approved: bool,
+    as_operator: bool,
+    roster_key: Path | None,
+    operator: Path,
+    as_json: bool,
+    role: str | None = None,
 ) -> None:
     """Print a one-time invitation for NAME. Send it over a private channel."""
     from ...protos.v1 import operations_pb2
@@ -179,9 +191,10 @@ def invite(
     from ..api.operator import invite as make
     from .roster_signing import public_roster_key
 
+    as_operator = as_operator or role is not None
     request = operations_pb2.InviteRequest(
         name=name,
-        role="operator" if as_operator else "site",
+        role=role if role in ("researcher", "viewer") else "operator" if as_operator else "site",
         lifetime_seconds=_parse_duration(expires),
         approved=approved,
     )
@@ -204,7 +217,8 @@ def invite(
 def reissue(home: Path, renew: bool) -> None:
     """Reissue the first operator's credentials. Run this on the server's machine.
 
-    Without --renew, the key is replaced too, and the server must be stopped.
+    Without --renew, the key is replaced too, the operator becomes an active administrator again, and the server must
+    be stopped.
     """
     from .init import reissue_operator, renew_operator
 
@@ -235,21 +249,38 @@ def audit(home: Path, noted: str | None, as_json: bool) -> None:
     emit({"entries": count, "digest": head}, f"{count} entries, hash chain intact\n{head}", as_json=as_json)
 
 
+@server.command("audit-log")
+@click.option("--limit", type=click.IntRange(min=1), default=50, show_default=True, help="Number of entries.")
+@click.option("--with-rounds", is_flag=True, help="Include the routine entries of every round.")
+@operator_option
+@json_option
+def audit_log(limit: int, with_rounds: bool, operator: Path, as_json: bool) -> None:
+    """List the latest entries of the audit log, with who caused each."""
+    from ..api.audit_format import format_fields
+
+    entries = open_client(operator).audit_log(limit, with_rounds=with_rounds)
+    rows = [
+        (e.number, format_time(e.time), e.actor or "-", e.name, "; ".join(map(" ".join, format_fields(e.fields))))
+        for e in entries
+    ]
+    emit([asdict(e) for e in entries], table(("ENTRY", "TIME", "ACTOR", "EVENT", "DETAILS"), rows), as_json=as_json)
+
+
 @server.group()
 def sites() -> None:
-    """List, approve, suspend and revoke sites."""
+    """List, approve, suspend and revoke sites and operators."""
 
 
 @sites.command("ls")
 @operator_option
 @json_option
 def sites_ls(operator: Path, as_json: bool) -> None:
-    """List members with their state, key and rejection rate."""
+    """List members with their role, state, key and rejection rate."""
     members = open_client(operator).members()
     rows = [
         (
             s.name,
-            s.role,
+            s.operator_role or s.role,
             ", ".join(filter(None, (s.state, RENEWAL_LABELS.get(s.renewal)))),
             "yes" if s.connected else "no",
             s.key_sha256[:16],
@@ -278,6 +309,21 @@ def sites_ls(operator: Path, as_json: bool) -> None:
         if site.renewal == "requested" and not as_json:
             command = f"foedus server sites approve {site.name}{' --as-operator' * (site.role == 'operator')}"
             echo(f"the certificate of {site.name} has expired; to renew it, run: {command}", err=True)
+
+
+@sites.command("role")
+@click.argument("name")
+@click.argument("role", type=ROLES)
+@operator_option
+@json_option
+def set_role(name: str, role: str, operator: Path, as_json: bool) -> None:
+    """Change the role of the operator NAME, with immediate effect."""
+    from ...protos.v1 import operations_pb2
+    from ..api.messages import read_member
+
+    request = operations_pb2.ChangeSiteRequest(name=name, action="set_role", role="operator", operator_role=role)
+    member = read_member(ask_server(operator, lambda stub: stub.ChangeSite(request)))
+    emit(asdict(member), f"{member.name} has the role {member.operator_role}", as_json=as_json)
 
 
 def _add_action_command(action: str, text: str) -> None:

@@ -9,6 +9,8 @@ from typing import Any
 
 from ...core.output import rank_metrics
 from ...protos.v1 import operations_pb2 as pb
+from ..api.audit_format import format_fields
+from ..api.messages import read_audit_entry
 from . import charts
 from .parameters import Parameters
 from .source import Source
@@ -69,7 +71,7 @@ async def build_audit(source: Source, parameters: Parameters) -> Values:
     """List a page of the audit log."""
     before, with_rounds = parameters.get_number("before"), bool(parameters.get_number("rounds"))
     page = await source.read_audit(before, with_rounds=with_rounds)
-    entries = [(entry, _list_fields(entry)) for entry in page.entries] if page else []
+    entries = [(entry, format_fields(read_audit_entry(entry).fields)) for entry in page.entries] if page else []
     return {"page": page, "entries": entries, "before": before, "with_rounds": with_rounds}
 
 
@@ -80,16 +82,3 @@ async def _choose_metric(source: Source, runs: list[pb.RunProgress]) -> str:
         if charts.collect_metric(await source.read_curves(one, metric), metric):
             return metric
     return planned[0] if planned else ""
-
-
-def _list_fields(entry: pb.AuditEntry) -> list[tuple[str, str]]:
-    if entry.truncated:
-        return [("", f"{entry.fields_json}… (cut off)")]
-    fields = json.loads(entry.fields_json)
-    return [(name, _format_field(value)) for name, value in fields.items() if value not in ("", [], {})]
-
-
-def _format_field(value: object) -> str:
-    if isinstance(value, list):
-        return ", ".join(map(_format_field, value))
-    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)

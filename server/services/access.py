@@ -1,4 +1,4 @@
-"""Access control and rate limits for gRPC calls. Methods that are not listed here are denied."""
+"""Access control and rate limits for gRPC calls. ``permissions`` lists the roles that may call each method."""
 
 from __future__ import annotations
 
@@ -14,71 +14,19 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from ...errors import AccessDenied, CertificateExpired, RateLimited, StoreError
+from ...errors import CertificateExpired, RateLimited, StoreError
 from ...privacy.pki.certificates import certificate_key_sha256, expires, read_identity, verify_issued
-from ...privacy.pki.identity import Identity, Role
+from ...privacy.pki.identity import Identity
 from ..config import Limits
 from ..storage.registry import Registry
+from ..storage.runs import RunRecords
+from .permissions import needs_ownership, require_role, require_submitter
 from .scheduler import FairScheduler
 
 if TYPE_CHECKING:
     Context = grpc.aio.ServicerContext[Any, Any]
 else:  # the library's class takes no parameters at run time
     Context = grpc.aio.ServicerContext
-
-ANYBODY: frozenset[Role] = frozenset({"anonymous", "site", "operator"})
-SITE: frozenset[Role] = frozenset({"site"})
-OPERATOR: frozenset[Role] = frozenset({"operator"})
-MEMBER: frozenset[Role] = SITE | OPERATOR
-
-_SERVICES: dict[str, dict[str, frozenset[Role]]] = {
-    "foedus.v1.Enrolment": {
-        "Join": ANYBODY,
-        "Renew": MEMBER,
-        "Recover": ANYBODY,
-        "GetCandidates": SITE,
-        "Locate": MEMBER,
-    },
-    "foedus.v1.Session": {"Open": SITE},
-    "foedus.v1.Transfer": {"Download": SITE, "FindResult": SITE, "Upload": SITE, "UploadStripe": MEMBER},
-    "foedus.v1.PeerExchange": {"Deliver": SITE},
-    "foedus.v1.Committee": {"Attend": SITE, "Link": SITE},
-    "foedus.v1.SplitLearning": {"Link": SITE},
-    "foedus.v1.Operations": dict.fromkeys(
-        (
-            "SubmitRun",
-            "DescribeTask",
-            "ListRuns",
-            "ShowRun",
-            "ListRounds",
-            "WatchRun",
-            "ChangeRun",
-            "ExtendRun",
-            "AmendRun",
-            "DeleteRun",
-            "FetchModel",
-            "ShowProgress",
-            "ShowCurves",
-            "ListSiteTotals",
-            "ListSiteWork",
-            "ListAuditEntries",
-            "SubmitQuery",
-            "ShowQuery",
-            "ListQueries",
-            "Invite",
-            "ListSites",
-            "ChangeSite",
-            "ShowRoster",
-            "PublishRoster",
-            "Status",
-            "Drain",
-        ),
-        OPERATOR,
-    ),
-    "grpc.health.v1.Health": {"Check": MEMBER, "Watch": MEMBER},
-    "grpc.reflection.v1alpha.ServerReflection": {"ServerReflectionInfo": OPERATOR},
-}
-ALLOWED = {f"/{service}/{method}": roles for service, methods in _SERVICES.items() for method, roles in methods.items()}
 
 MAX_DELAY_SECONDS = 2.0  # a caller above its rate waits up to this long, and is refused beyond that
 REFUSAL_SECONDS = 0.25  # delay of a refusal, so that a caller that retries at once costs little
@@ -132,9 +80,10 @@ class TokenBucket:
 
 @dataclass(slots=True)
 class AccessControl:
-    """Authorisation of calls, based only on the client certificate and the member registry."""
+    """Authorisation of calls, based only on the client certificate, the member registry and the runs' submitters."""
 
     registry: Registry
+    runs: RunRecords
     federation: str
     authority_pem: bytes
     limits: Limits
@@ -160,21 +109,37 @@ class AccessControl:
         Raises:
             AccessDenied, NotApproved, CertificateExpired: The call is denied.
         """
-        if who.identity.role not in ALLOWED.get(method, frozenset()):
-            raise AccessDenied(
-                f"{method.rsplit('/', 1)[-1]} is not allowed for {who.identity.role} callers",
-                hint="use a certificate of this federation with the required role (site or operator); "
-                "a proxy in front of the server must pass TLS through",
-            )
+        if who.identity.role != "operator":  # an operator's role is in the registry
+            require_role(method, who.identity.role, who.name)
         if who.expires <= self.now():
             raise CertificateExpired(
                 f"the certificate of {who.identity.role} {who.name!r} has expired",
-                hint="an operator must approve its renewal with 'foedus server sites approve'",
+                hint="an administrator must approve its renewal with 'foedus server sites approve'",
             )
         if who.identity.role != "anonymous":
             self.registry.authorise(who.identity, who.key_sha256)
             with suppress(StoreError):  # a full disk must not lock members out
                 self.registry.update_expiry(who.identity, who.expires)
+        self.authorise_operator(method, who)
+
+    def authorise_operator(self, method: str, who: Caller, request: Any = None) -> None:
+        """Check an operator's current state and role, and with ``request`` its right to the run that is named there.
+
+        Call this for every message of a stream, since the operator may be revoked or demoted meanwhile.
+
+        Raises:
+            AccessDenied, NotApproved: The call is denied.
+            NotFound: The request names no run.
+        """
+        if who.identity.role != "operator":
+            return
+        self.registry.authorise(who.identity, who.key_sha256)
+        role = self.registry.member("operator", who.name).operator_role
+        require_role(method, role, who.name)
+        if request is not None and needs_ownership(method, role):
+            run = self.runs.find_listed(request.run)
+            require_submitter(method, run, who.name)
+            request.run = run.id  # a prefix could later match another run
 
     async def wait_turn(self, who: Caller) -> None:
         """Wait until the event loop has time for one call or message of this caller. Operators never wait."""

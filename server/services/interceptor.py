@@ -9,7 +9,7 @@ import inspect
 import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -30,6 +30,7 @@ from ...errors import (
 )
 from ...protos.status import TIME_KEY, to_status
 from ..monitoring.metrics import Metrics
+from ..storage.audit_log import acting_as
 from .access import AccessControl, Caller, Context, caller
 
 log = logging.getLogger(__name__)
@@ -59,13 +60,14 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
         if handler is None:
             return grpc.unary_unary_rpc_method_handler(self._deny_unknown(method))
         # Deserialise inside the wrapper, so that bytes from unauthorised callers are never parsed.
-        parse = partial(self._parse, handler.request_deserializer)
+        parse = partial(self._parse, method, handler.request_deserializer)
         if handler.response_streaming:
             inner = handler.stream_stream or handler.unary_stream
 
             async def streaming(request: Any, context: Context) -> AsyncIterator[Any]:
                 async with self._guard_call(method, context) as who:
-                    replies = inner(parse(who, request, context), context)
+                    parsed = parse(who, request, context)
+                    replies = inner(parsed, context)
                     if inspect.isawaitable(replies):  # it writes its replies to the context, as Health.Watch does
                         await replies
                         return
@@ -73,6 +75,7 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
                         async for reply in replies:
                             await self._flush()
                             await self._access.wait_turn(who)
+                            self._access.authorise_operator(method, who, parsed)
                             yield reply
 
             make = (
@@ -112,7 +115,9 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
                         access.authorise(method, who)
                         caller.set(who)
                         context.set_trailing_metadata(((TIME_KEY, f"{access.now():.3f}"),))
-                        yield who
+                        is_operator = who.identity.role == "operator"
+                        with acting_as(f"operator:{who.name}") if is_operator else nullcontext():
+                            yield who
                     except FoedusError:
                         await self._flush()
                         raise
@@ -135,19 +140,24 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
         finally:
             self._metrics.record_rpc(method, time.monotonic() - started)
 
-    def _parse(self, deserialize: Callable[[bytes], Any], who: Caller, request: Any, context: Context) -> Any:
-        """Deserialise a request, or each message of a stream in its turn. Malformed bytes raise ProtocolError."""
+    def _parse(
+        self, method: str, deserialize: Callable[[bytes], Any], who: Caller, request: Any, context: Context
+    ) -> Any:
+        """Deserialise and authorise a request, or each message of a stream. Malformed bytes raise ProtocolError."""
 
         def message(data: bytes) -> Any:
             try:
-                return deserialize(data)
+                parsed = deserialize(data)
             except DecodeError:
                 raise ProtocolError(
                     f"the request of {len(data)} bytes is not a valid message for this method"
                 ) from None
+            self._access.authorise_operator(method, who, parsed)
+            return parsed
 
         async def read() -> Any:
             if (data := await context.read()) is grpc.aio.EOF:  # type: ignore[attr-defined]
+                self._access.authorise_operator(method, who)  # a long upload may have ended on other connections
                 raise StopAsyncIteration
             await self._access.wait_turn(who)
             return message(data)

@@ -24,7 +24,7 @@ from ..run_files import fetch_models
 from ..runs import RunManager
 from ..storage.bases import fetch_model, list_portable_parts
 from ..storage.deletion import delete_run, measure_files
-from ..storage.members import MemberState
+from ..storage.members import MemberState, OperatorRole
 from ..storage.privacy_reports import load_lineage, load_reports
 from ..storage.records import Run, RunState
 from . import views
@@ -43,7 +43,7 @@ MAX_INVITATION_SECONDS = 30 * 86_400.0
 
 
 class OperationsService(HistoryMethods):
-    """gRPC service for operators. ``AccessControl`` denies it to all other callers."""
+    """gRPC service for operators. ``permissions`` lists the roles that may call each method."""
 
     def __init__(
         self, fed: Federation, runs: RunManager, queries: QueryRunner, authority: Authority, drain: Callable[[], None]
@@ -65,7 +65,7 @@ class OperationsService(HistoryMethods):
             raise Draining(
                 "the server is draining (shutting down) and accepts no new runs", hint="submit again after the restart"
             )
-        run = await receive_submission(self._fed, request_iterator, read_source(context))
+        run = await receive_submission(self._fed, request_iterator, read_source(context), caller.get().name)
         self._fed.feed.publish("run_queued", run=run.id, detail=run.name)
         self._runs.start(run)
         return views.run_to_pb(self._fed, run)
@@ -74,10 +74,8 @@ class OperationsService(HistoryMethods):
         self, request: operations_pb2.DescribeTaskRequest, context: Context
     ) -> AsyncIterator[operations_pb2.SiteSchema]:
         """Stream the connected sites' descriptions of a task's model."""
-        who = caller.get()
         async with aclosing(collect_schemas(self._fed.sessions, request.task, request.split_worker)) as replies:
             async for reply in replies:
-                self._fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
                 yield reply
 
     async def ListRuns(self, request: operations_pb2.ListRunsRequest, context: Context) -> operations_pb2.ListRunsReply:
@@ -104,19 +102,18 @@ class OperationsService(HistoryMethods):
         self, request: operations_pb2.RunRequest, context: Context
     ) -> AsyncIterator[operations_pb2.Round]:
         """Stream a run's rounds with their participations."""
-        who, record = caller.get(), self._fed.runs.find_listed(request.run)
+        record = self._fed.runs.find_listed(request.run)
         run = views.run_to_pb(self._fed, record)
         whole = await map_to_whole_digests(self._fed, run.id, (run.last_sha256, run.best_sha256))
         for message in views.rounds_to_pb(self._fed, record):
             message.model_sha256 = whole.get(message.model_sha256, message.model_sha256)
-            self._fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
             yield message
 
     async def WatchRun(
         self, request: operations_pb2.RunRequest, context: Context
     ) -> AsyncIterator[operations_pb2.RunEvent]:
         """Stream a snapshot of a run, followed by its events until it ends."""
-        fed, who = self._fed, caller.get()
+        fed = self._fed
         run = fed.runs.find_listed(request.run)
         events = fed.feed.watch()
         # Subscribe before taking the snapshot, so that no event is missed.
@@ -133,7 +130,6 @@ class OperationsService(HistoryMethods):
                 if event is None:
                     return
                 next_event = asyncio.ensure_future(anext(events, None))
-                fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
                 if event.run in ("", run.id):
                     run = fed.runs.find(run.id)
                     ended = event.name in ENDINGS and run.state.terminal  # it may already be resumed or extended
@@ -206,7 +202,7 @@ class OperationsService(HistoryMethods):
         self, request: operations_pb2.FetchModelRequest, context: Context
     ) -> AsyncIterator[common_pb2.Chunk]:
         """Stream a run's last, best or initial model, with all frozen tensors that the server holds."""
-        record, who = self._fed.runs.find_listed(request.run), caller.get()
+        record = self._fed.runs.find_listed(request.run)
         run = views.run_to_pb(self._fed, record)
         digests = {"last": run.last_sha256, "best": run.best_sha256, "initial": run.initial_sha256}
         if request.which not in digests:
@@ -223,7 +219,6 @@ class OperationsService(HistoryMethods):
             await fetch_model(pins, digests[request.which], with_base=True)
             parts = list_portable_parts(self._fed.model_file(digests[request.which]))
             for offset, data in read_chunks(self._fed.transfers.budget, parts):
-                self._fed.registry.authorise(who.identity, who.key_sha256)
                 yield common_pb2.Chunk(offset=offset, data=data)
 
     # Queries
@@ -235,16 +230,15 @@ class OperationsService(HistoryMethods):
                 "the server is draining (shutting down) and accepts no new queries",
                 hint="submit again after the restart",
             )
-        return views.query_summary_to_pb(self._queries.submit(request.query_json))
+        return views.query_summary_to_pb(self._queries.submit(request.query_json, caller.get().name))
 
     async def ShowQuery(
         self, request: operations_pb2.QueryRequest, context: Context
     ) -> AsyncIterator[operations_pb2.Query]:
         """Stream a query and its participants, after waiting up to ``wait_seconds`` for it to end."""
-        who, stored = caller.get(), await self._queries.wait(request.query, request.wait_seconds)
+        stored = await self._queries.wait(request.query, request.wait_seconds)
         asked = self._fed.queries.asked(stored.id)
         for message in views.query_to_pb(stored, asked, with_unmatched=request.with_unmatched):
-            self._fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
             yield message
 
     async def ListQueries(
@@ -258,15 +252,21 @@ class OperationsService(HistoryMethods):
 
     async def Invite(self, request: operations_pb2.InviteRequest, context: Context) -> operations_pb2.InviteReply:
         """Create an invitation for a site or an operator."""
-        if request.role not in ("site", "operator"):
-            raise ConfigError(f"{request.role!r:.40} is not one of site, operator")
+        roles = {"site": "", "operator": OperatorRole.ADMINISTRATOR} | {role.value: role for role in OperatorRole}
+        if request.role not in roles:
+            raise ConfigError(f"{request.role!r:.40} is not one of {', '.join(roles)}")
         if not 0 < request.lifetime_seconds <= MAX_INVITATION_SECONDS:
             raise ConfigError(
                 f"an invitation cannot last {request.lifetime_seconds:g} s, at most {MAX_INVITATION_SECONDS:g}"
             )
         identity = Identity(self._fed.config.federation, "site" if request.role == "site" else "operator", request.name)
         secret, expires = self._fed.registry.invite(
-            identity.name, identity.role, lifetime_seconds=request.lifetime_seconds, approved=request.approved
+            identity.name,
+            identity.role,
+            lifetime_seconds=request.lifetime_seconds,
+            approved=request.approved,
+            operator_role=roles[request.role],
+            inviter=caller.get().name,
         )
         invitation = Invitation(
             address=self._fed.config.address,
@@ -287,14 +287,19 @@ class OperationsService(HistoryMethods):
         return operations_pb2.ListSitesReply(sites=[views.member_to_pb(self._fed, member) for member in members])
 
     async def ChangeSite(self, request: operations_pb2.ChangeSiteRequest, context: Context) -> operations_pb2.Site:
-        """Approve, suspend or revoke a member. Suspending or revoking a site also closes its session."""
+        """Approve, suspend or revoke a member, or set an operator's role. A barred site's session is closed."""
         fed, role = self._fed, request.role or "site"
         if role not in ("site", "operator"):
             raise ConfigError(f"{role!r:.40} is not one of site, operator")
         if role == "operator" and request.action != "approve" and request.name == caller.get().name:
             raise RunStateError(
-                "operators cannot suspend or revoke themselves", hint="ask another operator; one must remain active"
+                "administrators cannot suspend, revoke or demote themselves",
+                hint="ask another administrator; one must remain active",
             )
+        if (role, request.action) == ("operator", "set_role"):
+            member = fed.registry.set_operator_role(request.name, request.operator_role)
+            fed.feed.publish("operator_role_changed", site=member.name, detail=member.operator_role)
+            return views.member_to_pb(fed, member)
         member = fed.registry.change(role, request.name, request.action)
         fed.feed.publish(f"{role}_{member.state}", site=member.name)
         if role == "operator":
@@ -324,7 +329,7 @@ class OperationsService(HistoryMethods):
     # Server
 
     async def Status(self, request: operations_pb2.StatusRequest, context: Context) -> operations_pb2.StatusReply:
-        """Return the server's version and current load."""
+        """Return the server's version and current load, and the caller's name and role."""
         return operations_pb2.StatusReply(
             version=__version__,
             federation=self._fed.config.federation,
@@ -332,6 +337,8 @@ class OperationsService(HistoryMethods):
             sites_connected=len(self._fed.sessions),
             runs_active=self._runs.num_active,
             kernel=best_kernel().name,
+            operator=caller.get().name,
+            operator_role=self._fed.registry.member("operator", caller.get().name).operator_role,
         )
 
     async def Drain(self, request: operations_pb2.DrainRequest, context: Context) -> operations_pb2.DrainReply:

@@ -29,7 +29,7 @@ from ..notices import record_notice
 from ..protection.earlier_runs import check_lineage, trace_lineage
 from ..protection.repeated_starts import warn_of_repeated_start
 from ..rounds.membership import require_named_sites
-from ..storage.bases import scratch_files, split_model
+from ..storage.bases import require_no_model_as_tensor, scratch_files, split_model
 from ..storage.blobs import WrittenFile
 from ..storage.records import Run
 
@@ -37,9 +37,9 @@ MAX_PLAN_BYTES = 256 << 10
 
 
 async def receive_submission(
-    fed: Federation, requests: AsyncIterator[operations_pb2.SubmitMessage], source: UploadSource
+    fed: Federation, requests: AsyncIterator[operations_pb2.SubmitMessage], source: UploadSource, submitter: str = ""
 ) -> Run:
-    """Receive and validate a plan and its initial model, then store the run in the queued state.
+    """Receive and validate a plan and its initial model, then store the run of the operator ``submitter`` as queued.
 
     Raises:
         ProtocolError: The stream lacks a header or stalls.
@@ -70,10 +70,12 @@ async def receive_submission(
         layout = (await asyncio.to_thread(ModelFile.open, scratch)).layout
         spec = await asyncio.to_thread(resolve, submitted, num_sites, layout, stated=stated, calibrate=False)
         split = await asyncio.to_thread(split_model, WrittenFile(scratch, sha256))
+        require_no_model_as_tensor(fed.runs.store, split)
         lineage = trace_lineage(fed, split.model.sha256)
         with fed.blobs.pin() as pins:
             stored = lineage.to_json() if lineage.runs else ""
-            run = fed.runs.create(plan, split.model.sha256, base_blobs=await split.add(pins), lineage=stored)
+            base = await split.add(pins)
+            run = fed.runs.create(plan, split.model.sha256, base_blobs=base, lineage=stored, submitter=submitter)
     sessions = filter(None, map(fed.sessions.get, fed.available_to(run)))
     lacking = check_site_features(plan, {session.site: session.hello for session in sessions})
     for notice in (*spec.recorded_notices, *lacking, *check_lineage(plan, lineage)):

@@ -46,6 +46,8 @@ def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
         last_sha256=last,
         best_sha256=record.best_sha256 or "",
         calibrated_rounds=record.calibrated_rounds,
+        submitter=record.submitter,
+        best_value=record.best_value,
         notices=map(notice_to_pb, list_notices(fed, record)),
     )
 
@@ -102,6 +104,7 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
     message = operations_pb2.Site(
         name=record.name,
         role=record.role,
+        operator_role=record.operator_role,
         state=record.state,
         key_sha256=record.key_sha256,
         origin=record.origin,
@@ -198,6 +201,7 @@ def query_summary_to_pb(stored: StoredQuery) -> operations_pb2.Query:
         reason=stored.reason,
         created_unix_seconds=stored.created,
         finished_unix_seconds=stored.finished or 0.0,
+        submitter=stored.submitter,
     )
 
 

@@ -2,24 +2,47 @@
 
 An entry's digest is SHA-256(previous digest ‖ canonical entry), so changing or removing an entry changes every later
 digest.
+
+The field ``actor`` is "operator:NAME", "site:NAME", "server", or "local" for a command on the server's machine. The
+entries of earlier releases lack it.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 
 from ...errors import Corrupt
 from .database import Connection, Store
 
 GENESIS = "0" * 64  # the previous digest of the first entry
+SERVER = "server"
+LOCAL = "local"
+
+_acting: ContextVar[tuple[str, object]] = ContextVar("acting", default=(SERVER, None))  # the actor and its task
+
+
+@contextmanager
+def acting_as(actor: str) -> Iterator[None]:
+    """Attribute the block's entries to ``actor``. Tasks that it starts, such as a run's rounds, remain the server's."""
+    previous = _acting.get()
+    _acting.set((actor, _find_task()))
+    try:
+        yield
+    finally:
+        _acting.set(previous)  # ``reset`` fails if an abandoned stream is closed in another context
 
 
 def append_event(db: Connection, unix_seconds: float, name: str, fields: Mapping[str, object]) -> None:
-    """Append an entry. Call this inside the transaction that makes the logged change."""
+    """Append an entry. Call this inside the change's transaction. ``fields`` may override the current actor."""
     seq, previous = read_head(db)
-    text = json.dumps(dict(fields), sort_keys=True, separators=(",", ":"), default=str)
+    actor, task = _acting.get()
+    named = {"actor": actor if task is _find_task() else SERVER, **fields}
+    text = json.dumps(named, sort_keys=True, separators=(",", ":"), default=str)
     digest = _digest(previous, unix_seconds, name, text)
     db.execute("INSERT INTO events VALUES (?, ?, ?, ?, ?)", (seq + 1, unix_seconds, name, text, digest))
     db.cache.put("events", {"head": (seq + 1, digest)})
@@ -56,6 +79,13 @@ def verify_audit_log(store: Store, noted: str = GENESIS) -> tuple[int, str]:
     if not found:
         raise Corrupt(f"none of the audit log's {count} entries has the digest {noted[:12]}… given with --noted")
     return count, head
+
+
+def _find_task() -> object:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # no event loop
+        return None
 
 
 def _digest(previous: str, unix_seconds: float, name: str, fields: str) -> str:

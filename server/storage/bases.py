@@ -8,11 +8,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from ...errors import Corrupt
+from ...errors import ConfigError, Corrupt
 from ...models.frozen_base import Manifest, Raw
 from ...models.layout import Role, stored_bytes
 from ...models.modelfile import ModelFile, has_large_base, hash_blocks, header, partial_header, read_manifest_digest
 from .blobs import BlobPins, Blobs, FileSlice, WrittenFile, hashed_file
+from .database import Store
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +54,23 @@ def split_model(submitted: WrittenFile) -> SplitModel:
     contents = [file.round_blocks(manifest), [manifest.content], *map(file.tensor_bytes, held.values())]
     model, *base = (_write(Path(f"{file.path}.{index}"), blocks) for index, blocks in enumerate(contents))
     return SplitModel(model, tuple(base), manifest)
+
+
+def require_no_model_as_tensor(store: Store, split: SplitModel) -> None:
+    """Raise ConfigError if a submitted file gives the digest of a run's model as that of a frozen tensor.
+
+    Every operator can read those digests, and the submitter could then fetch that model as a part of its own.
+    """
+    if split.manifest is None:
+        return
+    rows = store.query("SELECT initial_sha256 FROM runs UNION SELECT model_sha256 FROM rounds")
+    models = {sha256 for (sha256,) in rows}
+    for name, sha256 in split.manifest.digests.items():
+        if sha256 in models:
+            raise ConfigError(
+                f"the frozen tensor {name!r:.80} has the digest of a run's model file",
+                hint="create the initial model again with 'foedus task init'",
+            )
 
 
 @contextmanager

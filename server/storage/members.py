@@ -19,6 +19,14 @@ class MemberState(StrEnum):
     REVOKED = "revoked"
 
 
+class OperatorRole(StrEnum):
+    """Role of an operator. It is kept in the registry, not in the certificate, so that a change applies at once."""
+
+    ADMINISTRATOR = "administrator"
+    RESEARCHER = "researcher"
+    VIEWER = "viewer"
+
+
 class Renewal(StrEnum):
     """Renewal status of an expired certificate. It does not affect the member's state."""
 
@@ -33,7 +41,7 @@ class Member:
     """A site or an operator.
 
     ``key_sha256`` is the fingerprint that people compare out of band. ``signing_key`` is the 32-byte Ed25519 public key
-    that a site uses in secure aggregation and gossip, or empty.
+    that a site uses in secure aggregation and gossip, or empty. ``operator_role`` is empty for a site.
     """
 
     name: str
@@ -45,6 +53,7 @@ class Member:
     certificate_expires: float | None
     last_seen: float | None
     signing_key: bytes = b""
+    operator_role: str = ""
 
 
 def member_from(row: Row) -> Member:
@@ -59,4 +68,5 @@ def member_from(row: Row) -> Member:
         certificate_expires=row["certificate_expires"],
         last_seen=row["last_seen"],
         signing_key=row["signing_key"] or b"",
+        operator_role=row["operator_role"],
     )

@@ -15,7 +15,7 @@ from ...errors import InvalidUpdate
 from ...protos.messages import CountedUpdate, Phase, UploadHeader, Work
 from .audit_log import append_event
 from .database import Connection, Store
-from .records import EXCLUDED, Participation, UpdateScore, Verdict, participation_from
+from .records import EXCLUDED, Participation, UpdateScore, Verdict, name_responder, participation_from
 
 _NONE: Mapping[str, int] = MappingProxyType({})
 
@@ -221,7 +221,8 @@ class ParticipationRecords:
                 db,
                 self.clock.now(),
                 f"work_{verdict}",
-                {"run": work.run, "round": work.round, "phase": work.phase, "site": site, "code": code},
+                {"run": work.run, "round": work.round, "phase": work.phase, "site": site, "code": code}
+                | name_responder(site, verdict),
             )
 
 

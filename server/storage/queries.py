@@ -15,7 +15,7 @@ from ...privacy.analytics.answer import Answers
 from ...privacy.analytics.query import Query
 from .audit_log import append_event
 from .database import Connection, Row, Store
-from .records import Verdict
+from .records import Verdict, name_responder
 
 
 class QueryState(StrEnum):
@@ -37,7 +37,10 @@ UNFINISHED = (QueryState.QUEUED, QueryState.RUNNING)
 
 @dataclass(frozen=True, slots=True)
 class StoredQuery:
-    """A stored query. ``attempt`` is the number of the latest attempt, or 0 before the first."""
+    """A stored query. ``attempt`` is the number of the latest attempt, or 0 before the first.
+
+    ``submitter`` is the operator's name, or empty if an earlier release stored the query.
+    """
 
     id: str
     state: QueryState
@@ -47,6 +50,7 @@ class StoredQuery:
     finished: float | None
     attempt: int
     answers: Answers | None
+    submitter: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,13 +73,13 @@ class QueryRecords:
     store: Store
     clock: Clock
 
-    def create(self, query: Query) -> StoredQuery:
+    def create(self, query: Query, *, submitter: str = "") -> StoredQuery:
         """Store a new query in the queued state."""
         id = secrets.token_hex(6)
         with self.store.transaction("creating a query") as db:
             db.execute(
-                "INSERT INTO queries VALUES (?, ?, 'queued', '', ?, ?, NULL, 0, '')",
-                (id, query.name, query.model_dump_json(), self.clock.now()),
+                "INSERT INTO queries VALUES (?, ?, 'queued', '', ?, ?, NULL, 0, '', ?)",
+                (id, query.name, query.model_dump_json(), self.clock.now(), submitter),
             )
             self._event(db, "query_created", query=id, name=query.name, sha256=query.digest.hex())
         return self.find(id)
@@ -136,7 +140,7 @@ class QueryRecords:
                 (verdict, code, reason, id, site),
             ).rowcount
             if changed:
-                self._event(db, f"query_{verdict}", query=id, site=site, code=code)
+                self._event(db, f"query_{verdict}", query=id, site=site, code=code, **name_responder(site, verdict))
 
     def answer(self, id: str, answers: Answers, verdicts: Mapping[str, Verdict]) -> StoredQuery:
         """Store the results and each participant's final status."""
@@ -178,6 +182,7 @@ def _query_from(row: Row) -> StoredQuery:
         finished=row["finished"],
         attempt=row["attempt"],
         answers=Answers.from_json(row["answer_json"]) if row["answer_json"] else None,
+        submitter=row["submitter"],
     )
 
 

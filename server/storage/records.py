@@ -61,6 +61,11 @@ class Verdict(StrEnum):
     LATE = "late"  # the response arrived after the round closed
 
 
+def name_responder(site: str, verdict: Verdict) -> dict[str, str]:
+    """Return the audit field that names a site as the actor, if the status records its own response."""
+    return {"actor": f"site:{site}"} if verdict in (Verdict.ACCEPTED, Verdict.REFUSED, Verdict.LATE) else {}
+
+
 @dataclass(frozen=True, slots=True)
 class Run:
     """A stored run.
@@ -71,6 +76,7 @@ class Run:
         calibrated_rounds: In an extended run, the number of rounds for which the sites calibrated their noise to a
             target ε. Otherwise 0.
         selection: State of best-model selection and early stopping as JSON, or empty before the first evaluation.
+        submitter: Name of the operator who submitted it, or empty if an earlier release stored it.
     """
 
     id: str
@@ -85,6 +91,7 @@ class Run:
     extended_after: int = 0
     calibrated_rounds: int = 0
     selection: str = field(default="", repr=False)
+    submitter: str = ""
 
     @property
     def announced_rounds(self) -> int:
@@ -247,6 +254,7 @@ def run_from(row: Row) -> Run:
         extended_after=row["extended_after"],
         calibrated_rounds=row["calibrated_rounds"],
         selection=row["selection"],
+        submitter=row["submitter"],
     )
 
 

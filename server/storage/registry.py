@@ -10,14 +10,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from ...core.clock import Clock
-from ...errors import AccessDenied, EnrolmentError, NotApproved, NotFound, RunStateError, TokenRefused
+from ...errors import AccessDenied, ConfigError, EnrolmentError, NotApproved, NotFound, RunStateError, TokenRefused
 from ...privacy.pki.identity import Identity, Role
 from ...privacy.secagg.crypto.keys import KEY_BYTES
 from ...privacy.secagg.crypto.signing import site_id
 from ...privacy.secrets import Secret, matches, new_token, token_hash
 from .audit_log import append_event
 from .database import Connection, Row, Store
-from .members import Member, MemberState, Renewal, member_from
+from .members import Member, MemberState, OperatorRole, Renewal, member_from
 from .renewals import Renewals
 
 
@@ -79,7 +79,8 @@ class Registry:
         )
         waiting = {(row["role"], row["name"]): row for row in invited if (row["role"], row["name"]) not in names}
         return known + [
-            Member(row["name"], row["role"], MemberState.INVITED, "", "", "", None, None) for row in waiting.values()
+            Member(row["name"], row["role"], MemberState.INVITED, "", "", "", None, None, b"", row["operator_role"])
+            for row in waiting.values()
         ]
 
     def member(self, role: str, name: str) -> Member:
@@ -135,10 +136,20 @@ class Registry:
                 return name
         raise NotFound(f"no site has a signing key with the id {id.hex()}")
 
-    def invite(self, name: str, role: Role, *, lifetime_seconds: float, approved: bool) -> tuple[Secret, float]:
+    def invite(
+        self,
+        name: str,
+        role: Role,
+        *,
+        lifetime_seconds: float,
+        approved: bool,
+        operator_role: str = OperatorRole.ADMINISTRATOR,
+        inviter: str = "",
+    ) -> tuple[Secret, float]:
         """Create a one-time invitation secret, and return it with its expiry time.
 
         Unused invitations for the name are deleted, so that none can later replace a suspended or revoked member.
+        An unused invitation of an operator is valid only while its ``inviter`` is an active administrator.
 
         Raises:
             RunStateError: The name belongs to a member that is not revoked.
@@ -152,13 +163,21 @@ class Registry:
                 f"{role} {name!r} already exists and is {taken[0]['state']}",
                 hint="revoke it first, or use another name",
             )
+        granted = operator_role if role == "operator" else ""
         with self._store.transaction(f"inviting {name}") as db:
             db.execute("DELETE FROM invitations WHERE role = ? AND name = ? AND key_sha256 IS NULL", (role, name))
             db.execute(
-                "INSERT INTO invitations VALUES (?, ?, ?, ?, ?, NULL)",
-                (token_hash(secret), name, role, int(approved), expires),
+                "INSERT INTO invitations VALUES (?, ?, ?, ?, ?, NULL, ?, ?)",
+                (token_hash(secret), name, role, int(approved), expires, granted, inviter),
             )
-            self._event(db, f"{role}_invited", name=name, approved=approved, expires=expires)
+            self._event(
+                db,
+                f"{role}_invited",
+                name=name,
+                approved=approved,
+                expires=expires,
+                **({"role": granted} if granted else {}),
+            )
         return secret, expires
 
     def redeem(
@@ -187,11 +206,20 @@ class Registry:
                 )
                 db.execute("DELETE FROM members WHERE role = ? AND name = ?", (role, name))
                 db.execute(
-                    "INSERT INTO members (name, role, state, request_pem, key_sha256, origin, signing_key) "
-                    "VALUES (?, ?, ?, ?, ?, ?, ?)",
-                    (name, role, state, request_pem, key_sha256, origin, signing_key or None),
+                    "INSERT INTO members (name, role, state, request_pem, key_sha256, origin, signing_key, "
+                    "operator_role) VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+                    (
+                        name,
+                        role,
+                        state,
+                        request_pem,
+                        key_sha256,
+                        origin,
+                        signing_key or None,
+                        invitation["operator_role"],
+                    ),
                 )
-                extra = {"signing_key": signing_key.hex()} if signing_key else {}
+                extra = {"actor": f"{role}:{name}"} | ({"signing_key": signing_key.hex()} if signing_key else {})
                 self._event(db, f"{role}_joined", name=name, key=key_sha256, origin=origin, state=state, **extra)
         elif invitation["key_sha256"] != key_sha256:
             raise TokenRefused(
@@ -235,7 +263,7 @@ class Registry:
 
         Raises:
             NotFound: The member does not exist.
-            RunStateError: The action is unknown, or not allowed in the member's state.
+            RunStateError: The action is unknown, not allowed in the member's state, or bars the last administrator.
         """
         if action not in _CHANGES:
             raise RunStateError(f"{action!r:.40} is not one of {', '.join(_CHANGES)}")
@@ -253,14 +281,32 @@ class Registry:
             self.renewals.open(member, Renewal.APPROVED)
         return self.member(role, name)
 
+    def set_operator_role(self, name: str, role: str) -> Member:
+        """Change an operator's role. The call is idempotent.
+
+        Raises:
+            ConfigError: The role is unknown.
+            NotFound: The operator has not joined.
+            RunStateError: It is the last administrator.
+        """
+        if role not in tuple(OperatorRole):
+            raise ConfigError(f"{role!r:.40} is not one of {', '.join(OperatorRole)}")
+        previous = self.member("operator", name).operator_role
+        if previous != role:
+            with self._store.transaction(f"changing the role of {name}") as db:
+                db.execute("UPDATE members SET operator_role = ? WHERE role = 'operator' AND name = ?", (role, name))
+                self._event(db, "operator_role_changed", name=name, role=role, previous=previous)
+                if previous == OperatorRole.ADMINISTRATOR:
+                    self._retire_administrator(db, name)
+        return self.member("operator", name)
+
     def request_renewal(self, member: Member, origin: str) -> bool:
         """Record the request of an authorised member whose renewal is not approved. Return whether it is new."""
         new = self.renewals.get(member) is not Renewal.REQUESTED
         if new:
             with self._store.transaction(f"recording the renewal request of {member.name}") as db:
-                self._event(
-                    db, f"{member.role}_renewal_requested", name=member.name, key=member.key_sha256, origin=origin
-                )
+                fields = {"key": member.key_sha256, "origin": origin, "actor": f"{member.role}:{member.name}"}
+                self._event(db, f"{member.role}_renewal_requested", name=member.name, **fields)
         self.renewals.open(member, Renewal.REQUESTED)
         return new
 
@@ -282,7 +328,7 @@ class Registry:
                 "UPDATE members SET key_sha256 = ?, certificate_expires = ? WHERE role = ? AND name = ?",
                 (key_sha256, expires, role, name),
             )
-            self._event(db, f"{role}_certified", name=name, key=key_sha256, expires=expires)
+            self._event(db, f"{role}_certified", name=name, key=key_sha256, expires=expires, actor=f"{role}:{name}")
         self.renewals.close(role, name, key_sha256)
 
     def update_expiry(self, identity: Identity, expires: float) -> None:
@@ -295,13 +341,15 @@ class Registry:
         self._known.clear()
 
     def add(self, name: str, role: Role, *, key_sha256: str, expires: float, signing_key: bytes | None = None) -> None:
-        """Add an active member without an invitation, such as the first operator."""
+        """Add an active member without an invitation, such as the first operator, who is an administrator."""
+        granted = OperatorRole.ADMINISTRATOR if role == "operator" else ""
         with self._store.transaction(f"adding {name}") as db:
+            db.execute("DELETE FROM invitations WHERE role = ? AND name = ? AND key_sha256 IS NULL", (role, name))
             db.execute("DELETE FROM members WHERE role = ? AND name = ?", (role, name))
             db.execute(
-                "INSERT INTO members (name, role, state, request_pem, key_sha256, origin, "
-                "certificate_expires, signing_key) VALUES (?, ?, 'active', '', ?, 'this machine', ?, ?)",
-                (name, role, key_sha256, expires, signing_key),
+                "INSERT INTO members (name, role, state, request_pem, key_sha256, origin, certificate_expires, "
+                "signing_key, operator_role) VALUES (?, ?, 'active', '', ?, 'this machine', ?, ?, ?)",
+                (name, role, key_sha256, expires, signing_key, granted),
             )
             self._event(db, f"{role}_added", name=name, key=key_sha256)
 
@@ -312,6 +360,7 @@ class Registry:
         self._known.clear()
 
     def _set_state(self, role: str, name: str, to: MemberState, reason: str) -> None:
+        member = self.member(role, name)
         with self._store.transaction(f"making {name} {to}") as db:
             db.execute("UPDATE members SET state = ? WHERE role = ? AND name = ?", (to, role, name))
             if to is MemberState.ACTIVE:
@@ -319,6 +368,21 @@ class Registry:
                     "UPDATE members SET rejection_rate = 0, rounds_judged = 0 WHERE role = ? AND name = ?", (role, name)
                 )
             self._event(db, f"{role}_{to}", name=name, **({"reason": reason} if reason else {}))
+            if (member.state, member.operator_role) == (MemberState.ACTIVE, OperatorRole.ADMINISTRATOR):
+                self._retire_administrator(db, name)
+
+    def _retire_administrator(self, db: Connection, name: str) -> None:
+        """Raise unless another administrator is active. Cancel the invitations with which this one could return."""
+        active = "SELECT 1 FROM members WHERE operator_role = 'administrator' AND state = 'active'"
+        if not db.execute(active).fetchall():
+            raise RunStateError(
+                f"{name!r} is the last active administrator",
+                hint="first appoint another one with 'foedus server sites role NAME administrator'",
+            )
+        unused = "FROM invitations WHERE role = 'operator' AND inviter = ? AND key_sha256 IS NULL"
+        if names := sorted(invited for (invited,) in db.execute(f"SELECT name {unused}", (name,)).fetchall()):
+            db.execute(f"DELETE {unused}", (name,))
+            self._event(db, "invitations_cancelled", inviter=name, names=names)
 
     def _with_signing_key(self, member: Member, signing_key: bytes) -> Member:
         if signing_key in (b"", member.signing_key):
@@ -333,7 +397,8 @@ class Registry:
                 "UPDATE members SET signing_key = ? WHERE role = ? AND name = ?",
                 (signing_key, member.role, member.name),
             )
-            self._event(db, f"{member.role}_signs", name=member.name, signing_key=signing_key.hex())
+            actor = f"{member.role}:{member.name}"
+            self._event(db, f"{member.role}_signs", name=member.name, signing_key=signing_key.hex(), actor=actor)
         return self.member(member.role, member.name)
 
     def _find_invitation(self, secret: Secret) -> Row:

@@ -51,6 +51,7 @@ def load_retry_state(store: Store, run: str, number: int) -> RetryState | None:
     fields = json.loads(rows[0]["fields"])
     if (fields.pop("run"), fields.pop("round")) != (run, number):
         return None
+    fields.pop("actor", None)
     return RetryState(**fields | {"sites": tuple(fields["sites"])})
 
 

@@ -28,15 +28,21 @@ class RunRecords:
     clock: Clock
 
     def create(
-        self, plan: Plan, initial_sha256: str, id: str = "", base_blobs: Iterable[str] = (), lineage: str = ""
+        self,
+        plan: Plan,
+        initial_sha256: str,
+        id: str = "",
+        base_blobs: Iterable[str] = (),
+        lineage: str = "",
+        submitter: str = "",
     ) -> Run:
         """Store a new run in the queued state, with a random id unless one is given. It keeps ``base_blobs`` in use."""
         id = id or secrets.token_hex(6)
         with self.store.transaction("creating a run") as db:
             db.execute(
-                "INSERT INTO runs (id, name, state, reason, plan_json, created, initial_sha256, lineage) "
-                "VALUES (?, ?, 'queued', '', ?, ?, ?, ?)",
-                (id, plan.name, plan.model_dump_json(), self.clock.now(), initial_sha256, lineage),
+                "INSERT INTO runs (id, name, state, reason, plan_json, created, initial_sha256, lineage, submitter) "
+                "VALUES (?, ?, 'queued', '', ?, ?, ?, ?, ?)",
+                (id, plan.name, plan.model_dump_json(), self.clock.now(), initial_sha256, lineage, submitter),
             )
             db.executemany("INSERT INTO base_blobs VALUES (?, ?)", [(id, sha256) for sha256 in base_blobs])
             append_event(db, self.clock.now(), "run_created", {"run": id, "plan": plan.name})
@@ -109,7 +115,8 @@ class RunRecords:
     def record_download(self, id: str, site: str, sha256: str) -> None:
         """Write to the audit log that a site is being sent a run's result."""
         with self.store.transaction("recording the download of a result") as db:
-            append_event(db, self.clock.now(), "result_downloaded", {"run": id, "site": site, "model": sha256})
+            fields = {"run": id, "site": site, "model": sha256, "actor": f"site:{site}"}
+            append_event(db, self.clock.now(), "result_downloaded", fields)
 
     def set_reason(self, id: str, reason: str) -> None:
         """Record what a run is waiting for, without changing its state."""

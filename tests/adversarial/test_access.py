@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
+import pkgutil
 import time
 
 import grpc
@@ -25,41 +27,32 @@ from foedus.models.modelfile import Model
 from foedus.privacy.pki import anonymous
 from foedus.privacy.pki import certificates as c
 from foedus.privacy.pki.identity import Identity
+from foedus.protos import v1
 from foedus.protos.channel import CHANNEL_OPTIONS
 from foedus.protos.messages import Hello
 from foedus.protos.status import CODE_KEY
 from foedus.protos.v1 import (
-    committee_pb2,
     enrolment_pb2,
     enrolment_pb2_grpc,
     operations_pb2,
     operations_pb2_grpc,
-    peers_pb2,
     session_pb2,
-    split_pb2,
     transfer_pb2,
     transfer_pb2_grpc,
 )
 from foedus.protos.wire import site_message_to_pb
-from foedus.server.services import access, session
-from foedus.server.services.access import ALLOWED
+from foedus.server.services import session
+from foedus.server.services.permissions import ALLOWED
+from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
+from histories import store_run
 from loopback import Credentials, RawSite, loopback, plan, typed, update_bytes
 
 pytestmark = pytest.mark.adversarial
 
-SCHEMAS = (
-    committee_pb2,
-    enrolment_pb2,
-    operations_pb2,
-    peers_pb2,
-    session_pb2,
-    split_pb2,
-    transfer_pb2,
-    health_pb2,
-    reflection_pb2,
-)
+OWN_SCHEMAS = [one.name for one in pkgutil.iter_modules(v1.__path__) if one.name.endswith("_pb2")]
+SCHEMAS = (*(importlib.import_module(f"{v1.__name__}.{name}") for name in OWN_SCHEMAS), health_pb2, reflection_pb2)
 METHODS = {
     f"/{service.full_name}/{method.name}": method
     for schema in SCHEMAS
@@ -150,33 +143,62 @@ def superseded(local):
     return old
 
 
+def operator_with(role):
+    def enrol(local):
+        credentials = local.member("operator", "ada")
+        local.fed.registry.set_operator_role("ada", role)
+        return credentials
+
+    return enrol
+
+
+# The methods of each role, written independently of the server's table.
+STRANGER = "Enrolment/Join Enrolment/Recover"
+MEMBER = f"{STRANGER} Enrolment/Renew Enrolment/Locate Health/Check Health/Watch"
+SITE = f"""{MEMBER} Enrolment/GetCandidates Session/Open Transfer/Download Transfer/FindResult Transfer/Upload
+    Transfer/UploadStripe PeerExchange/Deliver Committee/Attend Committee/Link SplitLearning/Link"""
+VIEWER = f"""{MEMBER} ServerReflection/ServerReflectionInfo Status ListRuns ShowRun ListRounds WatchRun ShowProgress
+    ShowCurves ListSiteTotals ListSiteWork ListAuditEntries ShowQuery ListQueries ListSites ShowRoster"""
+RESEARCHER = f"{VIEWER} SubmitRun DescribeTask SubmitQuery Transfer/UploadStripe"
+SUBMITTER = f"{RESEARCHER} ChangeRun ExtendRun AmendRun DeleteRun FetchModel"
+ADMINISTRATOR = f"{SUBMITTER} Invite ChangeSite PublishRoster Drain"
+
+
+def shorten(path):
+    return path.rpartition(".")[2].removeprefix("Operations/")
+
+
 def test_the_table_names_exactly_the_methods_there_are():
-    ours = {path for path in METHODS if path.startswith("/foedus.")}
-    assert ours == {path for path in ALLOWED if path.startswith("/foedus.")}
-    assert set(ALLOWED) <= set(METHODS)
-    assert len(ours) == 40
+    assert {path for path in METHODS if path.startswith("/foedus.")} <= set(ALLOWED) <= set(METHODS)
+    assert set(map(shorten, ALLOWED)) == {*SITE.split(), *ADMINISTRATOR.split()}
 
 
 @pytest.mark.parametrize(
-    ("role", "caller"),
+    ("caller", "submitter", "allowed"),
     [
-        ("anonymous", anonymous_caller),
-        ("site", lambda local: local.member("site", "berlin")),
-        ("operator", lambda local: local.member("operator", "ada")),
-        ("anonymous", lambda local: forged(local, "operator", "operator")),
-        ("anonymous", lambda local: forged(local, "site", "berlin")),
-        ("anonymous", other_federation),
+        pytest.param(anonymous_caller, "anonymous", STRANGER, id="anonymous"),
+        pytest.param(lambda local: local.member("site", "ada"), "ada", SITE, id="site"),
+        pytest.param(operator_with("viewer"), "ada", VIEWER, id="viewer"),
+        pytest.param(operator_with("researcher"), "bob", RESEARCHER, id="researcher"),
+        pytest.param(operator_with("researcher"), "", RESEARCHER, id="researcher and a released run"),
+        pytest.param(operator_with("researcher"), "ada", SUBMITTER, id="submitter"),
+        pytest.param(operator_with("administrator"), "bob", ADMINISTRATOR, id="administrator"),
+        pytest.param(lambda local: forged(local, "operator", "operator"), "operator", STRANGER, id="forged operator"),
+        pytest.param(lambda local: forged(local, "site", "berlin"), "berlin", STRANGER, id="forged site"),
+        pytest.param(other_federation, "operator", STRANGER, id="other federation"),
     ],
-    ids=["anonymous", "site", "operator", "forged operator", "forged site", "other federation"],
 )
-async def test_each_role_may_do_what_the_table_says(tmp_path, role, caller):
+async def test_each_role_may_do_what_the_table_says(tmp_path, caller, submitter, allowed):
     async with loopback(tmp_path, **OPEN) as local:
         local.member("site", "berlin")
         channel = local.open(caller(local))
         for path, method in METHODS.items():
-            code = await outcome(channel, path, method)
-            expected = role in ALLOWED.get(path, ())
-            assert (code != "AccessDenied") is expected, (path, code)
+            request = b""
+            if shorten(path) in SUBMITTER.split() and "run" in method.input_type.fields_by_name:
+                run = store_run(local, 1, ["berlin"], submitter=submitter)
+                request = GetMessageClass(method.input_type)(run=run).SerializeToString()
+            code = await outcome(channel, path, method, request)
+            assert (code != "AccessDenied") is (shorten(path) in allowed.split()), (path, code)
             assert code not in ("INTERNAL", "UNKNOWN", "UNIMPLEMENTED"), path
 
 
@@ -257,7 +279,7 @@ async def test_forgetting_a_method_closes_it(tmp_path, monkeypatch):
     async with loopback(tmp_path, **OPEN) as local:
         channel = local.open(local.member("operator", "ada"))
         assert await outcome(channel, path) == ""
-        monkeypatch.delitem(access.ALLOWED, path)
+        monkeypatch.delitem(ALLOWED, path)
         assert await outcome(channel, path) == "AccessDenied"
 
 

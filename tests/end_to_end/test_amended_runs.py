@@ -15,7 +15,7 @@ from foedus.protos.v1 import operations_pb2 as pb
 from foedus.server.api.messages import read_run
 from foedus.server.api.operator import amend
 from foedus.server.api.tabular import find_unfinished
-from foedus.server.services.access import ALLOWED
+from foedus.server.services.permissions import ALLOWED
 from foedus.server.storage.audit_log import verify_audit_log
 from gossip_sites import gossip, gossiping
 from loopback import RawSite, loopback, plan, typed, update_bytes
@@ -110,6 +110,7 @@ async def test_an_amended_run_keeps_its_optimizer_state_across_a_restart(tmp_pat
         (operator,) = [member.name for member in local.fed.registry.members() if member.role == "operator"]
     assert json.loads(entries[0]["fields"]) == {
         "run": run,
+        "actor": f"operator:{operator}",
         "operator": operator,
         "added": [],
         "removed": ["d"],

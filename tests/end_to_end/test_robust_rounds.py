@@ -456,6 +456,7 @@ async def test_a_site_that_is_rejected_too_often_is_suspended_by_the_server(tmp_
         assert [len(parts(shown, round)) for round in range(1, 6)] == [5, 5, 5, 4, 4]
         (fields,) = journalled(local, "site_suspended")
         assert fields == {
+            "actor": "server",
             "name": "e",
             "reason": "the rejection rate of the site's updates is 0.875 after 3 rounds, "
             "and reputation.suspend_above is 0.8",

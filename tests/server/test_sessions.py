@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 from foedus.protos.messages import Hello, Outcome, Phase, Release, TaskOffer, Work
-from foedus.server.services.access import ALLOWED, TokenBucket
+from foedus.server.services.access import TokenBucket
+from foedus.server.services.permissions import ALLOWED
 from foedus.server.services.session import is_compatible
 from foedus.server.sessions import MAX_QUEUED, LiveSession, Sessions
 from foedus.simulations.virtual.loop import run_virtually

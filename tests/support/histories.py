@@ -11,7 +11,7 @@ from loopback import plan, toy_model
 START = 1_800_000_000.0
 
 
-def store_run(local, rounds, sites, *, wanted=None, metric="auc", text="", timed=True):
+def store_run(local, rounds, sites, *, wanted=None, metric="auc", text="", timed=True, submitter=""):
     """Store a finished run with rounds of 10 s, and return its id.
 
     Site k scores k + 1 and evaluates to (round + k) / 100. The last site is excluded with 1,000 times that score, and
@@ -21,7 +21,7 @@ def store_run(local, rounds, sites, *, wanted=None, metric="auc", text="", timed
     write_model(path, toy_model())
     sha256 = ModelFile.open(path).digest()
     path.rename(fed.blobs.folder / sha256)
-    run = fed.runs.create(wanted or plan(rounds=rounds, evaluation={"metric": metric}), sha256).id
+    run = fed.runs.create(wanted or plan(rounds=rounds, evaluation={"metric": metric}), sha256, submitter=submitter).id
     fed.runs.move(run, RunState.FINISHED, allowed=(RunState.QUEUED,), reason=text)
     with fed.runs.store.transaction("a test") as db:
         for number in range(1, rounds + 1):

@@ -36,6 +36,7 @@ from foedus.protos.v1 import (
     transfer_pb2_grpc,
 )
 from foedus.protos.wire import site_message_to_pb
+from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.operator import show, submit
 from foedus.server.app import Server, open_server
 from foedus.server.commands.init import initialise
@@ -156,16 +157,23 @@ class Loopback:
             self.open(Credentials(self.address, *((folder / name).read_bytes() for name in names)))
         )
 
+    def enrol(self, name: str, role: str) -> operations_pb2_grpc.OperationsStub:
+        """Add an operator with a role, write its credentials to ``folder / name``, and return its stub."""
+        made = self.member("operator", name)
+        self.fed.registry.set_operator_role(name, role)
+        OperatorHome(self.folder / name).write(**vars(made))
+        return operations_pb2_grpc.OperationsStub(self.open(made))
+
     def site(self, name: str, **options: float) -> RawSite:
         """An enrolled site that speaks the protocol by hand."""
         credentials = self.member("site", name, **options)
         return RawSite(name, self.open(credentials), credentials)
 
-    async def submit(self, wanted: Plan | None = None, model: Model | None = None) -> str:
+    async def submit(self, wanted: Plan | None = None, model: Model | None = None, *, stub=None) -> str:
         """Start a run of the toy task; its id."""
         path = self.folder / "initial.safetensors"
         write_model(path, model or toy_model())
-        run = await submit(self.operator(), wanted or plan(), path)
+        run = await submit(stub or self.operator(), wanted or plan(), path)
         return run.id
 
     async def ended(self, run: str) -> operations_pb2.Run:

@@ -286,7 +286,12 @@ MUTATIONS = {
         "require_client_authentication=True",
         "require_client_authentication=False",
     ),
-    "no-role-check": Mutation("AccessControl.authorise", "test_each_role_may_do_what_the_table_says"),
+    "no-role-check": Mutation("permissions.require_role", "test_each_role_may_do_what_the_table_says"),
+    "no-ownership-check": Mutation("permissions.require_submitter", "test_each_role_may_do_what_the_table_says"),
+    "no-last-administrator": Mutation(
+        "_retire_administrator", "test_a_removed_administrator_cannot_return_by_invitation"
+    ),
+    "model-as-tensor": Mutation("require_no_model_as_tensor", "test_another_runs_model_cannot_be_named_as_a_tensor"),
     "no-revocation": Mutation("Registry.authorise", "test_who_is_no_active_member_may_do_nothing_at_all"),
     "no-upload-digest": Mutation("IncomingFile.verify", "test_an_interrupted_upload_resumes_and_keeps_no_corruption"),
     "no-update-validation": Mutation("scan_upload", "test_refused_for_good"),

@@ -40,8 +40,8 @@ class QueryRunner:
         for stored in self._fed.queries.list_unfinished():
             self._start(stored.id)
 
-    def submit(self, query_json: str) -> StoredQuery:
-        """Validate, store and start a query.
+    def submit(self, query_json: str, submitter: str = "") -> StoredQuery:
+        """Validate, store and start a query of the operator ``submitter``.
 
         Raises:
             MessageTooLarge: The query is too large to send to the sites.
@@ -56,7 +56,7 @@ class QueryRunner:
             )
         known = {member.name for member in self._fed.registry.members() if member.role == "site"}
         require_known_sites("sites", query.sites or (), known)
-        stored = self._fed.queries.create(query)
+        stored = self._fed.queries.create(query, submitter=submitter)
         self._fed.feed.publish("query_queued", run=stored.id, detail=query.name)
         self._start(stored.id)
         return stored

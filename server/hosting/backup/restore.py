@@ -13,9 +13,10 @@ from ....core.clock import Clock
 from ....core.files import private_folder, sync_file, sync_folder
 from ....errors import ConfigError, DiskFull, SchemaTooNew, StoreError
 from ...config import ServerHome
-from ...storage.audit_log import append_event
+from ...storage.audit_log import LOCAL, append_event
 from ...storage.database import Connection
 from ...storage.database.migrations import MIGRATIONS
+from ...storage.members import OperatorRole
 from .archive import Header, disk_errors, read_archive
 from .snapshot import check_database
 
@@ -31,7 +32,7 @@ class Restored:
 
     Attributes:
         runs: The ids of the queued, running and paused runs.
-        members: The name, role and state of each member.
+        members: The name, role, state and operator role of each member.
         invitations: The names whose unused invitations were cancelled, since they may have been used after the backup.
         queries: The ids of the unfinished queries, which were failed.
     """
@@ -98,6 +99,13 @@ def _restore(path: Path, home: ServerHome, clock: Clock) -> Restored:
     return restored
 
 
+def _describe_member(row: dict[str, str]) -> dict[str, str]:
+    unmigrated = OperatorRole.ADMINISTRATOR.value if row["role"] == "operator" else ""
+    return {key: row[key] for key in ("name", "role", "state")} | {
+        "operator_role": row.get("operator_role", unmigrated)
+    }
+
+
 def _record_restore(database: Path, header: Header, now: float) -> Restored:
     """Log the restore, and end what may have been used since. The schema is not migrated, to allow a downgrade."""
     try:
@@ -115,7 +123,9 @@ def _record_restore(database: Path, header: Header, now: float) -> Restored:
             restored = Restored(
                 header,
                 runs=column("SELECT id FROM runs WHERE state IN ('queued', 'running', 'paused')"),
-                members=[dict(row) for row in db.execute("SELECT name, role, state FROM members ORDER BY role, name")],
+                members=[
+                    _describe_member(dict(row)) for row in db.execute("SELECT * FROM members ORDER BY role, name")
+                ],
                 roster_version=db.execute("SELECT coalesce(max(version), 0) FROM rosters").fetchone()[0],
                 invitations=column("SELECT name FROM invitations WHERE key_sha256 IS NULL AND expires > ?", now),
                 queries=column("SELECT id FROM queries WHERE state IN ('queued', 'running')"),
@@ -126,7 +136,7 @@ def _record_restore(database: Path, header: Header, now: float) -> Restored:
                 (_QUERY_LOST, now),
             )
             fields = {"backup": header.created, "invitations": restored.invitations, "queries": restored.queries}
-            append_event(Connection(db), now, RESTORED, fields)
+            append_event(Connection(db), now, RESTORED, fields | {"actor": LOCAL})
             return restored
     except sqlite3.Error as error:
         full = error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)

@@ -147,7 +147,8 @@ def read_audit_page(store: Store, before: int, *, with_rounds: bool) -> pb.Audit
     """Return the newest audit entries before the number ``before``, or before the end if it is 0."""
     head, digest = next(iter(store.query("SELECT seq, digest FROM events ORDER BY seq DESC LIMIT 1")), (0, GENESIS))
     rows = store.query(
-        "SELECT seq, unix_seconds, name, substr(fields, 1, CAST(?1 AS INTEGER)), length(fields) > ?1, digest "  # noqa: S608
+        "SELECT seq, unix_seconds, name, substr(fields, 1, CAST(?1 AS INTEGER)), length(fields) > ?1, digest, "  # noqa: S608
+        "coalesce(json_extract(fields, '$.actor'), '') "
         f"FROM events WHERE seq < ?2 AND (?5 = 1 OR name NOT IN {ROUTINE} OR "
         "replace(fields, ?4, '') <> fields) ORDER BY seq DESC LIMIT ?3",
         MAX_FIELDS_LENGTH,
@@ -157,8 +158,10 @@ def read_audit_page(store: Store, before: int, *, with_rounds: bool) -> pb.Audit
         with_rounds,
     )
     entries = [
-        pb.AuditEntry(number=seq, unix_seconds=time, name=name, fields_json=text, truncated=bool(cut), sha256=sha256)
-        for seq, time, name, text, cut, sha256 in rows[:MAX_ENTRIES]
+        pb.AuditEntry(
+            number=seq, unix_seconds=time, name=name, fields_json=text, truncated=bool(cut), sha256=sha256, actor=actor
+        )
+        for seq, time, name, text, cut, sha256, actor in rows[:MAX_ENTRIES]
     ]
     more = entries[-1].number if len(rows) > MAX_ENTRIES else 0
     return pb.AuditPage(entries=entries, next=more, head=head, head_sha256=digest)

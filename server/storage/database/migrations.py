@@ -355,4 +355,13 @@ MIGRATIONS: tuple[str, ...] = (
     ALTER TABLE privacy_reports ADD COLUMN colluders INTEGER;
     ALTER TABLE privacy_reports ADD COLUMN unmasked_epsilon REAL;
     """,
+    """
+    ALTER TABLE members ADD COLUMN operator_role TEXT NOT NULL DEFAULT '';
+    UPDATE members SET operator_role = 'administrator' WHERE role = 'operator';
+    ALTER TABLE invitations ADD COLUMN operator_role TEXT NOT NULL DEFAULT '';
+    UPDATE invitations SET operator_role = 'administrator' WHERE role = 'operator';
+    ALTER TABLE invitations ADD COLUMN inviter TEXT NOT NULL DEFAULT '';
+    ALTER TABLE runs ADD COLUMN submitter TEXT NOT NULL DEFAULT '';
+    ALTER TABLE queries ADD COLUMN submitter TEXT NOT NULL DEFAULT '';
+    """,
 )

@@ -97,6 +97,7 @@ async def test_analytics_run_ls_and_show(tmp_path):
             "ID",
             "NAME",
             "STATE",
+            "SUBMITTER",
             "CREATED",
             "REASON",
         ]

@@ -63,7 +63,9 @@ async def test_only_contributors_get_the_model_of_a_finished_run(tmp_path):
         fetched = await fetch(member)
         assert (fetched.run, fetched.sha256) == (done.id, done.last_sha256)
         assert ModelFile.open(fetched.path).read().trainable_D.tolist() == [2] * 4
-        assert list_downloads(local) == [{"run": done.id, "site": "member", "model": done.last_sha256}]
+        assert list_downloads(local) == [
+            {"run": done.id, "site": "member", "model": done.last_sha256, "actor": "site:member"}
+        ]
 
         fetched.path.unlink()
         blob = local.fed.blobs.path(done.last_sha256)

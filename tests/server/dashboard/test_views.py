@@ -14,7 +14,7 @@ from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.protos.v1 import operations_pb2 as pb
 from foedus.server.dashboard.source import Cache
-from foedus.server.services.access import ALLOWED
+from foedus.server.services.permissions import ALLOWED
 from histories import store_run
 from loopback import loopback, plan, update_bytes
 from real_sites import TASK, enrolled, serving

@@ -75,7 +75,7 @@ def sleeps(monkeypatch):
 
 
 async def test_calls_above_the_rate_are_spaced_out_and_then_refused(sleeps):
-    control = AccessControl(None, "hearts", b"", Limits(), now=lambda: 0.0)
+    control = AccessControl(None, None, "hearts", b"", Limits(), now=lambda: 0.0)
     for _ in range(200 + 100):
         await control.throttle(SITE)
     assert sleeps == pytest.approx([number / 50 for number in range(1, 101)])
@@ -84,7 +84,7 @@ async def test_calls_above_the_rate_are_spaced_out_and_then_refused(sleeps):
 
 
 async def test_only_a_few_refusals_of_a_caller_wait_at_once(sleeps):
-    control = AccessControl(None, "hearts", b"", Limits())
+    control = AccessControl(None, None, "hearts", b"", Limits())
     for _ in range(2):
         await asyncio.gather(*(control.delay_refusal(SITE) for _ in range(1000)))
     assert sleeps == [access.REFUSAL_SECONDS] * 2 * 32

@@ -285,8 +285,8 @@ def test_the_reason_of_a_suspension_is_journalled(registry, store):
     registry.change("site", "berlin", "suspend", "its rejection rate is 0.9")
     registry.change("site", "berlin", "approve")
     (first, second) = [json.loads(r["fields"]) for r in store.query("SELECT fields FROM events ORDER BY seq")][-2:]
-    assert first == {"name": "berlin", "reason": "its rejection rate is 0.9"}
-    assert second == {"name": "berlin"}
+    assert first == {"name": "berlin", "reason": "its rejection rate is 0.9", "actor": "server"}
+    assert second == {"name": "berlin", "actor": "server"}
 
 
 def test_signing_keys_are_those_of_active_sites(registry):

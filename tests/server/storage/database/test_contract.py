@@ -1,13 +1,16 @@
 """The contract of a store, on SQLite and on PostgreSQL."""
 
+import hashlib
 import math
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 import pytest
 from foedus.core.clock import ManualClock
-from foedus.errors import NotFound, SchemaTooNew, StoreError
+from foedus.errors import NotFound, RunStateError, SchemaTooNew, StoreError
+from foedus.privacy.secrets import new_token, token_hash
 from foedus.protos.messages import Phase, Work
+from foedus.server.monitoring.activity.queries import read_audit_page
 from foedus.server.storage.audit_log import append_event, verify_audit_log
 from foedus.server.storage.database import Store, migrations
 from foedus.server.storage.database.postgres import PostgresBackend
@@ -263,6 +266,38 @@ def test_migrations_keep_the_data_and_a_newer_schema_is_refused(connect, monkeyp
     with closing(Store(connect())) as store:
         drop_tables(store)
         assert (store.read_version(), store.list_tables()) == (0, [])
+
+
+def test_operators_and_invitations_from_before_roles_become_administrators(connect, monkeypatch):
+    current, clock, secret = migrations.MIGRATIONS, ManualClock(), new_token()
+    version = next(index for index, script in enumerate(current) if "operator_role" in script)
+    monkeypatch.setattr(migrations, "MIGRATIONS", current[:version])
+    with closing(Store(connect())) as store, store.transaction("an earlier release") as db:
+        for role in ("site", "operator"):
+            columns = "role, name, state, request_pem, key_sha256, origin"
+            db.execute(f"INSERT INTO members ({columns}) VALUES (?, 'ada', 'active', '', '', '')", (role,))  # noqa: S608
+        db.execute("INSERT INTO invitations VALUES (?, 'bob', 'operator', 1, 9e9, NULL)", (token_hash(secret),))
+        digest = hashlib.sha256(f"{'0' * 64}\n1.5\noperator_added\n{{}}".encode()).hexdigest()
+        db.execute("INSERT INTO events VALUES (1, 1.5, 'operator_added', '{}', ?)", (digest,))
+    monkeypatch.setattr(migrations, "MIGRATIONS", current)
+    with closing(Store(connect())) as store:
+        registry = Registry(store, clock)
+        registry.redeem(secret, request_pem="", key_sha256="b", origin="")
+        assert [member.operator_role for member in registry.members()] == ["", "administrator", "administrator"]
+        registry.set_operator_role("bob", "viewer")
+        for action in ("suspend", "revoke"):
+            with pytest.raises(RunStateError, match="last active administrator"):
+                registry.change("operator", "ada", action)
+        with pytest.raises(RunStateError, match="last active administrator"):
+            registry.set_operator_role("ada", "researcher")
+        ada = registry.member("operator", "ada")
+        assert (ada.state, ada.operator_role) == ("active", "administrator")
+        assert verify_audit_log(store, digest)[0] == 3
+        assert [one.actor for one in read_audit_page(store, 0, with_rounds=True).entries] == [
+            "server",
+            "operator:bob",
+            "",
+        ]
 
 
 def test_tables_are_copied_in_both_directions(sqlite_store, postgres_store, tmp_path):

@@ -1,0 +1,96 @@
+"""The roles that may call each gRPC method. A method that is not listed here is denied to everybody."""
+
+from __future__ import annotations
+
+from ...errors import AccessDenied
+from ..storage.members import OperatorRole
+from ..storage.records import Run
+
+SUBMITTER = "submitter"  # the researcher who submitted the run that the request's ``run`` field names
+
+ADMINISTRATOR = frozenset[str]({OperatorRole.ADMINISTRATOR})
+OWNER = ADMINISTRATOR | {SUBMITTER}
+RESEARCHER = ADMINISTRATOR | {OperatorRole.RESEARCHER}
+OPERATOR = RESEARCHER | {OperatorRole.VIEWER}
+SITE = frozenset({"site"})
+MEMBER = SITE | OPERATOR
+ANYBODY = MEMBER | {"anonymous"}
+
+_SERVICES: dict[str, dict[str, frozenset[str]]] = {
+    "foedus.v1.Enrolment": {
+        "Join": ANYBODY,
+        "Renew": MEMBER,
+        "Recover": ANYBODY,
+        "GetCandidates": SITE,
+        "Locate": MEMBER,
+    },
+    "foedus.v1.Session": {"Open": SITE},
+    "foedus.v1.Transfer": {"Download": SITE, "FindResult": SITE, "Upload": SITE, "UploadStripe": SITE | RESEARCHER},
+    "foedus.v1.PeerExchange": {"Deliver": SITE},
+    "foedus.v1.Committee": {"Attend": SITE, "Link": SITE},
+    "foedus.v1.SplitLearning": {"Link": SITE},
+    "foedus.v1.Operations": {
+        "Status": OPERATOR,
+        "ListRuns": OPERATOR,
+        "ShowRun": OPERATOR,
+        "ListRounds": OPERATOR,
+        "WatchRun": OPERATOR,
+        "ShowProgress": OPERATOR,
+        "ShowCurves": OPERATOR,
+        "ListSiteTotals": OPERATOR,
+        "ListSiteWork": OPERATOR,
+        "ListAuditEntries": OPERATOR,
+        "ShowQuery": OPERATOR,
+        "ListQueries": OPERATOR,
+        "ListSites": OPERATOR,
+        "ShowRoster": OPERATOR,
+        "SubmitRun": RESEARCHER,
+        "DescribeTask": RESEARCHER,
+        "SubmitQuery": RESEARCHER,
+        "ChangeRun": OWNER,
+        "ExtendRun": OWNER,
+        "AmendRun": OWNER,
+        "DeleteRun": OWNER,
+        "FetchModel": OWNER,
+        "Invite": ADMINISTRATOR,
+        "ChangeSite": ADMINISTRATOR,
+        "PublishRoster": ADMINISTRATOR,
+        "Drain": ADMINISTRATOR,
+    },
+    "grpc.health.v1.Health": {"Check": MEMBER, "Watch": MEMBER},
+    "grpc.reflection.v1alpha.ServerReflection": {"ServerReflectionInfo": OPERATOR},
+}
+ALLOWED = {f"/{service}/{method}": roles for service, methods in _SERVICES.items() for method, roles in methods.items()}
+
+
+def needs_ownership(method: str, role: str) -> bool:
+    """Return whether a role may call a method only for its own runs."""
+    return role == OperatorRole.RESEARCHER and SUBMITTER in ALLOWED.get(method, ())
+
+
+def require_role(method: str, role: str, name: str) -> None:
+    """Raise AccessDenied, naming the roles that are needed, unless the caller ``name`` may use a method."""
+    allowed = ALLOWED.get(method, frozenset())
+    if role in allowed or needs_ownership(method, role):
+        return
+    action = method.rsplit("/", 1)[-1][:120]
+    if not allowed:
+        raise AccessDenied(f"{action} is not allowed for any role")
+    needed = [one for one in ("site", *reversed(OperatorRole)) if one in allowed or needs_ownership(method, one)]
+    hint = "use a certificate of this federation with that role; a proxy in front of the server must pass TLS through"
+    if role in OPERATOR and (least := next((one for one in needed if one in OPERATOR), None)):
+        hint = f"ask an administrator, who can also change your role: 'foedus server sites role {name} {least}'"
+    raise AccessDenied(
+        f"{action} is not allowed for {role} callers: it needs the role {' or '.join(needed)}", hint=hint
+    )
+
+
+def require_submitter(method: str, run: Run, name: str) -> None:
+    """Raise AccessDenied unless the researcher ``name`` submitted a run."""
+    if run.submitter != name:
+        origin = f"was submitted by {run.submitter}" if run.submitter else "has no recorded submitter"
+        raise AccessDenied(
+            f"run {run.id} {origin}, and {method.rsplit('/', 1)[-1]} needs the role administrator for a run that is "
+            "not your own",
+            hint=f"ask {f'{run.submitter} or ' if run.submitter else ''}an administrator",
+        )
