@@ -40,6 +40,7 @@ __all__ = [
     "local_federation",
     "needs_weights",
     "predict",
+    "show_dashboard",
     "simulate",
     "simulate_tabular",
     "sklearn_task",
@@ -67,6 +68,7 @@ if TYPE_CHECKING:
     from .errors import FoedusError
     from .server.api.client import connect
     from .server.api.trackers import CsvTracker, MlflowTracker, TensorBoardTracker
+    from .simulations.dashboard import show_dashboard
     from .simulations.launch import local_federation
     from .simulations.simulation import simulate
     from .simulations.tabular import simulate_tabular
@@ -94,6 +96,7 @@ _HOMES = {
     "local_federation": ".simulations.launch",
     "needs_weights": ".client_sdk.training.conversion",
     "predict": ".client_sdk.tabular.scoring",
+    "show_dashboard": ".simulations.dashboard",
     "simulate": ".simulations.simulation",
     "simulate_tabular": ".simulations.tabular",
     "sklearn_task": ".client_sdk.tasks.sklearn_task",

@@ -91,6 +91,11 @@ class OperationsStub(object):
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SiteWorkRequest.SerializeToString,
                 response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SiteWorkBatch.FromString,
                 )
+        self.SummariseRuns = channel.unary_stream(
+                '/foedus.v1.Operations/SummariseRuns',
+                request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SummariseRunsRequest.SerializeToString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+                )
         self.ListAuditEntries = channel.unary_unary(
                 '/foedus.v1.Operations/ListAuditEntries',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.AuditRequest.SerializeToString,
@@ -254,6 +259,14 @@ class OperationsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SummariseRuns(self, request, context):
+        """Streams what a table of runs needs: each run's id, plan, best value and privacy reports. Its rounds hold only the
+        latest privacy account and, if there are reports, each site's latest participations. Unknown runs are left out.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListAuditEntries(self, request, context):
         """A page of the audit log, newest first.
         """
@@ -401,6 +414,11 @@ def add_OperationsServicer_to_server(servicer, server):
                     servicer.ListSiteWork,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SiteWorkRequest.FromString,
                     response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SiteWorkBatch.SerializeToString,
+            ),
+            'SummariseRuns': grpc.unary_stream_rpc_method_handler(
+                    servicer.SummariseRuns,
+                    request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SummariseRunsRequest.FromString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.SerializeToString,
             ),
             'ListAuditEntries': grpc.unary_unary_rpc_method_handler(
                     servicer.ListAuditEntries,
@@ -720,6 +738,23 @@ class Operations(object):
         return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ListSiteWork',
             foedus_dot_protos_dot_v1_dot_operations__pb2.SiteWorkRequest.SerializeToString,
             foedus_dot_protos_dot_v1_dot_operations__pb2.SiteWorkBatch.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def SummariseRuns(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/SummariseRuns',
+            foedus_dot_protos_dot_v1_dot_operations__pb2.SummariseRunsRequest.SerializeToString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

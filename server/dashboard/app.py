@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from starlette.applications import Starlette
 from starlette.requests import Request
@@ -25,15 +25,31 @@ from .parameters import Parameters
 from .run_views import TABS, build_run
 from .source import Cache, Source
 
+if TYPE_CHECKING:
+    from jinja2 import Environment
+
 VIEW_SECONDS = 30.0  # longest wait for the server
 
 Build = Callable[[Source, Parameters], Awaitable[dict[str, Any]]]
 
 
+def load_templates() -> Environment:
+    """Return the dashboard's templates."""
+    return make_environment(__package__, "templates", also=pages.__name__)
+
+
+def assemble_app(environment: Environment, views: Sequence[Route], token: str, sections: Mapping[str, str]) -> ASGIApp:
+    """Return a guarded application with these views, and a link in the header for each of ``sections``.
+
+    Only the shell and its assets, which hold no data, are served without a token.
+    """
+    assets = route_assets(__package__, environment.get_template("shell.html").render(sections=sections))
+    return Guard(Starlette(routes=[*assets, *views]), token, {asset.path for asset in assets})
+
+
 def make_app(home: OperatorHome, token: str) -> ASGIApp:
-    """Return the guarded application. Only the shell and its assets, which hold no data, are served without a token."""
-    environment, cache = make_environment(__package__, "templates", also=pages.__name__), Cache()
-    assets = route_assets(__package__, environment.get_template("shell.html").render())
+    """Return the guarded application that shows an operator's federation."""
+    environment, cache = load_templates(), Cache()
 
     async def send_view(request: Request, template: str, build: Build) -> Response:
         # A connection per request finds a restarted server at once, and uses renewed credentials.
@@ -64,10 +80,9 @@ def make_app(home: OperatorHome, token: str) -> ASGIApp:
         )
 
     routes = [
-        *assets,
         route("runs", "runs.html", build_runs),
         route("sites", "sites.html", build_sites),
         route("audit", "audit.html", build_audit),
         Route("/views/runs/{id}/{tab}", send_run),
     ]
-    return Guard(Starlette(routes=routes), token, {asset.path for asset in assets})
+    return assemble_app(environment, routes, token, {"runs": "Runs", "sites": "Sites", "audit": "Audit log"})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from collections.abc import Sequence
 from typing import Any
 
 from ...core.output import rank_metrics
@@ -13,45 +14,60 @@ from ..api.audit_format import format_fields
 from ..api.messages import read_audit_entry
 from . import charts
 from .parameters import Parameters
+from .run_table import Row, Table, arrange, is_minimised, make_row
 from .source import Source
 from .status import describe_status
 
 Values = dict[str, Any]
 
-RUNS_PER_PAGE = 15
 MAX_COMPARED = 6  # one colour each
 NUM_COMPARED = 3  # by default
 EXPIRY_WARNING_SECONDS = 86_400.0  # as in deploy/alerts.yml
-LIVE = ("queued", "running", "paused")
 
 
 async def build_runs(source: Source, parameters: Parameters) -> Values:
-    """List the runs, live ones first, and compare the curves of the selected ones."""
+    """List the runs, by default the live ones first, and compare the curves of the selected ones."""
     listed = (await source.stub.ListRuns(pb.ListRunsRequest())).runs
-    runs = sorted(listed, key=lambda run: (run.state not in LIVE, -run.created_unix_seconds))
-    last_page = max(0, len(runs) - 1) // RUNS_PER_PAGE
-    page = min(parameters.get_number("page"), last_page)
-    shown = await asyncio.gather(*map(source.read_listed, runs[page * RUNS_PER_PAGE :][:RUNS_PER_PAGE]))
-    rows: list[Values] = [
-        {"run": one.run, "plan": json.loads(one.run.plan_json), "status": describe_status(one)} for one in shown
-    ]
-    chosen = parameters.get_all("compare")
-    if chosen is None:
-        chosen = [row["run"].id for row in rows if row["plan"]["task"] == rows[0]["plan"]["task"]][:NUM_COMPARED]
-    compared = [run for run in runs if run.id in chosen][:MAX_COMPARED]
-    known = {one.run.id: one for one in shown}
-    progress = [known.get(run.id) or await source.read_listed(run) for run in compared]
+    summaries = await source.read_summaries(listed)
+    rows = [make_row(run, summaries.get(run.id)) for run in listed]
+    table = arrange(rows, parameters)
+    compared = choose_compared(rows, table, parameters)
+    needed = {row.run.id: row.run for row in (*table.rows, *compared)}
+    known = dict(zip(needed, await asyncio.gather(*map(source.read_listed, needed.values())), strict=True))
+    progress = [known[row.run.id] for row in compared]
     metric = parameters.get_text("metric") or await _choose_metric(source, progress)
     curves = await asyncio.gather(*(source.read_curves(one, metric) for one in progress))
+    statuses = {id: describe_status(one) for id, one in known.items()}
+    return describe_runs(table, len(rows), compared, curves, metric, parameters) | {"statuses": statuses}
+
+
+def choose_compared(rows: Sequence[Row], table: Table, parameters: Parameters) -> list[Row]:
+    """Return the selected runs, or by default the table's first ones that have the same task."""
+    if (chosen := parameters.get_all("compare")) is None:
+        return [row for row in table.rows if row.plan.get("task") == table.rows[0].plan.get("task")][:NUM_COMPARED]
+    by_id = {row.run.id: row for row in rows}
+    return [by_id[id] for id in dict.fromkeys(chosen) if id in by_id][:MAX_COMPARED]
+
+
+def describe_runs(
+    table: Table,
+    num_runs: int,
+    compared: Sequence[Row],
+    curves: Sequence[pb.Curves],
+    metric: str,
+    parameters: Parameters,
+) -> Values:
+    """Return the values of the table of runs, and the chart of ``metric`` in the compared runs."""
     series = [
-        charts.Series(f"{run.name} ({run.id[:6]})", charts.collect_metric(one, metric))
-        for run, one in zip(compared, curves, strict=True)
+        charts.Series(f"{row.run.name} ({row.run.id[:6]})", charts.collect_metric(one, metric))
+        for row, one in zip(compared, curves, strict=True)
     ]
     return {
-        "rows": rows,
-        "page": page,
-        "last_page": last_page,
-        "compared": [run.id for run in compared],
+        "table": table,
+        "num_runs": num_runs,
+        "is_minimised": is_minimised,
+        "compared": [row.run.id for row in compared],
+        "is_chosen": parameters.get_all("compare") is not None,
         "max_compared": MAX_COMPARED,
         "metric": metric,
         "metrics": rank_metrics({metric, *(name for one in curves for name in one.metrics)} - {""}),

@@ -15,10 +15,13 @@ from ...protos.v1 import operations_pb2 as pb
 from ...protos.v1.operations_pb2_grpc import OperationsStub
 from ..api.operator import show
 from . import older_server
+from .run_table import LIVE
 
 T = TypeVar("T")
 
 MAX_CACHED = 128
+MAX_DERIVED = 30  # runs whose summaries are derived from their rounds, if the server cannot send them
+ENDED_SECONDS = 10.0  # lifetime of an ended run's summary, to which a site's last privacy report may still be added
 REST_FACTOR = 10  # a changed result is read again after this many times the duration of its last read
 
 
@@ -27,6 +30,7 @@ class Cache:
     """The latest results of slow reads, as (result, revision, time until which it is used even if outdated)."""
 
     now: Callable[[], float] = time.monotonic
+    summaries: dict[str, tuple[pb.Run, Hashable, float]] = field(default_factory=dict)  # by run, for all runs
     _entries: dict[Hashable, tuple[Any, Hashable, float]] = field(default_factory=dict)
 
     async def get(self, key: Hashable, revision: Hashable, read: Callable[[], Awaitable[T]]) -> T:
@@ -65,11 +69,30 @@ class Source:
 
     async def read_listed(self, run: pb.Run) -> pb.RunProgress:
         """Return the progress of a run from ``ListRuns``. That of a run that has ended is read only once."""
-        if run.state in ("queued", "running", "paused"):
+        if run.state in LIVE:
             return await self.read_progress(run.id)
         progress = await self.cache.get(("ended", run.id, run.state, run.round), 0, lambda: self.read_progress(run.id))
         self.older |= not progress.revision
         return progress
+
+    async def read_summaries(self, runs: Sequence[pb.Run]) -> dict[str, pb.Run]:
+        """Return the summaries of the runs from ``ListRuns``, by id. An older server gives only the newest."""
+        known, started = self.cache.summaries, self.cache.now()
+
+        def is_due(run: pb.Run) -> bool:
+            return run.id not in known or known[run.id][1] != run.state or started >= known[run.id][2]
+
+        async def read() -> list[pb.Run]:
+            return [one async for one in self.stub.SummariseRuns(pb.SummariseRunsRequest(runs=due))]
+
+        due = {run.id: run.state for run in runs if is_due(run)}
+        summaries = await self._try(read(), marks_older=False) if due else []
+        if summaries is None:
+            return {run.id: await self._read_whole(run) for run in runs[-MAX_DERIVED:]}
+        rested = self.cache.now() + REST_FACTOR * (self.cache.now() - started)
+        for one in summaries:
+            known[one.id] = one, due[one.id], rested + (0 if due[one.id] in LIVE else ENDED_SECONDS)
+        return {run.id: known[run.id][0] for run in runs if run.id in known}
 
     async def read_curves(self, progress: pb.RunProgress, metric: str = "", *, with_range: bool = False) -> pb.Curves:
         """Return a run's curves, with ``metric`` or else the plan's metric first."""
@@ -117,12 +140,12 @@ class Source:
         revision = object() if run.state == "running" else run.round
         return await self.cache.get(("whole", run.id, run.state), revision, lambda: show(self.stub, run.id))
 
-    async def _try(self, call: Awaitable[T]) -> T | None:
+    async def _try(self, call: Awaitable[T], *, marks_older: bool = True) -> T | None:
         try:
             return await call
         except grpc.aio.AioRpcError as error:
             # A server denies the methods that it does not know. An operator without access fails at the next call.
             if not isinstance(from_rpc_error(error), AccessDenied | VersionMismatch):
                 raise
-        self.older = True
+        self.older |= marks_older
         return None

@@ -71,6 +71,13 @@ class HistoryMethods(operations_pb2_grpc.OperationsServicer):
         for batch in _split(work, MAX_WORK):
             yield pb.SiteWorkBatch(work=batch)
 
+    async def SummariseRuns(self, request: pb.SummariseRunsRequest, context: Context) -> AsyncIterator[pb.Run]:
+        """Stream the plans, best values and privacy losses of these runs."""
+        wanted = set(request.runs)
+        runs = [run for run in self._fed.runs.all() if run.id in wanted]
+        for summary in await self._read(lambda store: [queries.read_summary(store, run) for run in runs]):
+            yield summary
+
     async def ListAuditEntries(self, request: pb.AuditRequest, context: Context) -> pb.AuditPage:
         """Return a page of the audit log."""
         return await self._read(

@@ -36,6 +36,7 @@ _SERVICES: dict[str, dict[str, frozenset[str]]] = {
         "ListRounds": OPERATOR,
         "WatchRun": OPERATOR,
         "ShowProgress": OPERATOR,
+        "SummariseRuns": OPERATOR,
         "ShowCurves": OPERATOR,
         "ListSiteTotals": OPERATOR,
         "ListSiteWork": OPERATOR,

@@ -47,7 +47,6 @@ def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
         best_sha256=record.best_sha256 or "",
         calibrated_rounds=record.calibrated_rounds,
         submitter=record.submitter,
-        best_value=record.best_value,
         notices=map(notice_to_pb, list_notices(fed, record)),
     )
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import TypeVar, get_args
@@ -18,6 +20,7 @@ from ...core.files import write
 from ...core.notice import Notice
 from ...core.output import echo, emit, escape, json_option, table
 from ...errors import EXIT_FAILED, ConfigError, FoedusError
+from ..history import History
 from .figures import compute_figures, compute_site_figures
 from .outcome import CaseResult, Engine, run_case
 from .settings import Scenario, list_bundled, read_scenario
@@ -46,6 +49,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 @click.option("--partition", is_flag=True, help="Show each site's label distribution instead of training.")
 @click.option("--by-site", is_flag=True, help="Also show each site's own result.")
 @click.option("--report", type=click.Path(path_type=Path, dir_okay=False), help="Write an HTML report with curves.")
+@click.option("--dashboard", is_flag=True, help="Then show the results in a browser, until Ctrl-C.")
 @click.option("--table", "tables", multiple=True, type=_FILE, help="For a tabular plan: one site's file. Repeatable.")
 @click.option("--person", metavar="COLUMN", help="For a tabular plan: the column of person IDs.")
 @click.option("--out", type=_FILE, help="For a tabular plan: write the trained model to this file.")
@@ -60,6 +64,7 @@ def simulate(
     partition: bool,
     by_site: bool,
     report: Path | None,
+    dashboard: bool,
     tables: Sequence[Path],
     person: str | None,
     out: Path | None,
@@ -77,10 +82,13 @@ def simulate(
     foedus simulate mine.toml --set plan.rounds=3 --report mine.html
     foedus simulate plan.toml --table a.csv --table b.xlsx --table c.parquet
     """
+    show = _load_dashboard() if dashboard else None  # a missing extra must not cost a whole simulation
     if tables or person or out or any(map(_is_tabular_plan, scenarios)):
         if len(scenarios) != 1 or not tables or all_of_them or cases or changes or partition or by_site or report:
             raise click.UsageError("a tabular plan takes one --table per site, and optionally --person and --out")
-        _simulate_tables(Path(scenarios[0]), tables, person, out, options, as_json=as_json)
+        history = _simulate_tables(Path(scenarios[0]), tables, person, out, options, as_json=as_json)
+        if show:
+            show(history)
         return
     if not scenarios and not all_of_them:
         titles = {name: read_scenario(name).title for name in list_bundled()}
@@ -123,8 +131,22 @@ def simulate(
         "missing": missing,
     }
     emit(data, "\n".join(lines), as_json=as_json)
+    if show:
+        show(
+            {
+                _label(outcome.scenario, outcome.name) + (f" #{number}" if outcome.histories[1:] else ""): history
+                for outcome in results
+                for number, history in enumerate(outcome.histories, 1)
+            }
+        )
     if missing:
         raise SystemExit(EXIT_FAILED)
+
+
+def _load_dashboard() -> Callable[[History | dict[str, History]], None]:
+    from ..dashboard import show_dashboard
+
+    return partial(show_dashboard, browser=sys.stdout.isatty())
 
 
 def _print_notes(notices: Iterable[Notice]) -> None:
@@ -139,7 +161,7 @@ def _is_tabular_plan(name: str) -> bool:
 
 def _simulate_tables(
     plan: Path, tables: Sequence[Path], person: str | None, out: Path | None, options: ReadOptions, *, as_json: bool
-) -> None:
+) -> History:
     from ...models.modelfile import write_model
     from ..tabular import simulate_tabular
 
@@ -152,6 +174,7 @@ def _simulate_tables(
     lines += [history.privacy] if history.privacy else []
     _print_notes(notice for notice in history.notices if notice.code != "tabular_privacy")
     emit({"metrics": dict(metrics), "notices": notices, "privacy": history.privacy}, "\n".join(lines), as_json=as_json)
+    return history
 
 
 def _label(scenario: Scenario, case: str) -> str:

@@ -158,7 +158,7 @@ MEMBER = f"{STRANGER} Enrolment/Renew Enrolment/Locate Health/Check Health/Watch
 SITE = f"""{MEMBER} Enrolment/GetCandidates Session/Open Transfer/Download Transfer/FindResult Transfer/Upload
     Transfer/UploadStripe PeerExchange/Deliver Committee/Attend Committee/Link SplitLearning/Link"""
 VIEWER = f"""{MEMBER} ServerReflection/ServerReflectionInfo Status ListRuns ShowRun ListRounds WatchRun ShowProgress
-    ShowCurves ListSiteTotals ListSiteWork ListAuditEntries ShowQuery ListQueries ListSites ShowRoster"""
+    ShowCurves ListSiteTotals ListSiteWork ListAuditEntries ShowQuery ListQueries ListSites ShowRoster SummariseRuns"""
 RESEARCHER = f"{VIEWER} SubmitRun DescribeTask SubmitQuery Transfer/UploadStripe"
 SUBMITTER = f"{RESEARCHER} ChangeRun ExtendRun AmendRun DeleteRun FetchModel"
 ADMINISTRATOR = f"{SUBMITTER} Invite ChangeSite PublishRoster Drain"

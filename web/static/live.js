@@ -57,6 +57,7 @@ function patchElement(old, fresh) {
   const { checked, value } = fresh;
   if (!isChart(old)) patch(old, fresh);
   if (old.nodeName === "INPUT") old.checked = checked;
+  if (old.type === "search" && old !== document.activeElement) old.value = value;
   if (old.nodeName === "SELECT" && old.value !== value) old.value = value;
 }
 

@@ -14,7 +14,8 @@ from ....protos.messages import Phase
 from ....protos.v1 import operations_pb2 as pb
 from ...storage.audit_log import GENESIS
 from ...storage.database import Row, Store
-from ...storage.records import EXCLUDED
+from ...storage.privacy_reports import list_latest_work, load_reports
+from ...storage.records import EXCLUDED, Run
 from .shares import count_rounds
 
 MAX_POINTS = 2000
@@ -72,13 +73,28 @@ def read_curves(store: Store, run: str, metric: str, *, with_range: bool) -> pb.
         )
         for row, trained, evaluated in zip(rounds, training, evaluation, strict=True)
     ]
-    account = store.query(
-        "SELECT account FROM rounds WHERE run = ? AND account <> '' ORDER BY number DESC LIMIT 1", run
-    )
     pooled = next((row["pooled"] for row in reversed(rounds) if row["evaluation_metrics"] != "{}"), "")
     return pb.Curves(
-        points=points, stride=stride, metrics=names, account_json=account[0][0] if account else "", pooled_json=pooled
+        points=points, stride=stride, metrics=names, account_json=_read_account(store, run), pooled_json=pooled
     )
+
+
+def read_summary(store: Store, run: Run) -> pb.Run:
+    """Return a run's summary. See ``SummariseRuns`` in ``operations.proto``."""
+    best, reports = run.best_value, load_reports(store, run.id)
+    if best is None:  # a gossip run has no best model
+        ((lowest, highest),) = store.query(
+            "SELECT min(CAST(m.value AS DOUBLE PRECISION)), max(CAST(m.value AS DOUBLE PRECISION)) "
+            "FROM rounds, json_each(evaluation_metrics) AS m WHERE run = ? AND m.key = ?",
+            run.id,
+            run.plan.evaluation.metric,
+        )
+        best = highest if run.plan.evaluation.larger_is_better else lowest
+    summary = pb.Run(id=run.id, plan_json=run.plan.model_dump_json(), best_value=best, privacy_reports=reports)
+    for site, phase, verdict, number in list_latest_work(store, run.id) if reports else ():
+        summary.rounds.add(number=number).participations.add(site=site, phase=PHASES[Phase(phase)], verdict=verdict)
+    summary.rounds.add(account_json=_read_account(store, run.id))
+    return summary
 
 
 def read_site_totals(store: Store, run: str, plan: Plan, statuses: Mapping[str, str]) -> list[pb.SiteTotals]:
@@ -165,6 +181,11 @@ def read_audit_page(store: Store, before: int, *, with_rounds: bool) -> pb.Audit
     ]
     more = entries[-1].number if len(rows) > MAX_ENTRIES else 0
     return pb.AuditPage(entries=entries, next=more, head=head, head_sha256=digest)
+
+
+def _read_account(store: Store, run: str) -> str:
+    rows = store.query("SELECT account FROM rounds WHERE run = ? AND account <> '' ORDER BY number DESC LIMIT 1", run)
+    return str(rows[0][0]) if rows else ""
 
 
 def _read_ranges(store: Store, run: str, numbers: str, metric: str) -> dict[int, dict[str, float]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from urllib.parse import quote
 
 import pytest
 from browser import open_page
@@ -46,10 +47,12 @@ async def test_markup_in_every_string_stays_text(tmp_path):
         wanted = plan(rounds=3, evaluation={"metric": MARKUP}, training={"steps": 1, "parameters": {"note": MARKUP}})
         # The server validates names. They are written past that check, because the page must not rely on it.
         run = store_run(local, 3, [f"{k}{MARKUP}" for k in range(3)], wanted=wanted, metric=MARKUP, text=MARKUP)
+        store_run(local, 1, ["a"], wanted=plan(training={"steps": 1, "parameters": {"note": "other"}}))
         local.fed.runs.add_notice(run, Notice(MARKUP, f"{MARKUP}\u202e"), 1)
         with store.transaction("a test") as db:
-            db.execute("UPDATE runs SET name = ?", (MARKUP,))
+            db.execute("UPDATE runs SET name = ?1, submitter = ?1", (MARKUP,))
             db.execute("UPDATE members SET name = ? WHERE role = 'site'", (MARKUP,))
+            append_event(db, 1.0, "acted", {"actor": MARKUP})
             db.execute(
                 "INSERT INTO privacy_reports VALUES (?, ?, 3, 1.5, 9e999, 1e-5, 0, 'example', NULL, NULL)",
                 (run, f"0{MARKUP}"),
@@ -58,7 +61,13 @@ async def test_markup_in_every_string_stays_text(tmp_path):
         requests = []
         page.on("request", lambda request: requests.append(request))
         (tmp_path / "report.html").write_text(render(describe_run(await local.show(run))))
-        routes = ["runs", "sites", "audit", *(f"runs/{run}/{tab}" for tab in TABS)]
+        routes = [
+            "runs",
+            f"runs?filter={quote(MARKUP)}&sort={quote(MARKUP)}",
+            "sites",
+            "audit",
+            *(f"runs/{run}/{tab}" for tab in TABS),
+        ]
         for link in [*map(dashboard.link_to, routes), (tmp_path / "report.html").as_uri()]:
             await page.goto("about:blank")
             await page.goto(link)
@@ -122,7 +131,7 @@ async def test_keyboard_dark_mode_and_a_narrow_screen(tmp_path):
         await tab_to(page.get_by_label(f"Compare toy ({second})"))
         await page.keyboard.press("Space")
         await expect(legend).to_have_text(["Round", f"toy ({first[:6]})"])
-        await tab_to(page.locator(f"a[href*='{first}']"))
+        await tab_to(page.locator(f"a[href*='{first}/']"))
         await page.keyboard.press("Enter")
         await tab_to(page.get_by_role("link", name="Previous"))
         await page.keyboard.press("Enter")

@@ -19,7 +19,7 @@ from histories import store_run
 from loopback import loopback, plan, update_bytes
 from real_sites import TASK, enrolled, serving
 
-NEW_CALLS = ("ShowProgress", "ShowCurves", "ListSiteTotals", "ListSiteWork", "ListAuditEntries")
+NEW_CALLS = ("ShowProgress", "ShowCurves", "ListSiteTotals", "ListSiteWork", "ListAuditEntries", "SummariseRuns")
 
 
 def read_charts(page):
@@ -87,7 +87,7 @@ async def test_an_older_server_gives_the_same_values_and_labelled_gaps(tmp_path,
             assert (await dashboard.read(f"runs/{run}/overview")).count("This server does not record times") == 3
             assert "This server does not record traffic" in await dashboard.read(f"runs/{run}/traffic")
             assert "This server does not send its audit log" in await dashboard.read("audit")
-            assert "toy" in await dashboard.read("runs")
+            assert "3 of 3 0.03 auc No DP" in await dashboard.read("runs")
 
 
 async def test_slow_reads_are_repeated_only_after_a_change_and_a_rest():
