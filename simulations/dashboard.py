@@ -66,8 +66,10 @@ def show_dashboard(histories: Histories, *, port: int = 0, browser: bool = True)
 
 def serve_simulations(histories: Histories, port: int = 0) -> AbstractAsyncContextManager[str]:
     """Serve the dashboard of these simulations for the duration of a block, and yield its link."""
-    listed = histories if isinstance(histories, Sequence) else [histories]
-    named = list(histories.items()) if isinstance(histories, Mapping) else [("", history) for history in listed]
+    if isinstance(histories, Mapping):
+        named = list(histories.items())
+    else:
+        named = [("", history) for history in (histories if isinstance(histories, Sequence) else [histories])]
     if not named:
         raise ConfigError("there is no simulation to show")
     rows = [_make_row(number, name, history) for number, (name, history) in enumerate(named, 1)]

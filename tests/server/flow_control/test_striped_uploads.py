@@ -213,8 +213,10 @@ async def test_waiting_for_memory_counts_as_progress(tmp_path, monkeypatch):
 async def test_large_submission_is_striped(tmp_path, stripe_chunks, monkeypatch):
     monkeypatch.setattr(link.LinkEstimate, "plan_upload", lambda _: 3)
     path = write_model(tmp_path / "model", make_model(draw(4_500_000)), durable=False).path
-    async with loopback(tmp_path) as local, operator.operations(OperatorHome(local.home.operator)) as stub:
-        run = await operator.submit(stub, plan(), path)
+    async with loopback(tmp_path) as local:
+        local.enrol("ada", "researcher")
+        async with operator.operations(OperatorHome(tmp_path / "ada")) as stub:
+            run = await operator.submit(stub, plan(), path)
         assert stripe_chunks
         assert local.fed.runs.find(run.id).initial_sha256 == hashlib.sha256(path.read_bytes()).hexdigest()
 

@@ -173,6 +173,18 @@ async def test_a_demotion_ends_a_fetch_in_progress(tmp_path, role):
             await typed(read_rest())
 
 
+@pytest.mark.sqlite
+async def test_a_restored_backup_keeps_roles_and_submitters(tmp_path):
+    async with loopback(tmp_path) as local:
+        run = await local.submit(stub=local.enrol("ada", "researcher"))
+    await read_json("", "server", "backup", local.home.folder, tmp_path / "backup.tar")
+    restored = await read_json("", "server", "restore", tmp_path / "backup.tar", tmp_path / "new" / "server")
+    assert [one["operator_role"] for one in restored["members"]] == ["researcher", "administrator"]
+    async with loopback(tmp_path / "new") as local:
+        assert local.fed.registry.member("operator", "ada").operator_role == "researcher"
+        assert (await local.show(run)).submitter == "ada"
+
+
 async def test_another_runs_model_cannot_be_named_as_a_tensor(tmp_path):
     async with loopback(tmp_path) as local:
         other = await local.show(await local.submit())
