@@ -177,7 +177,7 @@ async def test_a_demotion_ends_a_fetch_in_progress(tmp_path, role):
 async def test_a_restored_backup_keeps_roles_and_submitters(tmp_path):
     async with loopback(tmp_path) as local:
         run = await local.submit(stub=local.enrol("ada", "researcher"))
-    await read_json("", "server", "backup", local.home.folder, tmp_path / "backup.tar")
+    await read_json("", "server", "backup", tmp_path / "backup.tar", local.home.folder)
     restored = await read_json("", "server", "restore", tmp_path / "backup.tar", tmp_path / "new" / "server")
     assert [one["operator_role"] for one in restored["members"]] == ["researcher", "administrator"]
     async with loopback(tmp_path / "new") as local:
