@@ -9,13 +9,17 @@ from __future__ import annotations
 
 import ctypes
 import gc
-from collections.abc import Mapping
-from contextlib import suppress
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # mallopt() parameter numbers, from glibc's malloc.h
 REUSED_BLOCK_BYTES = 32 << 20  # larger allocations are mapped one by one; glibc's own adaptive limit ends here too
 SPARE_BYTES = 32 << 20  # free memory that the heap may keep for reuse
+BUSY_SPARE_BYTES = 512 << 20  # the same during ``keep_freed_memory``
 YOUNG_OBJECTS = 10_000  # net allocations between garbage collections
+
+_heap_is_shared = threading.Event()
 
 
 class _HeapStatistics(ctypes.Structure):
@@ -31,6 +35,26 @@ def share_one_heap() -> None:
         mallopt(M_ARENA_MAX, 1)
         mallopt(M_MMAP_THRESHOLD, REUSED_BLOCK_BYTES)
         mallopt(M_TRIM_THRESHOLD, SPARE_BYTES)
+        _heap_is_shared.set()
+
+
+@contextmanager
+def keep_freed_memory() -> Iterator[None]:
+    """Keep freed memory for reuse during a block that often frees more than ``SPARE_BYTES``, then trim the heap.
+
+    It changes no setting unless the program has called ``share_one_heap``.
+    """
+    _set_spare_bytes(BUSY_SPARE_BYTES)
+    try:
+        yield
+    finally:
+        _set_spare_bytes(SPARE_BYTES)
+        trim_heap()
+
+
+def _set_spare_bytes(num_bytes: int) -> None:
+    if _heap_is_shared.is_set():
+        ctypes.CDLL(None).mallopt(M_TRIM_THRESHOLD, num_bytes)
 
 
 def reuse_freed_blocks() -> None:

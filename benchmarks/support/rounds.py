@@ -6,7 +6,7 @@ import statistics
 import sys
 import tempfile
 import urllib.request
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -102,13 +102,15 @@ def time_foedus_rounds(
         )
         run = federation.submit(plan, load_task(entry, {"num_values": num_values}, folder).initial(0))
         # Following events, unlike polling, takes no CPU time from the rounds.
-        with closing(federation.client.watch(run)) as events:
-            next((event for event in events if event.name == "round_committed"), None)
+        commits = (event for event in federation.client.watch(run) if event.name == "round_committed")
+        next(commits, None)
         started, first_bytes = _cpu_seconds(federation), count_received_bytes(federation, "update")
-        federation.client.wait(run, timeout=1200)
+        list(commits)
+        done = federation.show(run)
+        assert done.state == "finished", done.reason
         num_later = max(1, rounds - 1)
         return RoundTimes(
-            [r.finished_unix_seconds - r.started_unix_seconds for r in federation.show(run).rounds],
+            [r.finished_unix_seconds - r.started_unix_seconds for r in done.rounds],
             cpu_seconds=(_cpu_seconds(federation) - started) / num_later,
             peak_mb=status_mb(pid, "VmHWM"),
             idle_mb=idle,

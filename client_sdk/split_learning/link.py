@@ -88,7 +88,7 @@ class Bridge:
                     with suppress(OSError):  # the task code has ended, and its caller reports why
                         await asyncio.get_running_loop().sock_sendall(await self._socket, memoryview(frame)[1:])
                 elif frame[:1] == _END:
-                    self.outcome = _parse_outcome(frame[1:])
+                    self.outcome = _parse_outcome(bytes(frame[1:]))
         except FoedusError as error:
             self.failure = error
         finally:

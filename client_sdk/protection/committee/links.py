@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from ....core.logs import log_event
 from ....errors import AccessDenied, ConnectionFailed, FoedusError
-from ....privacy.committee.member.links import Link, PipeEnd, open_pipe, read_frame
+from ....privacy.committee.member.links import Frame, Link, PipeEnd, open_pipe, read_frame
 from ....privacy.peers.records import SERVER_NAME, PeerRecord
 from ....privacy.pki.certificates import peer_name
 from ....protos.chunks import decode_link_message, encode_upload_chunk, serialise_upload
@@ -73,11 +73,11 @@ class RpcLink:
         with translate_stream_errors():
             await self._call.write(first)
 
-    async def send(self, frame: bytes) -> None:
+    async def send(self, frame: Frame) -> None:
         with translate_stream_errors():
             await self._call.write(encode_upload_chunk(0, frame))
 
-    async def receive(self) -> bytes:
+    async def receive(self) -> Frame:
         try:
             with translate_stream_errors():
                 message = await self._call.read()
@@ -97,12 +97,12 @@ class _ChosenLink:
     """A link whose first frame has already been read."""
 
     link: Link
-    first: bytes | None
+    first: Frame | None
 
-    async def send(self, frame: bytes) -> None:
+    async def send(self, frame: Frame) -> None:
         await self.link.send(frame)
 
-    async def receive(self) -> bytes:
+    async def receive(self) -> Frame:
         first, self.first = self.first, None
         return first or await self.link.receive()
 

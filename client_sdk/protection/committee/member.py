@@ -189,7 +189,7 @@ class CommitteeMember:
         uploads = await fetch_uploads(job, folder, self.connect, attendance.count_download)
         locks = StageLocks(self.home.committee_locks)
         member = Membership(job, position, self.identity.peer.signer(), private_key, locks, uploads, folder / "output")
-        channel = attendance.channel = MemberChannel(position, silence_seconds)
+        channel = attendance.channel = MemberChannel(position, silence_seconds, large_frames=job.is_checked)
         links = self._links[sha256] = JobLinks(self.home, sha256, job.records, position, self.connect, self._failed_at)
         try:
             await attendance.wait_for_start()

@@ -3,7 +3,7 @@
 The event loop always reads every link, whether or not the program is receiving, so two members that send to each other
 cannot deadlock. Memory is bounded by stopping the job if a peer runs further ahead than an honest member can.
 
-A frame's plaintext is its kind (1 byte), its lane (1 byte) and up to ``FRAME_DATA_BYTES`` of one message.
+A frame's plaintext is its kind (1 byte), its lane (1 byte) and a part of one message.
 """
 
 from __future__ import annotations
@@ -24,10 +24,13 @@ from ....errors import FoedusError, ProtocolError
 from ..mpc.channel import MAX_BUFFERED_BYTES, MAX_MESSAGE_BYTES, NUM_MEMBERS, Stopped
 from .allowance import WaitAllowance
 from .cipher import FrameCipher, Handshake
-from .links import FRAME_DATA_BYTES, Link
+from .links import FRAME_DATA_BYTES, LARGE_FRAME_DATA_BYTES, Link
 
 NUM_LANES: Final = 256
 MAX_BUFFERED_MESSAGES: Final = 1024  # per peer
+# Progress is counted by whole frames, so they grow only after more bytes than any buffers hold have passed this fast.
+FAST_AFTER_BYTES: Final = 16 << 20
+FAST_BYTES_PER_SECOND: Final = 2 << 20
 _HEADER_BYTES: Final = 2
 
 
@@ -50,12 +53,16 @@ class _Peer:
 class MemberChannel:
     """A member's ``Channel`` for one job. Create it on the event loop, and run ``carry`` there for each peer.
 
+    Args:
+        large_frames: Whether the peers and the relay accept ``LARGE_FRAME_DATA_BYTES``. Those of protocol 1 do not.
+
     Attributes:
         progress: Bytes sent and received so far.
     """
 
-    def __init__(self, position: int, silence_seconds: float) -> None:
+    def __init__(self, position: int, silence_seconds: float, *, large_frames: bool = False) -> None:
         self.progress = 0
+        self._large_frames, self._started = large_frames, time.monotonic()
         self._loop = asyncio.get_running_loop()
         self._peers = {peer: _Peer() for peer in range(NUM_MEMBERS) if peer != position}
         self._allowance = WaitAllowance(silence_seconds)
@@ -119,7 +126,7 @@ class MemberChannel:
         try:
             link = await connecting
             await link.send(handshake.greet(signer))
-            sending, receiving = handshake.accept(await link.receive(), signing_key)
+            sending, receiving = handshake.accept(bytes(await link.receive()), signing_key)
             writing = asyncio.create_task(self._write(link, sending, self._peers[position]))
             await self._read(link, receiving, self._peers[position])
             await asyncio.Event().wait()  # closing the link could discard frames that the peer still needs
@@ -148,7 +155,8 @@ class MemberChannel:
                 lane, rest = item[0], memoryview(item[1])
                 del item
                 while True:
-                    data, rest = rest[:FRAME_DATA_BYTES], rest[FRAME_DATA_BYTES:]
+                    size = self._choose_frame_size()
+                    data, rest = rest[:size], rest[size:]
                     await link.send(cipher.encrypt(bytes((_Kind.PART if rest else _Kind.LAST, lane)) + data))
                     with self._changed:
                         self._count_progress(len(data))
@@ -165,7 +173,7 @@ class MemberChannel:
         while not peer.ended:
             kind, lane, data = _parse_frame(cipher.decrypt(await link.receive()))
             parts.append(data)
-            if FRAME_DATA_BYTES * (len(parts) - 1) + len(data) > MAX_MESSAGE_BYTES:
+            if sum(map(len, parts)) > MAX_MESSAGE_BYTES:
                 raise ProtocolError(f"a message has more than {MAX_MESSAGE_BYTES} bytes")
             with self._changed:
                 self._count_progress(len(data))
@@ -182,6 +190,10 @@ class MemberChannel:
                 parts.clear()
                 self._changed.notify_all()
 
+    def _choose_frame_size(self) -> int:
+        needed = max(FAST_AFTER_BYTES, FAST_BYTES_PER_SECOND * (time.monotonic() - self._started))
+        return LARGE_FRAME_DATA_BYTES if self._large_frames and self.progress >= needed else FRAME_DATA_BYTES
+
     def _count_progress(self, num_bytes: int) -> None:
         self.progress += num_bytes
         self._allowance.earn(num_bytes)
@@ -189,6 +201,6 @@ class MemberChannel:
 
 def _parse_frame(plain: bytes) -> tuple[_Kind, int, memoryview]:
     data = memoryview(plain)[_HEADER_BYTES:]
-    if len(plain) < _HEADER_BYTES or plain[0] > _Kind.END or (plain[0] == _Kind.PART and len(data) != FRAME_DATA_BYTES):
+    if len(plain) < _HEADER_BYTES or plain[0] > _Kind.END or (plain[0] == _Kind.PART and len(data) < FRAME_DATA_BYTES):
         raise ProtocolError("a frame is malformed")
     return _Kind(plain[0]), plain[1], data

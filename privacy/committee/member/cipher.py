@@ -33,7 +33,7 @@ class FrameCipher:
         """Encrypt the next frame."""
         return self._cipher.encrypt(self._next_nonce(), plain, None)
 
-    def decrypt(self, frame: bytes) -> bytes:
+    def decrypt(self, frame: bytes | memoryview) -> bytes:
         """Decrypt the next frame, or raise ProtocolError."""
         try:
             return self._cipher.decrypt(self._next_nonce(), frame, None)

@@ -14,20 +14,22 @@ from ....protos.incoming import receive_next
 from ....protos.v1 import committee_pb2
 
 FRAME_DATA_BYTES: Final = 256 << 10  # message bytes in a full frame
-MAX_FRAME_BYTES: Final = FRAME_DATA_BYTES + 64
+LARGE_FRAME_DATA_BYTES: Final = 1 << 20  # the same on fast links, where the cost is in the number of frames
+MAX_FRAME_BYTES: Final = LARGE_FRAME_DATA_BYTES + 64
 PIPE_FRAMES: Final = 4  # frames that a pipe holds in each direction
 
+Frame = bytes | memoryview
 LinkMessages = AsyncIterator[ChunkView | committee_pb2.LinkMessage]
 
 
 class Link(Protocol):
     """An ordered stream of frames in both directions, with back-pressure. It is neither private nor authentic."""
 
-    async def send(self, frame: bytes) -> None:
+    async def send(self, frame: Frame) -> None:
         """Send a frame, waiting while the link is full. Raise a FoedusError if the link is broken."""
         ...
 
-    async def receive(self) -> bytes:
+    async def receive(self) -> Frame:
         """Return the next frame. Raise a FoedusError if the link is broken and has no more frames."""
         ...
 
@@ -38,7 +40,7 @@ class Link(Protocol):
 
 @dataclass(slots=True)
 class _Direction:
-    frames: deque[bytes] = field(default_factory=deque)
+    frames: deque[Frame] = field(default_factory=deque)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     closed: bool = False
 
@@ -56,13 +58,13 @@ class PipeEnd:
     _outgoing: _Direction
     _incoming: _Direction
 
-    async def send(self, frame: bytes) -> None:
+    async def send(self, frame: Frame) -> None:
         while self._outgoing.closed or len(self._outgoing.frames) >= PIPE_FRAMES:
             await self._outgoing.wait()
         self._outgoing.frames.append(frame)
         self._outgoing.changed.set()
 
-    async def receive(self) -> bytes:
+    async def receive(self) -> Frame:
         while not self._incoming.frames:
             await self._incoming.wait()
         self._incoming.changed.set()
@@ -88,11 +90,11 @@ async def read_link_header(messages: LinkMessages) -> committee_pb2.LinkHeader:
     return first.header
 
 
-def read_frame(message: ChunkView | committee_pb2.LinkMessage) -> bytes:
+def read_frame(message: ChunkView | committee_pb2.LinkMessage) -> Frame:
     """Return the frame in a message of a ``Committee.Link`` call, or raise ProtocolError."""
     if not isinstance(message, ChunkView) or not 0 < len(message.data) <= MAX_FRAME_BYTES:
         raise ProtocolError(f"a committee link must carry only frames of 1 to {MAX_FRAME_BYTES} bytes")
-    return bytes(message.data)
+    return message.data
 
 
 async def serve_link(messages: LinkMessages, link: Link) -> AsyncGenerator[bytes, None]:

@@ -15,7 +15,7 @@ from typing import BinaryIO, Final
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ....core.files import storage_errors
-from ....core.memory import trim_heap
+from ....core.memory import keep_freed_memory
 from ...secrets import Secret
 from ..protocol.job import CommitteeJob
 from ..protocol.member import MemberKeys, MemberLocks, run_member
@@ -103,7 +103,5 @@ def _run_program(member: Membership, channel: MemberChannel) -> MemberReport:
     slots = (job.lock_slot, job.ranges_slot)
     locks = MemberLocks(*(StoredLock(member.locks, descriptor.run, descriptor.round, slot) for slot in slots))
     keys = MemberKeys(member.signer, member.private_key)
-    with storage_errors(f"computing {member.output}"), member.output.open("wb") as out:
-        report = run_member(job, member.position, channel, open_upload, keys, locks, out)
-    trim_heap()  # the next job's thread may use another malloc arena, and would then not reuse these buffers
-    return report
+    with keep_freed_memory(), storage_errors(f"computing {member.output}"), member.output.open("wb") as out:
+        return run_member(job, member.position, channel, open_upload, keys, locks, out)

@@ -34,8 +34,8 @@ MAX_WIDTH: Final = 17  # of the values, so that a chunk can have 2^15 of them
 # The following sizes determine the messages, so all members must use the same ones.
 CHUNK_GROUPS: Final = (1 << SUM_BITS - 2 * MAX_WIDTH) // GROUP
 # The number of groups in all rows of a block, and of the part of a block whose halves are shared in one step.
-BLOCK_GROUPS: Final = 1 << 16
-STEP_GROUPS: Final = 1 << 13
+BLOCK_GROUPS: Final = 1 << 17
+STEP_GROUPS: Final = 1 << 14
 EXTENDED_SUMS: Final = 1 << 14  # sums that are extended together
 
 # All members together send about this many bits to extend one sum.
@@ -60,7 +60,7 @@ class Chunk(NamedTuple):
 
 def list_chunks(sizes: Sequence[int], shifts: Sequence[int], num_rows: int) -> list[Chunk]:
     """Split the tensors into chunks. Adjacent tensors with the same shift can share one."""
-    chunks, start, max_groups = [], 0, max(1, min(CHUNK_GROUPS, 2 * STEP_GROUPS // num_rows))
+    chunks, start, max_groups = [], 0, max(1, min(CHUNK_GROUPS, STEP_GROUPS // num_rows))
     for shift, tensors in groupby(zip(sizes, shifts, strict=True), key=lambda tensor: tensor[1]):
         end = start + sum(size for size, _ in tensors)
         while start < end:

@@ -20,7 +20,8 @@ from .planes import WORD, Words
 from .steps import Steps
 
 # Large rows are swapped a few planes at a time, which keeps the messages and temporary arrays small.
-PLANES_PER_STEP: Final = 4
+PLANES_PER_STEP: Final = 2
+PROTOCOL_1_PLANES_PER_STEP: Final = 4
 
 
 def count_kept(statistic: Middle | Closest, num_rows: int) -> int:
@@ -43,10 +44,12 @@ class Circuits:
     Attributes:
         multiply: Bitwise AND of two shared arrays, with broadcasting.
         shallow: Whether to propagate carries in log2(B) + 1 steps instead of B, with up to five times the gates.
+        protocol_1: See ``Party``.
     """
 
     multiply: Callable[[Words, Words], Steps[Words]]
     shallow: bool = False
+    protocol_1: bool = False
 
     def sum_kept(self, rows_SNBG: Words, statistic: Middle | Closest) -> Steps[Words]:
         """Return the sum of the values that ``statistic`` keeps, as S x B x G with ``sum_width`` bits."""
@@ -54,7 +57,7 @@ class Circuits:
         count = count_kept(statistic, num_rows)
         if isinstance(statistic, Middle) or count == num_rows or (count == 1 and num_rows % 2):
             drop = (num_rows - count) // 2
-            yield from self.apply_network(rows_SNBG, plan_trim(num_rows, drop))
+            yield from self.apply_network(rows_SNBG, plan_trim(num_rows, drop, self.protocol_1))
             kept_SKBG = rows_SNBG[:, drop : num_rows - drop]
         else:
             kept_SKBG = yield from self._keep_closest(rows_SNBG, count)
@@ -111,9 +114,13 @@ class Circuits:
             total[..., bit + 1, :] ^= carry
         return total
 
+    @property
+    def _planes_per_step(self) -> int:
+        return PROTOCOL_1_PLANES_PER_STEP if self.protocol_1 else PLANES_PER_STEP
+
     def _split_planes(self, rows_SNBG: Words) -> list[Words]:
         width = rows_SNBG.shape[2]
-        size = width if self.shallow else PLANES_PER_STEP
+        size = width if self.shallow else self._planes_per_step
         return [rows_SNBG[:, :, start : start + size] for start in range(0, width, size)]
 
     def _find_swaps(self, rows_SNBG: Words, layer: tuple[Comparator, ...]) -> Steps[Words]:
@@ -158,7 +165,7 @@ class Circuits:
         """
         width = len(columns)
         # As many gates per step as in a layer of swaps, so that the allocator can reuse those buffers.
-        size = num_rows * width if self.shallow else PLANES_PER_STEP * (num_rows // 2)
+        size = num_rows * width if self.shallow else self._planes_per_step * (num_rows // 2)
         while adders := [
             (bit, column.pop(), column.pop(), column.pop())
             for bit, column in enumerate(columns)

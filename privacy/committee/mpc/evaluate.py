@@ -41,7 +41,8 @@ __all__ = [
 
 # The following sizes determine the messages, so all members must use the same ones.
 # Size of one share of all rows of a block, as bit planes and as 64-bit integers.
-BLOCK_BYTES: Final = 10 << 20
+BLOCK_BYTES: Final = 32 << 20
+PROTOCOL_1_BLOCK_BYTES: Final = 10 << 20
 INTEGER_BLOCK_BYTES: Final = 4 << 20
 # Smaller inputs are not split, because their cost is in the number of messages.
 MIN_BLOCK_BYTES: Final = 2 << 20
@@ -76,9 +77,10 @@ def sum_kept(party: Party, section: Section, rows: Sequence[int], statistic: Mid
         write: Called for each block in order, with the three packed shares of the sums. A sum has
             ``sum_width(section.width, count_kept(statistic, len(rows)))`` bits.
     """
-    circuits = Circuits(party.multiply, _is_small(section.num_values, section.width, len(rows)))
-    # The comparisons with the median need copies of the rows.
-    max_bytes = BLOCK_BYTES if isinstance(statistic, Middle) else -(-BLOCK_BYTES // 2)
+    circuits = Circuits(party.multiply, _is_small(section.num_values, section.width, len(rows)), party.protocol_1)
+    max_bytes = PROTOCOL_1_BLOCK_BYTES if party.protocol_1 else BLOCK_BYTES
+    if not isinstance(statistic, Middle):  # the comparisons with the median need copies of the rows
+        max_bytes = -(-max_bytes // 2)
     blocks = _split(section, len(rows) * section.width, max_bytes)
     _write_blocks((circuits.sum_kept(_read_block(section, rows, block), statistic) for block in blocks), write)
 
@@ -110,25 +112,18 @@ def find_ranges(party: Party, section: Section, rows: Sequence[int], rank: int, 
 
 
 def reveal_distances(
-    party: Party,
-    section: Section,
-    rows: Sequence[int],
-    sizes: Sequence[int],
-    shifts: Sequence[int],
-    *,
-    allow_chunks: bool = True,
+    party: Party, section: Section, rows: Sequence[int], sizes: Sequence[int], shifts: Sequence[int]
 ) -> Words:
     """Return the N x N weighted squared distances between ``rows``, modulo 2^64. All members learn them.
 
     Args:
         sizes: Number of values in each tensor.
         shifts: The squared differences in tensor t have the weight 4^shifts[t].
-        allow_chunks: Whether large inputs may use ``chunked_distances``, which members of protocol 1 lack.
     """
     if sum(sizes) != section.num_values or len(sizes) != len(shifts):
         raise ValueError(f"{len(sizes)} tensors and {len(shifts)} shifts do not cover {section.num_values} values")
     chunks = list_chunks(sizes, shifts, len(rows))
-    if allow_chunks and _prefers_chunks(chunks, section.num_values, section.width, len(rows)):
+    if not party.protocol_1 and _prefers_chunks(chunks, section.num_values, section.width, len(rows)):
         return ChunkedDistances(party, len(rows), partial(_read_block, section, rows)).reveal(chunks)
     circuits = Circuits(party.multiply, _is_small(section.num_values, section.width, len(rows)))
     sums = DistanceSums(party, len(rows))

@@ -36,6 +36,8 @@ def split(party: Party, rows_SNBG: Words, width: int) -> Steps[Words]:
         np.bitwise_xor(y_SNG[first], y_SNG[second], out=half_NWG[:, bit])
         if bit == width - 1:
             break
+        if bit == num_bits:
+            rows_SNBG = rows_SNBG[:, :, :0].copy()  # frees the input
         if 0 < bit < num_bits:
             other_SNG = carry_SNG.copy()
             other_SNG[:num_r] = rows_SNBG[:num_r, :, bit]

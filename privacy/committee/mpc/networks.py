@@ -23,11 +23,12 @@ def plan_sort(num_lines: int) -> Layers:
 
 
 @lru_cache(maxsize=64)
-def plan_trim(num_lines: int, drop: int) -> Layers:
+def plan_trim(num_lines: int, drop: int, protocol_1: bool = False) -> Layers:
     """Plan a network that moves the ``drop`` smallest and largest values to the outer lines, in any order."""
     classes = [(line >= drop) + (line >= num_lines - drop) for line in range(num_lines)]
-    candidates = _prune(merge_exchange(num_lines), classes), _peel_extremes(num_lines, drop)
-    return _to_layers(min(candidates, key=len), num_lines)
+    candidates = _prune(merge_exchange(num_lines), classes), _peel_extremes(num_lines, drop, protocol_1)
+    plans = (_to_layers(comparators, num_lines) for comparators in candidates)
+    return min(plans, key=lambda layers: (sum(map(len, layers)), 0 if protocol_1 else len(layers)))
 
 
 @lru_cache(maxsize=64)
@@ -49,7 +50,7 @@ def _prune(comparators: Sequence[Comparator], classes: Sequence[Hashable]) -> li
     return kept[::-1]
 
 
-def _peel_extremes(num_lines: int, drop: int) -> list[Comparator]:
+def _peel_extremes(num_lines: int, drop: int, protocol_1: bool) -> list[Comparator]:
     """Find the minimum and the maximum ``drop`` times, by tournaments of about 3n/2 comparators."""
     comparators = []
     for first in range(drop):
@@ -57,13 +58,22 @@ def _peel_extremes(num_lines: int, drop: int) -> list[Comparator]:
         comparators += [(lines[k], lines[-1 - k]) for k in range(len(lines) // 2)]
         # With an odd number of lines, the middle one enters the minimum's tournament first.
         size = (len(lines) + 1) // 2
-        tournament = []
-        while size > 1:
-            tournament += [(k, size - 1 - k) for k in range(size // 2)]
-            size = (size + 1) // 2
+        tournament = _plan_tournament(size)
         comparators += [(lines[i], lines[j]) for i, j in tournament]
+        if len(lines) % 2 and size > 1 and not protocol_1:
+            # The maximum's tournament does not wait for the middle line, which enters it last.
+            tournament = [*_plan_tournament(size - 1), (0, size - 1)]
         comparators += [(lines[-1 - j], lines[-1 - i]) for i, j in tournament]
     return comparators
+
+
+def _plan_tournament(size: int) -> list[Comparator]:
+    """Plan the matches that move the winner of ``size`` lines to line 0."""
+    matches = []
+    while size > 1:
+        matches += [(k, size - 1 - k) for k in range(size // 2)]
+        size = (size + 1) // 2
+    return matches
 
 
 def _to_layers(comparators: Sequence[Comparator], num_lines: int) -> Layers:

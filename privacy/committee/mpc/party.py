@@ -63,6 +63,7 @@ class Party:
     Args:
         keys: For each other position g, a 32-byte key that is fresh for this job and known to all members but g. The
             caller must have confirmed that the three holders have the same key.
+        protocol_1: Whether to send the same messages as release 0.2.0, which are more and smaller.
         on_step: Called before each step. It may raise ``Stopped`` to cancel the computation.
 
     Attributes:
@@ -75,10 +76,11 @@ class Party:
         keys: Mapping[int, bytes],
         channel: Channel,
         *,
+        protocol_1: bool = False,
         lane: int = 1,
         on_step: Callable[[], None] = lambda: None,
     ) -> None:
-        self.position = position
+        self.position, self.protocol_1 = position, protocol_1
         self.shares = tuple(share for share in range(NUM_MEMBERS) if share != position)
         if sorted(keys) != list(self.shares):
             raise ValueError(f"member {position} was given the keys {sorted(keys)}, expected {list(self.shares)}")

@@ -161,7 +161,8 @@ class _Member:
         if job.is_checked:
             self._lock_signature = keys.signer.sign(job.describe_lock(self._locked))
         uploads = [self._share(index, files[index], seeds) for index, seeds in admission.repair(agreement).items()]
-        self._party = Party(self._position, {g: key.reveal_bytes() for g, key in agreement.keys.items()}, self.channel)
+        job_keys = {g: key.reveal_bytes() for g, key in agreement.keys.items()}
+        self._party = Party(self._position, job_keys, self.channel, protocol_1=not job.is_checked)
         output = _OutputShares(self._party, out)
         sections = [open_section(part, uploads, self._party) for part in list_parts(job.descriptor)]
         distances: tuple[int, ...] = ()
@@ -206,7 +207,7 @@ class _Member:
         floor = smallest_exponent(sizes, exponents)
         shifts = [exponent - floor if size else 0 for size, exponent in zip(sizes, exponents, strict=True)]
         rows = range(count + descriptor.uses_norms)  # the row after the uploads is zero
-        squared_NN = reveal_distances(party, trainable, rows, sizes, shifts, allow_chunks=self._job.is_checked)
+        squared_NN = reveal_distances(party, trainable, rows, sizes, shifts)
         return tuple(squared_NN[np.triu_indices(len(rows), 1)].tolist())
 
     def _open_ranges(self, party: Party, shares: Sequence[memoryview]) -> bytes:

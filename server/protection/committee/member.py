@@ -18,7 +18,7 @@ from .relay import MemberState, RunningJob
 async def serve_as_member(fed: Federation, running: RunningJob, state: MemberState, silence_seconds: float) -> None:
     """Serve in a job until cancelled. A failure is recorded in the job."""
     job, identity = running.job, fed.identity
-    channel = MemberChannel(state.position, silence_seconds)
+    channel = MemberChannel(state.position, silence_seconds, large_frames=running.job.is_checked)
 
     async def connect(peer: int) -> Link:
         return running.claim_link(state, peer)

@@ -12,7 +12,7 @@ from foedus.privacy.committee.member import channel as channel_module
 from foedus.privacy.committee.member.allowance import MIN_BYTES_PER_SECOND, WaitAllowance
 from foedus.privacy.committee.member.channel import MAX_BUFFERED_MESSAGES, MemberChannel
 from foedus.privacy.committee.member.cipher import Handshake
-from foedus.privacy.committee.member.links import FRAME_DATA_BYTES, PIPE_FRAMES, open_pipe
+from foedus.privacy.committee.member.links import FRAME_DATA_BYTES, LARGE_FRAME_DATA_BYTES, PIPE_FRAMES, open_pipe
 from foedus.privacy.committee.mpc.channel import MAX_BUFFERED_BYTES, MAX_MESSAGE_BYTES, Stopped
 
 JOB = bytes(range(32))
@@ -43,11 +43,11 @@ class Tampered:
 
 
 @asynccontextmanager
-async def connected(edit=lambda index, frames: [frames[index]], silence=60.0):
+async def connected(edit=lambda index, frames: [frames[index]], silence=60.0, **options):
     """The channels of members 0 and 1, and the link on which member 0 sends."""
     keys, ends = [Ed25519PrivateKey.generate() for _ in range(2)], open_pipe()
     links = [Tampered(ends[0], edit), ends[1]]
-    channels = [MemberChannel(position, silence) for position in range(2)]
+    channels = [MemberChannel(position, silence, **options) for position in range(2)]
     carriers = [
         asyncio.create_task(
             channels[i].carry(asyncio.sleep(0, links[i]), Handshake(JOB, i, 1 - i), keys[i], public(keys[1 - i]))
@@ -161,6 +161,17 @@ async def test_an_oversized_message_is_refused_before_it_is_complete(monkeypatch
         with pytest.raises(Stopped, match="a message has more than"):
             await asyncio.to_thread(second.receive, 0, 0)
         assert second.progress == FRAME_DATA_BYTES
+
+
+@pytest.mark.parametrize(("allowed", "rate", "grows"), [(True, 1, True), (True, 1e15, False), (False, 1, False)])
+async def test_frames_grow_only_on_a_fast_link_whose_peer_accepts_them(monkeypatch, allowed, rate, grows):
+    monkeypatch.setattr(channel_module, "FAST_AFTER_BYTES", 2 * FRAME_DATA_BYTES)
+    monkeypatch.setattr(channel_module, "FAST_BYTES_PER_SECOND", rate)
+    message = os.urandom(2 * LARGE_FRAME_DATA_BYTES)
+    async with connected(large_frames=allowed) as (first, second, link):
+        first.send(1, 0, message)
+        assert await asyncio.to_thread(second.receive, 0, 0) == message
+    assert [len(frame) // FRAME_DATA_BYTES for frame in link.frames[1:]] == ([1, 1, 4, 2] if grows else [1] * 8)
 
 
 async def test_a_peer_that_has_ended_stops_only_a_program_that_needs_more_from_it():

@@ -86,17 +86,16 @@ def test_the_largest_differences_do_not_overflow_a_chunk(monkeypatch, in_numpy):
 def test_large_inputs_take_half_the_traffic_except_in_protocol_1():
     d, values = 131_072, draw_values(4, 131_072)
     shares, sent = share_rows(values, WIDTH), {}
-    for allowed in (True, False):
 
-        def program(member, allowed=allowed):
-            section = member.section(shares, d, WIDTH)
-            return reveal_distances(member.party, section, range(4), [d], [0], allow_chunks=allowed).tolist()
+    def program(member):
+        return reveal_distances(member.party, member.section(shares, d, WIDTH), range(4), [d], [0]).tolist()
 
-        members = run_members(program)
+    for protocol_1 in (False, True):
+        members = run_members(program, protocol_1=protocol_1)
         assert members[0].result == compute_distances(values, [d], [0])
-        sent[allowed] = max(member.party.bytes_sent for member in members)
-    assert sent[True] == pytest.approx(estimate_distance_bytes(d, WIDTH, 4), rel=0.01)
-    assert sent[True] < sent[False] / 2
+        sent[protocol_1] = max(member.party.bytes_sent for member in members)
+    assert sent[False] == pytest.approx(estimate_distance_bytes(d, WIDTH, 4), rel=0.01)
+    assert sent[False] < sent[True] / 2
 
 
 def test_many_tiny_tensors_are_not_chunked(monkeypatch):
