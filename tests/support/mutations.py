@@ -51,6 +51,15 @@ MUTATIONS = {
         "add=add, subtract=subtract",
         "add=(), subtract=()",
     ),
+    "vote-among-stale": Mutation(
+        "_handle_ready_list",
+        "test_a_site_does_not_vote_among_sites_that_staleness_discounts",
+        "member.policy.require_mixed(session, voters)",
+        "pass",
+    ),
+    "withheld-ranges-accepted": Mutation(
+        "_handle_ranges", "test_a_site_that_withholds_its_ranges_accepts_none", "if ranges and", "if False and"
+    ),
     "vote-among-few": Mutation(
         "_handle_ready_list", "test_a_site_votes_once_and_only_among_enough_sites", "session.needed_survivors", "1"
     ),

@@ -18,8 +18,6 @@ from .state import Handlers, SiteState, Stage, Step
 
 def report_ready(state: SiteState, exponents: Ranges, member: Member) -> Step:
     """Keep the exponents of the site's update for its vote, and tell the server that the update is ready."""
-    if not member.policy.shares_ranges:
-        exponents = (WIDE_EXPONENT,) * len(exponents)
     ready = sign(member.key, Kind.READY, state.descriptor.sid, b"").to_bytes()
     return Step(replace(state, stage=Stage.READY, exponents=exponents, ready=ready), ready)
 
@@ -34,6 +32,7 @@ def _handle_ready_list(state: SiteState, body: bytes, member: Member) -> tuple[S
         raise abort(AbortCode.BAD_LIST, reason)
     require_enough(len(voters), session.needed_survivors, "sites have an update for secure aggregation")
     require_signed(ready, state.keys_by_site)
+    member.policy.require_mixed(session, voters)  # otherwise the ranges would be those of the freshest update
 
     # The encryption keys are never reconstructed, so the masks hold even if a voter is later declared a dropout.
     own_key, digest = load_private_key(state.seal_key), hashlib.sha256(body).digest()
@@ -44,7 +43,7 @@ def _handle_ready_list(state: SiteState, body: bytes, member: Member) -> tuple[S
         if other != state.site
     }
     vote = encode_vote(
-        state.exponents,
+        state.exponents if member.policy.shares_ranges else (WIDE_EXPONENT,) * len(state.exponents),
         derive(sid, state.rounding, "vote"),
         add=[seed for other, seed in seeds.items() if state.site < other],
         subtract=[seed for other, seed in seeds.items() if state.site > other],
@@ -53,10 +52,13 @@ def _handle_ready_list(state: SiteState, body: bytes, member: Member) -> tuple[S
     return replace(state, stage=Stage.VOTED, exponents=()), sign(member.key, Kind.VOTE, sid, vote).to_bytes()
 
 
-def _handle_ranges(state: SiteState, body: bytes, _member: Member) -> tuple[SiteState, bytes]:
+def _handle_ranges(state: SiteState, body: bytes, member: Member) -> tuple[SiteState, bytes]:
     """Store the ranges. A site cannot verify them, and refusing them would show the server its exponents."""
     assert state.descriptor.narrow is not None  # noqa: S101  (only such sessions have votes)
-    return replace(state, stage=Stage.RANGED, ranges=decode_ranges(body, state.descriptor.narrow)), b""
+    ranges = decode_ranges(body, state.descriptor.narrow)
+    if ranges and not member.policy.shares_ranges:  # this depends on the policy alone, not on the update
+        raise abort(AbortCode.POLICY, "the server announced ranges, but this site sets secure.share_ranges = false")
+    return replace(state, stage=Stage.RANGED, ranges=ranges), b""
 
 
 RANGE_HANDLERS: Handlers = {

@@ -8,6 +8,7 @@ import pytest
 from foedus.core.configuration import validate
 from foedus.plan import Plan
 from foedus.privacy.secagg.client.masking import mask
+from foedus.privacy.secagg.client.member import BufferedUpdate
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.crypto.keys import generate_secret
@@ -19,6 +20,7 @@ from foedus.privacy.secagg.protocol.messages import encode_signed_list, frame, r
 from foedus.privacy.secagg.protocol.ranges import count_votes, encode_ranges
 from foedus.privacy.secagg.protocol.vectors import decode_vector, encode_vector, find_exponents
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
+from foedus.privacy.secagg.server.unmasking import UnmaskedSum
 from foedus.server.monitoring.notice_sources.precision import check_sum
 from secagg.masked_sessions import CONFIG, LAYOUT, MODEL, federation, local, server
 
@@ -181,6 +183,23 @@ def test_compression_that_leaves_mostly_rounding_error_is_reported():
     assert round.list_notices(total) == ["secagg_rounding"]
 
 
+@pytest.mark.parametrize(("outlier", "notices"), [(0.0, []), (0.3, ["secagg_rounding"])])
+def test_values_that_error_feedback_rounds_to_zero_are_reported(outlier, notices):
+    made, plan = federation(6), make_plan(compression={"name": "int8"})
+    session, rng = describe(made, plan, (200_000,)), np.random.default_rng(0)
+    updates_ND = rng.normal(1e-3, 1e-3, (6, 200_000)).astype("float32")
+    updates_ND[:, 7] += outlier
+    ranges, sum_D = max(find_exponents(session, update_D) for update_D in updates_ND), 0
+    for update_D in updates_ND:
+        words = encode_vector(session, update_D, generate_secret(), ranges=ranges, residual_D=np.zeros_like(update_D))
+        steps_D, trailer = decode_vector(session, words, ranges)
+        sum_D += steps_D
+    total = UnmaskedSum(sum_D, 6, session.scale, made.ids, (), trailer, ranges)
+    expected_D = updates_ND.mean(0)
+    assert (np.linalg.norm(total.mean_D() - expected_D) > 0.7 * np.linalg.norm(expected_D)) == bool(notices)
+    assert [notice.code for notice in check_sum(plan, session, total, np.linalg.norm(total.mean_D()))] == notices
+
+
 @pytest.mark.parametrize("codec", [None, "bf16", "int8"])
 @pytest.mark.parametrize("n", [5, 8, 18, 19, 256])
 def test_sites_at_the_end_of_their_range_cannot_overflow_the_sum(codec, n):
@@ -240,6 +259,40 @@ def test_a_site_votes_once_and_only_among_enough_sites():
     assert second.receive(four) is None
     assert (first.refusal.code, second.refusal.code) == ("bad-message", "too-few")
     assert first.state.exponents == second.state.exponents == ()
+
+
+def test_a_site_does_not_vote_among_sites_that_staleness_discounts():
+    made = federation(8)
+    session = replace(describe(made, make_plan(8)), staleness=(1024, 1, 1, 1, 1, 1024, 1024, 1024))
+    session = replace(session, colluders=1, threshold=5, min_sites=5, min_survivors=5, weighted=False)
+    talk = server(made, session, policy=SumPolicy(mixed_models=True, colluding_percent=0))
+    for site in talk.sites.values():
+        talk.take(site.join(talk.collection.offer(), local(session, prepared=BufferedUpdate(MODEL, 1024))))
+    talk.send()
+    talk.send()
+    for id in made.ids[:5]:
+        talk.take(talk.sites[id].mask(talk.updates[id]))
+    talk.send()
+    assert talk.sites[made.ids[0]].refusal.code == "selection-too-small"
+
+
+def test_a_site_that_withholds_its_ranges_accepts_none():
+    round = Round(policy=SumPolicy(shares_ranges=False))
+    round.report()
+    round.talk.send()
+    site = round.talk.sites[round.ids[0]]
+    site.receive(frame(Kind.RANGES, round.session.sid, encode_ranges((0,) * len(SIZES))))
+    assert (site.state.stage, site.refusal.code) == (Stage.ENDED, "policy")
+
+
+def test_ranges_can_be_withheld_until_the_vote():
+    round = Round()
+    round.report()
+    site = round.talk.sites[round.ids[0]]
+    site.member = replace(site.member, policy=SumPolicy(shares_ranges=False))
+    round.talk.send()
+    round.talk.send()
+    assert round.finish().ranges == ()
 
 
 def test_votes_for_different_lists_do_not_cancel():
