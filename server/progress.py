@@ -56,6 +56,8 @@ def describe_progress(fed: Federation, run: Run) -> pb.RunProgress:
                 progress.num_accepted = len(collection.accepted)
             if math.isfinite(collection.ends):
                 progress.seconds_left = max(0.0, collection.ends - fed.clock.monotonic())
+        elif work.phase is Phase.TRAIN and (session := fed.secagg.find(work)) and session.attempt == round.attempt:
+            awaited &= session.waiting  # between retries, sites that are ready to mask have not uploaded either
     progress.sites.extend(
         _describe_site(fed, run, row, site in awaited) for site, row in sorted(rows.items())[:MAX_SITES]
     )

@@ -14,7 +14,7 @@ from ..storage.retries import list_past_uploaders
 
 
 def cancel_unfinished(fed: Federation, run: Run) -> None:
-    """Stop the training that is still under way in a failed run, and let sites keep what they have delivered.
+    """Stop the training that is still under way in a failed run, and let sites keep what they have finished.
 
     DP-SGD training is already charged, so it may finish.
     """
@@ -34,10 +34,10 @@ def cancel_unfinished(fed: Federation, run: Run) -> None:
         unfinished = [(make_training_work(run, number), part.site) for number, part in list_training(fed, run)]
     else:
         # A site never trains again in a round that was released after the server accepted its update.
-        uploaders = list_past_uploaders(fed.runs.store, work)
+        finished = list_past_uploaders(fed.runs.store, work) | fed.secagg.list_ready(work)
         parts = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
         unfinished = [
-            (work, part.site) for part in parts if part.verdict is Verdict.ASKED and part.site not in uploaders
+            (work, part.site) for part in parts if part.verdict is Verdict.ASKED and part.site not in finished
         ]
     for each, site in unfinished:
         fed.sessions.send(site, Release(each, Outcome.CANCELLED, run.reason))

@@ -81,6 +81,11 @@ class SecAggRecords:
         )
         return [(row["message"], row["words"]) for row in rows]
 
+    def list_messages(self, work: Work, kind: int) -> list[bytes]:
+        """Return the messages of one kind in all attempts at ``work``."""
+        query = "SELECT message FROM secure_messages WHERE run = ? AND round = ? AND substr(message, 1, 1) = ?"
+        return [row["message"] for row in self.store.query(query, work.run, work.round, bytes([kind]))]
+
     def newest(self, work: Work) -> StoredSession | None:
         """Return the latest session of a round, if any."""
         rows = self.store.query(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Protocol
 
 from ....protos.messages import SecureMessage, Work
@@ -54,7 +54,7 @@ async def collect_phase(
     fed: Federation,
     work: Work,
     session: SecAggSession,
-    asked: Iterable[Participant],
+    asked: Sequence[Participant],
     *,
     silence_seconds: float,
     seconds: float,
@@ -76,9 +76,11 @@ async def collect_phase(
     collection = Collection(enough or len(session.descriptor.participants), required, silence_seconds, now + seconds)
     collection.limits.extend(limits)
 
+    absent = {one.site for one in asked if one.verdict is Verdict.ABSENT}  # a ready site may since have been removed
+
     def count_responses() -> None:
         current = fed.secagg.find(work) or session
-        collection.accepted = {*current.trained} if enough else list_responders(current)
+        collection.accepted = {*current.masked, *current.trained - absent} if enough else list_responders(current)
 
     taking_part = {one.site for one in asked if one.verdict in (Verdict.ASKED, Verdict.ACCEPTED)}
     collection.ask(session.waiting & taking_part & fed.registry.active_sites(), now)

@@ -207,6 +207,11 @@ class SecAggSessions:
         """Return the sites that corrupted an attempt at this work."""
         return frozenset(self.registry.find_signer(id) for id in self.records.list_blamed(work))
 
+    def list_ready(self, work: Work) -> frozenset[str]:
+        """Return the sites that have reported a trained update in any attempt with narrow words."""
+        ids = {SignedMessage.from_bytes(message).sender for message in self.records.list_messages(work, Kind.READY)}
+        return frozenset(map(self.registry.find_signer, ids))
+
     def first_participants(self, run: str) -> tuple[bytes, ...]:
         """Return the participants of a run's first session, or () if it has had none."""
         stored = self.records.first_descriptor(run)

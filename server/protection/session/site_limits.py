@@ -78,7 +78,7 @@ def list_outdated(fed: Federation, sites: Iterable[str]) -> list[str]:
 def find_common_version(fed: Federation, sites: Iterable[str]) -> int:
     """Return the highest descriptor version that all sites support. One that is offline may be of release 0.2.0."""
     versions = (live.hello.secagg_version if live else FIXED_POINT_VERSION for live in map(fed.sessions.get, sites))
-    return min(NARROW_VERSION, *versions)
+    return min([NARROW_VERSION, *versions])
 
 
 def drop_assigned_weights(fed: Federation, run: Run, round: Round) -> str:

@@ -15,6 +15,8 @@ from foedus.core.configuration import validate
 from foedus.plan import Plan
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2
+from foedus.server.api.operator import amend
+from foedus.server.progress import describe_progress
 
 pytestmark = pytest.mark.slow
 
@@ -173,3 +175,61 @@ async def test_asynchronous_rounds_use_narrow_words(group):
     run = await submit(group, 3, 3, coordinator="asynchronous", buffer={"size": 3}, compression={"name": "bf16"})
     assert await find_error(group, run, 3, range(3)) < 0.003
     assert list_uploads(group, run) == {2 * SIZE + 64}
+
+
+def list_awaited(group, run):
+    return [site.site for site in describe_progress(group.fed, group.fed.runs.find(run)).sites if site.awaited]
+
+
+async def test_only_the_missing_site_is_shown_as_awaited_and_ready_sites_outlast_the_deadline(group):
+    await set_up(group, 3)
+    gate = hold(group, 2, 1)
+    run = await submit(group, 1, 3)
+    await until_ready(group, run, 2)
+    assert list_awaited(group, run) == ["s2"]
+    await group.stop(2)
+    group.skip(1000, run)
+    await group.until(lambda: run in group.fed.backing_off)
+    assert list_awaited(group, run) == ["s2"]
+    gate.unlink()
+    await group.start([2])
+    assert await find_error(group, run, 1, range(3)) < 1e-5
+    assert group.fed.rounds.last(run).attempt == 1
+    assert list_uploads(group, run) == {4 * SIZE + 64}
+
+
+async def test_a_failed_run_resumes_with_the_training_of_the_ready_sites(group):
+    await set_up(group, 3)
+    gate = hold(group, 2, 1)
+    run = await submit(group, 1, 3, max_failed_rounds=0)
+    await until_ready(group, run, 2)
+    group.skip(1000, run)
+    assert (await group.local.ended(run)).state == "failed"
+    for path in (gate, *group.folder.glob("trains-*")):
+        path.unlink()
+    await group.local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run, action="resume"))
+    assert await find_error(group, run, 1, range(3)) < 1e-5
+    assert {path.name for path in group.folder.glob("trains-*")} <= {"trains-2-1"}
+
+
+async def test_a_removed_ready_site_does_not_take_the_place_of_one_that_still_trains(group):
+    await set_up(group, 5)
+    gates = [hold(group, index, 1) for index in (3, 4)]
+    run = await submit(group, 1, 5, cohort={"minimum": 5, "quorum": 4})
+    await until_ready(group, run, 3)
+    await amend(group.local.operator(), run, remove_sites=["s0"])
+    gates[0].unlink()
+    await until_ready(group, run, 4)
+    collection = group.fed.collector.find(Work(run, 1, Phase.TRAIN))
+    assert collection.ends == float("inf"), "the stragglers' time starts only with a quorum that can vote"
+    gates[1].unlink()
+    assert await find_error(group, run, 1, range(1, 5)) < 1e-5
+    assert group.fed.rounds.last(run).attempt == 1
+
+
+async def test_over_selection_ends_the_training_without_the_slowest_site(group):
+    await set_up(group, 7)
+    hold(group, 6, 1)
+    run = await submit(group, 1, 5, cohort={"minimum": 6, "count": 6, "quorum": 5, "over_selection": 1.15})
+    assert await find_error(group, run, 1, range(6)) < 1e-5
+    assert list_uploads(group, run) == {4 * SIZE + 64}
