@@ -23,6 +23,8 @@ from .core.parameters import Parameters, validate_parameters
 from .core.protections import MODES, ProtectionMode
 
 Name = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9._-]{0,62}$")]
+Purpose = Annotated[str, Field(max_length=2000)]
+ApprovalReference = Annotated[str, Field(max_length=200)]
 Positive = Annotated[float, Field(gt=0)]
 NonNegative = Annotated[float, Field(ge=0)]
 Decay = Annotated[float, Field(ge=0, lt=1)]
@@ -895,6 +897,8 @@ class Plan(_AdaptiveSettings):
         compression: Compression of uploads and downloads.
         evaluation: Evaluation and early stopping.
         privacy: Differential privacy: DP-SGD with ``unit = "example"``, or central DP with ``unit = "site"``.
+        purpose: What the study is for. It is shown to the sites.
+        approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
     """
 
     adaptive_keys = ("max_failed_rounds",)
@@ -920,6 +924,8 @@ class Plan(_AdaptiveSettings):
     algorithm: AlgorithmPlan | None = None
     compression: Compression | None = None
     split: SplitLearning | None = None
+    purpose: Purpose = ""
+    approval_reference: ApprovalReference = ""
 
     _auto_choice: Protection | None = PrivateAttr(default=None)
 
@@ -1029,6 +1035,9 @@ class Plan(_AdaptiveSettings):
             values.pop("split", None)
         if self.compression is None:
             values.pop("compression", None)
+        for key in ("purpose", "approval_reference"):
+            if not getattr(self, key):
+                values.pop(key, None)
         return values | {"protection": "auto"} if self.protection_is_auto and "protection" in values else values
 
     @property

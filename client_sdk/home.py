@@ -65,6 +65,11 @@ class SiteHome:
         return self.path / "roster-key.pub"
 
     @property
+    def submitters(self) -> Path:
+        """The newest list of submitters that the site has seen, signed with the roster key."""
+        return self.path / "submitters"
+
+    @property
     def certificate(self) -> Path:
         """The certificate, renewed in place."""
         return self.path / "certificate.pem"

@@ -331,6 +331,8 @@ class Policy(Settings):
         data: The registered tables.
         peers: The sites allowed as gossip peers. Each name, or "*" for all sites, maps to a signing key ID or to "any"
             key on the operator's roster.
+        submitters: The operators who may submit, amend and extend studies, or "*" for all on the roster. If it is set,
+            studies whose signatures the site cannot verify are refused.
     """
 
     _cached: ClassVar[bool] = True  # the file is read several times per job
@@ -349,6 +351,7 @@ class Policy(Settings):
     analytics: QuerySettings = QuerySettings()
     data: DataSettings = DataSettings()
     peers: dict[PeerName, PeerKey] = Field(default_factory=dict)
+    submitters: tuple[PeerName, ...] | None = None
 
     _relies_on_budget: bool = PrivateAttr(False)  # see ``for_task``
 

@@ -57,7 +57,7 @@ class Condition:
 # Keys that take effect in every plan that is not refused, by table. Rules, algorithms and codecs refuse the options
 # that they do not have.
 UNCONDITIONAL = {
-    "": "name task model rounds seed coordinator protection retry_seconds max_failed_rounds",
+    "": "name task model rounds seed coordinator protection retry_seconds max_failed_rounds purpose approval_reference",
     "cohort": "fraction count minimum quorum deadline_seconds round_seconds late patience_seconds sites exclude "
     "reconnect_seconds",
     "buffer": "size algorithm staleness max_staleness max_lead",

@@ -40,6 +40,7 @@ from .storage.rounds import RoundRecords
 from .storage.run_sites import RunSiteRecords
 from .storage.runs import RunRecords
 from .storage.secagg import SecAggRecords
+from .storage.signatures import SignatureRecords
 
 
 def build_federation(
@@ -73,6 +74,7 @@ def build_federation(
         committee_relay=CommitteeRelay(),
         gossip=GossipRecords(store, clock),
         queries=QueryRecords(store, clock),
+        signatures=SignatureRecords(store),
         registry=registry,
         rosters=rosters,
         identity=ServerIdentity(home, config.federation, clock, files),

@@ -36,6 +36,7 @@ from .storage.rosters import Rosters
 from .storage.rounds import RoundRecords
 from .storage.run_sites import RunSiteRecords
 from .storage.runs import RunRecords
+from .storage.signatures import SignatureRecords
 
 if TYPE_CHECKING:  # the modes are built on this class
     from .protection.committee.identity import ServerIdentity
@@ -78,6 +79,7 @@ class Federation:
     queries: QueryRecords
     registry: Registry
     rosters: Rosters
+    signatures: SignatureRecords
     identity: ServerIdentity
     blobs: Blobs
     inbox: Inbox

@@ -8,7 +8,7 @@ from pydantic import Field, PositiveInt, model_validator
 
 from ...core.configuration import Settings
 from ...core.parameters import MAX_LIST_LENGTH
-from ...plan import SEED_LIMIT, AlgorithmPlan, ClipNorm, Name, Positive, Protection
+from ...plan import SEED_LIMIT, AlgorithmPlan, ApprovalReference, ClipNorm, Name, Positive, Protection, Purpose
 from ...privacy.analytics.profile import to_key
 from ...privacy.analytics.query import Category, Column
 
@@ -127,6 +127,8 @@ class TabularPlan(Settings):
         algorithm: As in any plan.
         aggregator: As in any plan.
         server_optimizer: As in any plan. The default is FedAdam, or FedAvg with momentum for an MLP without DP.
+        purpose: What the study is for. It is shown to the sites.
+        approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
     """
 
     name: Name
@@ -141,3 +143,5 @@ class TabularPlan(Settings):
     aggregator: dict[str, Any] = Field(default_factory=dict)
     server_optimizer: dict[str, Any] = Field(default_factory=dict)
     algorithm: AlgorithmPlan | None = None
+    purpose: Purpose = ""
+    approval_reference: ApprovalReference = ""

@@ -68,6 +68,7 @@ def _build_values(plan: TabularPlan, statistics: Statistics, query_ids: Sequence
     training |= plan.training.model_dump(exclude_none=True)
     values = {
         **plan.model_dump(include={"name", "rounds", "seed", "protection", "secure", "aggregator", "algorithm"}),
+        **plan.model_dump(include={"purpose", "approval_reference"}),
         "task": TASK_NAME,
         "cohort": {"minimum": plan.cohort.get("count", statistics.num_sites)} | plan.cohort,
         "training": training | {"schedule": "linear", "schedule_span": "run", "parameters": parameters},

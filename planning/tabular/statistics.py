@@ -196,6 +196,8 @@ def _build_query(
     colluders = max(default_colluders(len(sites)), stated if isinstance(stated, int) else 0)
     query = Query(
         name="statistics",
+        purpose=plan.purpose,
+        approval_reference=plan.approval_reference,
         questions=profiles,
         sites=tuple(sorted(sites)),
         min_sites=len(sites),

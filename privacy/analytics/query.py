@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal, Self, get_args
 from pydantic import BeforeValidator, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from ...core.configuration import Settings
+from ...plan import ApprovalReference, Purpose
 from ..mechanisms.discrete import MAX_DEVIATION
 from ..secagg.parameters.colluders import MIN_HONEST
 
@@ -313,6 +314,8 @@ class Query(Settings):
             release that costs as much as all of them and this query, or 0 if one is exact. A site refuses the query
             unless its dataset's budget covers that release. Only the query is charged.
         sites: The names of the sites to ask; all sites on the roster by default.
+        purpose: What the study is for. It is shown to the sites.
+        approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
     """
 
     name: str = Field(min_length=1, max_length=100)
@@ -326,6 +329,9 @@ class Query(Settings):
     noise: Noise | None = None
     reserve: Annotated[float, Field(ge=0, le=1e6)] | None = None
     sites: tuple[str, ...] | None = None
+    # Sites of earlier releases reject these two keys, so they travel only with the submitter's signature.
+    purpose: Purpose = Field(default="", exclude=True)
+    approval_reference: ApprovalReference = Field(default="", exclude=True)
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:

@@ -102,6 +102,24 @@ def key_sha256(key_pem: bytes) -> str:
     return hashlib.sha256(_to_der(_load_key(key_pem).public_key())).hexdigest()
 
 
+def sign_message(key_pem: bytes, message: bytes) -> tuple[bytes, bytes]:
+    """Return the public key (DER) and its signature of a message, which must start with a label for its purpose."""
+    key = _load_key(key_pem)
+    return _to_der(key.public_key()), key.sign(message, ec.ECDSA(hashes.SHA256()))
+
+
+def is_signature(public_der: bytes, signature: bytes, message: bytes) -> bool:
+    """Return whether a result of ``sign_message`` is valid."""
+    try:
+        public = serialization.load_der_public_key(public_der)
+        if not isinstance(public, ec.EllipticCurvePublicKey):
+            return False
+        public.verify(signature, message, ec.ECDSA(hashes.SHA256()))
+    except (ValueError, UnsupportedAlgorithm, InvalidSignature):
+        return False
+    return True
+
+
 def certificate_key_sha256(cert_pem: bytes) -> str:
     """Return the hex SHA-256 of a certificate's public key (DER), or "" if it is not an elliptic-curve key."""
     public = _load_certificate(cert_pem).public_key()

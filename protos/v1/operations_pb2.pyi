@@ -15,16 +15,18 @@ class SubmitMessage(_message.Message):
     def __init__(self, header: _Optional[_Union[SubmitHeader, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.Chunk, _Mapping]] = ...) -> None: ...
 
 class SubmitHeader(_message.Message):
-    __slots__ = ("plan_json", "model_bytes", "model_sha256", "stated_keys")
+    __slots__ = ("plan_json", "model_bytes", "model_sha256", "stated_keys", "signature")
     PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
     MODEL_BYTES_FIELD_NUMBER: _ClassVar[int]
     MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
     STATED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     plan_json: str
     model_bytes: int
     model_sha256: str
     stated_keys: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ...) -> None: ...
+    signature: bytes
+    def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class DescribeTaskRequest(_message.Message):
     __slots__ = ("task", "split_worker")
@@ -69,7 +71,7 @@ class RunRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ...) -> None: ...
 
 class Run(_message.Message):
-    __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports", "site_statuses", "lineage_json", "submitter", "best_value")
+    __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports", "site_statuses", "lineage_json", "submitter", "best_value", "statement_sha256")
     class PrivacyReportsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -102,6 +104,7 @@ class Run(_message.Message):
     LINEAGE_JSON_FIELD_NUMBER: _ClassVar[int]
     SUBMITTER_FIELD_NUMBER: _ClassVar[int]
     BEST_VALUE_FIELD_NUMBER: _ClassVar[int]
+    STATEMENT_SHA256_FIELD_NUMBER: _ClassVar[int]
     id: str
     name: str
     state: str
@@ -120,7 +123,8 @@ class Run(_message.Message):
     lineage_json: str
     submitter: str
     best_value: float
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., round: _Optional[int] = ..., initial_sha256: _Optional[str] = ..., last_sha256: _Optional[str] = ..., best_sha256: _Optional[str] = ..., rounds: _Optional[_Iterable[_Union[Round, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., calibrated_rounds: _Optional[int] = ..., privacy_reports: _Optional[_Mapping[str, _common_pb2.PrivacyReport]] = ..., site_statuses: _Optional[_Mapping[str, str]] = ..., lineage_json: _Optional[str] = ..., submitter: _Optional[str] = ..., best_value: _Optional[float] = ...) -> None: ...
+    statement_sha256: str
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., round: _Optional[int] = ..., initial_sha256: _Optional[str] = ..., last_sha256: _Optional[str] = ..., best_sha256: _Optional[str] = ..., rounds: _Optional[_Iterable[_Union[Round, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., calibrated_rounds: _Optional[int] = ..., privacy_reports: _Optional[_Mapping[str, _common_pb2.PrivacyReport]] = ..., site_statuses: _Optional[_Mapping[str, str]] = ..., lineage_json: _Optional[str] = ..., submitter: _Optional[str] = ..., best_value: _Optional[float] = ..., statement_sha256: _Optional[str] = ...) -> None: ...
 
 class Notice(_message.Message):
     __slots__ = ("code", "text", "level", "round", "num_rounds")
@@ -463,19 +467,21 @@ class ChangeRunRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ..., action: _Optional[str] = ...) -> None: ...
 
 class ExtendRunRequest(_message.Message):
-    __slots__ = ("run", "rounds", "target", "exceed_epsilon")
+    __slots__ = ("run", "rounds", "target", "exceed_epsilon", "signature")
     RUN_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
     EXCEED_EPSILON_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     run: str
     rounds: int
     target: float
     exceed_epsilon: bool
-    def __init__(self, run: _Optional[str] = ..., rounds: _Optional[int] = ..., target: _Optional[float] = ..., exceed_epsilon: bool = ...) -> None: ...
+    signature: bytes
+    def __init__(self, run: _Optional[str] = ..., rounds: _Optional[int] = ..., target: _Optional[float] = ..., exceed_epsilon: bool = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class AmendRunRequest(_message.Message):
-    __slots__ = ("run", "add_sites", "remove_sites", "quorum", "limits")
+    __slots__ = ("run", "add_sites", "remove_sites", "quorum", "limits", "signature")
     class LimitsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -488,12 +494,14 @@ class AmendRunRequest(_message.Message):
     REMOVE_SITES_FIELD_NUMBER: _ClassVar[int]
     QUORUM_FIELD_NUMBER: _ClassVar[int]
     LIMITS_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     run: str
     add_sites: _containers.RepeatedScalarFieldContainer[str]
     remove_sites: _containers.RepeatedScalarFieldContainer[str]
     quorum: int
     limits: _containers.ScalarMap[str, float]
-    def __init__(self, run: _Optional[str] = ..., add_sites: _Optional[_Iterable[str]] = ..., remove_sites: _Optional[_Iterable[str]] = ..., quorum: _Optional[int] = ..., limits: _Optional[_Mapping[str, float]] = ...) -> None: ...
+    signature: bytes
+    def __init__(self, run: _Optional[str] = ..., add_sites: _Optional[_Iterable[str]] = ..., remove_sites: _Optional[_Iterable[str]] = ..., quorum: _Optional[int] = ..., limits: _Optional[_Mapping[str, float]] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class AmendRunReply(_message.Message):
     __slots__ = ("run", "notice")
@@ -522,10 +530,12 @@ class FetchModelRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ..., which: _Optional[str] = ...) -> None: ...
 
 class SubmitQueryRequest(_message.Message):
-    __slots__ = ("query_json",)
+    __slots__ = ("query_json", "signature")
     QUERY_JSON_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     query_json: str
-    def __init__(self, query_json: _Optional[str] = ...) -> None: ...
+    signature: bytes
+    def __init__(self, query_json: _Optional[str] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class QueryRequest(_message.Message):
     __slots__ = ("query", "wait_seconds", "with_unmatched")
@@ -614,7 +624,7 @@ class ListSitesReply(_message.Message):
     def __init__(self, sites: _Optional[_Iterable[_Union[Site, _Mapping]]] = ...) -> None: ...
 
 class Site(_message.Message):
-    __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device", "operator_role")
+    __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device", "operator_role", "without_data")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -633,6 +643,7 @@ class Site(_message.Message):
     RENEWAL_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     OPERATOR_ROLE_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_DATA_FIELD_NUMBER: _ClassVar[int]
     name: str
     role: str
     state: str
@@ -651,23 +662,28 @@ class Site(_message.Message):
     renewal: str
     device: str
     operator_role: str
-    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., key_sha256: _Optional[str] = ..., origin: _Optional[str] = ..., last_seen_unix_seconds: _Optional[float] = ..., certificate_expires_unix_seconds: _Optional[float] = ..., connected: bool = ..., tasks: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., clock_skew_seconds: _Optional[float] = ..., working_on: _Optional[str] = ..., rejection_rate: _Optional[float] = ..., rounds_judged: _Optional[int] = ..., signing_key: _Optional[bytes] = ..., renewal: _Optional[str] = ..., device: _Optional[str] = ..., operator_role: _Optional[str] = ...) -> None: ...
+    without_data: bool
+    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., key_sha256: _Optional[str] = ..., origin: _Optional[str] = ..., last_seen_unix_seconds: _Optional[float] = ..., certificate_expires_unix_seconds: _Optional[float] = ..., connected: bool = ..., tasks: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., clock_skew_seconds: _Optional[float] = ..., working_on: _Optional[str] = ..., rejection_rate: _Optional[float] = ..., rounds_judged: _Optional[int] = ..., signing_key: _Optional[bytes] = ..., renewal: _Optional[str] = ..., device: _Optional[str] = ..., operator_role: _Optional[str] = ..., without_data: bool = ...) -> None: ...
 
 class ShowRosterRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class Roster(_message.Message):
-    __slots__ = ("version", "signed", "committee", "server_signing_key")
+    __slots__ = ("version", "signed", "committee", "server_signing_key", "submitters", "accepts_submitters")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SIGNED_FIELD_NUMBER: _ClassVar[int]
     COMMITTEE_FIELD_NUMBER: _ClassVar[int]
     SERVER_SIGNING_KEY_FIELD_NUMBER: _ClassVar[int]
+    SUBMITTERS_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_SUBMITTERS_FIELD_NUMBER: _ClassVar[int]
     version: int
     signed: bytes
     committee: bytes
     server_signing_key: bytes
-    def __init__(self, version: _Optional[int] = ..., signed: _Optional[bytes] = ..., committee: _Optional[bytes] = ..., server_signing_key: _Optional[bytes] = ...) -> None: ...
+    submitters: bytes
+    accepts_submitters: bool
+    def __init__(self, version: _Optional[int] = ..., signed: _Optional[bytes] = ..., committee: _Optional[bytes] = ..., server_signing_key: _Optional[bytes] = ..., submitters: _Optional[bytes] = ..., accepts_submitters: bool = ...) -> None: ...
 
 class ChangeSiteRequest(_message.Message):
     __slots__ = ("name", "action", "role", "operator_role")

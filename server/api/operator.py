@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import math
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
@@ -36,13 +37,14 @@ from ...plan import Plan
 from ...privacy.analytics.answer import Answers
 from ...privacy.analytics.query import Query
 from ...privacy.pki.certificates import new_request, renew_at
+from ...privacy.submitters.statements import AmendRequest, ExtendRequest
 from ...protos.invitation import Invitation
 from ...protos.locator import ServerLocator
 from ...protos.status import from_rpc_error
 from ...protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
 from .credentials import OperatorHome
 from .initial_model import CONNECT_SECONDS, prepare_initial_model
-from .submission_upload import ChannelStub, upload_submission
+from .submission_upload import ChannelStub, find_signer, upload_submission
 
 log = logging.getLogger(__name__)
 
@@ -71,7 +73,7 @@ async def operations(home: OperatorHome) -> AsyncIterator[operations_pb2_grpc.Op
     try:
         async with _track_servers(home, locator, channel):
             await _renew_if_due(home, channel)
-            yield ChannelStub(channel)
+            yield ChannelStub(channel, home)
     except grpc.aio.AioRpcError as error:
         raise from_rpc_error(error) from None
     finally:
@@ -151,6 +153,7 @@ async def submit(
     skip: Collection[str] = (),
     wait_seconds: float = CONNECT_SECONDS,
     warn: Callable[[str], None] = log.warning,
+    tabular_json: str = "",
 ) -> operations_pb2.Run:
     """Upload a plan and its initial model, and return the new run.
 
@@ -162,6 +165,7 @@ async def submit(
         skip: Patterns of tensor names to leave out of a checkpoint, such as ``["classifier.*"]``.
         wait_seconds: Longest wait for the sites to connect, if ``model`` is a checkpoint.
         warn: Receives a line about each group of tensors that is new or unused. By default it is logged.
+        tabular_json: The tabular plan from which ``plan`` was derived, if any.
 
     Raises:
         ConfigError: The model is invalid, or too few sites describe the task.
@@ -172,7 +176,7 @@ async def submit(
         path = await prepare_initial_model(
             stub, plan, model, Path(scratch), skip=patterns, wait_seconds=wait_seconds, warn=warn
         )
-        return await upload_submission(stub, plan, path)
+        return await upload_submission(stub, plan, path, tabular_json=tabular_json)
 
 
 async def show(stub: operations_pb2_grpc.OperationsStub, run: str) -> operations_pb2.Run:
@@ -216,6 +220,9 @@ async def extend(
     if not 0 < rounds < 1 << 32:
         raise ConfigError(f"cannot add {rounds} rounds to a run")
     request = operations_pb2.ExtendRunRequest(run=run, rounds=rounds, target=target, exceed_epsilon=exceed_epsilon)
+    if (signer := find_signer(stub)) and (target is None or math.isfinite(target)):  # the server explains the rest
+        change = ExtendRequest(rounds=rounds, target=target, exceed_epsilon=exceed_epsilon)
+        request.signature = await signer.sign_change(run, change)
     extended: operations_pb2.Run = await stub.ExtendRun(request)
     return extended
 
@@ -250,6 +257,10 @@ async def amend(
     request = operations_pb2.AmendRunRequest(
         run=run, add_sites=added, remove_sites=removed, quorum=quorum, limits=limits
     )
+    if signer := find_signer(stub):
+        finite = {key: value if math.isfinite(value) else None for key, value in request.limits.items()}
+        change = AmendRequest(add_sites=tuple(added), remove_sites=tuple(removed), quorum=quorum, limits=finite)
+        request.signature = await signer.sign_change(run, change)
     try:
         reply: operations_pb2.AmendRunReply = await stub.AmendRun(request)
     except grpc.aio.AioRpcError as error:
@@ -289,13 +300,17 @@ async def show_query(
     return result
 
 
-async def run_query(stub: operations_pb2_grpc.OperationsStub, query: Query) -> operations_pb2.Query:
+async def run_query(
+    stub: operations_pb2_grpc.OperationsStub, query: Query, *, tabular_json: str = ""
+) -> operations_pb2.Query:
     """Submit a query and wait until it is answered or has failed.
 
     Raises:
         ConnectionFailed: The server stopped. It resumes the query after a restart.
     """
     request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json())
+    if signer := find_signer(stub):
+        request.signature = signer.sign_query(query, tabular_json)
     result: operations_pb2.Query = await stub.SubmitQuery(request)
     try:
         while result.state not in ("answered", "failed"):

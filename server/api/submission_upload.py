@@ -20,6 +20,8 @@ from ...protos.link import find_estimate
 from ...protos.status import from_rpc_error
 from ...protos.striping import open_upload
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
+from .credentials import OperatorHome
+from .signing import Signer
 
 SUBMIT_RUN = "/foedus.v1.Operations/SubmitRun"
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
@@ -28,23 +30,32 @@ MIN_STRIPED_BYTES = 16 << 20  # a smaller model is sent before further connectio
 
 
 class ChannelStub(operations_pb2_grpc.OperationsStub):
-    """A stub that keeps its channel, so that a large submission can be striped."""
+    """A stub that keeps its channel, so that a large submission can be striped, and that signs as ``home``."""
 
-    def __init__(self, channel: grpc.aio.Channel) -> None:
+    def __init__(self, channel: grpc.aio.Channel, home: OperatorHome) -> None:
         super().__init__(channel)  # type: ignore[no-untyped-call]  # generated code
-        self.channel = channel
+        self.channel, self.home = channel, home
         self.SubmitRun = channel.stream_unary(SUBMIT_RUN, serialise_upload, operations_pb2.Run.FromString)
 
 
-async def upload_submission(stub: operations_pb2_grpc.OperationsStub, plan: Plan, model: Path) -> operations_pb2.Run:
+def find_signer(stub: operations_pb2_grpc.OperationsStub) -> Signer | None:
+    """Return the signer of a connection. A stub that a program made by itself has none, and sends unsigned requests."""
+    return Signer(stub.home, stub) if isinstance(stub, ChannelStub) else None
+
+
+async def upload_submission(
+    stub: operations_pb2_grpc.OperationsStub, plan: Plan, model: Path, *, tabular_json: str = ""
+) -> operations_pb2.Run:
     """Submit a plan with the model file ``model``, and return the new run."""
     size = await asyncio.to_thread(lambda: ModelFile.open(model).path.stat().st_size)
     sha256 = await asyncio.to_thread(sha256_file, model)
     stated = sorted(list_stated_keys(plan))
     plan = plan.model_copy(update={"secure": plan.resolve_secure_defaults()})  # a copied plan was not validated
+    plan_json, signer = plan.model_dump_json(exclude={"model"}), find_signer(stub)
+    signature = await signer.sign_run(plan_json, stated, tabular_json) if signer else b""
     header = operations_pb2.SubmitMessage(
         header=operations_pb2.SubmitHeader(
-            plan_json=plan.model_dump_json(exclude={"model"}), model_bytes=size, model_sha256=sha256, stated_keys=stated
+            plan_json=plan_json, model_bytes=size, model_sha256=sha256, stated_keys=stated, signature=signature
         )
     )
     try:

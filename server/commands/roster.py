@@ -34,7 +34,7 @@ def roster() -> None:
     """Manage the signed list of site keys (operators).
 
     Only sites on the roster can take part in secure aggregation and gossip. The roster also names the committee, which
-    computes robust rules on secret-shared updates.
+    computes robust rules on secret-shared updates, and the submitters, whose signatures on studies the sites verify.
 
     \b
     foedus roster key --file roster.key
@@ -85,6 +85,13 @@ def key(file: Path | None, on_server_anyway: bool, operator: Path, as_json: bool
 @click.option("--substitute", "substitutes", multiple=True, metavar="NAME", help="Name a substitute (at most two).")
 @click.option("--no-committee", is_flag=True, help="Sign no committee, now and at later signings.")
 @click.option("--reset-committee", is_flag=True, help="Discard the previous choice of candidates and propose anew.")
+@click.option(
+    "--submitter",
+    "submitters",
+    multiple=True,
+    metavar="NAME",
+    help="Also list this operator as a submitter, although the server made the key and could sign with it.",
+)
 @operator_option
 @json_option
 def sign(
@@ -95,6 +102,7 @@ def sign(
     substitutes: tuple[str, ...],
     no_committee: bool,
     reset_committee: bool,
+    submitters: tuple[str, ...],
     operator: Path,
     as_json: bool,
 ) -> None:
@@ -104,6 +112,9 @@ def sign(
 
     The command also proposes four committee members and up to two substitutes, and keeps them at later signings. Any
     two of them who collude can read every update of a run with protection "committee".
+
+    It also lists the administrators and researchers who joined by invitation as submitters. Compare each new key with
+    the one that 'foedus roster show' prints for that operator.
     """
     from ...privacy.committee.proposal import Request
     from ..api.credentials import OperatorHome
@@ -116,6 +127,10 @@ def sign(
     public = secret.public_key().public_bytes_raw()
     pending = ask_server(operator, lambda stub: draft(stub, OperatorHome(operator), public))
     pending = add_committee(pending, secret, request, read_copy(key_file))
+    if pending.submitters is not None:
+        pending = replace(pending, submitters=pending.submitters.include(submitters))
+    elif submitters:
+        raise ConfigError("the server does not support signed studies", hint="upgrade foedus on the server")
     skipped = range(pending.version, at_least)
     if len(skipped) > MAX_SKIPPED_VERSIONS:
         raise ConfigError(
@@ -129,6 +144,7 @@ def sign(
         "sites": [{"name": s.name, "key_id": s.key_id, "change": s.change} for s in pending.listed],
         "without_key": list(pending.without_key),
         "committee": describe_proposed(pending),
+        "submitters": pending.submitters.describe() if pending.submitters else [],
     }
     if is_current:
         if pending.committee and pending.committee.reason:
@@ -137,9 +153,14 @@ def sign(
         text = f"roster {version} is up to date: there is nothing to sign"
         emit({**data, "version": version, "signed": False}, text, as_json=as_json)
         return
-    echo(f"{_format_draft(pending)}\n\n{format_proposed(pending)}", err=True)
+    parts = (
+        _format_draft(pending),
+        format_proposed(pending),
+        pending.submitters.format() if pending.submitters else "",
+    )
+    echo("\n\n".join(filter(None, parts)), err=True)
     if not yes:
-        click.confirm(f"Have you confirmed every new key with its site? Sign roster {version}?", abort=True, err=True)
+        click.confirm(f"Have you confirmed every new key with its owner? Sign roster {version}?", abort=True, err=True)
 
     async def publish_all(stub: Any) -> None:
         for number in (*skipped, version):  # the server accepts only consecutive versions
@@ -157,14 +178,16 @@ def sign(
 @operator_option
 @json_option
 def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
-    """Show the current roster and committee, and verify their signatures."""
-    from ...privacy.pki.certificates import read_identity
+    """Show the current roster, committee and submitters, and verify their signatures."""
+    from ...privacy.pki.certificates import key_sha256, read_identity
     from ...privacy.secagg.crypto.signing import site_id
     from ...protos.v1 import operations_pb2
     from ..api.credentials import OperatorHome
     from .roster_committee import describe_published, format_published
     from .roster_signing import fetch_published, is_signed_by, parse_claims, public_roster_key
+    from .roster_submitters import format_submitters
 
+    echo(f"your key as a submitter: {key_sha256(OperatorHome(operator).read_key())}", err=True)
     published = ask_server(operator, fetch_published)
     current = published.roster
     if current is None:
@@ -177,6 +200,8 @@ def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
     signed = is_signed_by(current, own, federation) if own else None
     candidates = describe_published(published, claims)
     committee_signed = published.signed_committee(own) is not None if own and published.committee else None
+    submitters = published.submitters.keys if published.submitters else {}
+    submitters_signed = published.signed_submitters(own, federation) is not None if own and submitters else None
     rows = [(*members.get(public, ("?", "unknown")), site_id(public).hex()) for public in current.public_keys]
     signature = {
         True: "signed by your key",
@@ -191,10 +216,13 @@ def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
         "sites": [{"name": name, "state": state, "key_id": id} for name, state, id in rows],
         "committee": candidates,
         "committee_signed_by_you": committee_signed,
+        "submitters": [{"name": name, "key_sha256": key} for name, key in submitters.items()],
+        "submitters_signed_by_you": submitters_signed,
     }
     head = f"roster {current.version} of {current.federation}, {signature[signed]}"
     committee = format_published(candidates, signature[committee_signed])
-    emit(data, f"{head}\n{table(('SITE', 'STATE', 'KEY'), rows)}\n\n{committee}", as_json=as_json)
+    listed = format_submitters(submitters, signature[submitters_signed])
+    emit(data, f"{head}\n{table(('SITE', 'STATE', 'KEY'), rows)}\n\n{committee}\n\n{listed}", as_json=as_json)
 
 
 def _default_key_path(operator: Path) -> Path:

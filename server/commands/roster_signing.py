@@ -24,10 +24,12 @@ from ...privacy.pki.signing_keys import new_signing_key_pem, read_signing_key
 from ...privacy.secagg.crypto.keys import KEY_BYTES
 from ...privacy.secagg.crypto.roster import Roster, create_roster
 from ...privacy.secagg.crypto.signing import site_id
+from ...privacy.submitters.roster import SubmitterRoster, create_submitter_roster
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
 from ..api.credentials import OperatorHome
 from ..config import ServerHome
 from ..storage.members import MemberState
+from .roster_submitters import SubmitterDraft, draft_submitters
 
 Change = Literal["", "new", "gone"]
 MAX_VERSION: Final = 1 << 62  # highest roster version
@@ -45,11 +47,19 @@ class ReportedSite:
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """The server's roster and committee, both unverified, and its own key, which is empty if it predates committees."""
+    """The server's lists, all unverified, and its own key, which is empty if it predates committees."""
 
     roster: Roster | None = None
     committee: CommitteeRoster | None = None
     server_key: bytes = b""
+    submitters: SubmitterRoster | None = None
+    accepts_submitters: bool = False
+
+    def signed_submitters(self, operator_key: bytes, federation: str) -> SubmitterRoster | None:
+        """Return the submitters if ``operator_key`` signed them for this roster."""
+        if self.roster is None or self.submitters is None or self.submitters.version != self.roster.version:
+            return None
+        return self.submitters if self.submitters.is_signed_by(operator_key, federation) else None
 
     def signed_committee(self, operator_key: bytes) -> CommitteeRoster | None:
         """Return the committee if ``operator_key`` signed it for this roster."""
@@ -88,6 +98,7 @@ class Draft:
         server_key: The server's own signing key, or empty bytes if it predates committees.
         current_committee: The committee that this operator's key signed with the current roster.
         committee: The committee to sign, set by ``add_committee``.
+        submitters: The submitters to sign, or None if the server predates them.
     """
 
     federation: str
@@ -99,6 +110,7 @@ class Draft:
     server_key: bytes = b""
     current_committee: CommitteeRoster | None = None
     committee: Proposal | None = None
+    submitters: SubmitterDraft | None = None
 
     @property
     def public_keys(self) -> tuple[bytes, ...]:
@@ -109,6 +121,8 @@ class Draft:
     def changes(self) -> bool:
         """True if there is anything to sign."""
         if not self.in_force or any(listed.change for listed in self.listed):
+            return True
+        if self.submitters is not None and self.submitters.before != self.submitters.after:
             return True
         before, after = self.current_committee or Proposal(), self.committee
         return after is not None and (before.candidates, before.selection) != (after.candidates, after.selection)
@@ -121,7 +135,11 @@ async def draft(stub: operations_pb2_grpc.OperationsStub, home: OperatorHome, op
     reply = await stub.ListSites(operations_pb2.ListSitesRequest())
     drawn = compare(federation, operator_key, reply.sites, published.roster)
     committee = published.signed_committee(operator_key) if drawn.in_force else None
-    return replace(drawn, server_key=published.server_key, current_committee=committee)
+    current = published.signed_submitters(operator_key, federation)
+    submitters = (
+        draft_submitters(reply.sites, current.keys if current else {}) if published.accepts_submitters else None
+    )
+    return replace(drawn, server_key=published.server_key, current_committee=committee, submitters=submitters)
 
 
 def add_committee(
@@ -166,15 +184,17 @@ async def show(stub: operations_pb2_grpc.OperationsStub) -> Roster | None:
 
 
 async def fetch_published(stub: operations_pb2_grpc.OperationsStub) -> Published:
-    """Fetch the current roster and committee without verifying them. Raise ProtocolError if either is malformed."""
+    """Fetch the current roster, committee and submitters without verifying them, or raise ProtocolError."""
     reply = await stub.ShowRoster(operations_pb2.ShowRosterRequest())
     if len(reply.server_signing_key) not in (0, KEY_BYTES):
         raise ProtocolError(f"the server's own key has {len(reply.server_signing_key)} bytes, expected {KEY_BYTES}")
     committee = CommitteeRoster.from_bytes(reply.committee) if reply.committee else None
+    submitters = SubmitterRoster.from_bytes(reply.submitters) if reply.submitters else None
     try:
-        return Published(Roster.from_bytes(reply.signed) if reply.signed else None, committee, reply.server_signing_key)
+        roster = Roster.from_bytes(reply.signed) if reply.signed else None
     except SecureSumFailed as error:
         raise ProtocolError(f"the server returned an invalid roster: {error}") from None
+    return Published(roster, committee, reply.server_signing_key, submitters, reply.accepts_submitters)
 
 
 def sign_draft(drawn: Draft, key: Ed25519PrivateKey) -> tuple[Roster, CommitteeRoster | None]:
@@ -196,6 +216,9 @@ async def publish(stub: operations_pb2_grpc.OperationsStub, drawn: Draft, key: E
     request = operations_pb2.Roster(
         version=roster.version, signed=roster.to_bytes(), committee=committee.to_bytes() if committee else b""
     )
+    if drawn.submitters is not None:
+        submitters = create_submitter_roster(key, drawn.federation, drawn.version, drawn.submitters.after)
+        request.submitters = submitters.to_bytes()
     reply = await stub.PublishRoster(request)
     if (reply.signed, reply.committee) != (request.signed, request.committee):
         raise ProtocolError(f"the server returned a roster that differs from the signed version {roster.version}")

@@ -22,10 +22,11 @@ from ..storage.members import MemberState
 from ..storage.records import RoundState, Run, RunState, Verdict
 from ..storage.retries import list_past_uploaders
 from ..storage.run_sites import SiteStatus
+from .signatures import read_signature, record_signature
 
 
 async def amend_run(
-    fed: Federation, runs: RunManager, run: Run, amendment: Amendment, operator: str
+    fed: Federation, runs: RunManager, run: Run, amendment: Amendment, operator: str, signature: bytes = b""
 ) -> tuple[Run, Notice]:
     """Amend a run, and return it with a notice of every change. A paused or failed run keeps its state.
 
@@ -48,6 +49,7 @@ async def amend_run(
     if run.plan != checked.plan:
         raise RunStateError(f"another request has changed run {run.id}", hint="repeat the amendment")
     _require_model_stays(fed, run, amendment)
+    signed = read_signature(fed, signature, "amend", run)
     effect = find_effect(fed, run, amended.plan, amendment.remove_sites)
     working = [(work, site) for work, site in effect.cancelled if _is_working(fed, work, site)]
     last, notice = fed.rounds.last(run.id), _describe_amendment(fed, run, amendment, amended, effect, operator)
@@ -63,6 +65,7 @@ async def amend_run(
         notice=notice,
     )
     run = save_amendment(fed.runs, run.id, record)
+    record_signature(fed, run, signed)
     runs.restart(run.id)
     for work, site in working:
         fed.sessions.send(site, Release(work, Outcome.CANCELLED, REMOVED_REASON))

@@ -29,6 +29,7 @@ from ..run_files import fetch_models
 from ..storage.blobs import BlobPins
 from ..storage.noise import load_accounts
 from ..storage.records import Notice, Round, RoundState, Run, RunState, Verdict
+from .signatures import read_signature, record_signature
 
 CONSENT_HINT = "pass --exceed-epsilon to keep the noise level and accept a larger ε"
 _ENDED = "the run finished before this work was used"
@@ -64,7 +65,7 @@ class RunHistory:
     num_evaluations: int
 
 
-async def extend_run(fed: Federation, run: Run, extension: Extension) -> Run:
+async def extend_run(fed: Federation, run: Run, extension: Extension, signature: bytes = b"") -> Run:
     """Store a finished run as running with more rounds, and return it. The caller starts it.
 
     Raises:
@@ -89,8 +90,10 @@ async def extend_run(fed: Federation, run: Run, extension: Extension) -> Run:
             hint=f"check it with 'foedus run show {run.id}'",
         )
     require_watermarks(fed, run)
+    signed = read_signature(fed, signature, "extend", run)
     _discard_unused_work(fed, run, last)
     extended = fed.runs.extend(run, extended, notice)
+    record_signature(fed, extended, signed)
     fed.feed.publish("run_extended", run=run.id, detail=notice.text)
     if run.plan.gossip is None:  # another run may have started from this run's last model
         warn_of_repeated_start(fed, replace(extended, initial_sha256=last.latest[0]))

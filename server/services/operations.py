@@ -35,6 +35,7 @@ from .extension import Extension, extend_run
 from .history import HistoryMethods
 from .resumption import require_noise_seeds
 from .schemas import collect_schemas
+from .signatures import read_signature
 from .submission import receive_submission
 from .transfer import read_chunks, read_source
 
@@ -94,6 +95,8 @@ class OperationsService(HistoryMethods):
         digests = run.initial_sha256, run.last_sha256, run.best_sha256
         whole = await map_to_whole_digests(self._fed, run.id, digests)
         run.initial_sha256, run.last_sha256, run.best_sha256 = (whole.get(sha256, sha256) for sha256 in digests)
+        if chain := self._fed.signatures.chain(run.id):
+            run.statement_sha256 = chain[-1].digest
         run.lineage_json = load_lineage(self._fed.runs.store, run.id)
         run.MergeFrom(operations_pb2.Run(privacy_reports=load_reports(self._fed.runs.store, run.id)))
         return run
@@ -167,7 +170,7 @@ class OperationsService(HistoryMethods):
             raise Draining("the server is draining (shutting down) and cannot extend runs")
         target = request.target if request.HasField("target") else None
         extension = Extension(request.rounds, target, request.exceed_epsilon)
-        run = await extend_run(self._fed, self._fed.runs.find_listed(request.run), extension)
+        run = await extend_run(self._fed, self._fed.runs.find_listed(request.run), extension, request.signature)
         if not self.draining:  # otherwise it starts after the restart
             self._runs.start(run)
         return views.run_to_pb(self._fed, run)
@@ -183,7 +186,7 @@ class OperationsService(HistoryMethods):
             limits=dict(request.limits),
         )
         run = self._fed.runs.find_listed(request.run)
-        run, notice = await amend_run(self._fed, self._runs, run, amendment, caller.get().name)
+        run, notice = await amend_run(self._fed, self._runs, run, amendment, caller.get().name, request.signature)
         return operations_pb2.AmendRunReply(run=views.run_to_pb(self._fed, run), notice=views.notice_to_pb(notice))
 
     async def DeleteRun(self, request: operations_pb2.RunRequest, context: Context) -> operations_pb2.DeleteRunReply:
@@ -230,7 +233,8 @@ class OperationsService(HistoryMethods):
                 "the server is draining (shutting down) and accepts no new queries",
                 hint="submit again after the restart",
             )
-        return views.query_summary_to_pb(self._queries.submit(request.query_json, caller.get().name))
+        signed = read_signature(self._fed, request.signature, "query")
+        return views.query_summary_to_pb(self._queries.submit(request.query_json, caller.get().name, signed))
 
     async def ShowQuery(
         self, request: operations_pb2.QueryRequest, context: Context
@@ -284,7 +288,10 @@ class OperationsService(HistoryMethods):
     ) -> operations_pb2.ListSitesReply:
         """List all members of the federation."""
         members = self._fed.registry.members()
-        return operations_pb2.ListSitesReply(sites=[views.member_to_pb(self._fed, member) for member in members])
+        sites, hosts = [views.member_to_pb(self._fed, member) for member in members], self._fed.registry.hosts()
+        for site in sites:
+            site.without_data = site.role == "site" and site.name in hosts
+        return operations_pb2.ListSitesReply(sites=sites)
 
     async def ChangeSite(self, request: operations_pb2.ChangeSiteRequest, context: Context) -> operations_pb2.Site:
         """Approve, suspend or revoke a member, or set an operator's role. A barred site's session is closed."""
@@ -316,11 +323,14 @@ class OperationsService(HistoryMethods):
         """Return the latest roster and its committee. The version is 0 if there is no roster."""
         roster = self._fed.rosters.latest()
         committee = self._fed.rosters.committee(roster.version) if roster else None
-        return views.roster_to_pb(roster, committee, self._fed.identity.signing_key)
+        reply = views.roster_to_pb(roster, committee, self._fed.identity.signing_key)
+        submitters = self._fed.rosters.latest_submitters()
+        reply.submitters, reply.accepts_submitters = submitters.to_bytes() if submitters else b"", True
+        return reply
 
     async def PublishRoster(self, request: operations_pb2.Roster, context: Context) -> operations_pb2.Roster:
         """Publish a roster and its committee. The version is read from the signed bytes."""
-        roster = self._fed.rosters.publish(request.signed, request.committee)
+        roster = self._fed.rosters.publish(request.signed, request.committee, request.submitters)
         self._fed.feed.publish("roster_published", detail=f"version {roster.version}")
         self._fed.sessions.send_peers(PublishedRoster(roster.to_bytes()))
         committee = self._fed.rosters.committee(roster.version) if request.committee else None

@@ -32,6 +32,7 @@ from ..rounds.membership import require_named_sites
 from ..storage.bases import require_no_model_as_tensor, scratch_files, split_model
 from ..storage.blobs import WrittenFile
 from ..storage.records import Run
+from .signatures import claim_id, read_signature, record_signature
 
 MAX_PLAN_BYTES = 256 << 10
 
@@ -55,6 +56,7 @@ async def receive_submission(
     if len(header.plan_json) > MAX_PLAN_BYTES:
         raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are allowed")
     submitted = validate_json(Plan, header.plan_json, "the plan")
+    signed = read_signature(fed, header.signature, "run")
     require_named_sites(fed, submitted.cohort)
     num_sites = sum(map(submitted.cohort.admits, fed.registry.active_sites() - fed.registry.hosts()))
     stated = frozenset(header.stated_keys)
@@ -75,7 +77,10 @@ async def receive_submission(
         with fed.blobs.pin() as pins:
             stored = lineage.to_json() if lineage.runs else ""
             base = await split.add(pins)
-            run = fed.runs.create(plan, split.model.sha256, base_blobs=base, lineage=stored, submitter=submitter)
+            run = fed.runs.create(
+                plan, split.model.sha256, claim_id(fed, signed), base, lineage=stored, submitter=submitter
+            )
+            record_signature(fed, run, signed)
     sessions = filter(None, map(fed.sessions.get, fed.available_to(run)))
     lacking = check_site_features(plan, {session.site: session.hello for session in sessions})
     for notice in (*spec.recorded_notices, *lacking, *check_lineage(plan, lineage)):

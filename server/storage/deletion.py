@@ -32,6 +32,7 @@ _STATEMENTS = (
     "DELETE FROM timelines WHERE run = ?1",
     "DELETE FROM traffic WHERE run = ?1",
     "DELETE FROM notices WHERE run = ?1",
+    "DELETE FROM signatures WHERE study = ?1",
     "DELETE FROM run_sites WHERE run = ?1",
     "DELETE FROM maximised_runs WHERE run = ?1",
     "DELETE FROM privacy_reports WHERE run = ?1",

@@ -8,6 +8,8 @@ from enum import StrEnum
 from ...privacy.pki.identity import Role
 from .database import Row
 
+LOCAL_ORIGIN = "this machine"  # origin of a member whose key was made on the server
+
 
 class MemberState(StrEnum):
     """Enrolment state of a member."""

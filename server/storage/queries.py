@@ -73,9 +73,9 @@ class QueryRecords:
     store: Store
     clock: Clock
 
-    def create(self, query: Query, *, submitter: str = "") -> StoredQuery:
-        """Store a new query in the queued state."""
-        id = secrets.token_hex(6)
+    def create(self, query: Query, id: str = "", *, submitter: str = "") -> StoredQuery:
+        """Store a new query in the queued state, with a random id unless one is given."""
+        id = id or secrets.token_hex(6)
         with self.store.transaction("creating a query") as db:
             db.execute(
                 "INSERT INTO queries VALUES (?, ?, 'queued', '', ?, ?, NULL, 0, '', ?)",

@@ -17,7 +17,7 @@ from ...privacy.secagg.crypto.signing import site_id
 from ...privacy.secrets import Secret, matches, new_token, token_hash
 from .audit_log import append_event
 from .database import Connection, Row, Store
-from .members import Member, MemberState, OperatorRole, Renewal, member_from
+from .members import LOCAL_ORIGIN, Member, MemberState, OperatorRole, Renewal, member_from
 from .renewals import Renewals
 
 
@@ -348,8 +348,8 @@ class Registry:
             db.execute("DELETE FROM members WHERE role = ? AND name = ?", (role, name))
             db.execute(
                 "INSERT INTO members (name, role, state, request_pem, key_sha256, origin, certificate_expires, "
-                "signing_key, operator_role) VALUES (?, ?, 'active', '', ?, 'this machine', ?, ?, ?)",
-                (name, role, key_sha256, expires, signing_key, granted),
+                "signing_key, operator_role) VALUES (?, ?, 'active', '', ?, ?, ?, ?, ?)",
+                (name, role, key_sha256, LOCAL_ORIGIN, expires, signing_key, granted),
             )
             self._event(db, f"{role}_added", name=name, key=key_sha256)
 

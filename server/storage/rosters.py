@@ -18,6 +18,7 @@ from ...errors import (
 from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...privacy.secagg.crypto.signing import site_id
+from ...privacy.submitters.roster import SubmitterRoster
 from .audit_log import append_event
 from .database import Store
 from .registry import Registry
@@ -60,28 +61,40 @@ class Rosters:
         committee = self.committee(self._store.query("SELECT coalesce(max(version), 0) FROM rosters")[0][0])
         return committee if committee and committee.candidates else None
 
-    def publish(self, signed: bytes, committee: bytes = b"") -> Roster:
-        """Store the next roster and its committee roster, if any. Repeating the last publication has no effect.
+    def latest_submitters(self) -> SubmitterRoster | None:
+        """Return the list of submitters that was signed with the latest roster, if any."""
+        rows = self._store.query("SELECT submitters FROM rosters ORDER BY version DESC LIMIT 1")
+        return SubmitterRoster.from_bytes(rows[0]["submitters"]) if rows and rows[0]["submitters"] else None
+
+    def publish(self, signed: bytes, committee: bytes = b"", submitters: bytes = b"") -> Roster:
+        """Store the next roster with its committee and submitters. Repeating the last publication has no effect.
 
         Raises:
-            MessageTooLarge, ProtocolError: The bytes are not a valid roster, or not a committee for it.
+            MessageTooLarge, ProtocolError: The bytes are not a valid roster, or not a committee or submitters for it.
             ConfigError: The roster belongs to another federation.
             RunStateError: Its version is not the next one, or it lists a key or candidate that is no active site.
         """
         roster = _read(signed)
         latest = self.latest()
         candidates = CommitteeRoster.from_bytes(committee) if committee else None
-        if latest is not None and signed == latest.to_bytes() and candidates in (None, self.committee(latest.version)):
+        listed = SubmitterRoster.from_bytes(submitters) if submitters else None
+        if listed and (listed.federation, listed.version) != (roster.federation, roster.version):
+            raise ProtocolError("the list of submitters belongs to another roster", hint="run 'foedus roster sign'")
+        is_same = latest is not None and signed == latest.to_bytes() and listed in (None, self.latest_submitters())
+        if latest is not None and is_same and candidates in (None, self.committee(latest.version)):
             return latest
         self._require_next(roster, latest.version + 1 if latest else 1)
         if candidates:
             self._require_valid(candidates, roster)
         digest = hashlib.sha256(signed).hexdigest()
         with self._store.transaction(f"publishing roster {roster.version}") as db:
-            db.execute("INSERT INTO rosters VALUES (?, ?, ?)", (roster.version, signed, committee or None))
+            row = (roster.version, signed, committee or None, submitters or None)
+            db.execute("INSERT INTO rosters VALUES (?, ?, ?, ?)", row)
             fields = {"version": roster.version, "sha256": digest, "sites": len(roster.public_keys)}
             if candidates and candidates.candidates:
                 fields |= {"committee": ",".join(candidates.names), "committee_sha256": candidates.digest.hex()}
+            if listed and listed.keys:
+                fields |= {"submitters": ",".join(listed.keys)}
             append_event(db, self._clock.now(), "roster_published", fields)
         return roster
 

@@ -178,6 +178,8 @@ SESSION_CHANGES = {
 ELSEWHERE = {
     "name": "end_to_end/test_run_sites.py",
     "task": "end_to_end/test_run_sites.py",
+    "purpose": "end_to_end/test_signed_studies.py",
+    "approval_reference": "end_to_end/test_signed_studies.py",
     "model": "server/commands/test_plan_command.py",
     "coordinator": "simulations/virtual/test_run_sites.py",
     "protection": "server/protection/committee/test_auto_protection.py",

@@ -63,6 +63,13 @@ MUTATIONS = {
     "vote-among-few": Mutation(
         "_handle_ready_list", "test_a_site_votes_once_and_only_among_enough_sites", "session.needed_survivors", "1"
     ),
+    "study-signature-unchecked": Mutation(
+        "attribution._check_signers",
+        "test_the_server_cannot_move_or_alter_a_signature",
+        "not signed.is_intact",
+        "False",
+    ),
+    "signed-plan-not-compared": Mutation("list_unsigned_keys", "test_the_server_cannot_move_or_alter_a_signature"),
     "evaluation-reads-training-records": Mutation(
         "JobExecutor.evaluate", "test_a_dataset_with_a_budget_is_always_evaluated_as_under_dp_sgd", " or has_budget"
     ),

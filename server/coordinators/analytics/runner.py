@@ -11,6 +11,7 @@ from ....core.logs import log_event
 from ....core.site_names import require_known_sites
 from ....errors import FoedusError, MessageTooLarge, RunStateError, StoreError
 from ....privacy.analytics.query import Query
+from ....privacy.submitters.statements import SignedStatement
 from ....protos.bounds import MAX_QUERY_BYTES
 from ....protos.messages import Outcome, Refusal, Release
 from ...federation import Federation
@@ -40,8 +41,8 @@ class QueryRunner:
         for stored in self._fed.queries.list_unfinished():
             self._start(stored.id)
 
-    def submit(self, query_json: str, submitter: str = "") -> StoredQuery:
-        """Validate, store and start a query of the operator ``submitter``.
+    def submit(self, query_json: str, submitter: str = "", signed: SignedStatement | None = None) -> StoredQuery:
+        """Validate, store and start a query of the operator ``submitter``. A signed one gets the id in its statement.
 
         Raises:
             MessageTooLarge: The query is too large to send to the sites.
@@ -56,7 +57,9 @@ class QueryRunner:
             )
         known = {member.name for member in self._fed.registry.members() if member.role == "site"}
         require_known_sites("sites", query.sites or (), known)
-        stored = self._fed.queries.create(query, submitter=submitter)
+        stored = self._fed.queries.create(query, signed.statement.study if signed else "", submitter=submitter)
+        if signed is not None:
+            self._fed.signatures.add(signed)
         self._fed.feed.publish("query_queued", run=stored.id, detail=query.name)
         self._start(stored.id)
         return stored

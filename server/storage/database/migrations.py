@@ -364,4 +364,13 @@ MIGRATIONS: tuple[str, ...] = (
     ALTER TABLE runs ADD COLUMN submitter TEXT NOT NULL DEFAULT '';
     ALTER TABLE queries ADD COLUMN submitter TEXT NOT NULL DEFAULT '';
     """,
+    """
+    ALTER TABLE rosters ADD COLUMN submitters BLOB;
+    CREATE TABLE signatures (
+        study TEXT NOT NULL,
+        number INTEGER NOT NULL,
+        signed BLOB NOT NULL,
+        PRIMARY KEY (study, number)
+    ) STRICT;
+    """,
 )

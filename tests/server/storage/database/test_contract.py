@@ -161,10 +161,10 @@ def test_ids_are_found_by_a_literal_prefix(store):
 
 def test_a_transaction_sees_its_own_changes(store):
     with store.transaction("writing") as db:
-        db.executemany("INSERT INTO rosters VALUES (?, ?, NULL)", [(version, b"") for version in range(2500)])
-        db.executemany("INSERT INTO rosters VALUES (?, ?, NULL)", [])
+        db.executemany("INSERT INTO rosters VALUES (?, ?, NULL, NULL)", [(version, b"") for version in range(2500)])
+        db.executemany("INSERT INTO rosters VALUES (?, ?, NULL, NULL)", [])
         assert db.execute("DELETE FROM rosters WHERE version >= ?", (3,)).rowcount == 2497
-        assert db.execute("INSERT INTO rosters VALUES (1, ?, NULL) ON CONFLICT DO NOTHING", (b"",)).rowcount == 0
+        assert db.execute("INSERT INTO rosters VALUES (1, ?, NULL, NULL) ON CONFLICT DO NOTHING", (b"",)).rowcount == 0
         db.execute("DELETE FROM rosters WHERE version = 0")
         assert store.query("SELECT count(*) FROM rosters")[0][0] == 2
         cursor = db.execute("SELECT version FROM rosters ORDER BY version")

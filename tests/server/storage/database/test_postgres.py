@@ -113,7 +113,7 @@ def test_a_transaction_without_reads_takes_one_round_trip(postgres_store, tmp_pa
     with (tmp_path / "trace").open("w") as file:
         libpq.trace(file.fileno())
         with postgres_store.transaction("writing") as db:
-            db.executemany("INSERT INTO rosters VALUES (?, ?, NULL)", [(version, b"") for version in range(50)])
+            db.executemany("INSERT INTO rosters VALUES (?, ?, NULL, NULL)", [(version, b"") for version in range(50)])
             db.execute("DELETE FROM rosters WHERE version = 0")
         libpq.untrace()
     assert (tmp_path / "trace").read_text().count("\tSync") == 1

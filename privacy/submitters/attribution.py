@@ -1,0 +1,113 @@
+"""Who asked for a study, as far as a site can tell without trusting the server."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise
+from typing import Final
+
+from ...core.configuration import validate_json
+from ...errors import ConfigError, ProtocolError
+from ...plan import Plan
+from ..analytics.query import Query
+from .changes import list_unsigned_keys
+from .roster import SubmitterRoster
+from .statements import AmendRequest, ExtendRequest, QueryRequest, RunRequest, SignedStatement
+
+_MAX_LISTED_KEYS: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class Attribution:
+    """A study's submitter and purpose. Unless it is ``verified``, the server may have made up every field.
+
+    Attributes:
+        submitter: Name of the operator who submitted the study, or "" if it is unsigned.
+        reason: Why the study is not verified.
+        changed_by: Names of the operators who amended or extended it.
+        signed_at: Unix time of the submission, by the submitter's clock.
+    """
+
+    submitter: str = ""
+    verified: bool = False
+    reason: str = ""
+    purpose: str = ""
+    approval_reference: str = ""
+    changed_by: tuple[str, ...] = ()
+    signed_at: float | None = None
+
+    @property
+    def label(self) -> str:
+        """The submitter's name, followed by the result of the verification."""
+        return f"{self.submitter or 'unknown'} ({'verified' if self.verified else f'unverified: {self.reason}'})"
+
+
+UNSIGNED: Final = Attribution(reason="the study is not signed")
+
+
+@dataclass(frozen=True, slots=True)
+class Study:
+    """A run or query as the server presents it to a site of ``federation``."""
+
+    federation: str
+    id: str
+    settings: Plan | Query
+    tabular_sha256: str = ""
+
+
+def attribute(study: Study, statements: Sequence[bytes], submitters: SubmitterRoster | None) -> Attribution:
+    """Verify a study's statements against a list of submitters whose signature the caller has checked."""
+    unsigned = replace(UNSIGNED, purpose=study.settings.purpose, approval_reference=study.settings.approval_reference)
+    try:
+        chain = [SignedStatement.from_bytes(data) for data in statements]
+    except ProtocolError:
+        return replace(unsigned, reason="the signature cannot be read")
+    if not chain:
+        return unsigned
+    first, *changes = (signed.statement for signed in chain)
+    described = first.request if isinstance(first.request, QueryRequest) else study.settings
+    reason = _check_signers(chain, submitters) or find_mismatch(study, chain)
+    return Attribution(
+        submitter=first.submitter,
+        verified=not reason,
+        reason=reason,
+        purpose=described.purpose,
+        approval_reference=described.approval_reference,
+        changed_by=tuple(dict.fromkeys(change.submitter for change in changes)),
+        signed_at=first.signed_at,
+    )
+
+
+def find_mismatch(study: Study, chain: Sequence[SignedStatement]) -> str:
+    """Return why one or more statements do not describe this study, or "" if they do. Checks no signature."""
+    first, *later = (signed.statement for signed in chain)
+    if any((one.federation, one.study) != (study.federation, study.id) for one in (first, *later)):
+        return "the signature belongs to another study"
+    if first.tabular_sha256 != study.tabular_sha256:
+        return "the tabular plan differs from the signed one"
+    if isinstance(study.settings, Query):
+        is_signed = isinstance(first.request, QueryRequest) and first.request.sha256 == study.settings.digest.hex()
+        return "" if is_signed and not later else "the query differs from the signed one"
+    changes = [one.request for one in later if isinstance(one.request, AmendRequest | ExtendRequest)]
+    is_linked = all(after.statement.previous == before.digest for before, after in pairwise(chain))
+    if not isinstance(first.request, RunRequest) or len(changes) < len(later) or not is_linked:
+        return "the signatures are incomplete or out of order"
+    try:
+        signed_plan = validate_json(Plan, first.request.plan_json, "the signed plan")
+    except ConfigError:
+        return "the signed plan cannot be read"
+    keys = list_unsigned_keys(signed_plan, changes, study.settings)
+    return f"the plan differs from the signed one in {', '.join(keys[:_MAX_LISTED_KEYS])}" if keys else ""
+
+
+def _check_signers(chain: Sequence[SignedStatement], submitters: SubmitterRoster | None) -> str:
+    for signed in chain:
+        name = signed.statement.submitter
+        if not signed.is_intact:
+            return "the signature is invalid"
+        if submitters is None or name not in submitters.keys:
+            return f"the roster does not list {name} as a submitter"
+        if submitters.keys[name] != signed.key_sha256:
+            return f"the roster lists another key for {name}"
+    return ""

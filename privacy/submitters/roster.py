@@ -1,0 +1,83 @@
+"""The list of submitters, signed with the roster key.
+
+It is a separate document, because sites of earlier releases reject a roster with further fields. Every change of the
+list comes with a new roster version.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+
+from ...errors import ProtocolError, SecureSumFailed
+from ..pki.identity import is_name
+from ..secagg.crypto.encoding import DIGEST_BYTES, Reader, encode_list, encode_text, encode_uint
+from ..secagg.crypto.signing import SIGNATURE_BYTES
+
+MAX_SUBMITTER_ROSTER_BYTES: Final = 96 << 10  # at least 900 submitters
+_LABEL: Final = b"foedus/submitters/v1/roster\0"
+
+
+@dataclass(frozen=True, slots=True)
+class SubmitterRoster:
+    """The operators whose signatures count while one roster is in force.
+
+    Attributes:
+        version: Version of that roster.
+        keys: The hex SHA-256 of each submitter's public key (DER), by name.
+        signature: The roster key's, over "foedus/submitters/v1/roster" ‖ 0 ‖ SHA-256(fields).
+    """
+
+    federation: str
+    version: int
+    keys: Mapping[str, str]
+    signature: bytes = field(default=b"", repr=False)
+
+    def _fields(self) -> bytes:
+        entries = encode_list(encode_text(name) + bytes.fromhex(key) for name, key in sorted(self.keys.items()))
+        return encode_text(self.federation) + encode_uint(self.version, 8) + entries
+
+    def _signed_bytes(self) -> bytes:
+        return _LABEL + hashlib.sha256(self._fields()).digest()
+
+    def to_bytes(self) -> bytes:
+        """Encode as federation ‖ version (8) ‖ count (4) ‖ (name ‖ key digest)* ‖ signature (64)."""
+        return self._fields() + self.signature
+
+    @staticmethod
+    def from_bytes(data: bytes) -> SubmitterRoster:
+        """Decode a list without verifying it, or raise ``ProtocolError``."""
+        if len(data) > MAX_SUBMITTER_ROSTER_BYTES:
+            raise ProtocolError(f"a list of submitters has {len(data)} bytes, at most {MAX_SUBMITTER_ROSTER_BYTES} fit")
+        try:
+            reader = Reader(data, "a list of submitters")
+            federation, version = reader.text(), reader.number(8)
+            keys = {reader.text(): reader.take(DIGEST_BYTES).hex() for _ in range(reader.count(DIGEST_BYTES))}
+            signature = reader.take(SIGNATURE_BYTES)
+            reader.end()
+        except SecureSumFailed as error:
+            raise ProtocolError(f"invalid list of submitters: {error}") from None
+        if not all(map(is_name, keys)):
+            raise ProtocolError("the list of submitters has an invalid name")
+        return SubmitterRoster(federation, version, keys, signature)
+
+    def is_signed_by(self, roster_key: bytes, federation: str) -> bool:
+        """Return whether the public roster key signed the list for this federation."""
+        try:
+            Ed25519PublicKey.from_public_bytes(roster_key).verify(self.signature, self._signed_bytes())
+        except (InvalidSignature, ValueError):
+            return False
+        return self.federation == federation
+
+
+def create_submitter_roster(
+    key: Ed25519PrivateKey, federation: str, version: int, keys: Mapping[str, str]
+) -> SubmitterRoster:
+    """Sign a list of submitters with the roster key."""
+    unsigned = SubmitterRoster(federation, version, dict(keys))
+    return replace(unsigned, signature=key.sign(unsigned._signed_bytes()))

@@ -1,0 +1,78 @@
+"""Signing of an operator's requests, so that sites can check who asked without trusting the server."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Collection
+
+from ...core.configuration import validate_json
+from ...errors import ConfigError
+from ...plan import Plan
+from ...privacy.analytics.query import Query
+from ...privacy.pki.certificates import read_identity
+from ...privacy.submitters.statements import (
+    AmendRequest,
+    ExtendRequest,
+    QueryRequest,
+    Request,
+    RunRequest,
+    Statement,
+    hash_tabular,
+    sign_statement,
+)
+from ...protos.v1 import operations_pb2
+from ...protos.v1.operations_pb2_grpc import OperationsStub
+from .credentials import OperatorHome
+
+
+class Signer:
+    """Signs requests with the key in an operator's folder."""
+
+    def __init__(self, home: OperatorHome, stub: OperationsStub) -> None:
+        self._home, self._stub = home, stub
+
+    async def sign_run(self, plan_json: str, stated: Collection[str], tabular_json: str = "") -> bytes:
+        """Sign a plan in the form that the server will store.
+
+        The plan is fitted here, because signing the server's result would let the server choose the settings.
+        """
+        from ...planning.resolver import resolve  # slow to import
+
+        members = (await self._stub.ListSites(operations_pb2.ListSitesRequest())).sites
+        names = [one.name for one in members if (one.role, one.state) == ("site", "active") and not one.without_data]
+        try:
+            plan = validate_json(Plan, plan_json, "the plan")
+            num_sites = sum(map(plan.cohort.admits, names))
+            spec = await asyncio.to_thread(resolve, plan, num_sites, stated=stated, calibrate=False)
+        except ConfigError:  # the server explains the error, or has a plugin that this machine lacks
+            return self._sign(RunRequest(plan_json=plan_json), tabular_json=tabular_json)
+        return self._sign(RunRequest(plan_json=spec.plan.model_dump_json()), tabular_json=tabular_json)
+
+    def sign_query(self, query: Query, tabular_json: str = "") -> bytes:
+        """Sign a query with its purpose."""
+        request = QueryRequest(
+            sha256=query.digest.hex(), purpose=query.purpose, approval_reference=query.approval_reference
+        )
+        return self._sign(request, tabular_json=tabular_json)
+
+    async def sign_change(self, run: str, request: AmendRequest | ExtendRequest) -> bytes:
+        """Sign a change of the run whose id starts with ``run``. Return empty bytes if the run is unsigned."""
+        shown = await self._stub.ShowRun(operations_pb2.RunRequest(run=run))
+        if not shown.statement_sha256 or not shown.id.startswith(run):
+            return b""
+        return self._sign(request, study=shown.id, previous=shown.statement_sha256)
+
+    def _sign(self, request: Request, *, study: str = "", previous: str = "", tabular_json: str = "") -> bytes:
+        identity = read_identity(self._home.read_certificate())
+        statement = Statement(
+            federation=identity.federation,
+            study=study or secrets.token_hex(6),
+            submitter=identity.name,
+            signed_at=time.time(),
+            request=request,
+            previous=previous,
+            tabular_sha256=hash_tabular(tabular_json),
+        )
+        return sign_statement(statement, self._home.read_key()).to_bytes()

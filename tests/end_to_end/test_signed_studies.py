@@ -1,0 +1,230 @@
+"""Studies that a real client signs and a real server stores, as a site verifies them."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from foedus.cli import root
+from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.policy import Policy
+from foedus.client_sdk.submitters import check_submitter, identify_submitter
+from foedus.errors import ProtocolError, RunStateError
+from foedus.models.layout import infer_layout
+from foedus.models.modelfile import Model, write_model
+from foedus.privacy.analytics.query import Query
+from foedus.privacy.pki.certificates import key_sha256, new_key_pem
+from foedus.privacy.submitters.attribution import UNSIGNED
+from foedus.privacy.submitters.roster import create_submitter_roster
+from foedus.privacy.submitters.statements import ExtendRequest, decode_bundle, encode_bundle, sign_statement
+from foedus.protos.v1 import operations_pb2
+from foedus.server.api import operator
+from foedus.server.api.credentials import OperatorHome
+from foedus.server.api.submission_upload import find_signer
+from foedus.server.commands.roster_signing import make_roster_key, read_roster_key
+from loopback import loopback, plan, toy_model, typed, update_bytes
+
+DESCRIBED = {"purpose": "Readmission <b>risk</b>", "approval_reference": "EC 2026-114"}
+QUERY = Query(name="ages", question={"kind": "count", "column": "age"}, min_sites=3, **DESCRIBED)
+
+
+class Federation:
+    """A server with five sites, three invited operators, and the home of one site."""
+
+    def __init__(self, local):
+        self.local, self.fed, self.key_file = local, local.fed, local.folder / "roster.key"
+        make_roster_key(self.key_file)
+        self.key = read_roster_key(self.key_file)
+        self.model = write_model(local.folder / "initial", toy_model()).path
+        self.sites = [local.site(name) for name in "abcde"]
+        self.home, credentials = SiteHome(local.folder / "site"), self.sites[0].credentials
+        self.home.create()
+        self.home.key.write_bytes(credentials.key_pem)
+        self.home.certificate.write_bytes(credentials.certificate_pem)
+        self.home.authority.write_bytes(credentials.authority_pem)
+        self.home.pin_roster_key(self.key.public_key().public_bytes_raw().hex())
+        for name, role in (("alice", "researcher"), ("bob", "administrator"), ("vera", "viewer")):
+            local.enrol(name, role)
+        with self.fed.runs.store.transaction("marking them as invited") as db:
+            db.execute("UPDATE members SET origin = 'ipv4:127.0.0.1:1' WHERE name IN ('alice', 'bob', 'vera')")
+
+    def connect(self, name="alice"):
+        folder = self.local.home.operator if name == "operator" else self.local.folder / name
+        return operator.operations(OperatorHome(folder))
+
+    async def roster(self, *words):
+        options = ("--file", str(self.key_file), "--operator", str(self.local.home.operator))
+        return await asyncio.to_thread(CliRunner().invoke, root, ["roster", *words, *options], catch_exceptions=False)
+
+    async def submit(self, name="alice", **changes):
+        async with self.connect(name) as stub:
+            return (await operator.submit(stub, plan(**DESCRIBED | changes), self.model)).id
+
+    def identify(self, run, *, id=None, bundle=None, **changes):
+        shown = self.fed.runs.find(run).plan.model_copy(update=changes)
+        return identify_submitter(self.home, id or run, bundle or self.fed.signatures.bundle(run), shown)
+
+
+@asynccontextmanager
+async def federation(folder):
+    async with loopback(folder) as local:
+        made = Federation(local)
+        await made.roster("sign", "--yes")
+        yield made
+
+
+async def test_plans_that_the_server_fits_are_verified(tmp_path):
+    fitted = [
+        {},
+        {"protection": "auto"},
+        {"aggregator": {"name": "median"}},
+        {"aggregator": {"name": "median"}, "protection": "auto"},
+        {"privacy": {"unit": "site", "target_epsilon": 8.0}},
+        {"privacy": {"unit": "example", "target_epsilon": 3.0, "tune": "auto"}, "rounds": 4, "training": {}},
+        {"coordinator": "asynchronous", "buffer": {"size": 2}, "training": {"steps": 1, "batch_size": 32}},
+    ]
+    async with federation(tmp_path) as made:
+        made.fed.registry.set_without_data("e", True)
+        arrays = {"w": np.zeros(4, np.float32)}  # DP refuses the toy model's buffers
+        write_model(made.model, Model.of(infer_layout(arrays), arrays))
+        for changes in fitted:
+            run = await made.submit(cohort={}, **changes)
+            found = made.identify(run)
+            assert (found.label, found.purpose, found.approval_reference) == ("alice (verified)", *DESCRIBED.values())
+            assert not made.fed.runs.has_notice(run, "signature_mismatch")
+
+
+@pytest.mark.adversarial
+async def test_the_server_cannot_move_or_alter_a_signature(tmp_path):
+    async with federation(tmp_path) as made:
+        run = await made.submit(privacy={"unit": "example", "noise_multiplier": 2.0})
+        stored, (signed,) = made.fed.runs.find(run).plan, made.fed.signatures.chain(run)
+        listed, _ = decode_bundle(made.fed.signatures.bundle(run))
+        assert made.identify(run).verified
+        assert made.identify(run, id="0" * 12).reason == "the signature belongs to another study"
+        altered = {
+            "task": {"task": "other"},
+            "rounds": {"rounds": 2},
+            "purpose": {"purpose": "harmless"},
+            "privacy.clip_norm": {"privacy": None},
+            "privacy.noise_multiplier": {"privacy": stored.privacy.model_copy(update={"noise_multiplier": 0.1})},
+            "training.steps": {"training": stored.training.model_copy(update={"steps": 9})},
+        }
+        for key, changes in altered.items():
+            found = made.identify(run, **changes)
+            assert not found.verified
+            assert key in found.reason
+        bundle = made.fed.signatures.bundle(run)
+        assert "tabular plan differs" in identify_submitter(made.home, run, bundle, stored, "{}").reason
+        assert "query differs" in identify_submitter(made.home, run, bundle, QUERY).reason
+
+        own_key, alices = new_key_pem(), OperatorHome(tmp_path / "alice").read_key()
+        forged = sign_statement(signed.statement, own_key)
+        own_list = create_submitter_roster(Ed25519PrivateKey.generate(), "hearts", 9, {"alice": key_sha256(own_key)})
+        other_list = create_submitter_roster(made.key, "lungs", 9, {"alice": key_sha256(own_key)})
+        elsewhere = sign_statement(signed.statement.model_copy(update={"federation": "lungs"}), alices)
+        attempts = [
+            (listed, forged, "the roster lists another key for alice"),
+            (own_list.to_bytes(), forged, "the roster lists another key for alice"),
+            (other_list.to_bytes(), forged, "the roster lists another key for alice"),
+            (listed, replace(forged, public_key=signed.public_key), "the signature is invalid"),
+            (listed, elsewhere, "the signature belongs to another study"),
+        ]
+        for submitters, statement, reason in attempts:
+            found = made.identify(run, bundle=encode_bundle(submitters, [statement.to_bytes()]))
+            assert (found.verified, found.reason) == (False, reason)
+        for size in range(1, len(bundle), 97):
+            assert made.identify(run, bundle=bundle[:size]).reason == "the signature cannot be read"
+
+
+async def test_amendments_and_extensions_are_signed(tmp_path):
+    async with federation(tmp_path) as made:
+        run = await made.submit(cohort={"minimum": 5, "round_seconds": 99})
+        async with made.connect("bob") as stub:
+            await operator.amend(stub, run[:6], limits={"deadline_seconds": 30, "round_seconds": math.inf})
+            cohort = made.fed.runs.find(run).plan.cohort
+            assert "cohort.minimum" in made.identify(run, cohort=cohort.model_copy(update={"minimum": 1})).reason
+            await operator.amend(stub, run, remove_sites=["b", "c", "d", "e"])
+            assert made.fed.runs.find(run).plan.cohort.minimum == 1
+            site = made.sites[0]
+            await site.connect()
+            await site.upload(await site.hear("assignment"), update_bytes(1.0))
+            await made.local.ended(run)
+            await operator.extend(stub, run, 2)
+            await operator.amend(stub, run, add_sites=["b"], quorum=2)
+        found = made.identify(run)
+        assert (found.label, found.changed_by) == ("alice (verified)", ("bob",))
+        assert check_submitter(Policy(submitters=("alice", "bob")), found) is None
+        assert "does not list bob" in check_submitter(Policy(submitters=("alice",)), found).reason
+
+        assert made.identify(run, rounds=4).reason.endswith("in rounds")
+        listed, statements = decode_bundle(made.fed.signatures.bundle(run))
+        repeated = encode_bundle(listed, [*statements, statements[3]])
+        assert "out of order" in made.identify(run, bundle=repeated, rounds=5).reason
+
+        await operator.amend(made.local.operator(), run, add_sites=["c"])  # unsigned, as from an earlier release
+        assert made.identify(run).reason.endswith("in cohort.exclude")
+        assert made.fed.runs.has_notice(run, "signature_mismatch")
+
+
+async def test_a_masked_run_stays_verified_when_it_shrinks(tmp_path):
+    async with federation(tmp_path) as made:
+        for site in made.sites:
+            await site.connect()
+        run = await made.submit(cohort={"minimum": 5}, protection="masks")
+        async with made.connect() as stub:
+            await operator.amend(stub, run, remove_sites=["d", "e"])
+        assert made.fed.runs.find(run).plan.secure.min_sites == 3
+        assert made.identify(run).label == "alice (verified)"
+
+
+async def test_a_query_is_signed_with_its_purpose_and_only_once(tmp_path):
+    assert QUERY.digest == QUERY.model_copy(update={"purpose": "", "approval_reference": ""}).digest
+    async with federation(tmp_path) as made, made.connect() as stub:
+        signature = find_signer(stub).sign_query(QUERY, "{}")
+        request = operations_pb2.SubmitQueryRequest(query_json=QUERY.model_dump_json(), signature=signature)
+        with pytest.raises(ProtocolError, match="valid signature of operator"):
+            await typed(made.local.operator().SubmitQuery(request))
+        id = (await stub.SubmitQuery(request)).id
+        with pytest.raises(RunStateError, match="already in use"):
+            await typed(stub.SubmitQuery(request))
+        stored, bundle = made.fed.queries.find(id).query, made.fed.signatures.bundle(id)
+        found = identify_submitter(made.home, id, bundle, stored, "{}")
+        assert (found.label, found.purpose) == ("alice (verified)", DESCRIBED["purpose"])
+        assert not identify_submitter(made.home, id, bundle, stored.model_copy(update={"min_sites": 4}), "{}").verified
+        assert await find_signer(stub).sign_change(await made.local.submit(), ExtendRequest(rounds=1)) == b""
+
+
+async def test_only_listed_submitters_are_verified(tmp_path):
+    async with federation(tmp_path) as made:
+        unsigned, founders, alices = await made.local.submit(), await made.submit("operator"), await made.submit()
+        assert made.identify(unsigned) == UNSIGNED
+        assert made.identify(founders).reason == "the roster does not list operator as a submitter"
+        assert check_submitter(Policy(), UNSIGNED) is None
+        assert (
+            "needs a verified submitter" in check_submitter(Policy(submitters=("*",)), made.identify(founders)).reason
+        )
+        assert check_submitter(Policy(submitters=("*",)), made.identify(alices)) is None
+
+        earlier = made.fed.signatures.bundle(alices)
+        await made.local.operator().ChangeSite(
+            operations_pb2.ChangeSiteRequest(name="alice", role="operator", action="revoke")
+        )
+        review = (await made.roster("sign", "--yes", "--submitter", "operator")).stderr
+        assert [line.split()[::2] for line in review.splitlines()[-3:]] == [
+            ["bob", "unchanged"], ["operator", "new"], ["alice", "gone"]
+        ]  # fmt: skip
+        assert "vera" not in review
+        assert "up to date" in (await made.roster("sign", "--yes")).stdout
+        assert "submitters, signed by your key" in (await made.roster("show")).stdout
+        assert made.identify(founders).verified
+        assert made.identify(alices, bundle=earlier).reason == "the roster does not list alice as a submitter"
+
+        made.home.roster_key.unlink()
+        assert made.identify(founders).label == "operator (unverified: this site has pinned no roster key)"
