@@ -128,7 +128,7 @@ class Federation(LocalFederation):
             home.resolve(),
         )
         if version is CURRENT:
-            self.json(*add)
+            invoke(*add)
         else:
             version.python("-m", "foedus", *add, cwd=home)
         for path in home.glob("*.toml"):  # the home can now be moved
