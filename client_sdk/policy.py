@@ -224,7 +224,7 @@ class SecAggSettings(Settings):
         optimizer_state: Allow ``training.keep_optimizer_state`` although the site requires secure aggregation. This
             trusts the server not to isolate the part of an update that comes from that state.
         error_feedback: Keep the rounding error of 8- and 16-bit masked updates although the site requires secure
-            aggregation. This trusts the server not to isolate that residual. Otherwise the site rounds stochastically.
+            aggregation. This trusts the server not to isolate that residual.
         share_ranges: Let the server learn each tensor's largest magnitude among the sites, to a power of two. If false,
             every masked upload in this site's rounds has at least 64 bits per value.
         smallest_clip_norm: The smallest clip norm that a run may use.

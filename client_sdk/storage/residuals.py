@@ -1,6 +1,6 @@
 """Residuals of masked updates on disk, for error feedback with 8- and 16-bit words.
 
-``RUN/ROUND.SCOPE`` holds the float32 rounding error of that round's update. It is at most half a quantisation step per
+``RUN/ROUND.SCOPE`` holds the float32 rounding error of that round's update. It is at most one quantisation step per
 value, so it is carried on whether or not the update was counted, and a lost file costs only that error.
 """
 

@@ -206,7 +206,7 @@ class SecAggSteps:
         return self._save(step, state)
 
     def _keeps_residual(self, session: SessionDescriptor, summed: SummedInput) -> bool:
-        """Return whether the session uses error feedback and the site allows it. Otherwise it rounds stochastically."""
+        """Return whether the session uses error feedback and the site allows it."""
         if session.narrow is None or not session.narrow.error_feedback:
             return False
         return load(Policy, self.home.policy).allows_error_feedback(summed.task, dp_sgd=summed.dp_sgd)

@@ -70,7 +70,7 @@ def encode_vector(
         discount: staleness discount of the update.
         site_clip_norm: the largest norm that the site's policy allows.
         residual_D: the rounding error of the site's previous weighted update. With ``ranges``, it is added to this
-            update, which is then rounded to the nearest step, and is overwritten with the new error.
+            update and overwritten with the new error.
 
     Raises:
         InvalidUpdate: the values are not a finite float32 vector, or the weight is not positive.
@@ -235,12 +235,11 @@ def _round_tensors(
         is_reduced |= peak > limit
         # Clamping instead would let a server make the larger sites' values multiples of ``steps``, and read the rest.
         per_unit = steps * factor / max(peak, limit)
-        signed_C = out[tensor].view(f"<i{out.itemsize}")
-        if residual_D is None:
-            _round_into(out[tensor], values_C, per_unit, draw, largest=steps)
-        else:
-            signed_C[:] = np.rint(values_C * per_unit)
-            residual_D[tensor] = (values_C * per_unit - signed_C) * (limit / steps)
+        # Rounding is stochastic with a residual too. Sites that rounded to the nearest step would send zeros under
+        # coarse ranges, and leave the other sites' values alone in the sum.
+        _round_into(out[tensor], values_C, per_unit, draw, largest=steps)
+        if residual_D is not None:
+            residual_D[tensor] = (values_C * per_unit - out[tensor].view(f"<i{out.itemsize}")) * (limit / steps)
     return is_reduced
 
 

@@ -25,7 +25,6 @@ from ...storage.records import Notice, Participation
 
 TOLERANCE = 0.01  # rounding error, relative to the aggregate's norm, above which the operator is warned
 COMPRESSED_TOLERANCE = 0.7  # the same with 8- or 16-bit words, at which half of the aggregate's energy is error
-MOSTLY_ZERO = 0.9  # share of zeros in a tensor's sum above which they may be values that were rounded away
 # A norm above this fraction of the clip norm counts as clipped. Sketches estimate norms to about 1.6%.
 _CLIPPED_ABOVE = {Mode.SKETCH: 0.92, Mode.SHARES: 0.99}
 
@@ -113,24 +112,13 @@ def _check_narrow_words(session: SessionDescriptor, narrow: NarrowWords, total: 
             )
         return
     # Zeros are exact, so a bound would be far too high for sparse updates. Other values have a variance of 1/6 step².
-    nonzero_T, sizes_T = np.array([np.count_nonzero(sum_C) for sum_C in sums]), np.array(narrow.tensor_sizes)
-    error, norm = math.sqrt(count / 6 * np.dot(nonzero_T, steps_T**2)), float(np.linalg.norm(norms_T))
-    # Error feedback rounds to the nearest step, so a few large values can turn the rest of their tensor into zeros.
-    zeros_T = (sizes_T - nonzero_T) * (np.array(total.ranges) > MIN_EXPONENT)
-    zeros_T *= zeros_T > MOSTLY_ZERO * sizes_T
-    hidden_error = math.sqrt(count / 12 * np.dot(zeros_T, steps_T**2))
-    fix = 'set compression.name = "bf16"' if narrow.bits == 8 else "remove compression.name"
-    if error > COMPRESSED_TOLERANCE * norm:
+    error = math.sqrt(count / 6 * np.dot([np.count_nonzero(sum_C) for sum_C in sums], steps_T**2))
+    if error > COMPRESSED_TOLERANCE * (norm := float(np.linalg.norm(norms_T))):
+        fix = 'set compression.name = "bf16"' if narrow.bits == 8 else "remove compression.name"
         yield Notice(
             "secagg_rounding",
             f"with {narrow.bits}-bit masked words, the rounding error is about {min(error / norm, 1):.0%} of the "
             f"aggregate's norm; {fix}",
-        )
-    elif narrow.error_feedback and hidden_error > COMPRESSED_TOLERANCE * norm:
-        yield Notice(
-            "secagg_rounding",
-            f"with {narrow.bits}-bit masked words, over {MOSTLY_ZERO:.0%} of the values in a tensor's aggregate are "
-            f"zero. Unless the updates are that sparse, rounding has delayed most of them to later rounds; {fix}",
         )
 
 

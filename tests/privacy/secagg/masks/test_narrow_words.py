@@ -184,7 +184,7 @@ def test_compression_that_leaves_mostly_rounding_error_is_reported():
 
 
 @pytest.mark.parametrize(("outlier", "notices"), [(0.0, []), (0.3, ["secagg_rounding"])])
-def test_values_that_error_feedback_rounds_to_zero_are_reported(outlier, notices):
+def test_an_outlier_that_costs_its_tensor_the_precision_is_reported(outlier, notices):
     made, plan = federation(6), make_plan(compression={"name": "int8"})
     session, rng = describe(made, plan, (200_000,)), np.random.default_rng(0)
     updates_ND = rng.normal(1e-3, 1e-3, (6, 200_000)).astype("float32")
@@ -214,7 +214,7 @@ def test_sites_at_the_end_of_their_range_cannot_overflow_the_sum(codec, n):
         assert (Limit.RANGE in decode_vector(session, words, ranges)[1].limits) == is_reduced
 
 
-def test_error_feedback_keeps_the_total_within_half_a_step():
+def test_error_feedback_keeps_the_total_within_one_step():
     session = describe(federation(6), make_plan(compression={"name": "int8"}), (5_000,))
     rng, residual_D, totals = np.random.default_rng(0), np.zeros(5_000, "float32"), np.zeros((3, 5_000))
     for _ in range(100):
@@ -225,8 +225,21 @@ def test_error_feedback_keeps_the_total_within_half_a_step():
             totals[row] += decode_vector(session, words, ranges)[0] / session.scale
         totals[2] += 70 * update_D.astype(float)
     step = 1 / 21  # the range is ±1, and each of six sites has 127 // 6 steps
-    assert abs(totals[0] - totals[2]).max() < 0.501 * step
+    assert abs(totals[0] - totals[2]).max() < 1.001 * step
     assert abs(totals[1] - totals[2]).max() > 10 * step
+
+
+def test_sites_with_error_feedback_still_hide_the_others_under_coarse_ranges():
+    session = describe(federation(6), make_plan(compression={"name": "int8"}), (50_000,))
+    update_D = np.random.default_rng(0).normal(0, 0.01, 50_000).astype("float32")
+    counts = [
+        np.count_nonzero(
+            encode_vector(session, update_D, generate_secret(), ranges=(1,), residual_D=residual).view("i1")
+        )
+        for residual in (None, np.zeros(50_000, "float32"))
+    ]
+    assert counts[1] == pytest.approx(counts[0], rel=0.1)
+    assert counts[0] > 3_000
 
 
 def test_ranges_that_single_out_a_site_give_the_server_only_noise():
