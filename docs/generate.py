@@ -325,7 +325,8 @@ def render_combinations() -> Iterator[str]:
     yield (
         "The plans have the default `[cohort]`, so one site may drop out where the rule allows it. Strict sites "
         "require secure aggregation; they accept any committee round if they train with DP-SGD or consent to "
-        f"[exposure](../guides/secure-aggregation.md#what-the-result-reveals). {TRUST_MODEL}"
+        "[exposure](../guides/secure-aggregation.md#what-the-result-reveals). For the geometric median, "
+        f"`committee.allow_unequal_weights` is enough. {TRUST_MODEL}"
     )
     yield "## Fewest sites in each mode"
     modes = ("none", "auto", "groups", "sketch", "shares")

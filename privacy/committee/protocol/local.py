@@ -35,10 +35,9 @@ from .descriptor import RoundDescriptor, Stage, tensor_sizes
 from .header import ContributionHeader
 from .job import NONCE_BYTES, CommitteeJob
 from .member import MemberKeys, MemberLocks, run_member
-from .output import combine_ranges, combine_update
+from .output import CommitteeAggregate, combine_ranges, combine_update
 from .ranges import Ranges
 from .report import MemberReport
-from .rounding import RoundingError
 
 _NAME = "local"
 _NO_LIMITS = UploadLimits()
@@ -232,12 +231,16 @@ class LocalResult:
 
     update_D: npt.NDArray[np.float32]
     buffers_B: npt.NDArray[np.float32]
-    decision: Decision
+    aggregate: CommitteeAggregate
     ranges: Ranges
     sent_bytes: tuple[int, ...]
     cpu_seconds: tuple[float, ...]
     upload_bytes: int
-    rounding: tuple[RoundingError, ...] = ()
+
+    @property
+    def decision(self) -> Decision:
+        """The rule's decision."""
+        return self.aggregate.decision
 
 
 def create_layout(sizes: Sequence[int], buffer_sizes: Sequence[int] = ()) -> Layout:
@@ -290,8 +293,7 @@ def aggregate_locally(
     return LocalResult(
         update_D=update_D,
         buffers_B=buffers_B,
-        decision=aggregate.decision,
-        rounding=aggregate.rounding,
+        aggregate=aggregate,
         ranges=ranges,
         sent_bytes=tuple(map(sum, zip(first.sent_bytes, second.sent_bytes, strict=True))),
         cpu_seconds=tuple(map(sum, zip(first.cpu_seconds, second.cpu_seconds, strict=True))),

@@ -28,6 +28,7 @@ from .job import CommitteeJob
 from .quantise import (
     BLOCK_VALUES,
     BUFFER_BITS,
+    MAX_HEADROOM,
     MIN_EXPONENT,
     compute_steps,
     dequantise,
@@ -54,7 +55,7 @@ class CommitteeAggregate:
         norm: L2 norm of the aggregate's trainable values.
         rounding: The trainable tensors whose estimated rounding error is too large.
         is_capped: Whether a site's limits lowered its weight.
-        has_vanished: Whether the trainable values are all zero, although the ranges show that the updates are not.
+        zeroed: The trainable tensors whose result is zero, although their ranges show that over f updates are not.
     """
 
     decision: Decision
@@ -62,7 +63,7 @@ class CommitteeAggregate:
     norm: float
     rounding: tuple[RoundingError, ...] = ()
     is_capped: bool = False
-    has_vanished: bool = False
+    zeroed: tuple[int, ...] = ()
 
 
 def max_output_bytes(job: CommitteeJob) -> int:
@@ -129,10 +130,11 @@ def combine_update(
     out.write(np.full(layout.num_counters, np.iinfo(np.int64).min, "<i8").tobytes())
     decision = _index_by_upload(selection.decision, len(job.headers), agreed.dropped)
     is_capped = isinstance(selection.trainable, IntegerWeights) and selection.trainable.is_capped
-    floor = smallest_exponent(trainable, exponents) if descriptor.uses_distances else MIN_EXPONENT
-    rounding = estimate.list_errors(np.array(exponents), floor)
-    has_vanished = estimate.norm == 0 and max(exponents) > MIN_EXPONENT
-    return CommitteeAggregate(decision, agreed.dropped, estimate.norm, rounding, is_capped, has_vanished)
+    floor = MIN_EXPONENT + MAX_HEADROOM  # the widest range of a tensor that is zero at all but f sites
+    if descriptor.uses_distances and estimate.norm:
+        floor = max(floor, smallest_exponent(trainable, exponents))
+    zeroed = tuple(t for t in estimate.list_zero() if exponents[t] > floor)
+    return CommitteeAggregate(decision, agreed.dropped, estimate.norm, estimate.list_errors(), is_capped, zeroed)
 
 
 def _describe_noise(circuit: Circuit) -> tuple[float, float]:

@@ -11,8 +11,6 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from .quantise import MIN_EXPONENT, SMALL_TENSOR_VALUES
-
 TOLERANCE: Final = 0.007  # below the promised 1%, since the estimate can be low
 _MIN_VALUES: Final = 16  # the result of a smaller tensor is near zero by chance too often
 _ZEROS_PER_SMALL_VALUE: Final = 4
@@ -61,26 +59,22 @@ class RoundingEstimate:
             self._num_nonzero_T[t] += num_nonzero
             self._num_small_T[t] += num_nonzero - np.count_nonzero(np.abs(values) > self._small_T[t])
 
-    def list_errors(self, exponents: npt.NDArray[np.int64], floor: int = MIN_EXPONENT) -> tuple[RoundingError, ...]:
+    def list_zero(self) -> list[int]:
+        """Return the tensors whose result is zero. Their error cannot be estimated."""
+        return np.flatnonzero((self._squares_T == 0) & (self._sizes_T >= _MIN_VALUES)).tolist()
+
+    def list_errors(self) -> tuple[RoundingError, ...]:
         """Return the tensors whose estimated error exceeds the tolerance, the worst first.
 
         A zero in a sparse update, such as an unused row of an embedding, has no error. Zeros therefore count only in
         proportion to the smallest non-zero values, whose presence suggests that others were rounded to zero.
-
-        Args:
-            floor: A tensor with this exponent may be zero at all sites.
         """
         sizes_T, norms_T = self._sizes_T, np.sqrt(self._squares_T)
         rounded_T = np.minimum(sizes_T, self._num_nonzero_T + _ZEROS_PER_SMALL_VALUE * self._num_small_T)
         errors_T = self._errors_T * np.sqrt(rounded_T)
-        vanished_T = (norms_T == 0) & (exponents > floor) & (sizes_T > SMALL_TENSOR_VALUES)
-        minor_T = _MINOR_FRACTION * self.norm * np.sqrt(sizes_T / sizes_T.sum())
+        is_minor_T = norms_T + errors_T < _MINOR_FRACTION * self.norm * np.sqrt(sizes_T / sizes_T.sum())
         found = [
-            RoundingError(
-                t,
-                1.0 if vanished_T[t] else min(1.0, float(errors_T[t] / norms_T[t])),
-                bool(not vanished_T[t] and norms_T[t] + errors_T[t] < minor_T[t]),
-            )
-            for t in np.flatnonzero(vanished_T | (errors_T > TOLERANCE * norms_T) & (sizes_T >= _MIN_VALUES)).tolist()
+            RoundingError(t, min(1.0, float(errors_T[t] / norms_T[t])), bool(is_minor_T[t]))
+            for t in np.flatnonzero((errors_T > TOLERANCE * norms_T) & (sizes_T >= _MIN_VALUES)).tolist()
         ]
         return tuple(sorted(found, key=lambda error: (error.is_minor, -error.relative)))

@@ -54,17 +54,24 @@ def check_result(plan: Plan, layout: Layout, result: CommitteeAggregate) -> Iter
     if _breaks_ties(result.decision.combination):
         text = (
             f"{rule} averages the values closest to the median, and quantisation changes that choice where two are "
-            "almost equally close. The result is then about 1% from that of a plain run, even on ordinary updates."
+            "almost equally close. The result can be about 1% from that of a plain run, even on ordinary updates."
         )
         yield Notice("committee_rounding_ties", text, "info")
-    if result.has_vanished:
+    if result.zeroed and result.norm == 0:
         text = (
             f"The result of {rule} was zero in every trainable value, although some updates were not. Most updates "
             "are zero or share no non-zero values, or their weights or values were rounded to zero. Check the sites' "
             "training and the other notices."
         )
         yield Notice("committee_zero_result", text)
-    elif errors := result.rounding:
+    elif result.zeroed:
+        text = (
+            f"The result of {rule} was zero in {_name_tensors(layout, result.zeroed)}, although some updates were not. "
+            "Either the rule discarded those updates, or a few very large values set the range and the rest were "
+            "rounded to zero."
+        )
+        yield Notice("committee_zero_tensors", text, "info")
+    if errors := result.rounding:
         is_minor = errors[0].is_minor
         tensors = _name_tensors(layout, [error.tensor for error in errors if error.is_minor == is_minor])
         text = (

@@ -97,9 +97,9 @@ def describe_missing_committee(fed: Federation, rule: AggregatorPlan) -> str:
 def describe_outdated(fed: Federation, sites: Collection[str], rule: AggregatorPlan) -> str:
     """Name the sites that must upgrade to contribute, or return "" if there are none."""
     outdated = ", ".join(sorted(site for site in sites if is_outdated(fed, site, rule)))
-    feature = (
-        "whose committee supports the geometric median, nnm and clip_norm"
-        if is_weighted(rule)
-        else "with committee aggregation"
+    if not (outdated and is_weighted(rule)):
+        return outdated and f"not eligible until they upgrade to a foedus with committee aggregation: {outdated}"
+    return (
+        f"not eligible until they upgrade to a foedus whose committee supports the geometric median, nnm and "
+        f'clip_norm: {outdated} (sites of release 0.2.0 can run aggregator.name = "trimmed-mean")'
     )
-    return outdated and f"not eligible until they upgrade to a foedus {feature}: {outdated}"

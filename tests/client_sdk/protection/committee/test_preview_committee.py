@@ -75,6 +75,15 @@ def test_preview_shows_exposure_and_refuses_it_like_a_real_round(tmp_path):
     assert "among a, b, c, @server" in committee["recipients"]
 
 
+def test_preview_shows_unequal_weights_and_names_the_consent_that_they_need(tmp_path):
+    rule = 'aggregator.name = "geometric-median"\naggregator.clip_norm = 1.0'
+    with pytest.raises(SiteVeto, match=r"unequal public weights.*committee\.allow_unequal_weights = true"):
+        run_preview(tmp_path, rule, STRICT)
+    committee = run_preview(tmp_path, rule, STRICT + "committee.allow_unequal_weights = true")["committee"]
+    assert "unequal public weights" in committee["exposure"]
+    assert "their norms and their weights" in committee["revealed"]
+
+
 def test_preview_shows_the_member_record_unless_the_site_declines(tmp_path):
     (tmp_path / "signing.pem").write_bytes(new_signing_key_pem())
     plan = 'aggregator.name = "median"'

@@ -13,6 +13,7 @@ from foedus.planning.check.traffic import estimate_round_traffic
 from foedus.planning.resolver import resolve
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.v1 import operations_pb2
+from weighted_rules import geometric_median
 
 NUM_MEANS = 5000  # above the size up to which a range has headroom
 UPDATE_SCALES = {1: 0.0, 2: 1.0, 3: 1e-3, 4: 10.0}
@@ -104,6 +105,7 @@ def test_traffic_counts_extras(buffers):
     [
         ("trimmed-mean", reference.trimmed_mean, reference.trimmed_mean),
         ("krum", reference.krum, median),
+        ("geometric-median", geometric_median, median),
     ],
 )
 async def test_committee_matches_the_rule_at_every_scale(world, name, rule, statistic):

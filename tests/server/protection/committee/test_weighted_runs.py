@@ -86,6 +86,13 @@ async def test_the_run_warns_when_the_cap_leaves_nothing(world):
     assert {"committee_weights_capped", "committee_zero_result"} <= {*list_warnings(world, run)}
 
 
+async def test_the_run_warns_of_rounding_when_two_sites_widen_the_range(world):
+    await world.set_up(5, scales={3: 1e4, 4: -1e4})
+    run = await world.submit(make_plan("median", cohort={"minimum": 5}))
+    await world.finished(run)
+    assert "'weight'" in world.notices(run)["committee_rounding"].text
+
+
 async def test_a_site_of_release_0_2_is_not_asked_and_the_run_says_so(world):
     await world.set_up(5, range(4), started=range(4))
     await world.impersonate(4, committee_version=1)
