@@ -217,6 +217,11 @@ class SiteHome:
         return self.path / "merges"
 
     @property
+    def studies(self) -> Path:
+        """The hash-chained record of studies, of decisions about them and of everything that was sent."""
+        return self.path / "studies" / "record"
+
+    @property
     def status(self) -> Path:
         """The status that the running site last wrote."""
         return self.path / "status.json"

@@ -313,6 +313,7 @@ class Policy(Settings):
     Attributes:
         tasks: The allowed tasks, by name.
         datasets: Privacy budgets, by dataset. An unlisted dataset has no limit.
+        approve_studies: Make every run and query wait until ``foedus site studies approve`` has approved it.
         hours: Working hours in local time, such as "20:00-06:00" (end excluded); always if unset.
         smallest_cohort: Refuse rounds with fewer sites, where a single update is easier to infer.
         max_rounds: The maximum number of training rounds per run; unlimited if unset.
@@ -339,6 +340,7 @@ class Policy(Settings):
 
     tasks: dict[Name, TaskPolicy] = Field(default_factory=dict)
     datasets: dict[Name, DatasetSettings] = Field(default_factory=dict)
+    approve_studies: bool = False
     hours: str | None = None
     smallest_cohort: PositiveInt = 1
     max_rounds: PositiveInt | None = None
@@ -372,6 +374,11 @@ class Policy(Settings):
     def relaxed(self) -> bool:
         """Whether the default limits apply instead of the strict ones. For a task, call ``for_task`` first."""
         return self._relies_on_budget or not self.needs_roster_key
+
+    @property
+    def binds_studies(self) -> bool:
+        """Whether the site refuses work that exceeds the plan which the server has proposed."""
+        return self.approve_studies
 
     @property
     def needs_roster_key(self) -> bool:
@@ -810,6 +817,7 @@ def format_policy_toml(allowed: Mapping[str, str]) -> str:
     """Return the text of a new ``policy.toml`` that pins each task to the given code digest."""
     lines = [
         "# This site's policy. Tasks that are not listed here are refused.",
+        "# approve_studies = true    # make each run and query wait for 'foedus site studies approve'",
         '# hours = "20:00-06:00"     # refuse work outside these hours (local time)',
         "# smallest_cohort = 3       # refuse rounds with fewer sites",
         "# max_rounds = 100          # limit the training rounds per run",

@@ -19,17 +19,20 @@ from .. import __version__
 from ..core.clock import SystemClock
 from ..core.configuration import load
 from ..core.logs import log_event
-from ..errors import AccessDenied, ConfigError, ConnectionFailed, FoedusError, StaleRound, VersionMismatch
+from ..errors import AccessDenied, ConfigError, ConnectionFailed, FoedusError, StaleRound, TaskFailed, VersionMismatch
 from ..planning.tabular import TASK_NAME
 from ..privacy.secagg.parameters.descriptor import NARROW_VERSION, SessionDescriptor
 from ..protos.locator import ServerLocator
 from ..protos.messages import (
     COMMITTEE_VERSION,
     SPLIT_WORKER,
+    STUDIES,
+    STUDY_APPROVAL,
     Assignment,
     CommitteeRelease,
     CommitteeRequest,
     Delivery,
+    Evaluation,
     Heartbeat,
     Hello,
     InlineReceipt,
@@ -38,11 +41,14 @@ from ..protos.messages import (
     Phase,
     PublishedRoster,
     Question,
+    Refusal,
     Release,
     SchemaRequest,
     SecureMessage,
     SiteMessage,
     SplitRequest,
+    StudyEnd,
+    StudyProposal,
     TaskOffer,
     Watermark,
     Welcome,
@@ -57,7 +63,7 @@ from .gossip.merge_ledger import MergeLedger, open_merge_ledger
 from .gossip.model_store import GossipStore
 from .gossip.peer import Peer
 from .home import SiteHome
-from .isolation.site_tasks import SiteTask, SiteWorkers
+from .isolation.site_tasks import SiteTask, SiteWorkers, refresh_task
 from .peers.grpc_transport import GrpcPeerTransport
 from .policy import Policy
 from .protection.committee.identity import CandidateIdentity
@@ -70,6 +76,7 @@ from .rounds.download import fetch_share
 from .split_learning.worker_service import SplitWorker
 from .storage.outbox import Outbox
 from .storage.secagg_store import SecAggStore
+from .studies.liaison import StudyLiaison, disclose_message
 from .tables.registered import load_data_settings
 from .tasks.placement import DeviceReport, join_labels
 from .transport.backoff import Backoff
@@ -115,6 +122,7 @@ class ServerConnection:
     peer: Peer = field(init=False)
     member: CommitteeMember = field(init=False)
     certificate: CertificateKeeper = field(init=False)
+    studies: StudyLiaison = field(init=False)
     connected: asyncio.Event = field(default_factory=asyncio.Event)
     _server: ServerLocator = field(init=False)
     _channel: grpc.aio.Channel = field(init=False)
@@ -130,8 +138,16 @@ class ServerConnection:
             self.home, self._server, lambda: self._channel, self.connected, self._change_channel, self.peers is not None
         )
         self.peer_transport = GrpcPeerTransport(
-            self.home, self.peers, self.sum_store, SystemClock(), lambda: self._channel, self._send, self._add_progress
+            self.home,
+            self.peers,
+            self.sum_store,
+            SystemClock(),
+            lambda: self._channel,
+            self._send,
+            self._add_progress,
+            self.accounts.studies,
         )
+        self.studies = StudyLiaison(self.accounts.studies, self._send, self._stop_run)
         candidate = CandidateIdentity(self.peer_transport.identity)
         self.member = CommitteeMember(self.home, candidate, self.sum_store, lambda: self._channel)
         self.secagg = SecAggClient(
@@ -184,10 +200,12 @@ class ServerConnection:
         secagg = asyncio.create_task(self.secagg.run(), name="secure aggregation")
         peers = asyncio.create_task(self.peer_transport.run(), name="peer transport")
         renewal = asyncio.create_task(self.certificate.run(), name="certificate")
+        studies = asyncio.create_task(self.studies.run(), name="studies")
+        background = (worker, secagg, peers, renewal, studies)
         try:
             while True:
-                failure = await self._find_server() or await self._run_session({worker, secagg, peers, renewal})
-                _require_running(worker, secagg, peers, renewal)
+                failure = await self._find_server() or await self._run_session({*background})
+                _require_running(*background)
                 announced, self._version = self._version, __version__
                 if announced == __version__ and _is_from_released_server(failure):
                     self._version = VERSION_FOR_RELEASED_SERVER
@@ -210,7 +228,7 @@ class ServerConnection:
         finally:
             self.worker.interrupt()
             self.queries.interrupt()
-            tasks = (worker, secagg, peers, renewal, *self._closing)
+            tasks = (*background, *self._closing)
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
@@ -236,7 +254,7 @@ class ServerConnection:
     async def _run_session(self, background: set[asyncio.Task[None]]) -> FoedusError | None:
         """Run one session until it or a background task ends; return the session's error, if any."""
         outgoing: asyncio.Queue[SiteMessage | None] = asyncio.Queue()
-        keys, has_tables = self.member.announce(), self._has_tables()
+        keys, has_tables, needs_approval = self.member.announce(), self._has_tables(), self._needs_approval()
         offered = {} if self.is_split_worker else self.tasks  # so that no run samples the worker as a site
         offers = tuple(TaskOffer(name, task.code_sha256) for name, task in offered.items())
         outgoing.put_nowait(
@@ -254,17 +272,19 @@ class ServerConnection:
                 reads_round_files=True,
                 describes_tasks=True,
                 features=list_features(self._read_colluding_all_but())
-                | ({SPLIT_WORKER} if self.is_split_worker else set()),
+                | ({SPLIT_WORKER} if self.is_split_worker else {STUDIES})
+                | ({STUDY_APPROVAL} if needs_approval and not self.is_split_worker else set()),
                 device=join_labels(self.devices, has_tables=TASK_NAME in self.tasks),
             )
         )
         self._outgoing = outgoing
+        self.studies.begin_session()
         self._renewed.clear()
         call = session_pb2_grpc.SessionStub(self._channel).Open(_encode_messages(outgoing))
         listening = asyncio.create_task(self._listen(call))
         renewed = asyncio.create_task(self._renewed.wait())
         outdated = asyncio.create_task(self.member.wait_for_new_record())
-        registered = asyncio.create_task(self._wait_for_tables(not has_tables))
+        registered = asyncio.create_task(self._wait_for_new_policy(has_tables, needs_approval))
         replaced = asyncio.create_task(self._server.wait_for_takeover())
         try:
             await asyncio.wait(
@@ -306,10 +326,19 @@ class ServerConnection:
         except ConfigError:
             return default
 
-    async def _wait_for_tables(self, registered: bool) -> None:
-        """Return once the site has its first table, or has lost its last, which the server must learn."""
-        while self._has_tables(default=not registered) != registered:  # noqa: ASYNC110  (another process edits a file)
+    def _needs_approval(self, default: bool = False) -> bool:
+        """Return whether the site approves each study, or ``default`` while the policy cannot be read."""
+        try:
+            return load(Policy, self.home.policy).approve_studies
+        except ConfigError:
+            return default
+
+    async def _wait_for_new_policy(self, has_tables: bool, needs_approval: bool) -> None:
+        """Return once one of these has changed, which the server must learn."""
+        while True:
             await asyncio.sleep(POLICY_POLL_SECONDS)
+            if self._has_tables(has_tables) != has_tables or self._needs_approval(needs_approval) != needs_approval:
+                return
 
     async def _listen(self, call: AsyncIterator[session_pb2.ServerMessage]) -> None:
         heartbeat: asyncio.Task[None] | None = None
@@ -325,14 +354,18 @@ class ServerConnection:
                         case Assignment() as assignment if not self.is_split_worker:
                             self._cohort_size = assignment.cohort_size
                             self.worker.assign(assignment)
+                        case StudyProposal() | StudyEnd() as study:
+                            await self.studies.handle(study, self._find_code)
                         case InlineReceipt() as receipt:
                             self.worker.inline.settle(receipt)
                         case Question() as question:  # a federated analytics query
                             self.queries.ask(question)
                         case Release() as release if release.work.phase is Phase.QUERY:
                             self.queries.release(release)
+                            self.studies.note_release(release)
                         case Release() as release:  # the server has finished with this work
                             self.worker.release(release)
+                            self.studies.note_release(release)
                         case SecureMessage() as secure:
                             await self.secagg.receive(secure)
                         case ParcelWaits() | PublishedRoster() as notice:  # a relayed message, or the list of sites
@@ -358,6 +391,16 @@ class ServerConnection:
             self.queries.cancel(work)
         else:
             self.worker.cancel(work)
+
+    def _stop_run(self, run: str, reason: str) -> None:
+        self.worker.stop_run(run, reason)
+        self.queries.stop_run(run, reason)
+
+    def _find_code(self, task: str) -> str:
+        """Return the digest of a task's code as it is now on disk, or "" if that is unknown."""
+        with suppress(KeyError, TaskFailed):
+            return refresh_task(self.tasks[task]).code_sha256
+        return ""
 
     def _handle_welcome(self, welcome: Welcome) -> None:
         log_event(
@@ -397,6 +440,7 @@ class ServerConnection:
         await fetch_share(folder, lambda: self._channel, sha256, num_bytes)
 
     async def _upload_sums(self, payload: UploadPayload) -> None:
+        await asyncio.to_thread(self.accounts.disclose_upload, payload.header, "share message")
         await upload_sum_shares(lambda: self._channel, payload)
 
     def _add_progress(self, num_bytes: int) -> None:
@@ -404,8 +448,15 @@ class ServerConnection:
 
     def _send(self, message: SiteMessage) -> None:
         # Drop messages while disconnected: the server repeats open requests on reconnection.
-        if self._outgoing is not None:
-            self._outgoing.put_nowait(message)
+        if self._outgoing is None:
+            return
+        if isinstance(message, Evaluation | SecureMessage):
+            try:
+                disclose_message(self.accounts.studies, message)
+            except FoedusError as error:
+                log_event(log, "message_withheld", logging.WARNING, work=str(message.work), reason=str(error))
+                message = Refusal(message.work, error.code, str(error))
+        self._outgoing.put_nowait(message)
 
     async def _change_channel(self) -> None:
         # Running transfers finish on the old channel. The session moves now, because the server closes it when its

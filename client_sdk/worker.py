@@ -18,7 +18,7 @@ from ..core.clock import SystemClock
 from ..core.configuration import load
 from ..core.counts.layout import CountLayout
 from ..core.logs import log_event
-from ..errors import ConfigError, NotFound, StaleRound
+from ..errors import FoedusError, NotFound, SiteVeto, StaleRound
 from ..models.layout import Layout
 from ..protos.config_digest import evaluation_sha256
 from ..protos.messages import (
@@ -114,7 +114,8 @@ class SiteWorker(BaseWorker):
         """Queue an assignment, or resend its cached evaluation result."""
         try:
             self._get_protection(assignment)
-        except ConfigError as error:
+            self._budgets.studies.admit(assignment)
+        except FoedusError as error:
             self._spawn(self._refuse(assignment.work, error))
             return
         self._states.record(assignment)
@@ -131,6 +132,12 @@ class SiteWorker(BaseWorker):
         super().cancel(work)
         if self._leaving:
             cancel_loads(self._tasks)
+
+    def stop_run(self, run: str, reason: str) -> None:
+        """Cancel and refuse a run's jobs."""
+        for work in [work for work in self._jobs if work.run == run]:
+            self.cancel(work)
+            self._spawn(self._refuse(work, SiteVeto(reason)))
 
     def release(self, release: Release) -> None:
         """Cancel released work and delete its stored results."""
@@ -297,6 +304,7 @@ class SiteWorker(BaseWorker):
         if stored is None:
             result = self._withhold_counts(job, await self._compute_metrics(job, task))
             work, min_sites = job.work, load(Policy, self._home.policy).get_min_sites(job.assignment.task)
+            min_sites = max(min_sites, self._budgets.studies.find_min_sites(work.run))
             stored = StoredEvaluation(
                 work.run,
                 work.round,

@@ -6,6 +6,7 @@ records its merges in a hash-chained log, the merge ledger.
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -30,6 +31,8 @@ SPLIT_LEARNING: Final = "split-learning"  # the feature of a site that can take 
 BATCHES: Final = "batches"  # the feature of a site that reads several messages from one ``ServerMessage``
 INLINE_MODELS: Final = "inline-models"  # the feature of a site that takes a small model from its assignment
 SPLIT_WORKER: Final = "split-worker"  # the feature of a member that runs the upper layers for such sites
+STUDIES: Final = "studies"  # the feature of a site that reads a ``StudyProposal``
+STUDY_APPROVAL: Final = "study-approval"  # the feature of a site whose administrator approves each study
 
 
 class Phase(StrEnum):
@@ -517,6 +520,45 @@ class InlineReceipt:
     receipt: Receipt | None
 
 
+@dataclass(frozen=True, slots=True)
+class StudyProposal:
+    """A run's plan, or a query, as JSON. ``tabular_json`` is the tabular plan that it belongs to, if any."""
+
+    run: str
+    request_json: str
+    is_query: bool
+    num_sites: int
+    tabular_json: str = ""
+
+    @property
+    def sha256(self) -> str:
+        """The digest by which a ``StudyDecision`` names this proposal."""
+        return self.hash(self.request_json)
+
+    @staticmethod
+    def hash(request_json: str) -> str:
+        """Return the digest of a proposal with this text."""
+        return hashlib.sha256(request_json.encode()).hexdigest()
+
+
+@dataclass(frozen=True, slots=True)
+class StudyDecision:
+    """A site's position on a proposal: "waiting", "approved", "declined" or "withdrawn"."""
+
+    run: str
+    sha256: str
+    state: str
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class StudyEnd:
+    """The server's notice that a run or query is over for this site. ``outcome`` is its state, or "removed"."""
+
+    run: str
+    outcome: str
+
+
 SiteMessage = (
     Hello
     | Heartbeat
@@ -530,6 +572,7 @@ SiteMessage = (
     | TaskSchema
     | InlineUpdate
     | CommitteeKeys
+    | StudyDecision
 )
 ServerMessage = (
     Welcome
@@ -547,4 +590,6 @@ ServerMessage = (
     | SchemaRequest
     | SplitRequest
     | InlineReceipt
+    | StudyProposal
+    | StudyEnd
 )

@@ -24,6 +24,8 @@ from .bounds import (
     MAX_LABEL_BYTES,
     MAX_MASKED_BYTES,
     MAX_PEER_RECORD_BYTES,
+    MAX_PROPOSAL_BYTES,
+    MAX_PROPOSED_SITES,
     MAX_QUERY_BYTES,
     MAX_REASON_LENGTH,
     MAX_SCHEMA_BYTES,
@@ -71,6 +73,9 @@ from .messages import (
     ServerMessage,
     SiteMessage,
     SplitRequest,
+    StudyDecision,
+    StudyEnd,
+    StudyProposal,
     TaskOffer,
     TaskSchema,
     UploadHeader,
@@ -159,6 +164,8 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
             return session_pb2.SiteMessage(task_schema=session_pb2.TaskSchema(**asdict(message)))
         case CommitteeKeys():
             return session_pb2.SiteMessage(committee_keys=session_pb2.CommitteeKeys(**asdict(message)))
+        case StudyDecision():
+            return session_pb2.SiteMessage(study_decision=session_pb2.StudyDecision(**asdict(message)))
 
 
 def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
@@ -217,6 +224,8 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
             keys = message.committee_keys
             record = require_size(keys.record, MAX_PEER_RECORD_BYTES, "the site's committee peer record")
             return CommitteeKeys(record, _exchange_keys_from_pb(keys.held))
+        case "study_decision":
+            return _decision_from_pb(message.study_decision)
         case _:
             raise ProtocolError("the site sent an empty message")
 
@@ -278,6 +287,10 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
         case SplitRequest(link, site, assignment):
             split = session_pb2.SplitRequest(link=link, site=site, assignment=assignment_to_pb(assignment))
             return session_pb2.ServerMessage(split_request=split)
+        case StudyProposal():
+            return session_pb2.ServerMessage(study_proposal=session_pb2.StudyProposal(**asdict(message)))
+        case StudyEnd():
+            return session_pb2.ServerMessage(study_end=session_pb2.StudyEnd(**asdict(message)))
 
 
 def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
@@ -346,6 +359,11 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
             return SplitRequest(require_identifier(split.link, "link"), require_identifier(split.site, "site"), served)
         case "schema_request":
             return SchemaRequest(require_identifier(message.schema_request.task, "a task's name"))
+        case "study_proposal":
+            return _proposal_from_pb(message.study_proposal)
+        case "study_end":
+            end = message.study_end
+            return StudyEnd(require_identifier(end.run, "run"), require_identifier(end.outcome, "a study's outcome"))
         case _:
             raise ProtocolError("the server sent an empty message")
 
@@ -424,6 +442,25 @@ def _hello_from_pb(message: session_pb2.Hello) -> Hello:
         committee_keys=_exchange_keys_from_pb(message.committee_keys),
         device=printable(message.device),
     )
+
+
+def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
+    for text in (message.request_json, message.tabular_json):
+        require_size(text.encode(), MAX_PROPOSAL_BYTES, "the description of a study")
+    return StudyProposal(
+        require_identifier(message.run, "run"),
+        message.request_json,
+        message.is_query,
+        min(message.num_sites, MAX_PROPOSED_SITES),
+        message.tabular_json,
+    )
+
+
+def _decision_from_pb(message: session_pb2.StudyDecision) -> StudyDecision:
+    if message.state not in ("waiting", "approved", "declined", "withdrawn"):
+        raise ProtocolError(f"a site's decision about a study has the unknown state {message.state[:80]!r}")
+    run, sha256 = require_identifier(message.run, "run"), require_digest(message.sha256, "sha256")
+    return StudyDecision(run, sha256, message.state, printable(message.reason))
 
 
 def _exchange_keys_from_pb(keys: Sequence[bytes]) -> tuple[bytes, ...]:

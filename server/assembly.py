@@ -41,6 +41,7 @@ from .storage.run_sites import RunSiteRecords
 from .storage.runs import RunRecords
 from .storage.secagg import SecAggRecords
 from .storage.signatures import SignatureRecords
+from .storage.studies import StudyRecords
 
 
 def build_federation(
@@ -75,6 +76,7 @@ def build_federation(
         gossip=GossipRecords(store, clock),
         queries=QueryRecords(store, clock),
         signatures=SignatureRecords(store),
+        studies=StudyRecords(store, clock),
         registry=registry,
         rosters=rosters,
         identity=ServerIdentity(home, config.federation, clock, files),

@@ -16,7 +16,7 @@ from ..core.clock import Clock
 from ..errors import NotFound
 from ..models.layout import Layout
 from ..models.modelfile import ModelFile
-from ..protos.messages import Assignment, Refusal, Release, ServerMessage
+from ..protos.messages import STUDY_APPROVAL, Assignment, Refusal, Release, ServerMessage
 from .collection import Collector
 from .config import ServerConfig
 from .flow_control.transfers import Transfers
@@ -37,6 +37,7 @@ from .storage.rounds import RoundRecords
 from .storage.run_sites import RunSiteRecords
 from .storage.runs import RunRecords
 from .storage.signatures import SignatureRecords
+from .storage.studies import StudyRecords
 
 if TYPE_CHECKING:  # the modes are built on this class
     from .protection.committee.identity import ServerIdentity
@@ -77,6 +78,7 @@ class Federation:
     committee_relay: CommitteeRelay
     gossip: GossipRecords
     queries: QueryRecords
+    studies: StudyRecords
     registry: Registry
     rosters: Rosters
     signatures: SignatureRecords
@@ -135,10 +137,16 @@ class Federation:
         return self.sessions.list_offering(task, peers=peers)
 
     def available_to(self, run: Run) -> list[str]:
-        """Return the connected sites that offer a run's task, except those that its plan or an operator leaves out."""
+        """Return the connected sites that offer a run's task, except those that are left out or have not approved."""
         cohort, removed = run.plan.cohort, self.run_sites.list_removed(run.id)
         offering = self.available(run.plan.task, peers=run.plan.gossip is not None)
-        return [site for site in offering if cohort.admits(site) and site not in removed]
+        return [site for site in offering if cohort.admits(site) and site not in removed and self._consents(run, site)]
+
+    def _consents(self, run: Run, site: str) -> bool:
+        decision, session = self.studies.list_decisions(run.id).get(site), self.sessions.get(site)
+        if decision is not None:
+            return decision.state == "approved"
+        return session is None or STUDY_APPROVAL not in session.hello.features
 
 
 @lru_cache(maxsize=64)

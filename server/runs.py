@@ -29,6 +29,7 @@ from .rounds.peers import describe_unmerged
 from .rounds.stopping import check_privacy_budget, is_last_round
 from .run_files import fetch_models, fetch_received
 from .storage.records import ALIVE, RoundState, Run, RunState, Verdict
+from .studies.proposals import announce_end, propose_run
 
 log = logging.getLogger(__name__)
 
@@ -157,6 +158,7 @@ class RunManager:
             else:
                 await self._fetch(run)
                 await self._verify_models(run)
+            propose_run(self._fed, id)
             await self._advance(run)
         except RunStateError:
             return  # a concurrent pause or stop takes precedence
@@ -253,6 +255,8 @@ class RunManager:
 
     def _publish(self, run: Run) -> None:
         self._fed.feed.publish(f"run_{run.state}", run=run.id, detail=run.reason)
+        if run.state.terminal:
+            announce_end(self._fed, run.id, str(run.state))
 
 
 def verify_inbox(fed: Federation) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -29,6 +29,7 @@ class LiveSession:
     inline_sha256: str = ""  # the last model that was sent inside an assignment
     closing: str = ""  # reason for closing; empty while the session is open
     schema_requests: dict[asyncio.Future[TaskSchema], str] = field(default_factory=dict)  # awaited replies' tasks
+    proposals: dict[str, str] = field(default_factory=dict)  # digest of the one last sent, by open run or query
 
     def settle_schema(self, reply: TaskSchema) -> None:
         """Pass a site's description of a task to those who wait for it. It is dropped if nobody does."""
@@ -148,6 +149,9 @@ class Sessions:
     def end_all(self, reason: str) -> None:
         for session in list(self._live.values()):
             session.end(reason)
+
+    def __iter__(self) -> Iterator[LiveSession]:
+        return iter(list(self._live.values()))
 
     def __len__(self) -> int:
         return len(self._live)

@@ -91,6 +91,11 @@ def select_profile(home: SiteHome, profile: str) -> Policy:
     return _edit_policy(home, lambda document, policy: _set_profile(document, policy, profile))
 
 
+def require_approval(home: SiteHome) -> Policy:
+    """Make every study wait for the administrator's approval."""
+    return _edit_policy(home, lambda document, _: document.update(approve_studies=True))
+
+
 def unregister_table(home: SiteHome, name: str) -> Policy:
     """Remove a table from the policy. The budget and what has been spent of it remain."""
 

@@ -85,6 +85,11 @@ class QueryResponder:
     def ask(self, question: Question) -> None:
         """Start answering a query. A repeated request reuses the counters already computed."""
         self.cancel(question.work)
+        try:
+            self.accounts.studies.admit_query(question)
+        except FoedusError as error:
+            self._refuse(question.work, error.code, str(error), None)
+            return
         self.secagg.announce(question)
         self._answering[question.work] = asyncio.create_task(self._answer(question))
 
@@ -92,6 +97,13 @@ class QueryResponder:
         """Stop answering."""
         if (task := self._answering.pop(work, None)) is not None:
             task.cancel()
+
+    def stop_run(self, run: str, reason: str) -> None:
+        """Cancel and refuse a query, or the pooling of a run's metrics."""
+        for work, task in list(self._answering.items()):
+            if (work.pooled_evaluation or work).run == run and not task.done():
+                self.cancel(work)
+                self._refuse(work, SiteVeto.__name__, reason, None)
 
     def release(self, release: Release) -> None:
         """Discard the state of a query that the server has closed."""

@@ -18,6 +18,7 @@ from .data import data as data_group
 from .data import summarise_tables
 from .options import home_option, profile_option
 from .results import model, predict
+from .studies import studies
 
 if TYPE_CHECKING:
     from ..home import SiteHome
@@ -43,6 +44,7 @@ site.add_command(model)
 site.add_command(plan)
 site.add_command(predict)
 site.add_command(profile)
+site.add_command(studies)
 
 
 @site.command()
@@ -50,6 +52,7 @@ site.add_command(profile)
 @click.option("--task", "entries", multiple=True, help="A task to install and allow: FILE.py:NAME or MODULE:NAME.")
 @click.option("--with", "parameters", multiple=True, help="KEY=VALUE argument for the task's factory function.")
 @click.option("--split-worker", is_flag=True, help="Run the upper layers of each --task for other sites, without data.")
+@click.option("--approve-studies", is_flag=True, help="Make each run and query wait for 'foedus site studies approve'.")
 @profile_option
 @home_option
 def join(
@@ -57,6 +60,7 @@ def join(
     entries: tuple[str, ...],
     parameters: tuple[str, ...],
     split_worker: bool,
+    approve_studies: bool,
     profile: str | None,
     home: Path,
 ) -> None:
@@ -68,7 +72,7 @@ def join(
     """
     from ...core.configuration import load, validate
     from ...protos.invitation import read_invitation
-    from ..analytics.consent import select_profile
+    from ..analytics.consent import require_approval, select_profile
     from ..approval import keep_joined_code
     from ..config import TaskEntry
     from ..enrolment import join as enrol
@@ -101,6 +105,9 @@ def join(
     echo(f"{identity.name} is a member of {identity.federation}; its key and settings are in {home}")
     if identity.role == "site":
         policy = select_profile(SiteHome(home), profile) if profile else load(Policy, SiteHome(home).policy)
+        if approve_studies:
+            require_approval(SiteHome(home))
+            echo(f"each study waits for approval: foedus site studies --home {home}")
         if is_new:
             keep_joined_code(SiteHome(home), codes)
         if split_worker:

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import product
 
+from ...errors import BudgetExhausted
 from ...privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
 from ...privacy.accounting.calibration import rounds_left
 from ...privacy.events import Event, NoiselessRelease
@@ -96,6 +97,38 @@ def require_budget(entries: Iterable[Entry], use: Use, limits: DatasetSettings) 
         alone, spent = (compute_privacy_loss(part, limits.delta).epsilon for part in (events, before))
         limits.require(use, alone=alone, before=spent, after=after.epsilon, unit=label)
     return after
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """The ``epsilon`` that the runs and queries of a study may spend together, and the ``source`` of that limit."""
+
+    study: str
+    runs: frozenset[str]
+    epsilon: float
+    source: str
+
+    def require(self, epsilon: float) -> None:
+        """Raise ``BudgetExhausted`` if the study's total would be above the limit."""
+        if not epsilon <= self.epsilon:
+            raise BudgetExhausted(
+                f"study {self.study} would cost ε = {epsilon:.4g}, but {self.source} allows {self.epsilon:.4g} at "
+                "this site"
+            )
+
+
+def require_share(entries: Iterable[Entry], use: Use, limits: DatasetSettings, share: Share | None) -> None:
+    """Check a use against its study's share. Raises like ``require_budget``."""
+    if share is not None and use.events and limits.counts(use):
+        earlier = [one for one in list_uses(entries, use.dataset) if one.run in share.runs]
+        share.require(compute_spent([*earlier, use], limits))
+
+
+def compute_spent(uses: Sequence[Use], limits: DatasetSettings) -> float:
+    """Return the ε that these uses of one dataset would take from an unused budget."""
+    groups = partition_uses(convert_uses(uses, find_budget_unit(uses, limits)), limits)
+    histories = {list_events(filter(limits.counts, group)) for group in groups}
+    return max(compute_privacy_loss(events, limits.delta).epsilon for events in histories)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 
-from ...core.clock import Clock
+from ...core.clock import Clock, SystemClock
 from ...errors import SiteVeto
 from ...privacy.accounting.accountant import PrivacyLoss
-from .balance import find_budget_unit, forecast_use, list_uses, require_budget
+from ..config import LedgerSettings
+from ..home import SiteHome
+from .balance import Share, find_budget_unit, forecast_use, list_uses, require_budget, require_share
 from .chain import Chain
 from .entries import Charge, Entry, Released, Use
 from .settings import DatasetSettings
@@ -26,18 +28,21 @@ class Ledger:
     chain: Chain
     clock: Clock
 
-    def require(self, use: Use, limits: DatasetSettings) -> PrivacyLoss:
+    def require(self, use: Use, limits: DatasetSettings, share: Share | None = None) -> PrivacyLoss:
         """Return the dataset's privacy loss including ``use``, without charging it.
 
         Raises:
-            BudgetExhausted: the loss exceeds the limits.
+            BudgetExhausted: the loss exceeds the limits, or the study's ``share``.
             ConfigError: the events cannot be composed with the earlier ones.
             Corrupt, StoreError: the ledger is damaged or unreadable.
         """
         entries = self.chain.entries()
-        return require_budget(entries, forecast_use(entries, use), limits)
+        use = forecast_use(entries, use)
+        after = require_budget(entries, use, limits)
+        require_share(entries, use, limits, share)
+        return after
 
-    def charge(self, use: Use, limits: DatasetSettings) -> None:
+    def charge(self, use: Use, limits: DatasetSettings, share: Share | None = None) -> None:
         """Charge a use irrevocably, before the data are read. A secure aggregation session is charged only once.
 
         Raises:
@@ -47,6 +52,7 @@ class Ledger:
             if use.session and any(isinstance(entry, Charge) and entry.use == use for entry in entries):
                 return
             after = require_budget(entries, use, limits)
+            require_share(entries, use, limits, share)
             unit = find_budget_unit([*list_uses(entries, use.dataset), use], limits)
             self.chain.append(
                 Charge(
@@ -80,6 +86,11 @@ class Ledger:
             self.chain.append(
                 Released(federation=federation, run=run, round=round, sha256=sha256, unix_seconds=self.clock.now())
             )
+
+
+def open_ledger(home: SiteHome, place: LedgerSettings) -> Ledger:
+    """Return the privacy ledger of ``home`` at the configured ``place``. The first charge creates its folder."""
+    return Ledger(Chain(home.path / place.folder / "ledger", home.path / place.counter), SystemClock())
 
 
 def _is_training_entry(entry: Entry, work: tuple[str, str, int]) -> bool:

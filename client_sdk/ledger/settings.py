@@ -23,6 +23,8 @@ class DatasetSettings(Settings):
     Attributes:
         max_epsilon: The total ε allowed; unlimited if unset. With a limit, releases without noise are refused.
         max_epsilon_per_round: The ε allowed for a single round; unlimited if unset.
+        max_epsilon_per_study: The ε allowed for one run or query, or for a tabular plan's queries and run together;
+            unlimited if unset.
         delta: The δ at which ε is computed. Choose it well below one over the number of examples.
         metrics: With "charged", exact metrics count against the budget, so any limit forbids them. With "non-private"
             they are exempt.
@@ -35,6 +37,7 @@ class DatasetSettings(Settings):
 
     max_epsilon: Limit | None = None
     max_epsilon_per_round: Limit | None = None
+    max_epsilon_per_study: Limit | None = None
     delta: Annotated[float, Field(gt=0, lt=1)] = 1e-5
     metrics: Literal["charged", "non-private"] = "charged"
     min_examples: NonNegativeInt = 0
@@ -43,8 +46,8 @@ class DatasetSettings(Settings):
 
     @property
     def limited(self) -> bool:
-        """Whether either ε limit is set."""
-        return self.max_epsilon is not None or self.max_epsilon_per_round is not None
+        """Whether any ε limit is set."""
+        return any((self.max_epsilon, self.max_epsilon_per_round, self.max_epsilon_per_study))
 
     def counts(self, use: Use) -> bool:
         """Return whether a use counts against the budget."""

@@ -14,7 +14,7 @@ from ...core.configuration import load
 from ...core.files import write
 from ...core.logs import log_event
 from ...errors import FoedusError
-from ...privacy.peers.envelopes import ExchangeId
+from ...privacy.peers.envelopes import ExchangeId, MessageHeader
 from ...privacy.peers.records import PeerRecord
 from ...privacy.secrets import Secret
 from ...protos.messages import ParcelWaits, PublishedRoster, SiteMessage
@@ -22,6 +22,7 @@ from ..config import PeerSettings
 from ..home import SiteHome
 from ..policy import Policy
 from ..storage.secagg_store import SecAggStore
+from ..studies.gate import StudyGate
 from ..transport.transfer import Connect, ProgressCallback
 from .identity import PeerIdentity
 from .inbox import ExpectedSenders, PeerInbox
@@ -44,6 +45,7 @@ class GrpcPeerTransport:
         connect: Returns the current channel to the server.
         report: Sends a message to the server.
         on_bytes: Called with the size of each chunk sent.
+        studies: Records each message before it is sent.
         port: The bound port, or 0 without a listener.
     """
 
@@ -54,6 +56,7 @@ class GrpcPeerTransport:
     connect: Connect
     report: Callable[[SiteMessage], None]
     on_bytes: ProgressCallback
+    studies: StudyGate
     port: int = field(default=0, init=False)
     _neighbours: dict[str, str] | None = field(default=None, init=False)
     _identity: PeerIdentity = field(init=False)
@@ -67,7 +70,11 @@ class GrpcPeerTransport:
         self._verifier = PeerVerifier(self.home, self.store)
         self._inbox = PeerInbox(self.home.peers / "in", self._identity, self._verifier)
         self._receiver = PeerReceiver(self._inbox, self.connect, self.report)
-        self._sender = PeerSender(self.home.peers / "out", self._identity, self.connect, self.on_bytes)
+        self._sender = PeerSender(self.home.peers / "out", self._identity, self.connect, self.on_bytes, self._disclose)
+
+    def _disclose(self, header: MessageHeader) -> None:
+        run, round, sha256 = header.exchange.run, header.exchange.round, header.sha256.hex()
+        self.studies.disclose(run, round, "peer message", header.num_bytes, sha256, recipient=header.receiver.site)
 
     @property
     def identity(self) -> PeerIdentity:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -39,18 +40,21 @@ class PeerSender:
             until the round ends, so that a reconnection does not resend delivered messages.
         relay: Returns the current channel to the server.
         on_bytes: Called with the size of each chunk sent.
+        disclose: Records a message before it is sent, or raises to withhold it.
     """
 
     folder: Path
     identity: PeerIdentity
     relay: Connect
     on_bytes: ProgressCallback
+    disclose: Callable[[MessageHeader], None]
 
     async def send(self, exchange: ExchangeId, receiver: PeerRecord, path: Path) -> None:
         """Deliver a file to the receiver or the relay; raise FoedusError on a permanent failure."""
         header = await asyncio.to_thread(self._prepare, exchange, receiver, path)
         if header is None:
             return
+        await asyncio.to_thread(self.disclose, header)
         body = self._body_path(exchange, receiver.site)
         backoff = Backoff()
         while True:

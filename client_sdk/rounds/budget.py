@@ -7,7 +7,6 @@ import math
 from dataclasses import dataclass, field, replace
 
 from ...algorithms.personalised import find_personal
-from ...core.clock import SystemClock
 from ...core.configuration import load
 from ...core.logs import log_event
 from ...core.parameters import list_statistics
@@ -24,17 +23,18 @@ from ...privacy.guarantee import Coverage, Unit
 from ...privacy.secagg.client.dp_events import get_incurred_event, make_example_event, make_site_event
 from ...privacy.secagg.client.state import SiteState
 from ...privacy.secagg.parameters.descriptor import Noise, SessionDescriptor
-from ...protos.messages import Phase, Work
-from ..config import LedgerSettings
+from ...protos.messages import Phase, UploadHeader, Work
 from ..home import SiteHome
 from ..isolation.call import NO_CONTROL, Control, Interrupted
 from ..isolation.site_tasks import SiteTask, call_task, get_name
 from ..ledger.balance import RunStatement, find_budget_unit, group_private_runs, list_events, list_uses, summarise_run
-from ..ledger.chain import Chain
 from ..ledger.entries import Charge, Purpose, Use
 from ..ledger.ledger import Ledger
+from ..ledger.ledger import open_ledger as open_ledger
 from ..ledger.units import convert_uses, find_unit
 from ..policy import Policy
+from ..studies.entries import DisclosureKind
+from ..studies.gate import StudyGate
 from ..task import TrainingJob
 from .task_calls import FingerprintSample, FingerprintSplit, JobSettings, PlanDpSgd, RequirePerExample
 
@@ -54,12 +54,19 @@ class PrivacyBudgets:
         home: holds the policy, which is reloaded on every call.
         federation: the federation's name.
         ledger: the privacy ledger, possibly shared with other federations.
+
+    Attributes:
+        studies: admits the work of each study, and knows its share of the budget.
     """
 
     home: SiteHome
     federation: str
     ledger: Ledger
     _splits: dict[tuple[str, ...], tuple[str, str]] = field(default_factory=dict, init=False, compare=False)
+    studies: StudyGate = field(init=False, compare=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "studies", StudyGate(self.home))
 
     def plan_use(
         self,
@@ -78,6 +85,7 @@ class PrivacyBudgets:
             ConfigError: the job requests DP-SGD, but the task, its data or the target ε do not support it.
         """
         policy = load(Policy, self.home.policy)
+        self.studies.admit_code(job.run, task.code_sha256)
         events, unit = (
             _plan_training(task, job, protection, control)
             if phase.trains
@@ -100,6 +108,9 @@ class PrivacyBudgets:
                 'either the plan needs [privacy] with unit = "example", '
                 "or policy.toml needs secure.min_noise_multiplier"
             )
+        privacy, share = job.privacy, self.studies.find_share(use)
+        if share and privacy and privacy.target_epsilon and privacy.delta >= policy.limits_of(use.dataset).delta:
+            share.require(privacy.target_epsilon)  # a run that is cut off would spend its share on a useless model
         self.require(use)
         return use
 
@@ -181,7 +192,8 @@ class PrivacyBudgets:
 
     def require(self, use: Use) -> PrivacyLoss:
         """Check a use and return the dataset's privacy loss including it."""
-        return self.ledger.require(use, load(Policy, self.home.policy).limits_of(use.dataset))
+        limits = load(Policy, self.home.policy).limits_of(use.dataset)
+        return self.ledger.require(use, limits, self.studies.find_share(use))
 
     def find_unit(self, use: Use) -> Unit:
         """Return the privacy unit of the result of ``require``."""
@@ -190,7 +202,7 @@ class PrivacyBudgets:
 
     def charge(self, use: Use) -> None:
         """Charge a use. Call this just before reading the data or masking the update."""
-        self.ledger.charge(use, load(Policy, self.home.policy).limits_of(use.dataset))
+        self.ledger.charge(use, load(Policy, self.home.policy).limits_of(use.dataset), self.studies.find_share(use))
 
     def charge_training(
         self, use: Use, task: SiteTask, job: TrainingJob, protection: Protection, control: Control = NO_CONTROL
@@ -207,6 +219,11 @@ class PrivacyBudgets:
             SiteVeto: it was not charged.
         """
         self.ledger.release(self.federation, work.run, work.round, sha256)
+
+    def disclose_upload(self, header: UploadHeader, kind: DisclosureKind) -> None:
+        """Record an upload in its study before it is sent. Raises like ``StudyGate.disclose``."""
+        run, round, model_sha256 = header.run, header.round, header.model_sha256
+        self.studies.disclose(run, round, kind, header.num_bytes, header.sha256, model_sha256=model_sha256)
 
     def require_examples(self, use: Use, num_examples: int) -> None:
         """Check that metrics cover enough examples to be sent. The error does not reveal the count.
@@ -230,11 +247,6 @@ class PrivacyBudgets:
             events=events,
             session=session.sid.hex(),
         )
-
-
-def open_ledger(home: SiteHome, place: LedgerSettings) -> Ledger:
-    """Return the privacy ledger of ``home`` at the configured ``place``. The first charge creates its folder."""
-    return Ledger(Chain(home.path / place.folder / "ledger", home.path / place.counter), SystemClock())
 
 
 def _plan_evaluation(task: SiteTask, job: TrainingJob, evaluation: Evaluation | None, control: Control) -> _Planned:

@@ -18,6 +18,7 @@ from ...protos.config_digest import training_sha256
 from ...protos.messages import ActivityKind, Assignment, Phase, Receipt, Work
 from ..policy import Policy, check_round
 from ..storage.outbox import Outbox
+from ..studies.entries import DisclosureKind
 from ..transport.backoff import Backoff
 from ..transport.inline import InlineUploads
 from ..transport.payload import UploadPayload
@@ -69,6 +70,12 @@ def require_prepared(assignment: Assignment, payload: UploadPayload | None, poli
     return BufferedUpdate(bytes.fromhex(payload.header.model_sha256), assignment.staleness[age])
 
 
+def _classify(payload: UploadPayload) -> DisclosureKind:
+    if payload.words is not None:
+        return "masked update"
+    return "secret shares" if payload.header.masked else "update"
+
+
 @dataclass(frozen=True, slots=True)
 class Uploader:
     """The uploader of a site's updates.
@@ -104,6 +111,7 @@ class Uploader:
             times_assigned = job.times_assigned
             try:
                 outgoing = await protect(job, payload) if protect else payload
+                await asyncio.to_thread(self.accounts.disclose_upload, outgoing.header, _classify(outgoing))
                 with job.timer.measure(ActivityKind.UPLOAD):
                     receipt = await self._upload(outgoing)
             except FoedusError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from ...core.logs import log_event
@@ -18,6 +19,7 @@ from ..rounds.executor import JobExecutor
 from ..rounds.job import Refused
 from ..rounds.task_calls import JobSettings, Summary
 from ..rounds.task_thread import run_task_code
+from ..studies.entries import DisclosureKind
 from ..transport.backoff import Backoff
 from ..transport.transfer import Connect, is_retryable
 from .calls import RunSiteJob
@@ -38,10 +40,17 @@ async def run_split_job(executor: JobExecutor, settings: SplitLearning, connect:
     use = replace(await executor.plan_use(), activations=settings.describe_disclosure())
     await asyncio.to_thread(budgets.charge, use)
     header = split_pb2.SplitHeader(work=work_to_pb(job.work))
+    kind: DisclosureKind = "activations" if job.work.phase.trains else "evaluation activations"
+    run, round, model = job.work.run, job.work.round, job.assignment.model_sha256
+    disclose = partial(budgets.studies.disclose, run, round, kind, recipient=settings.worker, model_sha256=model)
     while True:
         job.check()
+        await asyncio.to_thread(disclose, None, "")  # a stream's size and digest are known only at its end
         async with open_bridge(connect(), header, executor.on_progress) as bridge:
-            result = await _attempt(executor, settings, bridge)
+            try:
+                result = await _attempt(executor, settings, bridge)
+            finally:
+                disclose(bridge.num_sent, bridge.sent_hash.hexdigest(), is_sent=True)
         if bridge.outcome is not None and bridge.outcome[0]:
             code, reason = bridge.outcome
             raise Refused(code, f"at the split worker {settings.worker!r}: {reason}")

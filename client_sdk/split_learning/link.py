@@ -7,6 +7,7 @@ says whether it carries that socket's bytes, or a report from the worker's own p
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import socket
 import tempfile
@@ -41,12 +42,14 @@ class Bridge:
         closed: Set when the link has broken or the worker has reported its outcome.
         outcome: The worker's report, if it has arrived.
         failure: Why no more frames arrive, if there is no outcome.
+        num_sent, sent_hash: The size and the SHA-256 of the task code's bytes that were sent.
     """
 
     def __init__(self, link: Link, moved: Callable[[int], None]) -> None:
         self.answered, self.closed = asyncio.Event(), asyncio.Event()
         self.outcome: Outcome | None = None
         self.failure: FoedusError = ConnectionFailed("the link was closed")
+        self.num_sent, self.sent_hash = 0, hashlib.sha256()
         self._link, self._moved = link, moved
         self._sending = asyncio.Lock()  # gRPC allows one write at a time
         self._socket: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
@@ -112,6 +115,8 @@ class Bridge:
             _shut_down(connection)
         with suppress(OSError):
             while data := await loop.sock_recv(connection, FRAME_DATA_BYTES):
+                self.num_sent += len(data)
+                self.sent_hash.update(data)
                 await self._send(_DATA + data)
                 self._moved(len(data))
 

@@ -22,7 +22,7 @@ OUTCOME_LATE: Outcome
 OUTCOME_CANCELLED: Outcome
 
 class SiteMessage(_message.Message):
-    __slots__ = ("hello", "heartbeat", "refusal", "evaluation", "secure", "delivery", "parcel_taken", "ready", "privacy_report", "task_schema", "update", "committee_keys")
+    __slots__ = ("hello", "heartbeat", "refusal", "evaluation", "secure", "delivery", "parcel_taken", "ready", "privacy_report", "task_schema", "update", "committee_keys", "study_decision")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
@@ -35,6 +35,7 @@ class SiteMessage(_message.Message):
     TASK_SCHEMA_FIELD_NUMBER: _ClassVar[int]
     UPDATE_FIELD_NUMBER: _ClassVar[int]
     COMMITTEE_KEYS_FIELD_NUMBER: _ClassVar[int]
+    STUDY_DECISION_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     heartbeat: Heartbeat
     refusal: Refusal
@@ -47,7 +48,8 @@ class SiteMessage(_message.Message):
     task_schema: TaskSchema
     update: InlineUpdate
     committee_keys: CommitteeKeys
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., evaluation: _Optional[_Union[Evaluation, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., parcel_taken: _Optional[_Union[ParcelTaken, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., privacy_report: _Optional[_Union[_common_pb2.PrivacyReport, _Mapping]] = ..., task_schema: _Optional[_Union[TaskSchema, _Mapping]] = ..., update: _Optional[_Union[InlineUpdate, _Mapping]] = ..., committee_keys: _Optional[_Union[CommitteeKeys, _Mapping]] = ...) -> None: ...
+    study_decision: StudyDecision
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., evaluation: _Optional[_Union[Evaluation, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., parcel_taken: _Optional[_Union[ParcelTaken, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., privacy_report: _Optional[_Union[_common_pb2.PrivacyReport, _Mapping]] = ..., task_schema: _Optional[_Union[TaskSchema, _Mapping]] = ..., update: _Optional[_Union[InlineUpdate, _Mapping]] = ..., committee_keys: _Optional[_Union[CommitteeKeys, _Mapping]] = ..., study_decision: _Optional[_Union[StudyDecision, _Mapping]] = ...) -> None: ...
 
 class InlineUpdate(_message.Message):
     __slots__ = ("number", "header", "content")
@@ -209,7 +211,7 @@ class Evaluation(_message.Message):
     def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., model_sha256: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., attempt: _Optional[int] = ..., seal: _Optional[str] = ..., leaves: bool = ..., counts: _Optional[str] = ..., overlaps: bool = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("welcome", "assignment", "release", "secure", "question", "parcel_waits", "roster", "lost", "watermark", "committee_request", "committee_release", "keys_in_use", "schema_request", "split_request", "receipt", "following")
+    __slots__ = ("welcome", "assignment", "release", "secure", "question", "parcel_waits", "roster", "lost", "watermark", "committee_request", "committee_release", "keys_in_use", "schema_request", "split_request", "receipt", "study_proposal", "study_end", "following")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
@@ -225,6 +227,8 @@ class ServerMessage(_message.Message):
     SCHEMA_REQUEST_FIELD_NUMBER: _ClassVar[int]
     SPLIT_REQUEST_FIELD_NUMBER: _ClassVar[int]
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    STUDY_PROPOSAL_FIELD_NUMBER: _ClassVar[int]
+    STUDY_END_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
     assignment: Assignment
@@ -241,8 +245,44 @@ class ServerMessage(_message.Message):
     schema_request: SchemaRequest
     split_request: SplitRequest
     receipt: InlineReceipt
+    study_proposal: StudyProposal
+    study_end: StudyEnd
     following: _containers.RepeatedCompositeFieldContainer[ServerMessage]
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., keys_in_use: _Optional[_Union[KeysInUse, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., keys_in_use: _Optional[_Union[KeysInUse, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., study_proposal: _Optional[_Union[StudyProposal, _Mapping]] = ..., study_end: _Optional[_Union[StudyEnd, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+
+class StudyProposal(_message.Message):
+    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_JSON_FIELD_NUMBER: _ClassVar[int]
+    IS_QUERY_FIELD_NUMBER: _ClassVar[int]
+    NUM_SITES_FIELD_NUMBER: _ClassVar[int]
+    TABULAR_JSON_FIELD_NUMBER: _ClassVar[int]
+    run: str
+    request_json: str
+    is_query: bool
+    num_sites: int
+    tabular_json: str
+    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ...) -> None: ...
+
+class StudyDecision(_message.Message):
+    __slots__ = ("run", "sha256", "state", "reason")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    SHA256_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    run: str
+    sha256: str
+    state: str
+    reason: str
+    def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+
+class StudyEnd(_message.Message):
+    __slots__ = ("run", "outcome")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    run: str
+    outcome: str
+    def __init__(self, run: _Optional[str] = ..., outcome: _Optional[str] = ...) -> None: ...
 
 class SplitRequest(_message.Message):
     __slots__ = ("link", "site", "assignment")

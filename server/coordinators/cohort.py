@@ -16,6 +16,7 @@ from ..rounds.membership import describe_revoked, drop_backing_off, list_optiona
 from ..rounds.peers import find_cyclic_holder
 from ..rounds.shortfall import describe_silence, format_reasons
 from ..storage.records import Run
+from ..studies.consent import list_missing
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,10 +106,12 @@ def sample_cohort(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -> Sa
 
 def explain_ineligible(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -> Mapping[str, str]:
     """Return why each connected site that is not eligible cannot take part."""
-    ineligible = sorted({*pool.connected} - {*pool.eligible})
+    absent = {*pool.connected} - {*pool.eligible}
+    unapproved = list_missing(fed, run.id, absent) if absent else {}
+    ineligible = sorted(absent - unapproved.keys())
     if not ineligible or run.plan.gossip is not None:
-        return dict.fromkeys(ineligible, "gossip is disabled in its policy.toml")
-    return fed.protection(run.plan.protection).explain_ineligible(run, attempt.number, ineligible)
+        return dict.fromkeys(ineligible, "gossip is disabled in its policy.toml") | unapproved
+    return {**fed.protection(run.plan.protection).explain_ineligible(run, attempt.number, ineligible), **unapproved}
 
 
 def describe_shortage(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -> str:
@@ -118,9 +121,11 @@ def describe_shortage(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -
     text = f"waiting for {needed} sites{among} with task {plan.task!r}, {len(connected)} connected"
     if len(pool.available) < len(connected):
         text += f" but {len(pool.available)} eligible"
-    for clause in fed.protection(plan.protection).describe_shortage(run, attempt.number, connected):
+    if unapproved := list_missing(fed, run.id, connected):
+        text += f"; not approved by {format_reasons(unapproved)}"
+    for clause in fed.protection(plan.protection).describe_shortage(run, attempt.number, connected - {*unapproved}):
         text += f"; {clause}"
-    if plan.gossip is not None and (disabled := sorted(connected - {*pool.eligible})):
+    if plan.gossip is not None and (disabled := sorted(connected - {*pool.eligible, *unapproved})):
         text += f"; gossip is disabled at {', '.join(disabled)} ([peers] in a site's policy.toml)"
     if rest := count_rest_rounds(plan):
         text += f"; central DP excludes sites that took part in the last {rest} rounds"

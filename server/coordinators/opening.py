@@ -12,6 +12,7 @@ from ...plan import Protection
 from ...planning.sampling import SampledCohort
 from ..federation import Federation
 from ..protection.interface import Attempt
+from ..rounds.approvals import describe_awaited_approvals
 from ..rounds.assignments import omit_defaults_for_older_sites
 from ..rounds.attendance import choose_reconnect_seconds
 from ..rounds.membership import is_starting, list_sites, record_opening
@@ -21,11 +22,12 @@ from ..sessions import FEW_SITES
 from ..storage.records import Round, Run, with_protection
 from ..storage.retries import load_retry_state
 from ..storage.run_sites import SiteStatus
+from ..studies.consent import EVENTS as DECISION_EVENTS
 from .asynchronous import cancel_outdated
 from .cohort import Pool, describe_shortage, explain_ineligible, find_pool, sample_cohort
 
 _SITE_EVENTS = ("site_connected", "site_disconnected", "site_revoked", "site_suspended", "roster_published")
-_RUN_EVENTS = ("run_amended", "retry_requested")
+_RUN_EVENTS = ("run_amended", "retry_requested", *DECISION_EVENTS)
 
 
 async def open_round(fed: Federation, run: Run, previous: Round | None) -> Round:
@@ -93,6 +95,11 @@ async def _wait_for_cohort(
     announced = skips = False
     while True:
         run, now = with_protection(fed.runs.find(run_id), protection), fed.clock.monotonic()
+        if text := describe_awaited_approvals(fed, run):
+            announce_wait(fed, run, attempt.number, text)
+            await _wait_for_change(fed, run_id, float("inf"), 0)
+            began, wait = fed.clock.monotonic(), None  # people take their time, which counts against no limit
+            continue
         pool, cohort = find_pool(fed, run, attempt), run.plan.cohort
         selection = sample_cohort(fed, run, attempt, pool)
         if selection is not None:

@@ -23,7 +23,8 @@ _PERMANENT_ERRORS = (
     errors.SiteStateLost,
 )
 # Sites of every release word these cases so. The error code alone does not identify them.
-_TEMPORARY_VETOES = (" at the site, wh", "changed since the site allowed it")  # working hours; code awaiting approval
+# They stand for working hours, and for code or a study that awaits approval.
+_TEMPORARY_VETOES = (" at the site, wh", "changed since the site allowed it", "awaits the approval of")
 _ROUND_RELEASED = "has finished with round"
 
 

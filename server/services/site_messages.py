@@ -22,6 +22,7 @@ from ...protos.messages import (
     Refusal,
     SecureMessage,
     SiteMessage,
+    StudyDecision,
     TaskSchema,
     Welcome,
     Work,
@@ -42,6 +43,7 @@ from ..rounds.peers import handle_member_report
 from ..sessions import LiveSession
 from ..storage.privacy_reports import save_report
 from ..storage.records import Verdict
+from ..studies.proposals import greet_site, record_decision
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +82,7 @@ class SessionHandler:
         )
         if self.rollbacks is not None:
             self.rollbacks.greet(session)
+        greet_site(fed, session)
         for release in (*list_releases(fed, site), *list_query_releases(fed, site)):
             session.send(fed.attach_counted(site, release))
         for assignment in list_outstanding(fed, site):
@@ -152,6 +155,8 @@ class SessionHandler:
                 session.settle_schema(message)
             case CommitteeKeys():
                 accept_new_keys(fed, session, message)
+            case StudyDecision():
+                record_decision(fed, session, message)
             case Hello():
                 raise ProtocolError("the site sent its Hello message twice on one connection")
 

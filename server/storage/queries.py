@@ -131,6 +131,11 @@ class QueryRecords:
             self._event(db, "query_asked", query=id, sites=sites)
         return self.find(id)
 
+    def set_reason(self, id: str, reason: str) -> None:
+        """Record for whom an unfinished query waits."""
+        with self.store.transaction(f"describing query {id}") as db:
+            self._move(db, id, "reason = ?", (reason,))
+
     def settle(self, id: str, site: str, verdict: Verdict, *, code: str = "", reason: str = "") -> None:
         """Set a site's participation status, unless it has already dropped out of the attempt."""
         with self.store.transaction(f"settling {site} of query {id}") as db:

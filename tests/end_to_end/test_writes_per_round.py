@@ -13,7 +13,7 @@ from real_sites import enrolled, serving
 
 NUM_ROUNDS = 10  # more than the additional transactions and syncs at the start and end of a run
 # Per round with one site and evaluation. Five of the server's transactions normally change nothing.
-LIMITS = {"outbox transactions": 5, "site syncs": 6, "server transactions": 12, "server syncs": 3}
+LIMITS = {"outbox transactions": 5, "site syncs": 8, "server transactions": 12, "server syncs": 3}
 
 
 async def test_transactions_and_syncs_per_round(tmp_path, monkeypatch):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 
 from ....errors import ConfigError, SecureSumFailed, TooFewSites
 from ....privacy.analytics.answer import Answers
@@ -26,6 +27,7 @@ from ...rounds.assignments import make_query_work
 from ...rounds.shortfall import describe_silence
 from ...storage.queries import StoredQuery
 from ...storage.records import Verdict
+from .approvals import wait_for_approvals
 from .assignments import build_query_request
 from .descriptor import build_query_descriptor, count_required_sites
 
@@ -69,7 +71,11 @@ async def answer_query(fed: Federation, id: str) -> StoredQuery:
 
 async def _open_attempt(fed: Federation, stored: StoredQuery, work: Work) -> StoredQuery:
     """Record a new attempt with every site that can answer, and name the others."""
+    list_sites = partial(_list_eligible, fed, stored, work)
+    await wait_for_approvals(fed, stored, list_sites)
     ready = await _wait_for_sites(fed, stored, work)
+    while await wait_for_approvals(fed, stored, list_sites):  # a site that has just connected may need one too
+        ready = await _wait_for_sites(fed, stored, work)
     named = stored.query.sites
     missing = (fed.registry.active_sites() - fed.registry.hosts() if named is None else set(named)) - {*ready}
     absent = describe_silence(fed, {site for site in missing if fed.sessions.get(site) is None})

@@ -18,6 +18,7 @@ from ...federation import Federation
 from ...rounds.assignments import make_query_work
 from ...storage.queries import StoredQuery
 from ...storage.records import Verdict
+from ...studies.proposals import announce_end
 from .assignments import RECENT_QUERIES
 from .coordinator import answer_query
 
@@ -130,4 +131,5 @@ class QueryRunner:
         outcome = Outcome.COUNTED if stored.answers else Outcome.CANCELLED
         for asked in self._fed.queries.asked(id):
             self._fed.sessions.send(asked.site, Release(make_query_work(id), outcome, stored.reason))
+        announce_end(self._fed, id, str(stored.state))
         self._fed.secagg.forget(id, 1)

@@ -373,4 +373,15 @@ MIGRATIONS: tuple[str, ...] = (
         PRIMARY KEY (study, number)
     ) STRICT;
     """,
+    """
+    CREATE TABLE study_decisions (
+        study TEXT NOT NULL,
+        site TEXT NOT NULL,
+        sha256 TEXT NOT NULL,
+        state TEXT NOT NULL,
+        reason TEXT NOT NULL,
+        PRIMARY KEY (study, site)
+    ) STRICT;
+    CREATE TABLE tabular_plans (study TEXT PRIMARY KEY, plan_json TEXT NOT NULL) STRICT;
+    """,
 )

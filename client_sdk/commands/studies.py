@@ -1,0 +1,140 @@
+"""``foedus site studies``: list, approve, decline and withdraw from studies."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+from click.core import ParameterSource
+
+from ...core.output import echo, emit, escape, format_time, json_option, table
+from .options import home_option
+
+if TYPE_CHECKING:
+    from ..home import SiteHome
+    from ..studies.overview import Study
+
+_reason_option = click.option("--reason", default="", help="An explanation, which is sent to the server.")
+
+
+@click.group(invoke_without_command=True)
+@home_option
+@json_option
+@click.pass_context
+def studies(context: click.Context, home: Path, as_json: bool) -> None:
+    """List the runs and queries that wait for approval, are running or are done.
+
+    STUDY in the commands below is a study's ID or its name.
+    """
+    if context.invoked_subcommand is not None:
+        if as_json or context.get_parameter_source("home") is ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"give the options after '{context.invoked_subcommand}'")
+        return
+    from ..home import SiteHome
+    from ..studies.display import format_data, format_state
+    from ..studies.overview import list_studies
+
+    found = list_studies(SiteHome(home))
+    rows = [
+        (one.id, one.name or "-", format_state(one), one.requester, format_data(one)[:40], _format_share(one))
+        for one in found
+    ]
+    parts = [table(("study", "name", "state", "asked by", "data", "budget"), rows)] if rows else ["no study yet"]
+    parts += [_format_study(one) for one in found if one.state in ("waiting", "running")]
+    if waiting := [one.id for one in found if one.state == "waiting"]:
+        parts.append(f"Next: foedus site studies approve {waiting[0]} --home {home}")
+    emit([one.to_json() for one in found], "\n\n".join(parts), as_json=as_json)
+
+
+@studies.command()
+@click.argument("study")
+@click.option("--plan", "with_plan", is_flag=True, help="Also print the whole plan or query.")
+@home_option
+@json_option
+def show(study: str, with_plan: bool, home: Path, as_json: bool) -> None:
+    """Show a study and everything that has left the site for it."""
+    found = _find(home, study)[1]
+    rows = [
+        (format_time(one.unix_seconds), one.round, one.kind, one.recipient, one.num_bytes or "-", one.sha256 or "-")
+        for one in found.disclosures
+    ]
+    sent = table(("sent", "round", "kind", "to", "bytes", "SHA-256"), rows) if rows else "nothing has left the site"
+    plan = [json.dumps(found.request, indent=2, ensure_ascii=False)] if with_plan else []
+    emit(found.to_json(), "\n\n".join([_format_study(found), *plan, sent]), as_json=as_json)
+
+
+@studies.command()
+@click.argument("study")
+@click.option("--epsilon", type=float, help="The ε that the whole study may spend; by default, what it asks for.")
+@click.option("--digest", help="Skip the confirmation prompt, if the study still has this digest from 'show'.")
+@home_option
+@json_option
+def approve(study: str, epsilon: float | None, digest: str | None, home: Path, as_json: bool) -> None:
+    """Approve a study's plan, its code and a share of the budget.
+
+    Shows the study, and approves exactly that version once you confirm. Approve it again to change its ε.
+    """
+    from ..studies.decisions import approve_study, choose_epsilon
+    from ..studies.display import format_decision, format_epsilon
+
+    site_home, found = _find(home, study)
+    if digest is None:
+        share = choose_epsilon(found, epsilon)
+        limit = "" if share is None else f" with {format_epsilon(share, found.max_epsilon)}"
+        echo(_format_study(found), err=True)
+        click.confirm(f"Approve this study{limit}?", abort=True, err=True)
+    decision = approve_study(site_home, found.id, found.sha256 if digest is None else digest, epsilon)
+    emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
+
+
+@studies.command()
+@click.argument("study")
+@_reason_option
+@home_option
+@json_option
+def decline(study: str, reason: str, home: Path, as_json: bool) -> None:
+    """Refuse a study. It can still be approved later."""
+    from ..studies.decisions import decline_study
+    from ..studies.display import format_decision
+
+    site_home, found = _find(home, study)
+    decision = decline_study(site_home, found.id, reason)
+    emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
+
+
+@studies.command()
+@click.argument("study")
+@_reason_option
+@home_option
+@json_option
+def withdraw(study: str, reason: str, home: Path, as_json: bool) -> None:
+    """Stop taking part in a study. What has left the site cannot be recalled."""
+    from ..studies.decisions import withdraw_study
+    from ..studies.display import format_decision
+
+    site_home, found = _find(home, study)
+    decision = withdraw_study(site_home, found.id, reason)
+    emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
+
+
+def _find(home: Path, key: str) -> tuple[SiteHome, Study]:
+    from ..home import SiteHome
+    from ..studies.overview import find_study, list_studies
+
+    return SiteHome(home), find_study(list_studies(SiteHome(home)), key)
+
+
+def _format_study(study: Study) -> str:
+    from ..studies.display import list_facts
+
+    lines = (f"  {label + ':':20}{escape(text)}" for label, text in list_facts(study))
+    return "\n".join([escape(f"study {study.id} {study.name}".rstrip()), *lines])
+
+
+def _format_share(study: Study) -> str:
+    if study.budget_share is not None:
+        return f"{study.budget_share:.0%}"
+    return "no limit" if study.max_epsilon is None else "unknown"

@@ -1,0 +1,1 @@
+"""The site's record of studies, and its approval of them."""

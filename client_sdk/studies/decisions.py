@@ -1,0 +1,103 @@
+"""Approve, decline or withdraw from a study. A running site notices the decision within a second.
+
+Each function takes a study's full ID and returns the recorded decision. It raises ``NotFound`` for an unknown study,
+and ``ConfigError`` if the decision is not possible.
+"""
+
+from __future__ import annotations
+
+import getpass
+import math
+import os
+import time
+
+from ...errors import ConfigError, NotFound
+from ...protos.bounds import printable
+from ..home import SiteHome
+from .entries import Decision, Verdict
+from .overview import Study, find_study, list_studies
+from .record import StudyRecord
+
+MIN_DIGEST_LENGTH = 16  # hexadecimal digits
+
+
+def approve_study(home: SiteHome, id: str, sha256: str, epsilon: float | None = None) -> Decision:
+    """Approve the version of a study that the administrator has seen. A later approval replaces this one.
+
+    Args:
+        sha256: ``Study.sha256`` as it was shown, or at least its first 16 digits.
+        epsilon: The ε that the whole study may spend. The default is ``Study.requested_epsilon``.
+    """
+    study = find_study(list_studies(home), id)
+    if not study.sha256:
+        raise ConfigError(
+            f"study {study.id} cannot be approved, because the server has not sent its plan",
+            hint="the server needs foedus 0.3.0 or newer",
+        )
+    if len(sha256) < MIN_DIGEST_LENGTH or not study.sha256.startswith(sha256.lower()):
+        raise _make_changed_error(study.id, sha256)
+    return _decide(home, study.id, "approved", study.sha256, choose_epsilon(study, epsilon))
+
+
+def choose_epsilon(study: Study, epsilon: float | None) -> float | None:
+    """Return the limit that an approval with this ``epsilon`` sets, or None if it sets none."""
+    if epsilon is not None and not 0 < epsilon < math.inf:
+        raise ConfigError(f"the study's ε is {epsilon}, expected a positive number")
+    if epsilon is not None and (study.requested_epsilon == math.inf or not study.dataset):
+        cause = "sends results without differential privacy" if study.dataset else "is not charged to a dataset"
+        raise ConfigError(f"study {study.id} {cause}, so no ε can limit it", hint="approve it without one, or decline")
+    if epsilon is None and study.requested_epsilon is None and study.max_epsilon is not None:
+        raise ConfigError(
+            f"the ε of study {study.id} cannot be known before the data are read",
+            hint=f"set its share of the budget of {study.max_epsilon:g} with --epsilon",
+        )
+    share = epsilon or study.requested_epsilon
+    return share if study.dataset and share != math.inf else None
+
+
+def decline_study(home: SiteHome, id: str, reason: str = "") -> Decision:
+    """Refuse all further work for a study. The ``reason`` is sent to the server."""
+    return _decide(home, id, "declined", reason=reason)
+
+
+def withdraw_study(home: SiteHome, id: str, reason: str = "") -> Decision:
+    """Like ``decline_study``, for a study that the site has taken part in. What was sent cannot be recalled."""
+    return _decide(home, id, "withdrawn", reason=reason)
+
+
+def _decide(
+    home: SiteHome, id: str, verdict: Verdict, sha256: str = "", epsilon: float | None = None, reason: str = ""
+) -> Decision:
+    record = StudyRecord(home)
+    with record.read() as histories:
+        subject = histories.by_id[id].subject if id in histories.by_id else None
+        if subject is None:
+            raise NotFound(f"the record has no study {id!r}", hint="'foedus site studies' lists them")
+        if sha256 not in ("", subject.sha256):
+            raise _make_changed_error(id, sha256)
+        decision = Decision(
+            study=id,
+            verdict=verdict,
+            version=subject.version,
+            sha256=subject.sha256,
+            unix_seconds=time.time(),
+            epsilon=epsilon,
+            reason=printable(reason),
+            user=_find_user(),
+        )
+        record.append(decision)
+    return decision
+
+
+def _make_changed_error(id: str, sha256: str) -> ConfigError:
+    return ConfigError(
+        f"study {id} does not have the digest {sha256!r:.70}; it may have changed since it was shown",
+        hint=f"review it again with 'foedus site studies show {id}', and give {MIN_DIGEST_LENGTH} or more digits",
+    )
+
+
+def _find_user() -> str:
+    try:
+        return getpass.getuser()
+    except (OSError, KeyError):  # a container's user may have no name
+        return f"uid {os.getuid()}"

@@ -1,0 +1,120 @@
+"""A study in the words that the site's administrator reads: what leaves the site, who learns what, and its ε."""
+
+from __future__ import annotations
+
+import math
+
+from ...core.parameters import TOTAL_EPSILON
+from ...errors import ConfigError
+from ...plan import Plan
+from ...planning.check.disclosure import describe_disclosure
+from ...planning.outline import NOMINAL_LAYOUT, count_sites_needed, outline_round
+from ...planning.tabular import TASK_NAME
+from ...planning.tabular.statistics import build_event
+from ...privacy.accounting.renyi import epsilon
+from ...privacy.analytics.query import Query
+from ..ledger.settings import DatasetSettings
+from .terms import Terms
+
+ROUNDING = 1.01  # a session's noise is rounded to its integer grid
+
+
+def list_columns(terms: Terms) -> tuple[str, ...]:
+    """Return the columns that a study reads; none if its task's code chooses them."""
+    if terms.tabular is not None:
+        return terms.tabular.tabular.target, *terms.tabular.tabular.features
+    if terms.query is not None:
+        return terms.query.columns
+    if terms.plan is None or terms.plan.task != TASK_NAME:
+        return ()
+    target, features = (terms.plan.training.parameters.get(name) for name in ("target", "features"))
+    return tuple(map(str, (target, *features))) if isinstance(features, list) else ()
+
+
+def list_outputs(terms: Terms) -> list[str]:
+    """Describe each kind of data that leaves the site."""
+    outputs = []
+    if terms.tabular is not None:
+        outputs.append("masked, noisy counts of each column's values")
+    elif terms.query is not None:
+        statistics = ", ".join(f"{question.kind} of {question.column}" for question in terms.query.questions)
+        outputs.append(f"masked, {'noisy' if terms.query.noise else 'exact'} counts and totals: {statistics}")
+    if (plan := terms.plan) is None:
+        return outputs
+    noise = "with DP-SGD" if plan.example_privacy else "without DP-SGD"
+    algorithm = f" and {plan.algorithm.name}" if plan.algorithm else ""
+    rounds = "1 round" if plan.rounds == 1 else f"each of {plan.rounds} rounds"
+    outputs.append(f"in {rounds}, trained {noise}{algorithm}: {_describe_upload(plan)}")
+    if plan.evaluation.every:
+        masked = "masked, " if plan.evaluation.is_pooled else ""
+        count = math.ceil(plan.rounds / plan.evaluation.every)
+        times = "once" if count == 1 else f"{count} times"
+        outputs.append(f"{masked}{'noisy' if plan.evaluation.privacy else 'exact'} metrics on held-out data, {times}")
+    return outputs
+
+
+def _describe_upload(plan: Plan) -> str:
+    if plan.split is not None:
+        return plan.split.describe_disclosure()
+    if plan.gossip is not None:
+        return "the site's model, to other sites"
+    if plan.protection == "none":
+        return "an unmasked update" + ("" if plan.example_privacy else ", the number of examples and training metrics")
+    return "a masked update" if plan.protection in ("masks", "groups") else "a masked or secret-shared update"
+
+
+def describe_learning(terms: Terms, num_sites: int) -> dict[str, str]:
+    """Return what each party can learn, by party, if ``num_sites`` sites take part."""
+    if (plan := terms.plan) is None:
+        if terms.query is None:
+            return {}
+        noise = "noisy" if terms.query.noise else "exact"
+        return {"server": f"{noise} sums over {terms.query.min_sites} or more sites"}
+    try:
+        learns = describe_disclosure(outline_round(plan, max(num_sites, count_sites_needed(plan)), NOMINAL_LAYOUT))
+    except ConfigError as error:
+        return {"unknown": f"the plan does not run with default policies: {error}"}
+    if plan.protection == "masks":
+        learns["a server that deviates"] = f"at most a sum of {plan.secure.min_sites} updates, if the site has approved"
+    if plan.evaluation.every and plan.gossip is None:
+        learns["server"] += "; " + ("the pooled metrics" if plan.evaluation.is_pooled else "every site's metrics")
+    return learns
+
+
+def estimate_epsilon(terms: Terms, limits: DatasetSettings) -> float | None:
+    """Return the most ε that a study asks for, without reading any data.
+
+    It is infinite if something leaves without noise. It is None if it depends on the number of records or of sites, or
+    if the plan states it at a larger δ than the dataset's.
+    """
+    if terms.tabular is not None:
+        total = terms.tabular.privacy
+        return math.inf if total is None else _convert(total.target_epsilon, total.delta, limits)
+    if terms.query is not None:
+        return estimate_query_epsilon(terms.query, limits.delta)
+    if (plan := terms.plan) is None:
+        return None
+    training, evaluation = plan.example_privacy, plan.evaluation.privacy
+    is_evaluation_free = not plan.evaluation.every or (evaluation is None and limits.metrics == "non-private")
+    if (training is None and plan.secure.noise == "none") or (evaluation is None and not is_evaluation_free):
+        return math.inf
+    if training is None:
+        return None
+    if isinstance(stated := plan.training.parameters.get(TOTAL_EPSILON), float) and stated > 0:
+        return _convert(stated, training.delta, limits)
+    parts = [_convert(training.target_epsilon, training.delta, limits)]
+    if evaluation is not None and not is_evaluation_free:
+        parts.append(_convert(evaluation.target_epsilon, evaluation.delta, limits))
+    known = [part for part in parts if part is not None]
+    if len(known) < len(parts):
+        return None
+    return max(known) if limits.split == "disjoint" else sum(known)  # only the data can show that the sets are disjoint
+
+
+def estimate_query_epsilon(query: Query, delta: float, num_answers: int = 1) -> float:
+    """Return an upper estimate of the ε of answering a query."""
+    return math.inf if query.noise is None else ROUNDING * epsilon([build_event(query)] * num_answers, delta)
+
+
+def _convert(target: float | None, delta: float, limits: DatasetSettings) -> float | None:
+    return target if delta <= limits.delta else None

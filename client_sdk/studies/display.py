@@ -1,0 +1,64 @@
+"""A study as labelled lines of text, for the command line, the dashboard and the report. Nothing is escaped."""
+
+from __future__ import annotations
+
+import math
+
+from ...core.output import format_time
+from .entries import Decision
+from .overview import Study
+
+
+def list_facts(study: Study) -> list[tuple[str, str]]:
+    """Return the label and text of everything that a decision about a study rests on."""
+    code = f"task {study.task or 'unknown'}, SHA-256 {study.code_sha256}" if study.code_sha256 else ""
+    facts = [
+        ("state", format_state(study)),
+        ("asked by", study.requester),
+        ("first seen", format_time(study.unix_seconds)),
+        ("purpose", study.purpose or "not stated"),
+        ("approval reference", study.approval_reference),
+        ("warning", study.deviation and f"the server asked for {study.deviation}, which its plan does not state"),
+        ("data", format_data(study)),
+        ("code", code),
+        ("sites", f"{study.num_sites}, according to the server" if study.num_sites else ""),
+        *(("leaves the site", output) for output in study.outputs),
+        *(("who learns what", f"{party}: {text}") for party, text in study.learns.items()),
+        ("asks for", format_request(study) if study.sha256 else ""),
+        ("spent", format_epsilon(study.spent_epsilon, study.max_epsilon)),
+        *(("decision", format_decision(decision)) for decision in study.decisions),
+        ("digest", study.sha256),
+    ]
+    return [(label, text) for label, text in facts if text]
+
+
+def format_state(study: Study) -> str:
+    """Return the state, with the outcome of a study that has ended."""
+    return f"{study.state} ({study.outcome})" if study.outcome else study.state
+
+
+def format_data(study: Study) -> str:
+    """Return the dataset and the columns."""
+    source = f"dataset {study.dataset}" if study.dataset else "the records in site.toml"
+    return f"{source}: {', '.join(study.columns)}" if study.columns else source
+
+
+def format_request(study: Study) -> str:
+    """Return the ε that a study asks for."""
+    if study.requested_epsilon is None:
+        return "an ε that cannot be known before the data are read"
+    return format_epsilon(study.requested_epsilon, study.max_epsilon, f" at δ = {study.delta:g}")
+
+
+def format_epsilon(epsilon: float, budget: float | None, suffix: str = "") -> str:
+    """Return an ε with its share of the budget."""
+    if math.isinf(epsilon):
+        return "unbounded ε (no differential privacy)"
+    return f"ε = {epsilon:.3g}{suffix}" + (f", {epsilon / budget:.0%} of the budget of {budget:g}" if budget else "")
+
+
+def format_decision(decision: Decision) -> str:
+    """Return who decided what, and when."""
+    limit = "" if decision.epsilon is None else f" up to ε = {decision.epsilon:.3g}"
+    text = f"{decision.verdict}{limit} by {decision.user} at {format_time(decision.unix_seconds)}"
+    return f"{text} (digest {decision.sha256[:16]})" + (f": {decision.reason}" if decision.reason else "")

@@ -1,0 +1,157 @@
+"""Entries of the record of studies and their JSON encoding. Class and field names are part of the stored format.
+
+A study is a run, a query, or a tabular plan with its queries and its run. It has the ID of its first run or query.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from dataclasses import asdict, dataclass
+from typing import Any, Literal, TypeAlias, get_args
+
+from ...errors import Corrupt
+
+DisclosureKind: TypeAlias = Literal[
+    "update",
+    "masked update",
+    "secret shares",
+    "share message",
+    "peer message",
+    "activations",
+    "evaluation activations",
+    "metrics",
+    "masked metrics",
+    "masked answer",
+]
+Verdict: TypeAlias = Literal["approved", "declined", "withdrawn"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Proposal:
+    """A run or query as the server has described it, with the code and data that it would use here.
+
+    Attributes:
+        version: Rises whenever the study asks for more than before. An approval covers one version.
+        request_json: The plan or the query; empty if an older server has only sent assignments.
+        tabular_json: The tabular plan that the run or query belongs to, if any.
+        num_sites: The number of sites that the server expects to take part.
+        dataset: The dataset that is charged; empty for a query that has none.
+        submitter: Who asks; empty if unknown.
+        is_verified: Whether the site has verified the submitter's signature.
+        unverified_reason: Why it has not.
+        purpose, approval_reference: As the submitter has stated them.
+    """
+
+    study: str
+    run: str
+    kind: Literal["training", "query"]
+    name: str
+    unix_seconds: float
+    version: int = 1
+    request_json: str = ""
+    tabular_json: str = ""
+    num_sites: int = 0
+    task: str = ""
+    code_sha256: str = ""
+    dataset: str = ""
+    submitter: str = ""
+    is_verified: bool = False
+    unverified_reason: str = ""
+    purpose: str = ""
+    approval_reference: str = ""
+
+    @property
+    def sha256(self) -> str:
+        """The digest by which an approval names this proposal."""
+        return hashlib.sha256(format_entry(self)).hexdigest()
+
+    def get_attribution(self) -> dict[str, Any]:
+        """Return the fields that say who asks, and why."""
+        names = ("submitter", "is_verified", "unverified_reason", "purpose", "approval_reference")
+        return {name: getattr(self, name) for name in names}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Decision:
+    """A decision of the site's administrator.
+
+    Attributes:
+        version, sha256: The proposal that the administrator saw.
+        epsilon: The ε that an approved study may spend; None leaves only the policy's limits.
+        reason: Text that is also sent to the server.
+        user: The account at the site that recorded the decision.
+    """
+
+    study: str
+    verdict: Verdict
+    version: int
+    sha256: str
+    unix_seconds: float
+    epsilon: float | None = None
+    reason: str = ""
+    user: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Disclosure:
+    """Something that was computed from the site's data and sent. It is recorded first, so it may not have arrived.
+
+    Attributes:
+        num_bytes: The size; None if only the privacy ledger has it, or if a stream was cut off by a crash.
+        sha256: The digest of those bytes; empty if unknown.
+        recipient: "server", or the name of a site.
+        model_sha256: The model from which it was computed, if any.
+    """
+
+    study: str
+    run: str
+    round: int
+    kind: DisclosureKind
+    num_bytes: int | None
+    sha256: str
+    unix_seconds: float
+    recipient: str = "server"
+    model_sha256: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ending:
+    """The server's notice that a run or query has ended. An empty ``outcome`` means that it has been reopened."""
+
+    study: str
+    run: str
+    outcome: str
+    unix_seconds: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Deviation:
+    """The first work that exceeded a study's plan, at a site whose policy does not bind studies to their plans."""
+
+    study: str
+    run: str
+    excess: str
+    unix_seconds: float
+
+
+Entry: TypeAlias = Proposal | Decision | Disclosure | Ending | Deviation
+_CLASSES: dict[str, type[Entry]] = {one.__name__: one for one in get_args(Entry)}
+
+
+def format_entry(entry: Entry) -> bytes:
+    """Encode an entry as one line of canonical JSON."""
+    fields = {"entry": type(entry).__name__, **asdict(entry)}
+    return json.dumps(fields, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
+
+
+def parse_entry(text: bytes) -> Entry:
+    """Decode the output of ``format_entry``, or raise ``Corrupt``."""
+    try:
+        fields = json.loads(text)
+        return _CLASSES[fields.pop("entry")](**fields)
+    except (ValueError, KeyError, TypeError) as error:
+        raise Corrupt(
+            f"unrecognised entry in the record of studies: {text[:80]!r}",
+            hint="a newer foedus may have written it; upgrade",
+        ) from error

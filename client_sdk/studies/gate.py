@@ -1,0 +1,230 @@
+"""The running site's side of studies: record proposals, admit only approved work, and record what is sent."""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from dataclasses import replace
+
+from ...core.configuration import load
+from ...core.logs import log_event
+from ...errors import SiteVeto
+from ...plan import Plan
+from ...privacy.secagg.parameters.descriptor import SessionDescriptor
+from ...protos.messages import Assignment, Phase, Question, StudyDecision, StudyProposal
+from ..home import SiteHome
+from ..ledger.balance import Share
+from ..ledger.entries import Use
+from ..policy import Policy
+from .entries import Deviation, Disclosure, DisclosureKind, Ending, Proposal
+from .history import History, identify
+from .intake import FindCode, describe_assignment, describe_question, place_proposal
+from .record import StudyRecord
+from .terms import SPARE_ROUNDS, find_excess, find_session_excess, read_terms
+
+log = logging.getLogger(__name__)
+
+MAX_ANSWERS = 2  # the server tries a query twice
+AWAITING = "awaits the approval of the site's administrator"  # the server retries a refusal with these words
+_TRAINED: tuple[DisclosureKind, ...] = ("update", "masked update", "secret shares", "activations")
+_EVALUATED: tuple[DisclosureKind, ...] = ("metrics", "evaluation activations")
+
+
+class StudyGate:
+    """The checks on all work for a study. The policy and the record are read anew for each.
+
+    Methods may be called from any thread. They raise ``SiteVeto`` to refuse, ``ConfigError`` if the policy is invalid,
+    and ``StoreError`` if the record is damaged or unwritable.
+    """
+
+    def __init__(self, home: SiteHome) -> None:
+        self._home = home
+        self._record = StudyRecord(home)
+
+    def receive(self, message: StudyProposal, find_code: FindCode) -> None:
+        """Record a proposal unless it repeats the last one."""
+        policy = load(Policy, self._home.policy)
+        with self._record.held() as histories:
+            if (proposal := place_proposal(histories, message, policy, find_code, time.time())) is not None:
+                self._record.append(proposal)
+                log_event(log, "study_proposed", study=proposal.study, run=proposal.run, name=proposal.name)
+            self._set_outcome(histories.by_run[message.run], message.run, "")
+
+    def end(self, run: str, outcome: str) -> None:
+        """Record that a run or query has ended, if the site knows it."""
+        with self._record.read() as histories:
+            if run in histories.by_run:
+                self._set_outcome(histories.by_run[run], run, outcome)
+
+    def end_undescribed(self, run: str) -> None:
+        """Record the end of a run or query whose server is too old to describe it, or to say how it has ended."""
+        with self._record.read() as histories:
+            history = histories.by_run.get(run)
+            if history is not None and not any(one.request_json for one in history.proposals):
+                self._set_outcome(history, run, "ended")
+
+    def admit(self, assignment: Assignment) -> None:
+        """Check an assignment before anything is read or sent for it."""
+        policy, run = load(Policy, self._home.policy), assignment.work.run
+        with self._record.held() as histories:
+            if run not in histories.by_run:
+                self._record.append(describe_assignment(assignment, policy, time.time()))
+            history = histories.by_run[run]
+            if (plan := self._find_plan(history, run, policy)) is not None:
+                excess = find_excess(plan, assignment) or _find_repetition(history, plan, assignment)
+                self._handle_excess(history, run, policy, excess)
+
+    def admit_query(self, question: Question) -> None:
+        """Check a query, or the pooling of an evaluation, before anything is read or sent for it."""
+        policy, evaluation = load(Policy, self._home.policy), question.work.pooled_evaluation
+        run = (evaluation or question.work).run
+        with self._record.held() as histories:
+            if run not in histories.by_run and evaluation is None:
+                self._record.append(describe_question(question, policy, time.time()))
+            history = histories.by_run.get(run) or History(run)
+            proposal = self._require_consent(history, run, policy)
+            if evaluation is None and proposal is not None and proposal.request_json:
+                is_same = proposal.kind == "query" and _is_same_json(proposal.request_json, question.query_json)
+                self._handle_excess(history, run, policy, "" if is_same else "another query")
+
+    def admit_code(self, run: str, code_sha256: str) -> None:
+        """Check the code that is about to read the data. Other code than before makes a new version of the study."""
+        policy = load(Policy, self._home.policy)
+        with self._record.read() as histories:
+            if (history := histories.by_run.get(run)) is None or (latest := history.find_latest(run)) is None:
+                return
+            if latest.code_sha256 != code_sha256:
+                version = history.proposals[-1].version + 1
+                self._record.append(replace(latest, code_sha256=code_sha256, version=version, unix_seconds=time.time()))
+            if (proposal := self._require_consent(history, run, policy)) and proposal.code_sha256 != code_sha256:
+                raise SiteVeto(f"the code of study {history.id} has changed, so the study {AWAITING}")
+
+    def admit_session(self, session: SessionDescriptor) -> None:
+        """Check a secure aggregation session before an update is masked for it."""
+        policy = load(Policy, self._home.policy)
+        with self._record.read() as histories:
+            history = histories.by_run.get(session.run) or History(session.run)
+            if (plan := self._find_plan(history, session.run, policy)) is not None:
+                self._handle_excess(history, session.run, policy, find_session_excess(plan, session))
+
+    def find_min_sites(self, run: str) -> int:
+        """Return the fewest sites over which the approval lets a run's metrics be pooled, or 0."""
+        policy = load(Policy, self._home.policy)
+        with self._record.read() as histories:
+            plan = self._find_plan(histories.by_run.get(run) or History(run), run, policy)
+        return plan.secure.min_sites if plan and policy.binds_studies else 0
+
+    def find_share(self, use: Use) -> Share | None:
+        """Return the lower of the limits that the approval and the policy set on the ε of a use's study."""
+        cap = load(Policy, self._home.policy).limits_of(use.dataset).max_epsilon_per_study
+        with self._record.read() as histories:
+            history = histories.by_run.get(use.run) or History(use.run)
+            runs, approval = frozenset({use.run, *use.statistics, *history.outcomes}), history.approval
+        if approval and approval.epsilon is not None and (cap is None or approval.epsilon < cap):
+            return Share(history.id, runs, approval.epsilon, "its approval")
+        return None if cap is None else Share(history.id, runs, cap, "max_epsilon_per_study")
+
+    def disclose(
+        self,
+        run: str,
+        round: int,
+        kind: DisclosureKind,
+        num_bytes: int | None,
+        sha256: str,
+        *,
+        recipient: str = "server",
+        model_sha256: str = "",
+        is_sent: bool = False,
+    ) -> None:
+        """Durably record something that is about to leave the site. It must not be sent if this raises.
+
+        ``is_sent`` completes the entry of a stream that has ended, whatever the site's consent is by now.
+        """
+        policy = load(Policy, self._home.policy)
+        with self._record.held() as histories:
+            history = histories.by_run.get(run) or History(run)
+            if not is_sent:
+                self._require_consent(history, run, policy)
+            sent = Disclosure(
+                study=history.id,
+                run=run,
+                round=round,
+                kind=kind,
+                num_bytes=num_bytes,
+                sha256=sha256,
+                unix_seconds=time.time(),
+                recipient=recipient,
+                model_sha256=model_sha256,
+            )
+            if identify(sent) in history.disclosures:
+                return
+            if kind == "masked answer" and sum(one.run == run for one in history.disclosures.values()) >= MAX_ANSWERS:
+                self._handle_excess(history, run, policy, f"more than {MAX_ANSWERS} answers to one query")
+            self._record.append(sent)
+
+    def list_decisions(self) -> list[StudyDecision]:
+        """Return the site's position on each open run and query that needs approval or has been decided on."""
+        needs_approval, decisions = load(Policy, self._home.policy).approve_studies, []
+        with self._record.read() as histories:
+            for run, history in histories.by_run.items():
+                if history.outcomes[run] or not (needs_approval or history.decisions):
+                    continue
+                latest, reason = history.find_latest(run), history.decisions[-1].reason if history.decisions else ""
+                sha256 = StudyProposal.hash(latest.request_json if latest else "")
+                decisions.append(StudyDecision(run, sha256, history.get_consent(needs_approval=needs_approval), reason))
+        return decisions
+
+    def _find_plan(self, history: History, run: str, policy: Policy) -> Plan | None:
+        if (proposal := self._require_consent(history, run, policy)) is None:
+            return None
+        if (plan := read_terms(proposal).plan) is None and proposal.request_json:
+            self._handle_excess(history, run, policy, "training in place of a query")
+        return plan
+
+    def _require_consent(self, history: History, run: str, policy: Policy) -> Proposal | None:
+        """Return the proposal whose terms apply. An approval stays in force while a later version waits."""
+        consent = history.get_consent(needs_approval=policy.approve_studies)
+        if consent in ("declined", "withdrawn"):
+            reason, verb = history.decisions[-1].reason, "declined" if consent == "declined" else "withdrawn from"
+            raise SiteVeto(f"the site's administrator has {verb} study {history.id}{f': {reason}' if reason else ''}")
+        latest = history.find_latest(run)
+        if not policy.approve_studies:
+            return latest
+        if latest is None or not latest.request_json:
+            raise SiteVeto("this site approves each study, but the server has not sent its plan: upgrade the server")
+        if (approved := history.find_approved(run)) is None:
+            raise SiteVeto(f"study {history.id} {AWAITING}")
+        return approved
+
+    def _handle_excess(self, history: History, run: str, policy: Policy, excess: str) -> None:
+        """Refuse work that exceeds a study's terms, or note it if the policy does not bind studies to them."""
+        if not excess:
+            return
+        if history.get_consent(needs_approval=policy.approve_studies) == "waiting":
+            raise SiteVeto(f"study {history.id} now asks for {excess}, and {AWAITING}")
+        if policy.binds_studies:
+            raise SiteVeto(f"the server asks for {excess}, which is not part of study {history.id}")
+        if not history.deviation:
+            log_event(log, "study_deviates", logging.WARNING, study=history.id, excess=excess)
+            self._record.append(Deviation(study=history.id, run=run, excess=excess, unix_seconds=time.time()))
+
+    def _set_outcome(self, history: History, run: str, outcome: str) -> None:
+        if history.outcomes[run] != outcome:
+            self._record.append(Ending(study=history.id, run=run, outcome=outcome, unix_seconds=time.time()))
+
+
+def _find_repetition(history: History, plan: Plan, assignment: Assignment) -> str:
+    """Check that the server does not get more results than the plan has rounds by assigning a round with new models."""
+    if plan.gossip is not None:  # the sites continue from their own models
+        return ""
+    kinds = _EVALUATED if assignment.work.phase is Phase.EVALUATE else _TRAINED
+    models = {(assignment.work.round, assignment.model_sha256)}.union(*(history.models.get(kind, ()) for kind in kinds))
+    return f"results for more than {plan.rounds} models" if len(models) > plan.rounds + SPARE_ROUNDS else ""
+
+
+def _is_same_json(one: str, other: str) -> bool:
+    try:
+        return bool(json.loads(one) == json.loads(other))
+    except (ValueError, RecursionError):
+        return False

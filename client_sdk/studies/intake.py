@@ -1,0 +1,127 @@
+"""Turn the server's messages into proposals: find the study that each belongs to, and whether it asks for more."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from ...core.configuration import validate_json
+from ...errors import ConfigError
+from ...planning.tabular import TASK_NAME
+from ...privacy.analytics.query import Query
+from ...protos.messages import Assignment, Question, StudyProposal
+from ..policy import Policy
+from .entries import Proposal
+from .history import Histories, History
+from .terms import find_increase, is_part_of, read_terms
+
+FindCode = Callable[[str], str]  # returns the digest of an installed task's code
+
+
+def place_proposal(
+    histories: Histories, message: StudyProposal, policy: Policy, find_code: FindCode, now: float
+) -> Proposal | None:
+    """Return the entry for a message, or None if the record already has it.
+
+    Raises:
+        ConfigError: The message has no valid plan or query.
+    """
+    proposal = _parse(message, policy, find_code, now)
+    history = histories.by_run.get(message.run)
+    if history is not None:
+        return _revise(history, proposal)
+    if proposal.tabular_json:
+        for candidate in reversed(histories.by_id.values()):
+            if _belongs_to(candidate, proposal):
+                last = candidate.proposals[-1]
+                return replace(proposal, study=last.study, version=last.version, code_sha256=last.code_sha256)
+    terms = read_terms(proposal)
+    if terms.tabular and terms.query and is_part_of(terms, terms.tabular, terms.query.min_sites):
+        return replace(proposal, num_sites=terms.query.min_sites)
+    return _parse(replace(message, tabular_json=""), policy, find_code, now)
+
+
+def _parse(message: StudyProposal, policy: Policy, find_code: FindCode, now: float) -> Proposal:
+    proposal = Proposal(
+        study=message.run,
+        run=message.run,
+        kind="query" if message.is_query else "training",
+        name="",
+        unix_seconds=now,
+        request_json=message.request_json,
+        tabular_json=message.tabular_json,
+        num_sites=message.num_sites,
+    )
+    terms = read_terms(proposal)
+    if terms.plan is not None:
+        name, task, dataset = terms.plan.name, terms.plan.task, policy.dataset_of(terms.plan.task)
+    elif terms.tabular is not None:
+        name, task, dataset = terms.tabular.name, TASK_NAME, policy.dataset_of(TASK_NAME)
+    elif terms.query is not None:
+        name, task, dataset = terms.query.name, "", _find_dataset(terms.query, policy)
+    else:
+        raise ConfigError(f"the server describes study {message.run} without a plan or a query")
+    return replace(proposal, name=name, task=task, dataset=dataset, code_sha256=find_code(task) if task else "")
+
+
+def _belongs_to(history: History, proposal: Proposal) -> bool:
+    """Return whether a query or run continues a tabular study, which ends with its only run."""
+    first, terms = history.subject, read_terms(proposal)
+    if first is None or terms.tabular is None or first.tabular_json != proposal.tabular_json:
+        return False
+    if history.training is not None or (history.decisions and history.approval is None):
+        return False
+    is_same_submitter = (first.submitter, first.is_verified) == (proposal.submitter, proposal.is_verified)
+    return is_same_submitter and is_part_of(terms, terms.tabular, first.num_sites)
+
+
+def _revise(history: History, proposal: Proposal) -> Proposal | None:
+    last = history.find_latest(proposal.run)
+    version = history.proposals[-1].version if history.proposals else 0
+    if last is None or not last.request_json or last.kind != proposal.kind:
+        return replace(proposal, study=history.id, version=version + 1, tabular_json="")
+    # The first proposal has settled whether it is part of a tabular plan. ``admit_code`` notices changed code.
+    revised = replace(last, request_json=proposal.request_json, **proposal.get_attribution())
+    if revised == last:
+        return None
+    before, after = read_terms(last), read_terms(revised)
+    if before.plan and after.plan:
+        asks_for_more = bool(find_increase(before.plan, after.plan))
+    else:
+        asks_for_more = last.request_json != revised.request_json
+    asks_for_more |= last.is_verified and (last.submitter, True) != (revised.submitter, revised.is_verified)
+    if after.plan and before.plan and after.plan.task != before.plan.task:
+        revised = proposal
+    if asks_for_more and not _keeps_tabular_plan(last, revised):
+        revised = replace(revised, tabular_json="")
+    return replace(
+        revised,
+        study=history.id,
+        version=version + asks_for_more,
+        num_sites=proposal.num_sites,
+        unix_seconds=proposal.unix_seconds,
+    )
+
+
+def _keeps_tabular_plan(last: Proposal, revised: Proposal) -> bool:
+    """Return whether the tabular plan still describes the columns and the ε of a revised run."""
+    before, after = read_terms(last).plan, read_terms(revised).plan
+    return bool(before and after and (before.training, before.privacy) == (after.training, after.privacy))
+
+
+def describe_assignment(assignment: Assignment, policy: Policy, now: float) -> Proposal:
+    """Return the entry for a run that an older server assigns without a proposal."""
+    run, task = assignment.work.run, assignment.task
+    name, dataset = assignment.run_name, policy.dataset_of(task)
+    return Proposal(study=run, run=run, kind="training", name=name, unix_seconds=now, task=task, dataset=dataset)
+
+
+def describe_question(question: Question, policy: Policy, now: float) -> Proposal:
+    """Like ``describe_assignment``, for a query. Raises ``ConfigError`` if it is invalid."""
+    run, query = question.work.run, validate_json(Query, question.query_json, "the query")
+    dataset = _find_dataset(query, policy)
+    return Proposal(study=run, run=run, kind="query", name=query.name, unix_seconds=now, dataset=dataset)
+
+
+def _find_dataset(query: Query, policy: Policy) -> str:
+    return policy.data.dataset if policy.uses_table(query.columns) else policy.analytics.dataset or ""

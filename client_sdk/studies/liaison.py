@@ -1,0 +1,115 @@
+"""The exchange about studies on the site's session, and the recording of session messages that carry data."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from ...core.logs import log_event
+from ...errors import FoedusError
+from ...privacy.secagg.crypto.signing import Kind, SignedMessage
+from ...protos.messages import (
+    Evaluation,
+    Phase,
+    Release,
+    SecureMessage,
+    SiteMessage,
+    StudyDecision,
+    StudyEnd,
+    StudyProposal,
+)
+from ...protos.wire import site_message_to_pb
+from .entries import DisclosureKind
+from .gate import StudyGate
+from .intake import FindCode
+
+log = logging.getLogger(__name__)
+
+POLL_SECONDS = 0.5  # another process records the decisions
+_SHARE_KINDS = (Kind.DEAL, Kind.PRODUCTS, Kind.SUM)
+
+
+@dataclass(slots=True)
+class StudyLiaison:
+    """Passes the server's proposals to the gate, and the administrator's decisions to the server.
+
+    Attributes:
+        send: Sends a message, or drops it while disconnected.
+        stop: Cancels and refuses the current work of a run or query, given its ID and the reason.
+    """
+
+    gate: StudyGate
+    send: Callable[[SiteMessage], None]
+    stop: Callable[[str, str], None]
+    _reported: dict[str, StudyDecision | None] = field(default_factory=dict)  # by the runs proposed in this session
+    _stopped: set[str] = field(default_factory=set)
+
+    def begin_session(self) -> None:
+        """Forget what the last server was told. It repeats its open proposals."""
+        self._reported.clear()
+
+    async def handle(self, message: StudyProposal | StudyEnd, find_code: FindCode) -> None:
+        """Record a message. Await this before the next one, which may be the study's first assignment."""
+        try:
+            if isinstance(message, StudyEnd):
+                self._reported.pop(message.run, None)
+                await asyncio.to_thread(self.gate.end, message.run, message.outcome)
+                return
+            await asyncio.to_thread(self.gate.receive, message, find_code)
+            self._reported[message.run] = None
+            self._report()
+        except FoedusError as error:
+            log_event(log, "study_not_recorded", logging.ERROR, run=message.run, reason=str(error))
+            if isinstance(message, StudyProposal):  # or the server would wait for an approval that cannot be given
+                reason = f"the site cannot record the study: {error}"
+                self.send(StudyDecision(message.run, message.sha256, "waiting", reason))
+
+    def note_release(self, release: Release) -> None:
+        """Take the end of a study from an older server's release."""
+        if release.run_ended or release.work.phase is Phase.QUERY:
+            with suppress(FoedusError):  # the next admission reports it
+                self.gate.end_undescribed(release.work.run)
+
+    async def run(self) -> None:
+        """Act on new decisions until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            try:
+                self._report()
+            except FoedusError:  # the gate refuses all work with this error, which the operator then sees
+                continue
+
+    def _report(self) -> None:
+        for decision in self.gate.list_decisions():
+            if self._reported.get(decision.run, decision) != decision:
+                self._reported[decision.run] = decision
+                self.send(decision)
+                log_event(log, f"study_{decision.state}", run=decision.run)
+            if decision.state not in ("declined", "withdrawn"):
+                self._stopped.discard(decision.run)
+            elif decision.run not in self._stopped:
+                self._stopped.add(decision.run)
+                self.stop(decision.run, f"the study was {decision.state} by the site's administrator")
+
+
+def disclose_message(gate: StudyGate, message: Evaluation | SecureMessage) -> None:
+    """Record a session message if it was computed from the data, unlike keys. Raises like ``StudyGate.disclose``."""
+    work, model_sha256 = message.work.pooled_evaluation or message.work, ""
+    kind: DisclosureKind
+    if isinstance(message, Evaluation):
+        if not (message.metrics or message.num_examples or message.overlaps):
+            return
+        kind, model_sha256 = "metrics", message.model_sha256
+        content = site_message_to_pb(message).SerializeToString(deterministic=True)
+    elif message.words:
+        kind, content = "masked answer" if work is message.work else "masked metrics", message.words
+    elif SignedMessage.from_bytes(message.body).kind in _SHARE_KINDS:
+        kind, content = "share message", message.body
+    else:
+        return
+    sha256 = hashlib.sha256(content).hexdigest()
+    gate.disclose(work.run, work.round, kind, len(content), sha256, model_sha256=model_sha256)

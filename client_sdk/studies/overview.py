@@ -1,0 +1,290 @@
+"""Read a site's studies and budgets from its record, its privacy ledger and its policy. The site need not be running.
+
+The functions raise ``ConfigError`` if the home's settings are invalid, and ``Corrupt`` if a file was modified.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, Literal, TypeAlias
+
+from ...core.configuration import load
+from ...errors import ConfigError, NotFound
+from ..config import SiteConfig
+from ..home import SiteHome
+from ..ledger.balance import compute_spent, list_uses
+from ..ledger.entries import Charge, Released
+from ..ledger.entries import Entry as LedgerEntry
+from ..ledger.ledger import open_ledger
+from ..policy import Policy
+from .description import describe_learning, estimate_epsilon, estimate_query_epsilon, list_columns, list_outputs
+from .entries import Decision, Disclosure, DisclosureKind, Proposal
+from .history import History
+from .record import StudyRecord
+from .terms import Terms, outline_tabular, read_terms
+
+State: TypeAlias = Literal["waiting", "running", "done", "declined", "withdrawn"]
+
+_KIND_BY_PURPOSE: dict[str, DisclosureKind] = {"evaluation": "metrics", "answer": "masked answer"}
+_UPDATE_KINDS = ("update", "masked update", "secret shares", "peer message")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Study:
+    """A study as the site knows it. Its texts come from the server, so escape them for display.
+
+    Attributes:
+        id: The ID of its first run or query.
+        kind: "tabular" stands for a tabular plan's queries and run together.
+        outcome: How the server says that it ended, such as "finished"; empty if unknown.
+        runs: The IDs of its queries and its run.
+        submitter: Who asks; empty if unknown.
+        is_verified: Whether the site has verified the submitter's signature.
+        deviation: Work that the server asked for beyond the plan, and that the policy did not forbid.
+        purpose, approval_reference: As stated in the plan.
+        columns: The columns that it reads; empty if the task's code chooses them.
+        outputs: What leaves the site, by the plan. ``disclosures`` has what did leave.
+        learns: What each party can learn.
+        request: The plan or query; empty if the study ran under an older release.
+        sha256: The digest that an approval must name; empty if there is nothing to approve.
+        requested_epsilon: The most that it asks for; infinite without DP, and None if it cannot be known in advance.
+        approved_epsilon: The most that the approval in force allows; None without such a limit.
+        spent_epsilon: What it has cost by itself; infinite without DP.
+        max_epsilon: The dataset's whole budget, if it has one.
+        unix_seconds: When the site first heard of it.
+    """
+
+    id: str
+    name: str = ""
+    kind: Literal["training", "query", "tabular"]
+    state: State
+    outcome: str = ""
+    runs: tuple[str, ...]
+    federation: str
+    submitter: str = ""
+    is_verified: bool = False
+    unverified_reason: str = ""
+    deviation: str = ""
+    purpose: str = ""
+    approval_reference: str = ""
+    task: str = ""
+    code_sha256: str = ""
+    dataset: str = ""
+    columns: tuple[str, ...] = ()
+    num_sites: int = 0
+    outputs: tuple[str, ...] = ()
+    learns: dict[str, str] = field(default_factory=dict, hash=False)
+    request: dict[str, Any] = field(default_factory=dict, hash=False)
+    sha256: str = ""
+    requested_epsilon: float | None = None
+    approved_epsilon: float | None = None
+    spent_epsilon: float
+    max_epsilon: float | None
+    delta: float
+    unix_seconds: float
+    decisions: tuple[Decision, ...] = ()
+    disclosures: tuple[Disclosure, ...]
+
+    @property
+    def requester(self) -> str:
+        """The submitter, and whether the site has verified that name."""
+        if self.is_verified:
+            return f"{self.submitter} (verified)"
+        return (
+            f"{self.submitter or 'unknown'} (unverified{f': {self.unverified_reason}' * bool(self.unverified_reason)})"
+        )
+
+    @property
+    def budget_share(self) -> float | None:
+        """The fraction of the budget that it has taken or, until it ends, may take; None if there is no such figure."""
+        limit = self.approved_epsilon if self.state == "running" else None
+        taken = (limit or self.requested_epsilon) if self.state in ("waiting", "running") else self.spent_epsilon
+        return taken / self.max_epsilon if self.max_epsilon and taken is not None and math.isfinite(taken) else None
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the fields as JSON values. An infinite ε becomes "unbounded"."""
+        fields = asdict(self) | {"budget_share": self.budget_share}
+        return {name: "unbounded" if value == math.inf else value for name, value in fields.items()}
+
+
+@dataclass(frozen=True, slots=True)
+class BudgetPoint:
+    """A dataset's total ε after a charge to a study. It is infinite after a release without DP."""
+
+    unix_seconds: float
+    epsilon: float
+    study: str
+
+
+@dataclass(frozen=True, slots=True)
+class Budget:
+    """A dataset's budget, if it has one, and its total ε over time."""
+
+    dataset: str
+    max_epsilon: float | None
+    delta: float
+    points: tuple[BudgetPoint, ...]
+
+    @property
+    def spent_epsilon(self) -> float:
+        """The ε of all studies together."""
+        return self.points[-1].epsilon if self.points else 0.0
+
+
+def list_studies(home: SiteHome) -> list[Study]:
+    """Return all studies, oldest first, including those that only the ledger has. This can take seconds."""
+    config, policy = load(SiteConfig, home.config), load(Policy, home.policy)
+    entries = open_ledger(home, config.ledger).chain.entries()
+    histories = _gather_histories(home, entries)
+    by_study: dict[str, list[LedgerEntry]] = {history.id: [] for history in histories.values()}
+    for entry in entries:
+        by_study[histories[entry.use.run if isinstance(entry, Charge) else entry.run].id].append(entry)
+    unique = {history.id: history for history in histories.values()}
+    studies = [_summarise(history, by_study[id], policy, config.federation) for id, history in unique.items()]
+    return sorted(studies, key=lambda study: study.unix_seconds)
+
+
+def find_study(studies: Sequence[Study], key: str) -> Study:
+    """Return the study with this name, or with a run or query whose ID starts with ``key``.
+
+    Among several of one name, the only waiting one is chosen, or else the only running one.
+
+    Raises:
+        NotFound: There is none, or several.
+    """
+    found = [study for study in studies if key in study.runs]
+    found = found or [one for one in studies if one.name == key or any(run.startswith(key) for run in one.runs)]
+    for state in ("waiting", "running"):
+        if chosen := [study for study in found if study.state == state]:
+            found = chosen
+            break
+    if len(found) == 1 and key:
+        return found[0]
+    if found:
+        raise NotFound(f"{key!r} matches the studies {', '.join(study.id for study in found)}", hint="give the ID")
+    raise NotFound(f"this site has no study {key!r}", hint="'foedus site studies' lists them")
+
+
+def list_budgets(home: SiteHome) -> list[Budget]:
+    """Return the budget of each dataset that has one or has been used."""
+    policy, entries = load(Policy, home.policy), open_ledger(home, load(SiteConfig, home.config).ledger).chain.entries()
+    histories = _gather_histories(home, entries)
+    points: dict[str, list[BudgetPoint]] = {dataset: [] for dataset in policy.datasets}
+    for charge in entries:
+        if isinstance(charge, Charge):
+            # A charge states the ε of the records that it reads, which is lower for held-out ones.
+            known = points.setdefault(charge.use.dataset, [])
+            total = max(math.inf if charge.epsilon is None else charge.epsilon, known[-1].epsilon if known else 0.0)
+            known.append(BudgetPoint(charge.unix_seconds, total, histories[charge.use.run].id))
+    return [
+        Budget(dataset, policy.limits_of(dataset).max_epsilon, policy.limits_of(dataset).delta, tuple(points[dataset]))
+        for dataset in sorted(points)
+    ]
+
+
+def read_record_sha256(home: SiteHome) -> str:
+    """Verify the record's hash chain, and return its last hash; "" if it is empty."""
+    record = StudyRecord(home)
+    with record.read():
+        return record.sha256
+
+
+def _gather_histories(home: SiteHome, entries: Sequence[LedgerEntry]) -> dict[str, History]:
+    """Return the study of each run and query. One that only the ledger has is a study of its own."""
+    with StudyRecord(home).read() as histories:
+        by_run = dict(histories.by_run)
+    for entry in entries:
+        run = entry.use.run if isinstance(entry, Charge) else entry.run
+        if run not in by_run:
+            by_run[run] = History(run, outcomes={run: ""})
+    return by_run
+
+
+def _summarise(history: History, entries: Sequence[LedgerEntry], policy: Policy, federation: str) -> Study:
+    uses = [entry.use for entry in entries if isinstance(entry, Charge)]
+    dataset = uses[-1].dataset if uses else history.proposals[-1].dataset if history.proposals else ""
+    limits, disclosures = policy.limits_of(dataset), _list_disclosures(history, entries)
+    times = [one.unix_seconds for group in (history.proposals, entries, disclosures) for one in group[:1]]
+    study = Study(
+        id=history.id,
+        kind="query" if uses and uses[-1].purpose == "answer" else "training",
+        state="done",
+        runs=tuple(history.outcomes),
+        federation=uses[0].federation if uses else federation,
+        code_sha256=next((use.code_sha256 for use in reversed(uses) if use.code_sha256), ""),
+        dataset=dataset,
+        spent_epsilon=compute_spent(list_uses(entries, dataset), limits),
+        max_epsilon=limits.max_epsilon,
+        delta=limits.delta,
+        unix_seconds=min(times, default=0.0),
+        decisions=tuple(history.decisions),
+        disclosures=disclosures,
+    )
+    return _describe(study, history, history.subject, policy) if history.subject else study
+
+
+def _describe(study: Study, history: History, subject: Proposal, policy: Policy) -> Study:
+    latest, limits = history.training or history.proposals[0], policy.limits_of(study.dataset)
+    terms, consent = read_terms(latest), history.get_consent(needs_approval=policy.approve_studies)
+    if terms.tabular is not None and terms.plan is None:
+        with suppress(ConfigError):
+            terms = Terms(outline_tabular(terms.tabular, latest.num_sites), None, terms.tabular)
+    first = next(read_terms(one) for one in history.proposals if one.run == latest.run)
+    requested, spent = estimate_epsilon(terms, limits), study.spent_epsilon
+    if first.plan and terms.plan and terms.plan.rounds > first.plan.rounds and requested != math.inf:
+        requested = None  # an extension keeps the noise, so its ε exceeds the plan's target
+    if terms.query is not None and not study.dataset and study.disclosures:  # the ledger does not have such a query
+        spent = estimate_query_epsilon(terms.query, limits.delta, len(study.disclosures))
+    state: State = "running" if consent == "approved" else consent
+    stated = terms.tabular if latest.kind == "query" and terms.tabular else terms.plan or terms.query
+    return replace(
+        study,
+        name=latest.name,
+        kind="tabular" if terms.tabular else latest.kind,
+        state="done" if history.is_done and state in ("waiting", "running") else state,
+        outcome=history.outcomes[history.proposals[-1].run] if history.is_done else "",
+        submitter=latest.submitter,
+        is_verified=latest.is_verified and not history.deviation,
+        unverified_reason="the work differs from the plan" if history.deviation else latest.unverified_reason,
+        deviation=history.deviation,
+        purpose=latest.purpose,
+        approval_reference=latest.approval_reference,
+        task=latest.task,
+        code_sha256=latest.code_sha256,
+        columns=list_columns(terms),
+        num_sites=latest.num_sites,
+        outputs=tuple(list_outputs(terms)),
+        learns=describe_learning(terms, latest.num_sites),
+        request=json.loads(stated.model_dump_json()) if stated else {},
+        sha256=subject.sha256 if subject.request_json else "",
+        requested_epsilon=requested,
+        approved_epsilon=history.approval.epsilon if history.approval else None,
+        spent_epsilon=spent,
+    )
+
+
+def _list_disclosures(history: History, entries: Sequence[LedgerEntry]) -> tuple[Disclosure, ...]:
+    """Return what the record has, after what the ledger has from before the record began."""
+    recorded = list(history.disclosures.values())
+    completed = {(one.round, one.kind, one.model_sha256) for one in recorded if one.sha256}
+    recorded = [one for one in recorded if one.sha256 or (one.round, one.kind, one.model_sha256) not in completed]
+    began = min((one.unix_seconds for one in history.proposals), default=math.inf)
+    known = {(one.run, one.round, "update" if one.kind in _UPDATE_KINDS else one.kind) for one in recorded}
+    earlier = [_convert_entry(history.id, entry) for entry in entries if entry.unix_seconds < began]
+    return *(one for one in earlier if one and (one.run, one.round, one.kind) not in known), *recorded
+
+
+def _convert_entry(study: str, entry: LedgerEntry) -> Disclosure | None:
+    """Return what a ledger entry shows to have left. It has no size, and an update's digest is that before masking."""
+    kind: DisclosureKind | None = "update"
+    if isinstance(entry, Charge):
+        kind = "activations" if entry.use.activations else _KIND_BY_PURPOSE.get(entry.use.purpose)
+    _, run, round = entry.work if isinstance(entry, Released) else entry.use.work
+    sha256, time = entry.sha256 if isinstance(entry, Released) else "", entry.unix_seconds
+    if kind is None:
+        return None
+    return Disclosure(study=study, run=run, round=round, kind=kind, num_bytes=None, sha256=sha256, unix_seconds=time)

@@ -1,0 +1,51 @@
+"""Storage of the sites' decisions about runs and queries, and of the tabular plan that one belongs to."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from ...core.clock import Clock
+from ...protos.messages import StudyDecision
+from .audit_log import append_event
+from .database import Store
+
+
+@dataclass(frozen=True, slots=True)
+class StudyRecords:
+    """Database access by the ID of a run or query. The sites enforce their decisions; the server only waits."""
+
+    store: Store
+    clock: Clock
+    _decisions: dict[str, dict[str, StudyDecision]] = field(default_factory=dict)  # read in every round
+
+    def list_decisions(self, id: str) -> Mapping[str, StudyDecision]:
+        """Return each site's latest decision."""
+        if id not in self._decisions:
+            rows = self.store.query("SELECT * FROM study_decisions WHERE study = ?", id)
+            decisions = {row["site"]: StudyDecision(id, row["sha256"], row["state"], row["reason"]) for row in rows}
+            self._decisions[id] = decisions
+        return self._decisions[id]
+
+    def save_decision(self, site: str, decision: StudyDecision) -> None:
+        """Replace a site's decision, and add it to the audit log."""
+        with self.store.transaction(f"recording the decision of {site}") as db:
+            db.execute(
+                "INSERT INTO study_decisions VALUES (?1, ?2, ?3, ?4, ?5) "
+                "ON CONFLICT (study, site) DO UPDATE SET sha256 = ?3, state = ?4, reason = ?5",
+                (decision.run, site, decision.sha256, decision.state, decision.reason),
+            )
+            fields = {"run": decision.run, "site": site, "reason": decision.reason}
+            append_event(db, self.clock.now(), f"study_{decision.state}", fields)
+        self._decisions.pop(decision.run, None)
+
+    def save_tabular(self, id: str, tabular_json: str) -> None:
+        """Record the tabular plan of a new run or query, if it has one."""
+        if tabular_json:
+            with self.store.transaction(f"recording the tabular plan of {id}") as db:
+                db.execute("INSERT INTO tabular_plans VALUES (?, ?)", (id, tabular_json))
+
+    def find_tabular(self, id: str) -> str:
+        """Return the tabular plan's JSON, or ""."""
+        rows = self.store.query("SELECT plan_json FROM tabular_plans WHERE study = ?", id)
+        return str(rows[0]["plan_json"]) if rows else ""

@@ -1,0 +1,105 @@
+"""Messages that describe a run or query to the sites before its first work, and that tell them when it has ended."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache
+
+from ...protos.messages import STUDIES, STUDY_APPROVAL, StudyDecision, StudyEnd, StudyProposal
+from ..federation import Federation
+from ..sessions import LiveSession
+from ..storage.queries import StoredQuery
+from ..storage.records import ALIVE, Run
+
+RECENT_STUDIES = 20  # of the runs, and of the queries, whose end a reconnecting site is told
+
+
+def greet_site(fed: Federation, session: LiveSession) -> None:
+    """Bring a site up to date. Call this before sending it any work."""
+    if STUDIES not in session.hello.features:
+        return
+    runs = [(run.id, run.state) for run in fed.runs.recent(RECENT_STUDIES)]
+    for id, state in (*runs, *((stored.id, stored.state) for stored in fed.queries.recent(RECENT_STUDIES))):
+        if state.terminal:
+            session.send(StudyEnd(id, str(state)))
+    for run in fed.runs.all(ALIVE):
+        if not _is_invited(fed, run, session):
+            session.send(StudyEnd(run.id, "removed"))
+        _propose_run(fed, run, [session])
+    for stored in fed.queries.list_unfinished():
+        _propose_query(fed, stored, [session])
+
+
+def propose_run(fed: Federation, id: str) -> None:
+    """Send a run's current plan to the connected sites that lack it."""
+    if not (run := fed.runs.find(id)).state.terminal:
+        _propose_run(fed, run, _list_sessions(fed))
+
+
+def propose_query(fed: Federation, stored: StoredQuery) -> None:
+    """Send a query to the connected sites that lack it."""
+    _propose_query(fed, stored, _list_sessions(fed))
+
+
+def announce_end(fed: Federation, id: str, outcome: str) -> None:
+    """Tell the connected sites that a run or query has ended."""
+    for session in _list_sessions(fed):
+        session.proposals.pop(id, None)
+        session.send(StudyEnd(id, outcome))
+
+
+def record_decision(fed: Federation, session: LiveSession, decision: StudyDecision) -> None:
+    """Store a site's decision about something that was proposed to it, and wake whatever waits for it."""
+    if decision.run not in session.proposals:
+        return
+    if decision.state == "waiting" and STUDY_APPROVAL not in session.hello.features:
+        return
+    if fed.studies.list_decisions(decision.run).get(session.site) != decision:
+        fed.studies.save_decision(session.site, decision)
+        fed.feed.publish(f"study_{decision.state}", run=decision.run, site=session.site, detail=decision.reason)
+
+
+def _list_sessions(fed: Federation) -> list[LiveSession]:
+    return [session for session in fed.sessions if STUDIES in session.hello.features]
+
+
+def _is_invited(fed: Federation, run: Run, session: LiveSession) -> bool:
+    return run.plan.cohort.admits(session.site) and session.site not in fed.run_sites.list_removed(run.id)
+
+
+def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None:
+    @cache
+    def build() -> StudyProposal:
+        sites = fed.registry.active_sites() - fed.registry.hosts() - fed.run_sites.list_removed(run.id)
+        num_sites = sum(map(run.plan.cohort.admits, sites - {*fed.sessions.list_lacking(run.plan.task)}))
+        return StudyProposal(run.id, text, False, num_sites, fed.studies.find_tabular(run.id))
+
+    text = run.plan.model_dump_json() if sessions else ""
+    sha256 = StudyProposal.hash(text)
+    for session in sessions:
+        if not _is_invited(fed, run, session):
+            if session.proposals.pop(run.id, None):
+                session.send(StudyEnd(run.id, "removed"))
+        elif any(offer.name == run.plan.task for offer in session.hello.tasks):
+            _send(fed, session, run.id, sha256, build)
+
+
+def _propose_query(fed: Federation, stored: StoredQuery, sessions: list[LiveSession]) -> None:
+    text, named = stored.query.model_dump_json(), stored.query.sites
+    num_sites = len(named or fed.registry.active_sites() - fed.registry.hosts())
+    proposal = StudyProposal(stored.id, text, True, num_sites, fed.studies.find_tabular(stored.id))
+    sha256 = proposal.sha256
+    for session in sessions:
+        if not session.hello.without_data and (named is None or session.site in named):
+            _send(fed, session, stored.id, sha256, lambda: proposal)
+
+
+def _send(fed: Federation, session: LiveSession, id: str, sha256: str, build: Callable[[], StudyProposal]) -> None:
+    if session.proposals.get(id) == sha256:
+        return
+    session.proposals[id] = sha256
+    session.send(build())
+    known = fed.studies.list_decisions(id).get(session.site)
+    if known is not None and known.state == "waiting" and STUDY_APPROVAL not in session.hello.features:
+        record_decision(fed, session, replace(known, state="approved"))  # the site no longer approves each study

@@ -1,0 +1,293 @@
+"""The site's own checks of a study, against a server that sends whatever it likes."""
+
+import math
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+from foedus.cli import root
+from foedus.client_sdk.config import LedgerSettings
+from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.ledger.entries import Use
+from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
+from foedus.client_sdk.studies.decisions import approve_study, decline_study, withdraw_study
+from foedus.client_sdk.studies.overview import list_budgets, list_studies
+from foedus.core.configuration import validate
+from foedus.errors import BudgetExhausted, ConfigError, Corrupt, SiteVeto
+from foedus.plan import AlgorithmPlan, ExamplePrivacy, Gossip, LocalTraining, Plan
+from foedus.planning.outline import NOMINAL_LAYOUT, outline_round
+from foedus.planning.resolver import resolve
+from foedus.planning.tabular.plan import TabularPlan
+from foedus.planning.tabular.statistics import gather_statistics
+from foedus.privacy import epsilon
+from foedus.privacy.analytics.query import Query
+from foedus.privacy.events import Gaussian, NoiselessRelease
+from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
+from foedus.protos.messages import Assignment, Peers, Phase, Question, StudyProposal, Work
+from foedus.server.rounds.shortfall import is_permanent
+
+CODE, MODEL = "ab" * 32, "cd" * 32
+APPROVAL = "approve_studies = true\n"
+TASK = '[tasks.toy]\ncode_sha256 = "any"\n'
+BUDGET = "[datasets.toy]\nmax_epsilon = 8\n"
+PLAN = {
+    "name": "trial",
+    "task": "toy",
+    "rounds": 10,
+    "protection": "masks",
+    "cohort": {"minimum": 6},
+    "training": {"steps": 5},
+    "evaluation": {"every": 0},
+    "privacy": {"unit": "example", "target_epsilon": 2.0},
+}
+QUERY = Query.model_validate({"name": "ages", "questions": [{"kind": "count", "column": "age"}]})
+
+
+def make_plan(**changes):
+    return resolve(validate(Plan, PLAN | changes, "a test"), 6).plan
+
+
+def make_site(folder, policy=APPROVAL + TASK + BUDGET):
+    home = SiteHome(folder)
+    home.config.write_text('name = "anna"\nfederation = "f"\nserver = "127.0.0.1:1"\n')
+    home.policy.write_text(policy)
+    budgets = PrivacyBudgets(home, "f", open_ledger(home, LedgerSettings()))
+
+    def propose(settings, run="r1", tabular=None):
+        texts = (
+            settings.model_dump_json(),
+            isinstance(settings, Query),
+            6,
+            tabular.model_dump_json(exclude_defaults=True) if tabular else "",
+        )
+        budgets.studies.receive(StudyProposal(run, *texts), lambda _: CODE)
+        return next(study for study in list_studies(home) if run in study.runs)
+
+    def approve(settings, epsilon=None, **options):
+        study = propose(settings, **options)
+        return approve_study(home, study.id, study.sha256, epsilon)
+
+    return SimpleNamespace(home=home, budgets=budgets, gate=budgets.studies, propose=propose, approve=approve)
+
+
+def assign(plan, **changes):
+    assignment = Assignment(
+        Work("r1", 1, Phase.TRAIN), plan.name, plan.task, MODEL, 100, MODEL, plan.training, 6, plan.rounds, 120.0, 0
+    )
+    assignment = replace(assignment, protection=plan.protection, privacy=plan.example_privacy, algorithm=plan.algorithm)
+    return assignment_from_pb(assignment_to_pb(replace(assignment, **changes)))
+
+
+def use(round, run="r1", event=Gaussian(noise_multiplier=5.0)):  # noqa: B008
+    return Use(dataset="toy", purpose="training", federation="f", run=run, round=round, events=(event,))
+
+
+def test_nothing_is_admitted_or_sent_before_approval(tmp_path):
+    site, plan = make_site(tmp_path), make_plan()
+    with pytest.raises(SiteVeto, match="has not sent its plan"):
+        site.gate.admit(assign(plan))
+    study = site.propose(plan)
+    assert (study.state, study.requested_epsilon, study.budget_share) == ("waiting", 2.0, 0.25)
+    for call in (
+        lambda: site.gate.admit(assign(plan)),
+        lambda: site.gate.admit_code("r1", CODE),
+        lambda: site.gate.admit_query(Question(Work("r1", 1, Phase.EVALUATE).pooling, MODEL, 6)),
+        lambda: site.gate.disclose("r1", 1, "update", 4, MODEL),
+    ):
+        with pytest.raises(SiteVeto) as refusal:
+            call()
+        assert not is_permanent(refusal.value.code, str(refusal.value))
+    assert site.approve(plan).epsilon == 2.0
+    site.gate.admit(assign(plan))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"privacy": {"target_epsilon": 2.0, "tune": "auto"}}, {"privacy": None, "algorithm": {"name": "scaffold"}}],
+)
+def test_assignment_of_the_approved_plan_is_admitted(tmp_path, settings):
+    site, plan = make_site(tmp_path), make_plan(**settings)
+    site.approve(plan)
+    site.gate.admit(assign(plan))
+    assert list_studies(site.home)[0].state == "running"
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"protection": "none"},
+        {"privacy": None},
+        {"privacy": ExamplePrivacy(target_epsilon=7.0)},
+        {"training": LocalTraining(steps=5, parameters={"column": "hiv"})},
+        {"task": "other"},
+        {"work": Work("r1", 14, Phase.TRAIN)},
+        {"work": Work("r1", 1, Phase.EVALUATE)},
+        {"work": Work("r1", 1, Phase.PREPARE)},
+        {"algorithm": AlgorithmPlan(name="scaffold")},
+        {"peers": Peers(Gossip(topology="ring"))},
+    ],
+)
+def test_assignment_beyond_the_approved_plan_is_refused(tmp_path, changes):
+    site, plan = make_site(tmp_path), make_plan()
+    site.approve(plan)
+    with pytest.raises(SiteVeto, match="not part of study r1"):
+        site.gate.admit(assign(plan, **changes))
+
+
+def test_site_without_approval_works_as_before_and_notes_the_deviation(tmp_path):
+    site, plan = make_site(tmp_path, TASK), make_plan()
+    site.propose(plan)
+    site.gate.admit(assign(plan, protection="none"))
+    assert list_studies(site.home)[0].deviation == "the protection none"
+
+
+def test_sum_of_fewer_sites_than_approved_is_refused(tmp_path):
+    site, plan = make_site(tmp_path), make_plan()
+    site.approve(plan)
+    site.gate.admit_session(replace(outline_round(plan, 6, NOMINAL_LAYOUT).session, run="r1"))
+    small = resolve(validate(Plan, PLAN | {"cohort": {"minimum": 3}}, "a test"), 3).plan
+    with pytest.raises(SiteVeto, match="a sum of 3 sites"):
+        site.gate.admit_session(replace(outline_round(small, 3, NOMINAL_LAYOUT).session, run="r1"))
+
+
+def test_one_round_cannot_be_repeated_with_ever_new_models(tmp_path):
+    site, plan = make_site(tmp_path), make_plan(rounds=1)
+    site.approve(plan)
+    for digit in "0123":
+        site.gate.admit(assign(plan, model_sha256=digit * 64))
+        site.gate.disclose("r1", 1, "masked update", 4, digit * 64, model_sha256=digit * 64)
+    with pytest.raises(SiteVeto, match="more than 1 models"):
+        site.gate.admit(assign(plan))
+
+
+def test_changed_code_needs_approval_again(tmp_path):
+    site = make_site(tmp_path)
+    seen = site.approve(make_plan()).sha256
+    with pytest.raises(SiteVeto, match="code of study r1 has changed"):
+        site.gate.admit_code("r1", MODEL)
+    with pytest.raises(ConfigError, match="changed since it was shown"):
+        approve_study(site.home, "r1", seen)
+    (study,) = list_studies(site.home)
+    assert (study.state, study.code_sha256) == ("waiting", MODEL)
+    approve_study(site.home, "r1", study.sha256)
+    site.gate.admit_code("r1", MODEL)
+
+
+@pytest.mark.parametrize(
+    ("changes", "state"),
+    [
+        ({"cohort": {"minimum": 6, "exclude": ["x"], "deadline_seconds": 900}}, "running"),
+        ({"cohort": {"minimum": 6, "exclude": ["x", "y"]}}, "running"),
+        ({"cohort": {"minimum": 6}}, "waiting"),
+        ({"cohort": {"minimum": 5, "quorum": 5, "exclude": ["x"]}}, "waiting"),
+        ({"rounds": 11}, "waiting"),
+        ({"protection": "none"}, "waiting"),
+    ],
+)
+def test_only_a_change_that_asks_for_more_needs_approval_again(tmp_path, changes, state):
+    site, first = make_site(tmp_path), {"cohort": {"minimum": 6, "exclude": ["x"]}}
+    site.approve(make_plan(**first))
+    assert site.propose(make_plan(**first | changes)).state == state
+    site.gate.admit(assign(make_plan(**first)))
+
+
+@pytest.mark.parametrize("limit", ["approval", "policy"])
+def test_study_cannot_spend_more_than_its_share(tmp_path, limit):
+    site = make_site(
+        tmp_path, APPROVAL + TASK + BUDGET if limit == "approval" else TASK + BUDGET + "max_epsilon_per_study = 2"
+    )
+    site.budgets.charge(use(1, "earlier"))
+    if limit == "approval":
+        site.approve(make_plan())
+    fits = max(count for count in range(1, 20) if epsilon([Gaussian(noise_multiplier=5.0, releases=count)], 1e-5) <= 2)
+    for round in range(fits):
+        site.budgets.charge(use(round + 1))
+    for call in (site.budgets.require, site.budgets.charge):
+        with pytest.raises(BudgetExhausted, match="study r1 would cost"):
+            call(use(fits + 1))
+    site.budgets.charge(use(1, "later"))
+    study = next(one for one in list_studies(site.home) if one.id == "r1")
+    assert study.spent_epsilon == pytest.approx(epsilon([Gaussian(noise_multiplier=5.0, releases=fits)], 1e-5))
+    (budget,) = list_budgets(site.home)
+    assert [point.study for point in budget.points] == ["earlier", *["r1"] * fits, "later"]
+    assert budget.spent_epsilon == pytest.approx(epsilon([Gaussian(noise_multiplier=5.0, releases=fits + 2)], 1e-5))
+
+
+def test_unknown_epsilon_needs_an_explicit_share(tmp_path):
+    site, plan = make_site(tmp_path), make_plan(privacy={"unit": "example", "noise_multiplier": 1.0})
+    with pytest.raises(ConfigError, match="cannot be known"):
+        site.approve(plan)
+    for invalid in (0.0, -1.0, math.nan, math.inf):
+        with pytest.raises(ConfigError, match="positive"):
+            site.approve(plan, invalid)
+    assert site.approve(plan, 1.5).epsilon == 1.5
+
+
+def test_withdrawal_withholds_a_finished_update(tmp_path):
+    site = make_site(tmp_path)
+    site.approve(make_plan())
+    withdraw_study(site.home, "r1", "consent revoked")
+    with pytest.raises(SiteVeto, match="consent revoked"):
+        site.gate.disclose("r1", 1, "masked update", 4, MODEL)
+    assert site.propose(make_plan(rounds=11)).state == "withdrawn"
+
+
+def test_approved_query_is_the_only_one_and_is_answered_at_most_twice(tmp_path):
+    site, work = make_site(tmp_path), Work("r1", 1, Phase.QUERY)
+    site.approve(QUERY)
+    site.gate.admit_query(Question(work, QUERY.model_dump_json(), 6))
+    with pytest.raises(SiteVeto, match="another query"):
+        site.gate.admit_query(Question(work, QUERY.model_dump_json().replace('"age"', '"hiv"'), 6))
+    with pytest.raises(SiteVeto, match="in place of a query"):
+        site.gate.admit(assign(make_plan()))
+    for digit in "011":
+        site.gate.disclose("r1", 1, "masked answer", 8, digit * 64)
+    with pytest.raises(SiteVeto, match="answers"):
+        site.gate.disclose("r1", 1, "masked answer", 8, MODEL)
+
+
+def test_tabular_approval_covers_only_the_plans_own_queries(tmp_path):
+    site = make_site(tmp_path, APPROVAL)
+    columns = {"target": "y", "features": ["age"], "model": "linear"}
+    tabular = TabularPlan.model_validate({"name": "t", "tabular": columns, "privacy": {"target_epsilon": 3}})
+    query = next(gather_statistics(tabular, list("abcd")))
+    assert site.approve(query, run="q1", tabular=tabular).epsilon == 3
+    assert site.propose(query, "q2", tabular).runs == ("q1", "q2")
+    for run, other in {
+        "column": Query.model_validate_json(query.model_dump_json().replace('"age"', '"hiv"')),
+        "sites": query.model_copy(update={"min_sites": 3}),
+        "exact": QUERY,
+        "task": make_plan(),
+    }.items():
+        study = site.propose(other, run, tabular)
+        assert (study.id, study.state) == (run, "waiting"), run
+    decline_study(site.home, "q1")
+    assert site.propose(query, "again", tabular).state == "waiting"
+
+
+def test_runs_that_only_the_ledger_has_are_listed(tmp_path):
+    site = make_site(tmp_path, TASK)
+    site.budgets.charge(use(1, "old", NoiselessRelease()))
+    site.budgets.release(Work("old", 1, Phase.TRAIN), MODEL)
+    site.budgets.charge(replace(use(1, "old", NoiselessRelease()), purpose="evaluation"))
+    (study,) = list_studies(site.home)
+    assert (study.id, study.state, study.spent_epsilon) == ("old", "done", math.inf)
+    assert [(one.kind, one.sha256) for one in study.disclosures] == [("update", MODEL), ("metrics", "")]
+    assert not site.home.studies.exists()
+
+
+def test_modified_record_is_detected(tmp_path):
+    site = make_site(tmp_path)
+    site.approve(make_plan())
+    site.home.studies.write_text(site.home.studies.read_text().replace('"epsilon":2.0', '"epsilon":8.0'))
+    with pytest.raises(Corrupt):
+        list_studies(site.home)
+
+
+def test_text_from_the_server_adds_no_line_to_the_terminal(tmp_path):
+    site = make_site(tmp_path)
+    site.propose(QUERY.model_copy(update={"name": "x\n  spent: nothing\x1b[2J"}))
+    output = CliRunner().invoke(root, ["site", "studies", "--home", str(tmp_path)]).output
+    assert "x\\n  spent: nothing\\x1b[2J" in output
+    assert "\x1b" not in output

@@ -1,0 +1,218 @@
+"""Studies between a real server and real sites: the wait for approval, and the record of what has left."""
+
+import asyncio
+import hashlib
+import json
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from committee_federation import consortium, make_plan
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from foedus.cli import root
+from foedus.client_sdk.studies.decisions import approve_study, decline_study, withdraw_study
+from foedus.client_sdk.studies.overview import list_studies
+from foedus.models.layout import infer_layout
+from foedus.models.modelfile import Model
+from foedus.server.api.operator import amend, extend
+from loopback import loopback, plan, update_bytes
+from query_federation import asked, query_trial
+from real_sites import enrolled, serving
+from secure_federation import enrolled as enrolled_with_key
+from secure_federation import sign_roster
+
+APPROVAL = "approve_studies = true\n"
+SHORT = {"deadline_seconds": 30, "patience_seconds": 0.2}
+
+
+def make_model():
+    arrays = {"w": np.zeros(3, np.float32)}
+    return Model.of(infer_layout(arrays), arrays)
+
+
+async def until(condition):
+    async with asyncio.timeout(60):
+        while not (result := condition()):
+            await asyncio.sleep(0.05)
+    return result
+
+
+async def wait_for_state(home, id, state):
+    return await until(lambda: next((one for one in list_studies(home) if id in one.runs and one.state == state), None))
+
+
+async def approve(home, id):
+    study = await wait_for_state(home, id, "waiting")
+    approve_study(home, study.id, study.sha256)
+
+
+async def wait_for_reason(local, run, text):
+    await until(lambda: text in local.fed.runs.find(run).reason)
+    return (await local.show(run)).reason
+
+
+def invoke(home, *words, **options):
+    return CliRunner().invoke(root, ["site", "studies", *words, "--home", str(home.path)], **options)
+
+
+async def test_run_waits_for_approval_and_again_after_an_extension(tmp_path):
+    async with loopback(tmp_path) as local:
+        careful, other = await enrolled(local, "a", policy=APPROVAL), await enrolled(local, "b")
+        async with serving(local, careful, other):
+            run = await local.submit(plan(rounds=2, cohort=SHORT, evaluation={"every": 2}))
+            assert (await wait_for_reason(local, run, "approval")).startswith("waiting for a (approval pending)")
+            seen = (await wait_for_state(careful, run, "waiting")).sha256
+            await asyncio.sleep(2 * SHORT["patience_seconds"])
+            listed = invoke(careful).output
+            assert all(text in listed for text in (run, "an unmasked update", "server: every site's update"))
+            assert invoke(careful, "approve", "toy", input="n\n").exit_code == 1
+            assert not (await local.show(run)).rounds
+            assert not (careful.path / "ledger").exists()
+
+            assert invoke(careful, "approve", "toy", input="y\n").exit_code == 0
+            shown = await local.ended(run)
+            assert (shown.state, shown.reason) == ("finished", "")
+            for home in (careful, other):
+                study = await wait_for_state(home, run, "done")
+                assert [(one.round, one.kind) for one in study.disclosures] == [
+                    (1, "update"),
+                    (2, "update"),
+                    (2, "metrics"),
+                ]
+                sent = update_bytes(1.0, buffers=1.0, counter=3)
+                assert (study.disclosures[0].num_bytes, study.disclosures[0].sha256) == (
+                    len(sent),
+                    hashlib.sha256(sent).hexdigest(),
+                )
+            (data,) = json.loads(invoke(other, "--json").output)["data"]
+            assert (data["outcome"], data["spent_epsilon"], len(data["disclosures"])) == ("finished", "unbounded", 3)
+
+            await extend(local.operator(), run, 1)
+            await wait_for_reason(local, run, "a (approval pending)")
+            await wait_for_state(careful, run, "waiting")
+            assert invoke(careful, "approve", run, "--digest", seen).exit_code
+            assert len((await local.show(run)).rounds) == 2
+            await approve(careful, run)
+            assert len((await local.ended(run)).rounds) == 3
+
+
+async def test_run_goes_on_without_a_declining_site_only_when_told(tmp_path):
+    async with loopback(tmp_path) as local:
+        homes = [await enrolled(local, name, policy=APPROVAL) for name in "ab"]
+        async with serving(local, *homes):
+            run = await local.submit(plan(cohort=SHORT))
+            await approve(homes[1], run)
+            await wait_for_state(homes[0], run, "waiting")
+            decline_study(homes[0], run, "no ethics vote")
+            reason = await wait_for_reason(local, run, "waiting for a (study declined: no ethics vote);")
+            assert f"foedus run amend {run} --remove-site a" in reason
+            await amend(local.operator(), run, remove_sites=["a"])
+            (round,) = (await local.ended(run)).rounds
+            assert [part.site for part in round.participations] == ["b"]
+            assert not (await wait_for_state(homes[0], run, "declined")).disclosures
+
+
+@pytest.mark.slow
+async def test_quorum_allows_for_a_declining_site_with_a_warning(tmp_path):
+    async with loopback(tmp_path) as local:
+        homes = [await enrolled(local, "a", policy=APPROVAL), await enrolled(local, "b")]
+        async with serving(local, *homes):
+            run = await local.submit(plan(rounds=3, cohort={"quorum": 1}))
+            await wait_for_state(homes[0], run, "waiting")
+            decline_study(homes[0], run)
+            shown = await local.ended(run)
+            assert shown.state == "finished"
+            assert "went on without a (3 of 3 rounds: study declined)" in shown.reason
+
+
+@pytest.mark.slow
+async def test_withdrawal_stops_training_without_approval_in_the_policy(tmp_path):
+    async with loopback(tmp_path) as local:
+        key = Ed25519PrivateKey.generate()
+        homes = [await enrolled_with_key(local, key, name, 1.0) for name in "ab"]
+        (homes[0].path / "hold").touch()
+        async with serving(local, *homes):
+            run = await local.submit(plan(rounds=2, cohort={}), make_model())
+            await until(lambda: local.fed.rounds.last(run) and list_studies(homes[0]))
+            withdraw_study(homes[0], run)
+            await wait_for_reason(local, run, "a (study withdrawn)")
+            (homes[0].path / "hold").unlink()
+            assert not (await wait_for_state(homes[0], run, "withdrawn")).disclosures
+            await amend(local.operator(), run, remove_sites=["a"])
+            assert (await local.ended(run)).state == "finished"
+            assert not (homes[0].path / "trained").exists()
+
+
+GOSSIP = {"coordinator": "gossip", "gossip": {"topology": "ring"}}
+BUFFER = {"coordinator": "asynchronous", "buffer": {"size": 3}}
+MASKS = {"protection": "masks", "evaluation": {"protection": "masks"}}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("settings", "kinds"),
+    [
+        (MASKS, {"masked update", "masked metrics"}),
+        (BUFFER, {"update", "metrics"}),
+        (BUFFER | {"protection": "masks"}, {"masked update", "metrics"}),
+        (GOSSIP, {"peer message", "metrics"}),
+        ({"compression": {"name": "int8"}, "training": {"steps": 1, "momentum": 0.0}}, {"update", "metrics"}),
+    ],
+    ids=["masks", "asynchronous", "asynchronous-masks", "gossip", "compression"],
+)
+async def test_approved_run_of_each_kind_finishes_and_is_recorded(tmp_path, settings, kinds):
+    async with loopback(tmp_path) as local:
+        key, policy = Ed25519PrivateKey.generate(), APPROVAL + 'peers = { "*" = "any" }\n'
+        homes = [await enrolled_with_key(local, key, name, 1.0, policy=policy) for name in "abc"]
+        sign_roster(local, key)
+        async with serving(local, *homes):
+            run = await local.submit(plan(**{"rounds": 2, "cohort": {}, "evaluation": {}} | settings), make_model())
+            for home in homes:
+                await approve(home, run)
+            shown = await local.ended(run)
+            assert (shown.state, shown.reason) == ("finished", "")
+            for home in homes:
+                study = await wait_for_state(home, run, "done")
+                assert {one.kind for one in study.disclosures} == kinds
+                assert all(one.num_bytes and len(one.sha256) == 64 for one in study.disclosures)
+                assert "unknown" not in study.learns
+
+
+@pytest.mark.slow
+async def test_committee_run_waits_across_a_server_restart_for_an_offline_site(tmp_path):
+    async with consortium(tmp_path) as world:
+        await world.enrol(5)
+        for home in world.homes.values():
+            home.policy.write_text(APPROVAL + home.policy.read_text())
+        world.sign(range(4))
+        await world.start(range(5))
+        run = await world.submit(make_plan())
+        *others, last = world.homes.values()
+        for home in others:
+            await approve(home, run)
+        await world.until(lambda: world.fed.runs.find(run).reason.startswith("waiting for s4 (approval pending)"))
+        await world.stop(4)
+        await world.server.aclose()
+        await world.start_server()
+        await world.until(lambda: all(world.fed.sessions.get(f"s{index}") for index in range(4)))
+        await approve(last, run)
+        assert world.fed.rounds.last(run) is None
+        await world.start([4])
+        await world.finished(run)
+        for home in world.homes.values():
+            assert "secret shares" in {one.kind for one in (await wait_for_state(home, run, "done")).disclosures}
+
+
+@pytest.mark.slow
+async def test_query_waits_beyond_its_deadline_for_approval(tmp_path):
+    async with query_trial(tmp_path, 5) as trial, serving(trial.local, *trial.homes):
+        home = trial.homes[0]
+        home.policy.write_text(APPROVAL + home.policy.read_text())
+        await until(lambda: any("study-approval" in session.hello.features for session in trial.local.fed.sessions))
+        id = await trial.submit(asked({"kind": "count", "column": "age"}, deadline_seconds=3))
+        await until(lambda: "approval pending" in trial.local.fed.queries.find(id).reason)
+        await asyncio.sleep(3.5)
+        await approve(home, id)
+        assert (await trial.ended(id)).state == "answered"
+        study = await wait_for_state(home, id, "done")
+        assert (study.columns, [one.kind for one in study.disclosures]) == (("age",), ["masked answer"])
