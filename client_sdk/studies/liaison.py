@@ -30,7 +30,12 @@ from .intake import FindCode
 log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5  # another process records the decisions
-_SHARE_KINDS = (Kind.DEAL, Kind.PRODUCTS, Kind.SUM)
+_DATA_KINDS: dict[Kind, DisclosureKind] = {  # the other messages of secure aggregation carry keys and signatures
+    Kind.VOTE: "masked ranges",
+    Kind.DEAL: "share message",
+    Kind.PRODUCTS: "share message",
+    Kind.SUM: "share message",
+}
 
 
 @dataclass(slots=True)
@@ -107,8 +112,8 @@ def disclose_message(gate: StudyGate, message: Evaluation | SecureMessage) -> No
         content = site_message_to_pb(message).SerializeToString(deterministic=True)
     elif message.words:
         kind, content = "masked answer" if work is message.work else "masked metrics", message.words
-    elif SignedMessage.from_bytes(message.body).kind in _SHARE_KINDS:
-        kind, content = "share message", message.body
+    elif (step := SignedMessage.from_bytes(message.body).kind) in _DATA_KINDS:
+        kind, content = _DATA_KINDS[step], message.body
     else:
         return
     sha256 = hashlib.sha256(content).hexdigest()
