@@ -378,7 +378,7 @@ class Policy(Settings):
     @property
     def binds_studies(self) -> bool:
         """Whether the site refuses work that exceeds the plan which the server has proposed."""
-        return self.approve_studies
+        return self.approve_studies or self.submitters is not None
 
     @property
     def needs_roster_key(self) -> bool:

@@ -529,6 +529,7 @@ class StudyProposal:
     is_query: bool
     num_sites: int
     tabular_json: str = ""
+    signatures: bytes = field(default=b"", repr=False)  # see ``privacy/submitters``
 
     @property
     def sha256(self) -> str:

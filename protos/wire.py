@@ -453,6 +453,7 @@ def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
         message.is_query,
         min(message.num_sites, MAX_PROPOSED_SITES),
         message.tabular_json,
+        require_size(message.signatures, MAX_PROPOSAL_BYTES, "the signatures of a study"),
     )
 
 

@@ -15,6 +15,8 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
     facts = [
         ("state", format_state(study)),
         ("asked by", study.requester),
+        ("changed by", ", ".join(study.changed_by)),
+        ("refused", study.objection),
         ("first seen", format_time(study.unix_seconds)),
         ("purpose", study.purpose or "not stated"),
         ("approval reference", study.approval_reference),

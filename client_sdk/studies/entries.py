@@ -42,6 +42,7 @@ class Proposal:
         is_verified: Whether the site has verified the submitter's signature.
         unverified_reason: Why it has not.
         purpose, approval_reference: As the submitter has stated them.
+        changed_by: The operators who have amended or extended it, separated by spaces.
     """
 
     study: str
@@ -61,6 +62,7 @@ class Proposal:
     unverified_reason: str = ""
     purpose: str = ""
     approval_reference: str = ""
+    changed_by: str = ""
 
     @property
     def sha256(self) -> str:
@@ -69,7 +71,7 @@ class Proposal:
 
     def get_attribution(self) -> dict[str, Any]:
         """Return the fields that say who asks, and why."""
-        names = ("submitter", "is_verified", "unverified_reason", "purpose", "approval_reference")
+        names = ("submitter", "is_verified", "unverified_reason", "purpose", "approval_reference", "changed_by")
         return {name: getattr(self, name) for name in names}
 
 

@@ -19,7 +19,7 @@ from ..ledger.entries import Use
 from ..policy import Policy
 from .entries import Deviation, Disclosure, DisclosureKind, Ending, Proposal
 from .history import History, identify
-from .intake import FindCode, describe_assignment, describe_question, place_proposal
+from .intake import FindCode, check_proposal, describe_assignment, describe_question, place_proposal
 from .record import StudyRecord
 from .terms import SPARE_ROUNDS, find_excess, find_session_excess, read_terms
 
@@ -46,7 +46,7 @@ class StudyGate:
         """Record a proposal unless it repeats the last one."""
         policy = load(Policy, self._home.policy)
         with self._record.held() as histories:
-            if (proposal := place_proposal(histories, message, policy, find_code, time.time())) is not None:
+            if (proposal := place_proposal(histories, message, self._home, policy, find_code, time.time())) is not None:
                 self._record.append(proposal)
                 log_event(log, "study_proposed", study=proposal.study, run=proposal.run, name=proposal.name)
             self._set_outcome(histories.by_run[message.run], message.run, "")
@@ -165,14 +165,21 @@ class StudyGate:
 
     def list_decisions(self) -> list[StudyDecision]:
         """Return the site's position on each open run and query that needs approval or has been decided on."""
-        needs_approval, decisions = load(Policy, self._home.policy).approve_studies, []
+        policy, decisions = load(Policy, self._home.policy), []
         with self._record.read() as histories:
             for run, history in histories.by_run.items():
-                if history.outcomes[run] or not (needs_approval or history.decisions):
+                if history.outcomes[run] or not (policy.approve_studies or history.decisions):
                     continue
                 latest, reason = history.find_latest(run), history.decisions[-1].reason if history.decisions else ""
                 sha256 = StudyProposal.hash(latest.request_json if latest else "")
-                decisions.append(StudyDecision(run, sha256, history.get_consent(needs_approval=needs_approval), reason))
+                state = history.get_consent(needs_approval=policy.approve_studies)
+                if (
+                    policy.approve_studies
+                    and state in ("waiting", "approved")
+                    and (refusal := check_proposal(policy, latest))
+                ):
+                    state, reason = "waiting", refusal.reason  # the policy or the roster may yet change
+                decisions.append(StudyDecision(run, sha256, state, reason))
         return decisions
 
     def _find_plan(self, history: History, run: str, policy: Policy) -> Plan | None:
@@ -189,6 +196,8 @@ class StudyGate:
             reason, verb = history.decisions[-1].reason, "declined" if consent == "declined" else "withdrawn from"
             raise SiteVeto(f"the site's administrator has {verb} study {history.id}{f': {reason}' if reason else ''}")
         latest = history.find_latest(run)
+        if refusal := check_proposal(policy, latest):
+            raise refusal.error
         if not policy.approve_studies:
             return latest
         if latest is None or not latest.request_json:

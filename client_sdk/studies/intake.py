@@ -9,8 +9,11 @@ from ...core.configuration import validate_json
 from ...errors import ConfigError
 from ...planning.tabular import TASK_NAME
 from ...privacy.analytics.query import Query
+from ...privacy.submitters.attribution import UNSIGNED, Attribution
 from ...protos.messages import Assignment, Question, StudyProposal
-from ..policy import Policy
+from ..home import SiteHome
+from ..policy import Policy, PolicyRefusal
+from ..submitters import check_submitter, identify_submitter
 from .entries import Proposal
 from .history import Histories, History
 from .terms import find_increase, is_part_of, read_terms
@@ -19,14 +22,14 @@ FindCode = Callable[[str], str]  # returns the digest of an installed task's cod
 
 
 def place_proposal(
-    histories: Histories, message: StudyProposal, policy: Policy, find_code: FindCode, now: float
+    histories: Histories, message: StudyProposal, home: SiteHome, policy: Policy, find_code: FindCode, now: float
 ) -> Proposal | None:
     """Return the entry for a message, or None if the record already has it.
 
     Raises:
         ConfigError: The message has no valid plan or query.
     """
-    proposal = _parse(message, policy, find_code, now)
+    proposal = _attribute(_parse(message, policy, find_code, now), message, home)
     history = histories.by_run.get(message.run)
     if history is not None:
         return _revise(history, proposal)
@@ -34,11 +37,43 @@ def place_proposal(
         for candidate in reversed(histories.by_id.values()):
             if _belongs_to(candidate, proposal):
                 last = candidate.proposals[-1]
-                return replace(proposal, study=last.study, version=last.version, code_sha256=last.code_sha256)
+                return replace(
+                    proposal,
+                    study=last.study,
+                    version=last.version,
+                    code_sha256=last.code_sha256,
+                    num_sites=last.num_sites,
+                )
     terms = read_terms(proposal)
     if terms.tabular and terms.query and is_part_of(terms, terms.tabular, terms.query.min_sites):
         return replace(proposal, num_sites=terms.query.min_sites)
-    return _parse(replace(message, tabular_json=""), policy, find_code, now)
+    return replace(_parse(replace(message, tabular_json=""), policy, find_code, now), **proposal.get_attribution())
+
+
+def check_proposal(policy: Policy, proposal: Proposal | None) -> PolicyRefusal | None:
+    """Return the policy's objection to those who ask for a run or query, or None."""
+    if proposal is None or not proposal.request_json:
+        return check_submitter(policy, UNSIGNED)
+    changed_by = tuple(proposal.changed_by.split())
+    who = Attribution(proposal.submitter, proposal.is_verified, proposal.unverified_reason, changed_by=changed_by)
+    return check_submitter(policy, who)
+
+
+def _attribute(proposal: Proposal, message: StudyProposal, home: SiteHome) -> Proposal:
+    terms = read_terms(proposal)
+    settings = terms.plan or terms.query
+    assert settings is not None  # noqa: S101  (``_parse`` has checked it)
+    who = identify_submitter(home, message.run, message.signatures, settings, message.tabular_json)
+    stated = terms.tabular if terms.tabular and terms.query else who
+    return replace(
+        proposal,
+        submitter=who.submitter,
+        is_verified=who.verified,
+        unverified_reason=who.reason,
+        purpose=stated.purpose,
+        approval_reference=stated.approval_reference,
+        changed_by=" ".join(who.changed_by),
+    )
 
 
 def _parse(message: StudyProposal, policy: Policy, find_code: FindCode, now: float) -> Proposal:
@@ -55,7 +90,7 @@ def _parse(message: StudyProposal, policy: Policy, find_code: FindCode, now: flo
     terms = read_terms(proposal)
     if terms.plan is not None:
         name, task, dataset = terms.plan.name, terms.plan.task, policy.dataset_of(terms.plan.task)
-    elif terms.tabular is not None:
+    elif terms.tabular is not None and terms.query is not None:
         name, task, dataset = terms.tabular.name, TASK_NAME, policy.dataset_of(TASK_NAME)
     elif terms.query is not None:
         name, task, dataset = terms.query.name, "", _find_dataset(terms.query, policy)
@@ -71,7 +106,8 @@ def _belongs_to(history: History, proposal: Proposal) -> bool:
         return False
     if history.training is not None or (history.decisions and history.approval is None):
         return False
-    is_same_submitter = (first.submitter, first.is_verified) == (proposal.submitter, proposal.is_verified)
+    last = history.proposals[-1]
+    is_same_submitter = (last.submitter, last.is_verified) == (proposal.submitter, proposal.is_verified)
     return is_same_submitter and is_part_of(terms, terms.tabular, first.num_sites)
 
 
@@ -89,7 +125,8 @@ def _revise(history: History, proposal: Proposal) -> Proposal | None:
         asks_for_more = bool(find_increase(before.plan, after.plan))
     else:
         asks_for_more = last.request_json != revised.request_json
-    asks_for_more |= last.is_verified and (last.submitter, True) != (revised.submitter, revised.is_verified)
+    stated = {(one.submitter, one.purpose, one.approval_reference) for one in (last, revised)}
+    asks_for_more |= len(stated) > 1 or (last.is_verified and not revised.is_verified)
     if after.plan and before.plan and after.plan.task != before.plan.task:
         revised = proposal
     if asks_for_more and not _keeps_tabular_plan(last, revised):
@@ -106,7 +143,11 @@ def _revise(history: History, proposal: Proposal) -> Proposal | None:
 def _keeps_tabular_plan(last: Proposal, revised: Proposal) -> bool:
     """Return whether the tabular plan still describes the columns and the ε of a revised run."""
     before, after = read_terms(last).plan, read_terms(revised).plan
-    return bool(before and after and (before.training, before.privacy) == (after.training, after.privacy))
+    return last.request_json == revised.request_json or bool(
+        before
+        and after
+        and (before.task, before.training, before.privacy) == (after.task, after.training, after.privacy)
+    )
 
 
 def describe_assignment(assignment: Assignment, policy: Policy, now: float) -> Proposal:

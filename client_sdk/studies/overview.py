@@ -24,6 +24,7 @@ from ..policy import Policy
 from .description import describe_learning, estimate_epsilon, estimate_query_epsilon, list_columns, list_outputs
 from .entries import Decision, Disclosure, DisclosureKind, Proposal
 from .history import History
+from .intake import check_proposal
 from .record import StudyRecord
 from .terms import Terms, outline_tabular, read_terms
 
@@ -44,6 +45,8 @@ class Study:
         runs: The IDs of its queries and its run.
         submitter: Who asks; empty if unknown.
         is_verified: Whether the site has verified the submitter's signature.
+        changed_by: The operators who have amended or extended it.
+        objection: Why the policy refuses an open study's submitter, whatever the administrator decides.
         deviation: Work that the server asked for beyond the plan, and that the policy did not forbid.
         purpose, approval_reference: As stated in the plan.
         columns: The columns that it reads; empty if the task's code chooses them.
@@ -68,6 +71,8 @@ class Study:
     submitter: str = ""
     is_verified: bool = False
     unverified_reason: str = ""
+    changed_by: tuple[str, ...] = ()
+    objection: str = ""
     deviation: str = ""
     purpose: str = ""
     approval_reference: str = ""
@@ -228,7 +233,7 @@ def _summarise(history: History, entries: Sequence[LedgerEntry], policy: Policy,
 
 
 def _describe(study: Study, history: History, subject: Proposal, policy: Policy) -> Study:
-    latest, limits = history.training or history.proposals[0], policy.limits_of(study.dataset)
+    latest, limits = history.training or history.proposals[-1], policy.limits_of(study.dataset)
     terms, consent = read_terms(latest), history.get_consent(needs_approval=policy.approve_studies)
     if terms.tabular is not None and terms.plan is None:
         with suppress(ConfigError):
@@ -250,6 +255,8 @@ def _describe(study: Study, history: History, subject: Proposal, policy: Policy)
         submitter=latest.submitter,
         is_verified=latest.is_verified and not history.deviation,
         unverified_reason="the work differs from the plan" if history.deviation else latest.unverified_reason,
+        changed_by=tuple(latest.changed_by.split()),
+        objection=refusal.reason if (refusal := check_proposal(policy, latest)) and not history.is_done else "",
         deviation=history.deviation,
         purpose=latest.purpose,
         approval_reference=latest.approval_reference,

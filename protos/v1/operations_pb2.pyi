@@ -15,18 +15,20 @@ class SubmitMessage(_message.Message):
     def __init__(self, header: _Optional[_Union[SubmitHeader, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.Chunk, _Mapping]] = ...) -> None: ...
 
 class SubmitHeader(_message.Message):
-    __slots__ = ("plan_json", "model_bytes", "model_sha256", "stated_keys", "signature")
+    __slots__ = ("plan_json", "model_bytes", "model_sha256", "stated_keys", "tabular_json", "signature")
     PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
     MODEL_BYTES_FIELD_NUMBER: _ClassVar[int]
     MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
     STATED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    TABULAR_JSON_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     plan_json: str
     model_bytes: int
     model_sha256: str
     stated_keys: _containers.RepeatedScalarFieldContainer[str]
+    tabular_json: str
     signature: bytes
-    def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., signature: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class DescribeTaskRequest(_message.Message):
     __slots__ = ("task", "split_worker")
@@ -530,12 +532,14 @@ class FetchModelRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ..., which: _Optional[str] = ...) -> None: ...
 
 class SubmitQueryRequest(_message.Message):
-    __slots__ = ("query_json", "signature")
+    __slots__ = ("query_json", "tabular_json", "signature")
     QUERY_JSON_FIELD_NUMBER: _ClassVar[int]
+    TABULAR_JSON_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     query_json: str
+    tabular_json: str
     signature: bytes
-    def __init__(self, query_json: _Optional[str] = ..., signature: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, query_json: _Optional[str] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class QueryRequest(_message.Message):
     __slots__ = ("query", "wait_seconds", "with_unmatched")

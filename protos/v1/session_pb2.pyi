@@ -251,18 +251,20 @@ class ServerMessage(_message.Message):
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., keys_in_use: _Optional[_Union[KeysInUse, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., study_proposal: _Optional[_Union[StudyProposal, _Mapping]] = ..., study_end: _Optional[_Union[StudyEnd, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class StudyProposal(_message.Message):
-    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json")
+    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures")
     RUN_FIELD_NUMBER: _ClassVar[int]
     REQUEST_JSON_FIELD_NUMBER: _ClassVar[int]
     IS_QUERY_FIELD_NUMBER: _ClassVar[int]
     NUM_SITES_FIELD_NUMBER: _ClassVar[int]
     TABULAR_JSON_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURES_FIELD_NUMBER: _ClassVar[int]
     run: str
     request_json: str
     is_query: bool
     num_sites: int
     tabular_json: str
-    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ...) -> None: ...
+    signatures: bytes
+    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ...) -> None: ...
 
 class StudyDecision(_message.Message):
     __slots__ = ("run", "sha256", "state", "reason")

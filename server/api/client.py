@@ -437,14 +437,14 @@ class Client:
     def _run_query(self, query: QuerySource, warn: Callable[[str], None]) -> operations_pb2.Query:
         with _show_hints():
             requested = load_query(query)
-            message = self.call(lambda stub: operator.run_query(stub, requested))
+            message = self.call(lambda stub: operator.run_query(stub, requested, note=warn))
             coarser = fit_quantiles(requested, (site.reason for site in message.sites))
             if message.state == "failed" and coarser.digest != requested.digest:
                 warn(
                     "without [noise], max_counters in the sites' policies allows only coarser quantiles; "
                     "retrying the query at a lower resolution"
                 )
-                message = self.call(lambda stub: operator.run_query(stub, coarser))
+                message = self.call(lambda stub: operator.run_query(stub, coarser, note=warn))
             operator.read_answers(message)
         return message
 

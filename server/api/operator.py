@@ -50,7 +50,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-WAIT_SECONDS = 30.0  # timeout of one long poll for a query
+WAIT_SECONDS = 2.0  # timeout of one long poll for a query, and so the delay with which a wait for approval is reported
 MAX_LISTED_REFUSALS = 3  # per error message
 REFRESH_SECONDS = 60.0  # between a process's requests for the servers' addresses, which count against the rate limit
 
@@ -301,19 +301,34 @@ async def show_query(
 
 
 async def run_query(
-    stub: operations_pb2_grpc.OperationsStub, query: Query, *, tabular_json: str = ""
+    stub: operations_pb2_grpc.OperationsStub,
+    query: Query,
+    *,
+    tabular_json: str = "",
+    note: Callable[[str], None] = log.warning,
 ) -> operations_pb2.Query:
     """Submit a query and wait until it is answered or has failed.
 
     Raises:
         ConnectionFailed: The server stopped. It resumes the query after a restart.
     """
-    request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json())
+    request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json(), tabular_json=tabular_json)
     if signer := find_signer(stub):
         request.signature = signer.sign_query(query, tabular_json)
     result: operations_pb2.Query = await stub.SubmitQuery(request)
+    return await wait_for_query(stub, result, note)
+
+
+async def wait_for_query(
+    stub: operations_pb2_grpc.OperationsStub, result: operations_pb2.Query, note: Callable[[str], None]
+) -> operations_pb2.Query:
+    """Wait until a query has ended, and pass ``note`` a line whenever it waits for other approvals than before."""
+    noted = ""
     try:
         while result.state not in ("answered", "failed"):
+            if result.reason not in ("", noted):
+                note(f"query {result.id} is {result.reason}")
+            noted = result.reason
             result = await show_query(stub, result.id, WAIT_SECONDS)
     except grpc.aio.AioRpcError as error:
         typed = from_rpc_error(error)

@@ -55,7 +55,12 @@ async def upload_submission(
     signature = await signer.sign_run(plan_json, stated, tabular_json) if signer else b""
     header = operations_pb2.SubmitMessage(
         header=operations_pb2.SubmitHeader(
-            plan_json=plan_json, model_bytes=size, model_sha256=sha256, stated_keys=stated, signature=signature
+            plan_json=plan_json,
+            model_bytes=size,
+            model_sha256=sha256,
+            stated_keys=stated,
+            signature=signature,
+            tabular_json=tabular_json,
         )
     )
     try:

@@ -86,11 +86,12 @@ async def submit_tabular(
                 earlier = await stub.ChangeRun(operations_pb2.ChangeRunRequest(run=earlier.id, action="resume"))
             return earlier
         if reused:  # no query has asked whether the sites' budgets still cover the training
-            check = await operator.run_query(stub, build_budget_check(plan, sites, statistics))
+            check = await _ask(stub, plan, build_budget_check(plan, sites, statistics), None, note)
             operator.read_answers(check)
             training, model = await asyncio.to_thread(build_run, plan, statistics, [*query_ids, check.id])
     with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
-        return await operator.submit(stub, training, write_model(Path(scratch) / "initial", model, durable=False).path)
+        initial = write_model(Path(scratch) / "initial", model, durable=False).path
+        return await operator.submit(stub, training, initial, tabular_json=_dump(plan))
 
 
 def _read_names(plan: TabularPlan) -> Cohort:
@@ -135,7 +136,7 @@ async def _gather(stub: Stub, plan: TabularPlan, sites: list[str], note: Report)
         query = next(survey)
         while True:
             earlier_id = await find_same_query(stub, query, earlier)
-            shown = await _ask(stub, query, earlier_id)
+            shown = await _ask(stub, plan, query, earlier_id, note)
             answers = operator.read_answers(shown)
             reused = " (reused at no cost)" if earlier_id else ""
             note(f"statistics of {len(query.questions)} columns at {answers.num_sites} sites: query {shown.id}{reused}")
@@ -154,15 +155,17 @@ async def find_same_query(stub: Stub, query: Query, earlier: list[operations_pb2
     return None
 
 
-async def _ask(stub: Stub, query: Query, earlier_id: str | None) -> operations_pb2.Query:
+async def _ask(
+    stub: Stub, plan: TabularPlan, query: Query, earlier_id: str | None, note: Report
+) -> operations_pb2.Query:
     if earlier_id is None:
-        return await operator.run_query(stub, query)
-    while (shown := await operator.show_query(stub, earlier_id, operator.WAIT_SECONDS)).state not in (
-        "answered",
-        "failed",
-    ):
-        pass
-    return shown
+        return await operator.run_query(stub, query, tabular_json=_dump(plan), note=note)
+    return await operator.wait_for_query(stub, await operator.show_query(stub, earlier_id, 0.0), note)
+
+
+def _dump(plan: TabularPlan) -> str:
+    """Return the text by which the sites recognise a plan's queries and its run as one study."""
+    return plan.model_dump_json(exclude_defaults=True)
 
 
 async def find_unfinished(stub: Stub, plan: Plan) -> operations_pb2.Run | None:

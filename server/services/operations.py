@@ -27,6 +27,7 @@ from ..storage.deletion import delete_run, measure_files
 from ..storage.members import MemberState, OperatorRole
 from ..storage.privacy_reports import load_lineage, load_reports
 from ..storage.records import Run, RunState
+from ..studies.proposals import repeat_proposals
 from . import views
 from .access import Context, caller
 from .amendment import amend_run
@@ -234,7 +235,9 @@ class OperationsService(HistoryMethods):
                 hint="submit again after the restart",
             )
         signed = read_signature(self._fed, request.signature, "query")
-        return views.query_summary_to_pb(self._queries.submit(request.query_json, caller.get().name, signed))
+        return views.query_summary_to_pb(
+            self._queries.submit(request.query_json, caller.get().name, signed, request.tabular_json)
+        )
 
     async def ShowQuery(
         self, request: operations_pb2.QueryRequest, context: Context
@@ -332,6 +335,7 @@ class OperationsService(HistoryMethods):
         """Publish a roster and its committee. The version is read from the signed bytes."""
         roster = self._fed.rosters.publish(request.signed, request.committee, request.submitters)
         self._fed.feed.publish("roster_published", detail=f"version {roster.version}")
+        repeat_proposals(self._fed)
         self._fed.sessions.send_peers(PublishedRoster(roster.to_bytes()))
         committee = self._fed.rosters.committee(roster.version) if request.committee else None
         return views.roster_to_pb(roster, committee, b"")

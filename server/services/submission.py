@@ -32,6 +32,7 @@ from ..rounds.membership import require_named_sites
 from ..storage.bases import require_no_model_as_tensor, scratch_files, split_model
 from ..storage.blobs import WrittenFile
 from ..storage.records import Run
+from ..studies.proposals import validate_tabular
 from .signatures import claim_id, read_signature, record_signature
 
 MAX_PLAN_BYTES = 256 << 10
@@ -57,6 +58,7 @@ async def receive_submission(
         raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are allowed")
     submitted = validate_json(Plan, header.plan_json, "the plan")
     signed = read_signature(fed, header.signature, "run")
+    validate_tabular(header.tabular_json)
     require_named_sites(fed, submitted.cohort)
     num_sites = sum(map(submitted.cohort.admits, fed.registry.active_sites() - fed.registry.hosts()))
     stated = frozenset(header.stated_keys)
@@ -80,6 +82,7 @@ async def receive_submission(
             run = fed.runs.create(
                 plan, split.model.sha256, claim_id(fed, signed), base, lineage=stored, submitter=submitter
             )
+            fed.studies.save_tabular(run.id, header.tabular_json)
             record_signature(fed, run, signed)
     sessions = filter(None, map(fed.sessions.get, fed.available_to(run)))
     lacking = check_site_features(plan, {session.site: session.hello for session in sessions})

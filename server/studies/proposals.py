@@ -6,6 +6,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cache
 
+from ...core.configuration import validate_json
+from ...planning.tabular.plan import TabularPlan
+from ...protos.bounds import MAX_QUERY_BYTES, require_size
 from ...protos.messages import STUDIES, STUDY_APPROVAL, StudyDecision, StudyEnd, StudyProposal
 from ..federation import Federation
 from ..sessions import LiveSession
@@ -29,6 +32,20 @@ def greet_site(fed: Federation, session: LiveSession) -> None:
         _propose_run(fed, run, [session])
     for stored in fed.queries.list_unfinished():
         _propose_query(fed, stored, [session])
+
+
+def repeat_proposals(fed: Federation) -> None:
+    """Send all open proposals again, because a new roster can change whose signatures the sites accept."""
+    for session in _list_sessions(fed):
+        if session.proposals:
+            session.proposals.clear()
+            greet_site(fed, session)
+
+
+def validate_tabular(tabular_json: str) -> None:
+    """Check the tabular plan that accompanies a submission, if any. Raises ``ConfigError`` or ``ProtocolError``."""
+    if require_size(tabular_json.encode(), MAX_QUERY_BYTES, "the tabular plan"):
+        validate_json(TabularPlan, tabular_json, "the tabular plan")
 
 
 def propose_run(fed: Federation, id: str) -> None:
@@ -73,7 +90,9 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
     def build() -> StudyProposal:
         sites = fed.registry.active_sites() - fed.registry.hosts() - fed.run_sites.list_removed(run.id)
         num_sites = sum(map(run.plan.cohort.admits, sites - {*fed.sessions.list_lacking(run.plan.task)}))
-        return StudyProposal(run.id, text, False, num_sites, fed.studies.find_tabular(run.id))
+        return StudyProposal(
+            run.id, text, False, num_sites, fed.studies.find_tabular(run.id), fed.signatures.bundle(run.id)
+        )
 
     text = run.plan.model_dump_json() if sessions else ""
     sha256 = StudyProposal.hash(text)
@@ -88,7 +107,9 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
 def _propose_query(fed: Federation, stored: StoredQuery, sessions: list[LiveSession]) -> None:
     text, named = stored.query.model_dump_json(), stored.query.sites
     num_sites = len(named or fed.registry.active_sites() - fed.registry.hosts())
-    proposal = StudyProposal(stored.id, text, True, num_sites, fed.studies.find_tabular(stored.id))
+    proposal = StudyProposal(
+        stored.id, text, True, num_sites, fed.studies.find_tabular(stored.id), fed.signatures.bundle(stored.id)
+    )
     sha256 = proposal.sha256
     for session in sessions:
         if not session.hello.without_data and (named is None or session.site in named):

@@ -11,6 +11,8 @@ from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.cli import root
 from foedus.client_sdk.policy import Policy
+from foedus.client_sdk.studies.decisions import approve_study
+from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import ConfigError, FoedusError, PolicyRefused
 from foedus.planning.tabular.plan import TabularPlan
 from foedus.planning.tabular.recipe import build_run
@@ -32,11 +34,13 @@ pytestmark = pytest.mark.slow
 
 
 @asynccontextmanager
-async def federation(folder, budget="8", bystanders=0):
+async def federation(folder, budget="8", bystanders=0, policy=""):
     shares = (0.05, 0.1, 0.15, 0.2, 0.5) if budget == "none" else (0.05, 0.25, 0.7)  # only a budget allows three sites
     async with loopback(folder) as local:
         key = Ed25519PrivateKey.generate()
-        homes = [await enrolled(local, key, f"site-{index}", 0.0) for index in range(len(shares) + bystanders)]
+        homes = [
+            await enrolled(local, key, f"site-{index}", 0.0, policy=policy) for index in range(len(shares) + bystanders)
+        ]
         sign_roster(local, key)
         for home, file in zip(homes, write_sites(folder, make_patients(3000), shares), strict=False):
             options = ["--columns", ",".join([*FEATURES, "cost", "outcome"]), "--max-epsilon", budget]
@@ -70,6 +74,38 @@ async def test_reported_epsilon_covers_statistics_and_training(tmp_path):
             assert epsilon(events[-2:], 1e-5) + 0.5 < reports[home.path.name].training_epsilon <= 6
         with pytest.raises(ConfigError, match="exceed"):
             await typed(extend(trial.local.operator(), run.id, 5))
+
+
+async def test_one_approval_covers_statistics_and_training_but_no_second_run(tmp_path):
+    async def approve_all(trial, number):
+        for home in trial.homes:
+            while len(studies := list_studies(home)) < number:
+                await asyncio.sleep(0.05)
+            assert (studies[-1].state, studies[-1].kind, studies[-1].requested_epsilon) == ("waiting", "tabular", 3)
+            assert not studies[-1].disclosures
+            approve_study(home, studies[-1].id, studies[-1].sha256)
+
+    async with federation(tmp_path, policy="approve_studies = true\n") as trial:
+        for number in (1, 2):
+            run, _ = await asyncio.gather(trial.submit(make_plan(epsilon=3, rounds=2)), approve_all(trial, number))
+            shown = await trial.local.ended(run.id)
+            assert (shown.state, shown.reason) == ("finished", "")
+            studies = list_studies(trial.homes[0])
+            assert (len(studies), studies[-1].runs[-1]) == (number, run.id)
+            assert 1 < studies[-1].spent_epsilon <= studies[-1].approved_epsilon == 3
+
+
+async def test_plan_above_the_cap_per_study_spends_nothing(tmp_path):
+    async with federation(tmp_path) as trial:
+        policy = trial.homes[0].policy
+        policy.write_text(
+            policy.read_text().replace("[datasets.tables]", "[datasets.tables]\nmax_epsilon_per_study = 2")
+        )
+        with pytest.raises(PolicyRefused, match="max_epsilon_per_study allows 2"):
+            await trial.submit(make_plan(epsilon=3, rounds=2))
+        assert [list_uses(home) for home in trial.homes] == [[]] * 3
+        run = await trial.submit(make_plan(epsilon=2, rounds=2))
+        assert (await trial.local.ended(run.id)).state == "finished"
 
 
 async def test_plans_that_cannot_finish_spend_nothing(tmp_path):

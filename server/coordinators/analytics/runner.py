@@ -18,7 +18,7 @@ from ...federation import Federation
 from ...rounds.assignments import make_query_work
 from ...storage.queries import StoredQuery
 from ...storage.records import Verdict
-from ...studies.proposals import announce_end
+from ...studies.proposals import announce_end, validate_tabular
 from .assignments import RECENT_QUERIES
 from .coordinator import answer_query
 
@@ -42,7 +42,9 @@ class QueryRunner:
         for stored in self._fed.queries.list_unfinished():
             self._start(stored.id)
 
-    def submit(self, query_json: str, submitter: str = "", signed: SignedStatement | None = None) -> StoredQuery:
+    def submit(
+        self, query_json: str, submitter: str = "", signed: SignedStatement | None = None, tabular_json: str = ""
+    ) -> StoredQuery:
         """Validate, store and start a query of the operator ``submitter``. A signed one gets the id in its statement.
 
         Raises:
@@ -58,7 +60,9 @@ class QueryRunner:
             )
         known = {member.name for member in self._fed.registry.members() if member.role == "site"}
         require_known_sites("sites", query.sites or (), known)
+        validate_tabular(tabular_json)
         stored = self._fed.queries.create(query, signed.statement.study if signed else "", submitter=submitter)
+        self._fed.studies.save_tabular(stored.id, tabular_json)
         if signed is not None:
             self._fed.signatures.add(signed)
         self._fed.feed.publish("query_queued", run=stored.id, detail=query.name)

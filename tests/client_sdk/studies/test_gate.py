@@ -1,6 +1,7 @@
 """The site's own checks of a study, against a server that sends whatever it likes."""
 
 import math
+import time
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -23,6 +24,8 @@ from foedus.planning.tabular.statistics import gather_statistics
 from foedus.privacy import epsilon
 from foedus.privacy.analytics.query import Query
 from foedus.privacy.events import Gaussian, NoiselessRelease
+from foedus.privacy.pki import certificates
+from foedus.privacy.pki.identity import Identity
 from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.messages import Assignment, Peers, Phase, Question, StudyProposal, Work
 from foedus.server.rounds.shortfall import is_permanent
@@ -52,6 +55,11 @@ def make_site(folder, policy=APPROVAL + TASK + BUDGET):
     home = SiteHome(folder)
     home.config.write_text('name = "anna"\nfederation = "f"\nserver = "127.0.0.1:1"\n')
     home.policy.write_text(policy)
+    key, authority = certificates.new_authority("f", time.time(), 7200)
+    request, identity = certificates.new_request(key, "anna"), Identity("f", "site", "anna")
+    home.key.write_bytes(key)
+    home.authority.write_bytes(authority)
+    home.certificate.write_bytes(certificates.issue(key, authority, request, identity, time.time(), 3600))
     budgets = PrivacyBudgets(home, "f", open_ledger(home, LedgerSettings()))
 
     def propose(settings, run="r1", tabular=None):
@@ -140,6 +148,15 @@ def test_site_without_approval_works_as_before_and_notes_the_deviation(tmp_path)
     site.propose(plan)
     site.gate.admit(assign(plan, protection="none"))
     assert list_studies(site.home)[0].deviation == "the protection none"
+
+
+def test_limit_on_submitters_refuses_unsigned_and_undescribed_work(tmp_path):
+    site, plan = make_site(tmp_path, 'submitters = ["alice"]\n' + TASK), make_plan()
+    for _ in ("without a proposal", "with an unsigned one"):
+        with pytest.raises(SiteVeto, match="needs a verified submitter"):
+            site.gate.admit(assign(plan))
+        study = site.propose(plan)
+    assert "not signed" in study.objection
 
 
 def test_sum_of_fewer_sites_than_approved_is_refused(tmp_path):
