@@ -283,7 +283,7 @@ def pin_roster_key(key: str, home: Path, as_json: bool) -> None:
 def leave(home: Path, yes: bool) -> None:
     """Leave the federation and delete the site's keys.
 
-    Also deletes the certificate, models and updates. The settings, policy and ledgers are kept.
+    Also deletes the certificate, models and updates. The settings, policy, ledgers and record of studies are kept.
     """
     from ..enrolment import leave as remove
     from ..enrolment import list_removable

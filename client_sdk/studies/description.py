@@ -75,7 +75,8 @@ def describe_learning(terms: Terms, num_sites: int) -> dict[str, str]:
     except ConfigError as error:
         return {"unknown": f"the plan does not run with default policies: {error}"}
     if plan.protection == "masks":
-        learns["a server that deviates"] = f"at most a sum of {plan.secure.min_sites} updates, if the site has approved"
+        fewest = plan.secure.min_sites
+        learns["server, at worst"] = f"a sum of only {fewest} updates; a site that approves studies refuses fewer"
     if plan.evaluation.every and plan.gossip is None:
         learns["server"] += "; " + ("the pooled metrics" if plan.evaluation.is_pooled else "every site's metrics")
     return learns
