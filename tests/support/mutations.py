@@ -70,6 +70,18 @@ MUTATIONS = {
         "False",
     ),
     "signed-plan-not-compared": Mutation("list_unsigned_keys", "test_the_server_cannot_move_or_alter_a_signature"),
+    "study-not-checked": Mutation("StudyGate.admit", "test_assignment_beyond_the_approved_plan_is_refused"),
+    "study-code-unbound": Mutation("StudyGate.admit_code", "test_changed_code_needs_approval_again"),
+    "study-share-ignored": Mutation("balance.require_share", "test_study_cannot_spend_more_than_its_share"),
+    "upload-not-recorded": Mutation(
+        "PrivacyBudgets.disclose_upload", "test_run_waits_for_approval_and_again_after_an_extension"
+    ),
+    "study-gate-skipped": Mutation(
+        "SiteWorker.assign",
+        "test_site_refuses_a_server_that_does_not_wait",
+        "self._budgets.studies.admit(assignment)",
+        "pass",
+    ),
     "evaluation-reads-training-records": Mutation(
         "JobExecutor.evaluate", "test_a_dataset_with_a_budget_is_always_evaluated_as_under_dp_sgd", " or has_budget"
     ),

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import json
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -14,6 +15,9 @@ from foedus.client_sdk.studies.decisions import approve_study, decline_study, wi
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
+from foedus.plan import LocalTraining
+from foedus.protos.messages import Assignment
+from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import amend, extend
 from loopback import loopback, plan, update_bytes
 from query_federation import asked, query_trial
@@ -94,6 +98,26 @@ async def test_run_waits_for_approval_and_again_after_an_extension(tmp_path):
             assert len((await local.show(run)).rounds) == 2
             await approve(careful, run)
             assert len((await local.ended(run)).rounds) == 3
+
+
+async def test_site_refuses_a_server_that_does_not_wait(tmp_path, monkeypatch):
+    """The server assigns a plain round before the approval, and one with other settings after it."""
+    monkeypatch.setattr("foedus.server.coordinators.opening.describe_awaited_approvals", lambda *_: "")
+    monkeypatch.setattr("foedus.server.federation.Federation.available_to", lambda *_: ["a"])
+    async with loopback(tmp_path) as local:
+        home = await enrolled(local, "a", policy=APPROVAL)
+        async with serving(local, home):
+            run = await local.submit(plan(cohort={}))
+            assert "awaits the approval" in (await local.ended(run)).reason
+            other = LocalTraining(steps=1000)
+            local.fed.sessions.address = lambda _, sent: (
+                replace(sent, training=other) if isinstance(sent, Assignment) else sent
+            )
+            (study,) = list_studies(home)
+            approve_study(home, run, study.sha256)
+            await local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run, action="resume"))
+            assert "another training, which is not part of study" in (await local.ended(run)).reason
+    assert not (home.path / "ledger").exists()
 
 
 async def test_run_goes_on_without_a_declining_site_only_when_told(tmp_path):
