@@ -17,6 +17,7 @@ from .cluster import cluster_agent, plan, profile
 from .data import data as data_group
 from .data import summarise_tables
 from .options import home_option, profile_option
+from .pages import dashboard, report
 from .results import model, predict
 from .studies import studies
 
@@ -39,11 +40,13 @@ def site() -> None:
 
 site.add_command(approve)
 site.add_command(cluster_agent)
+site.add_command(dashboard)
 site.add_command(data_group)
 site.add_command(model)
 site.add_command(plan)
 site.add_command(predict)
 site.add_command(profile)
+site.add_command(report)
 site.add_command(studies)
 
 

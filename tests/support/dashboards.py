@@ -31,13 +31,13 @@ class Dashboard:
     def link_to(self, route):
         return self.link.replace("#/runs?", f"#/{route}{'&' if '?' in route else '?'}")
 
-    async def request(self, path, method="GET", **headers):
+    async def request(self, path, method="GET", body=None, **headers):
         """Return the status, headers and body. The token is sent unless ``Authorization`` is given."""
 
         def send():
             with closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=120)) as connection:
                 given = {"Authorization": f"Bearer {self.token}"} | headers
-                connection.request(method, path, headers={name: value for name, value in given.items() if value})
+                connection.request(method, path, body, {name: value for name, value in given.items() if value})
                 response = connection.getresponse()
                 return response.status, response.headers, response.read().decode()
 

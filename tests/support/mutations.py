@@ -82,6 +82,9 @@ MUTATIONS = {
         "self._budgets.studies.admit(assignment)",
         "pass",
     ),
+    "decision-from-another-page": Mutation(
+        "Guard._refuse", "test_only_the_dashboards_own_page_can_decide", "'origin' not in headers", "False"
+    ),
     "evaluation-reads-training-records": Mutation(
         "JobExecutor.evaluate", "test_a_dataset_with_a_budget_is_always_evaluated_as_under_dp_sgd", " or has_budget"
     ),

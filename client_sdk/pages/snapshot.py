@@ -1,0 +1,61 @@
+"""Everything that the site's pages show, read from its home."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from ...core.configuration import load
+from ..config import SiteConfig
+from ..home import SiteHome
+from ..ledger.ledger import open_ledger
+from ..policy import Policy
+from ..studies.overview import Budget, Study, list_budgets, list_studies, read_record_sha256
+
+_ATTEMPTS = 3  # to read the files without a running site appending to them
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """A site's studies, oldest first, and its budgets.
+
+    Attributes:
+        record_sha256: The last hash of the record of studies. It covers every entry shown.
+        revision: The result of ``read_revision`` before the files were read.
+    """
+
+    config: SiteConfig
+    policy: Policy
+    studies: list[Study]
+    budgets: list[Budget]
+    record_sha256: str
+    revision: object
+
+
+def read_snapshot(home: SiteHome) -> Snapshot:
+    """Read and verify the record and the ledger. Privacy accounting can take seconds.
+
+    Raises:
+        ConfigError: The home's settings are invalid.
+        Corrupt: The record or the ledger was modified.
+    """
+    for _ in range(_ATTEMPTS):
+        revision, studies, budgets = read_revision(home), list_studies(home), list_budgets(home)
+        record_sha256 = read_record_sha256(home)
+        if read_revision(home) == revision:
+            break
+    return Snapshot(load(SiteConfig, home.config), load(Policy, home.policy), studies, budgets, record_sha256, revision)
+
+
+def read_revision(home: SiteHome) -> object:
+    """Return a value that changes whenever a file behind a snapshot does."""
+    ledger = open_ledger(home, load(SiteConfig, home.config).ledger).chain.path
+    return [_identify(path) for path in (home.config, home.policy, home.studies, ledger)]
+
+
+def _identify(path: Path) -> tuple[int, ...]:
+    try:
+        status = path.stat()
+    except OSError:  # a new site has neither a record nor a ledger; reading reports other errors
+        return ()
+    return status.st_ino, status.st_size, status.st_mtime_ns
