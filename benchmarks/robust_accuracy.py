@@ -4,8 +4,8 @@
 
 FOLDER holds the four IDX files of MNIST or Fashion-MNIST. Without it, a short smoke test runs on scikit-learn's digits.
 The table "alike" uses IID data, "dirichlet" non-IID data, and "bucketing" the setup of Karimireddy, He and Jaggi 2022
-with an MLP. "bucketing-cnn" repeats its ALIE column with their CNN at a quarter of the width. "dp-sgd" trains eight
-sites with DP-SGD, and "dp-sgd-off" is its control without noise or clipping.
+with an MLP. "bucketing-cnn" repeats its ALIE column with their CNN at a quarter of the width. For 4 to 10 sites
+and for DP-SGD, see robust_few_sites.py.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ from foedus.simulations.datasets.images import Images
 from foedus.simulations.partitions import dirichlet, iid
 from foedus.simulations.partitions.partitioners import Indices
 from support.images import load_dataset
-from support.private_training import PrivateTraining, final_private_accuracy
 from support.processes import make_pool
 from support.report import make_parser, make_row, print_json, table, update_page
 from support.training import AttackSpec, Training, final_accuracy
@@ -103,16 +102,6 @@ PUBLISHED: dict[str, dict[str, float]] = {
     }.items()
 }
 
-PRIVATE_RULES: dict[str, Parameters] = {
-    name: {}
-    for name in (
-        *("mean", "krum", "multi-krum", "bulyan", "median", "trimmed-mean", "geometric-median"),
-        "nnm + trimmed-mean",
-    )
-}
-NOISE_HIDING = {"noise hiding": AttackSpec("noise-hiding", {})}
-PRIVATE_ATTACKS = {name: ATTACKS[name] for name in ("none", "label flip", "IPM 10", "ALIE 1.5", "min-max")}
-
 
 @dataclass(frozen=True, slots=True)
 class Table:
@@ -130,7 +119,7 @@ class Table:
     split: str
     rules: Mapping[str, Parameters]
     attacks: Mapping[str, AttackSpec]
-    training: Training | PrivateTraining
+    training: Training
     seeds: int
     published: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
 
@@ -138,10 +127,6 @@ class Table:
 DEFAULT_TRAINING = Training(steps=300, batch=32, learning_rate=0.02, momentum=0.9, attacker_momentum=True, seed=0)
 PUBLISHED_TRAINING = replace(DEFAULT_TRAINING, steps=600, learning_rate=0.01, attacker_momentum=False)
 CNN_TRAINING = replace(PUBLISHED_TRAINING, channels=(8, 16), hidden=(32,))
-PRIVATE_TRAINING = PrivateTraining(
-    steps=32, steps_per_round=4, batch=64, learning_rate=0.5, noise_multiplier=1.5, hidden=(256,), seed=0
-)
-CONTROL_TRAINING = replace(PRIVATE_TRAINING, noise_multiplier=None)
 TABLES = {
     "alike": Table(20, 4, "alike", RULES, ATTACKS, DEFAULT_TRAINING, seeds=1),
     "dirichlet": Table(20, 4, "dirichlet", RULES, ATTACKS, DEFAULT_TRAINING, seeds=1),
@@ -149,8 +134,6 @@ TABLES = {
     "bucketing-cnn": Table(
         25, 5, "by-label", PUBLISHED_RULES, {"ALIE": AttackSpec("alie", {"ddof": 1})}, CNN_TRAINING, 1, PUBLISHED
     ),
-    "dp-sgd": Table(8, 1, "alike", PRIVATE_RULES, PRIVATE_ATTACKS | NOISE_HIDING, PRIVATE_TRAINING, seeds=3),
-    "dp-sgd-off": Table(8, 1, "alike", PRIVATE_RULES, {"none": ATTACKS["none"]} | NOISE_HIDING, CONTROL_TRAINING, 3),
 }
 ALPHA = 0.1
 
@@ -220,24 +203,20 @@ _prepared: dict[str, Any] = {}
 
 
 def _prepare(data: Path | None, tables: dict[str, Table]) -> None:
-    _prepared.update(data=data, images=load_dataset(data), tables=tables)
+    _prepared.update(images=load_dataset(data), tables=tables)
 
 
 def _train(run: Run) -> tuple[float | None, float]:
     """Return the accuracy (None if the rule needs more sites) and the CPU seconds of one run."""
     spec, images = _prepared["tables"][run.table], _prepared["images"]
-    settings = make_aggregator_settings(run.rule, spec.rules[run.rule], spec.num_attackers)
-    aggregator = rule(**settings)
+    aggregator = rule(**make_aggregator_settings(run.rule, spec.rules[run.rule], spec.num_attackers))
     try:
         aggregator.require(spec.num_sites)
     except TooFewUpdates:
         return None, 0.0
     started = time.process_time()
     training, attack, f = replace(spec.training, seed=run.seed), spec.attacks[run.attack], spec.num_attackers
-    if isinstance(training, PrivateTraining):
-        accuracy = final_private_accuracy(_prepared["data"], spec.num_sites, f, attack, settings, training)
-    else:
-        accuracy = final_accuracy(images, partition(images, spec, run.seed), f, attack, aggregator, training)
+    accuracy = final_accuracy(images, partition(images, spec, run.seed), f, attack, aggregator, training)
     return accuracy, time.process_time() - started
 
 

@@ -137,11 +137,25 @@ def test_a_rule_learns_where_the_mean_is_led_astray(tmp_path: Path) -> None:
     assert page.read_text().endswith("|\n<!-- /alike -->\nafter\n")
 
 
-def test_the_cnn_and_dp_sgd_tables_run() -> None:
-    tables = ["--tables", "bucketing-cnn", "dp-sgd", "dp-sgd-off", "--rules", "median"]
-    trained = rows("robust_accuracy", *tables, "--attacks", "ALIE", "noise hiding", "--steps", "8", "--processes", "1")
-    assert 0 < trained["bucketing-cnn: median, ALIE"]["accuracy"] < 1
-    assert trained["dp-sgd: median, noise hiding"]["accuracy"] < trained["dp-sgd-off: median, noise hiding"]["accuracy"]
+def test_the_cnn_table_runs() -> None:
+    options = ["--tables", "bucketing-cnn", "--rules", "median", "--steps", "8", "--processes", "1"]
+    assert 0 < rows("robust_accuracy", *options)["bucketing-cnn: median, ALIE"]["accuracy"] < 1
+
+
+def test_few_sites_show_what_attacks_cost_each_rule(tmp_path: Path) -> None:
+    page, cache = tmp_path / "page.md", tmp_path / "cache.jsonl"
+    tables = ("few-sites", "few-sites-attacks", "few-sites-dp", "few-sites-dp-attacks")
+    page.write_text("".join(f"<!-- {name} -->\n<!-- /{name} -->\n" for name in tables))
+    options = ["--sites", "5", "--seeds", "1", "--rounds", "12", "--cache", str(cache)]
+    measured = rows("robust_few_sites", *options, "--page", str(page))
+    smoothed = measured["few-sites: 5 sites, smoothed geometric median"]
+    assert smoothed["accuracy"] > 50
+    assert smoothed["loss"] + 20 < measured["few-sites: 5 sites, mean"]["loss"]
+    assert measured["few-sites-dp: 5 sites, trimmed mean"]["adaptive_loss"] > 0
+    assert f"| 5, smoothed geometric median | {smoothed['accuracy']:.1f} |" in page.read_text()
+    cached = cache.read_text()
+    assert rows("robust_few_sites", *options) == measured
+    assert cache.read_text() == cached
 
 
 def test_missing_images_are_named_with_where_they_are(tmp_path: Path) -> None:
