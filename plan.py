@@ -46,6 +46,7 @@ if TYPE_CHECKING:  # validation resolves "auto", so code that reads a plan never
 else:
     _ProtectionOrAuto = Annotated[Literal["auto", Protection], WrapValidator(_accept_registered)]
 
+ROBUST = "robust"  # the aggregator.name that submission replaces by a rule
 SEED_LIMIT = 1 << 63
 UNLIMITED_STEPS = (1 << 31) - 1  # a prime, so a sampler's position, steps · rounds modulo an epoch, varies by round
 DEFAULT_CLIP_NORM = 10.0  # L2 bound on an update, in the secure aggregation modes that need one
@@ -440,8 +441,9 @@ class AggregatorPlan(Settings):
     """Aggregation rule and pre-aggregation steps. See docs/guides/robust-aggregation.md.
 
     Attributes:
-        name: A rule from ``foedus.aggregators`` or an installed plugin, such as "median" or "multi-krum".
-        f: Number of Byzantine updates to tolerate per round.
+        name: A rule from ``foedus.aggregators`` or an installed plugin, such as "median" or "multi-krum". With
+            "robust", submission selects a rule that suits the plan.
+        f: Number of Byzantine updates to tolerate per round. Defaults to 1 for "robust".
         m: For "multi-krum": number of updates to average. Defaults to n − f − 2 of the n updates.
         iterations: Iterations of "geometric-median", "centered-clipping" or "dnc".
         clip: For "centered-clipping": clipping radius.

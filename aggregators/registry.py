@@ -15,7 +15,7 @@ import numpy as np
 
 from ..core.name_lookup import nearest, require_parameters
 from ..errors import ConfigError
-from ..plan import AggregatorPlan
+from ..plan import ROBUST, AggregatorPlan
 from .aggregator import Aggregator
 from .preaggregation import Bucketing, NearestNeighbourMixing
 from .protocols import DistanceRule, PlainRule, Rule, SampleRule
@@ -147,7 +147,13 @@ def _create_pre_step(name: str, rule: Rule, buckets: int) -> Mixing:
 def _load_entry_point(name: str) -> Callable[..., Rule]:
     plugins = entry_points(group=GROUP)
     if name not in plugins.names:
-        raise ConfigError(f"there is no aggregator {name!r}", hint=nearest(name, sorted({*_RULES, *plugins.names})))
+        if name == ROBUST:
+            raise ConfigError(
+                'aggregator "robust" selects a rule from a plan, and there is no plan here',
+                hint='use rule("geometric-median", f=1, smoothing="auto"), or rule("trimmed-mean", f=1) with DP-SGD',
+            )
+        names = sorted({ROBUST, *_RULES, *plugins.names})
+        raise ConfigError(f"there is no aggregator {name!r}", hint=nearest(name, names))
     try:
         factory: Callable[..., Rule] = plugins[name].load()
     except Exception as error:

@@ -44,9 +44,7 @@ dashboard_option = click.option(
 @demo.command()
 @rounds_option
 @click.option("--attack", envvar="ATTACK", metavar="NAME", help="Add a malicious site with this attack, e.g. ipm.")
-@click.option(
-    "--aggregator", envvar="AGGREGATOR", metavar="NAME", help="Aggregation rule, e.g. multi-krum. Default: mean."
-)
+@click.option("--aggregator", envvar="AGGREGATOR", metavar="NAME", help="Aggregation rule, e.g. robust. Default: mean.")
 @click.option("--privacy", is_flag=True, envvar="PRIVACY", help="Train with differential privacy, at ε = 8.")
 @click.option(
     "--coordinator",

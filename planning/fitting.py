@@ -19,6 +19,7 @@ from ..plan import Plan
 from ..privacy.committee.planning import fit_cohort_to_committee
 from ..privacy.secagg.planning.small_cohorts import fit_cohort_to_masks, fit_quorum_to_federation
 from .capabilities import list_unsupported
+from .rule_choice import choose_rule
 from .tuning import add_tuning_algorithm
 from .validation import find_conflicts
 
@@ -42,6 +43,7 @@ class Fitting:
     def run(self) -> None:
         """Apply all adjustments."""
         self.plan = add_tuning_algorithm(self.plan)
+        self._select_rule()
         self._select_protection()
         self._unify_update_bound()
         self._fit_central_dp()
@@ -58,6 +60,12 @@ class Fitting:
 
     def _change(self, table: str, **values: Any) -> None:
         self.plan = self.plan.model_copy(update={table: getattr(self.plan, table).model_copy(update=values)})
+
+    def _select_rule(self) -> None:
+        choice = choose_rule(self.plan, self._num_sites)
+        self.plan = choice.plan
+        if choice.notice:
+            self.notices.append(choice.notice)
 
     def _select_protection(self) -> None:
         plan = self.plan

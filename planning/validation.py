@@ -23,6 +23,7 @@ from ..privacy.secagg.planning.fallback import make_fallback_plan
 from ..privacy.secagg.planning.validation import list_secagg_conflicts, min_rule_inputs, validate_secagg_model
 from .capabilities import list_unsupported
 from .optimizer_state import list_optimizer_state_conflicts
+from .rule_choice import choose_rule
 from .shared_noise import list_shared_noise_conflicts
 from .staleness import tabulate_staleness_weights
 from .tuning import list_tuning_conflicts
@@ -43,7 +44,7 @@ def validate_plan(plan: Plan) -> None:
     Raises:
         ConfigError: The plan cannot be run. The message names every setting to change.
     """
-    raise_conflicts(find_conflicts(plan))
+    raise_conflicts(find_conflicts(choose_rule(plan).plan))
 
 
 def find_conflicts(plan: Plan) -> list[Conflict]:

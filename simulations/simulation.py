@@ -99,7 +99,7 @@ def simulate(
         sites: The number of sites for an equal IID split, or each site's example indices as a list or by name, such as
             ``foedus.simulations.partitions.dirichlet(labels, 10, rng, alpha=0.1)``.
         rounds: The number of rounds.
-        aggregator: The name of an aggregation rule, or a rule with its parameters.
+        aggregator: The name of an aggregation rule, "robust" to have one selected, or a rule with its parameters.
         training: The local training settings, such as ``{"epochs": 1, "parameters": {"gamma": 2.0}}``.
         seed: The seed for all randomness except that of differential privacy.
         fleet: The sites' compute speeds, network links and failure rates, simulated on a virtual clock. By default

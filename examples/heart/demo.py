@@ -24,7 +24,8 @@ from ...core.name_lookup import nearest
 from ...core.output import table
 from ...errors import ConfigError
 from ...models.modelfile import ModelFile, write_model
-from ...plan import AggregatorPlan, ExamplePrivacy, Plan
+from ...plan import ROBUST, AggregatorPlan, ExamplePrivacy, Plan
+from ...planning.rule_choice import choose_rule
 from ...planning.validation import validate_plan
 from ...privacy.committee.limits import RULES, count_fewest_sites
 from ...protos.v1 import common_pb2, operations_pb2
@@ -87,7 +88,8 @@ def run(
         RoundFailed: The run did not finish.
     """
     console, start = Console(stderr=True), time.monotonic()
-    example = build_plan(rounds, attack, aggregator, private=private, plain=plain)
+    choice = choose_rule(build_plan(rounds, attack, aggregator, private=private, plain=plain))
+    example = choice.plan
     plan = switch_coordinator(example, coordinator, example.cohort.minimum)
     privacy = plan.example_privacy
     policy = make_policy(privacy) | ({"peers": {"*": "any"}} if plan.gossip else {})
@@ -109,6 +111,8 @@ def run(
         scaling = expected_scaling() if privacy else _query_scaling(federation, console)
         candidates = [NAMES[site] for site in federation.list_committee()]
         console.print(describe_protection(plan, len(sites), candidates), soft_wrap=True)
+        if choice.notice:
+            console.print(choice.notice.text, soft_wrap=True)
         if privacy:
             console.print(PRIVACY_NOTE)
         id = federation.submit(plan, initial_model(scaling, plan.seed))
@@ -170,7 +174,7 @@ def build_plan(
 
     A robust rule runs over the committee if the committee supports it, unless ``plain`` is set. On plain updates it is
     preceded by nearest-neighbour mixing (NNM), which helps on the hospitals' non-IID data: without it, Krum and
-    Multi-Krum keep one or two hospitals and exclude the others. The committee does not support NNM.
+    Multi-Krum keep one or two hospitals and exclude the others. "robust" is left for ``choose_rule``.
     """
     if attack and attack not in ATTACKS:
         raise ConfigError(f"there is no attack {attack!r}", hint=nearest(attack, ATTACKS))
@@ -178,7 +182,9 @@ def build_plan(
     num_attackers = 1 if attack else 0
     cohort = plan.cohort.model_copy(update={"minimum": len(HOSPITALS) + num_attackers})
     changed = plan.model_copy(update={"rounds": rounds or plan.rounds, "cohort": cohort})
-    if aggregator and aggregator != plan.aggregator.name:
+    if aggregator == ROBUST:
+        changed = choose_protection(changed, aggregator=AggregatorPlan(name=ROBUST))
+    elif aggregator and aggregator != plan.aggregator.name:
         plain = plain or aggregator not in RULES
         settings = {
             "name": aggregator,

@@ -7,7 +7,7 @@ from typing import Any
 
 from ...core import configuration
 from ...plan import Plan
-from ...privacy.committee.limits import DISTANCE_RULES, TRUST_MODEL, find_exposure
+from ...privacy.committee.limits import TRUST_MODEL, describe_opened, find_exposure
 
 SECAGG_NOTE = (
     "Secure aggregation is on. The server sees the sum of the hospitals' updates and their pooled metrics, but "
@@ -48,7 +48,7 @@ def describe_protection(plan: Plan, num_sites: int, candidates: Sequence[str]) -
 
 def _describe_committee(plan: Plan, num_updates: int, candidates: Sequence[str]) -> str:
     rule = plan.aggregator.name
-    revealed = "its result and the distances between updates" if rule in DISTANCE_RULES else "its result"
+    revealed = ", ".join(filter(None, ["its result", describe_opened(plan.aggregator)]))
     text = (
         f"Four of the candidates ({', '.join(candidates)}) compute {rule} on secret-shared updates. "
         f"The server sees only {revealed}. {TRUST_MODEL}"

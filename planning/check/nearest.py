@@ -16,12 +16,12 @@ from ...core.configuration import validate
 from ...errors import ConfigError
 from ...plan import MIN_MASKED_SITES, Plan
 from ...privacy.committee.protocol.descriptor import MAX_UPLOADS
+from ..rule_choice import RULE_OPTIONS
 
 Changes: TypeAlias = dict[str, Any]  # new values by dotted key, such as "cohort.quorum"; None removes the key
 
-_RULE_OPTIONS = ("m", "iterations", "clip", "selections", "coordinates", "parameters", "reference")
 _OPTIONAL_KEYS = {  # by table: keys that the search may remove
-    "aggregator": (*_RULE_OPTIONS, "pre", "clip_norm", "reject_norm", "weighting", "buffers", "buckets"),
+    "aggregator": (*RULE_OPTIONS, "pre", "clip_norm", "reject_norm", "weighting", "buffers", "buckets"),
     "cohort": ("minimum", "count", "fraction", "quorum", "over_selection", "late", "deadline_seconds"),
     "buffer": ("algorithm", "staleness", "exponent", "slope", "max_staleness"),
     "secure": (
@@ -129,7 +129,7 @@ def _list_modes(plan: Plan) -> Iterator[Changes]:
 def _list_rules(plan: Plan) -> Iterator[Changes]:
     yield {}
     rule = plan.aggregator
-    without_options: Changes = {f"aggregator.{key}": None for key in _RULE_OPTIONS}
+    without_options: Changes = {f"aggregator.{key}": None for key in RULE_OPTIONS}
     if rule.name == "mean" or plan.site_privacy is not None or plan.secure.noise != "none":  # these need the mean
         yield without_options | {"aggregator.name": "mean", "aggregator.f": None}
         return

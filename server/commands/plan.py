@@ -70,6 +70,7 @@ def check(path: Path, sites: int, model: Path | None, values: int | None, as_jso
         emit(data, _format_blocked(data), as_json=as_json)
         sys.exit(EXIT_FAILED)
     data |= _describe_runnable(result, sized=layout is not None)
+    data["rule"] = result.outline.plan.aggregator.name  # "robust" is resolved
     algorithm = algorithm_for(result.outline.plan.algorithm)
     data["algorithm_needs_consent"] = algorithm is not None and bool(list_needing_consent(algorithm))
     if parsed.split is not None:  # only a site can compute the size of its activations

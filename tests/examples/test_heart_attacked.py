@@ -18,12 +18,14 @@ from foedus.errors import ConfigError
 from foedus.examples.heart.attacker import ATTACKS
 from foedus.examples.heart.attacker import task_for as attacker_for
 from foedus.examples.heart.baseline import evaluate_model, heart_plan
+from foedus.examples.heart.coordinated import switch_coordinator
 from foedus.examples.heart.data import HOSPITALS, pool_patients, split_patients
 from foedus.examples.heart.demo import ATTACKER, build_plan, run
 from foedus.examples.heart.scaling import fit_scaling
 from foedus.examples.heart.task import initial_model, task_for
 from foedus.models.modelfile import Model
 from foedus.plan import ExamplePrivacy, LocalTraining, Plan
+from foedus.planning.rule_choice import choose_rule
 from foedus.privacy.committee.limits import TRUST_MODEL
 from reference_loop import run_reference
 
@@ -86,6 +88,14 @@ def test_under_attack_five_sites_are_waited_for_and_one_may_lie() -> None:
         assert (plain.protection, plain.evaluation.protection, plain.aggregator.pre) == ("none", "none", ("nnm",))
     assert build_plan(None, "ipm", "mean").aggregator == heart_plan().aggregator
     assert build_plan(None, None, "krum").aggregator.f == 0
+
+
+@pytest.mark.parametrize("coordinator", ["synchronous", "asynchronous"])
+@pytest.mark.parametrize(("attack", "plain"), [("ipm", False), ("ipm", True), (None, False)])
+def test_robust_fits_the_demo_s_options(attack: str | None, plain: bool, coordinator: str) -> None:
+    plan = choose_rule(build_plan(None, attack, "robust", plain=plain)).plan
+    plan = switch_coordinator(plan, coordinator, plan.cohort.minimum)
+    assert (plan.aggregator.name, plan.protection) == ("geometric-median", "none" if plain else "committee")
 
 
 @pytest.mark.parametrize(
@@ -163,8 +173,18 @@ def test_multi_krum_keeps_the_honest_accuracy(tmp_path: Path, honest_accuracy: f
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_trimmed_mean_over_the_committee_keeps_the_accuracy_under_dp_sgd(tmp_path: Path, capsys) -> None:
-    result = demonstrated(tmp_path, attack="ipm", aggregator="trimmed-mean", private=True)
+def test_robust_runs_over_the_committee_with_default_settings(tmp_path: Path, honest_accuracy: float, capsys) -> None:
+    result = demonstrated(tmp_path, attack="ipm", aggregator="robust")
+    assert (result["protection"], result["aggregator"], result["left_out"]) == ("committee", "geometric-median", {})
+    assert abs(result["accuracy"] - honest_accuracy) <= 0.02
+    assert '"robust" selected geometric-median' in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_robust_over_the_committee_keeps_the_accuracy_under_dp_sgd(tmp_path: Path, capsys) -> None:
+    result = demonstrated(tmp_path, attack="ipm", aggregator="robust", private=True)
+    assert result["aggregator"] == "trimmed-mean"
     assert (result["protection"], result["updates"][ATTACKER]) == ("committee", 10)
     assert abs(result["accuracy"] - result["privacy"]["accuracy_without"]) <= 0.03  # the DP noise is not seeded
     assert all(7.9 < epsilon <= 8 for epsilon in result["privacy"]["spent"].values())

@@ -17,7 +17,7 @@ from foedus.privacy.pki.signing_keys import new_signing_key_pem
 from foedus.protos.status import from_rpc_error
 from foedus.server.api.privacy import describe_privacy
 from foedus.simulations.resolution import resolve_for_tasks
-from ordinary_settings import BASE, NUM_SITES, list_plans
+from ordinary_settings import BASE, NUM_SITES, combine, list_plans
 from secure_trial import secure_trial
 
 TASK = """
@@ -45,8 +45,11 @@ DEFAULTS = {
     "stated-default-refused": BASE | {"aggregator": {"name": "median", "buckets": 2}},
     "stated-default-warned": BASE | {"coordinator": "asynchronous", "buffer": {"size": 5, "mixing": 0.6}},
 }
-PLANS = list_plans() | DEFAULTS
-SAMPLE = [*random.Random(0).sample(sorted(PLANS), 16), *DEFAULTS]
+ROBUST = {
+    f"robust+{name}": combine(name) | {"aggregator": {"name": "robust"}} for name in ("auto", "dp-sgd", "central-dp")
+}
+PLANS = list_plans() | DEFAULTS | ROBUST
+SAMPLE = [*random.Random(0).sample(sorted(PLANS), 16), *DEFAULTS, *ROBUST]
 
 
 def write_toml(path, values):

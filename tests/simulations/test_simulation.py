@@ -11,6 +11,7 @@ import pytest
 import torch
 from foedus.errors import ConfigError
 from foedus.plan import AggregatorPlan, LocalTraining
+from foedus.simulations.attacks import Malicious, attack
 from foedus.simulations.history import History, Round
 from foedus.simulations.partitions import by_key, shards
 from foedus.simulations.virtual.fleet import Fleet, Machine
@@ -75,6 +76,16 @@ def test_a_leader_merges_by_any_rule() -> None:
     shared = {"sites": 5, "rounds": 2, "training": SGD, "aggregator": AggregatorPlan(name="median")}
     led = foedus.simulate(line(), coordinator="gossip", gossip={"topology": "leader"}, **shared)
     np.testing.assert_allclose(led.model.trainable_D, foedus.simulate(line(), **shared).model.trainable_D, atol=1e-6)
+
+
+@pytest.mark.parametrize("protection", ["none", "auto"])
+def test_robust_learns_despite_an_attacker_and_says_which_rule_ran(protection: str) -> None:
+    tasks = {f"site-{number}": line() for number in range(4)}
+    tasks["attacker"] = Malicious(line(), attack("ipm", epsilon=10.0))
+    options = {"rounds": 5, "training": SGD, "protection": protection}
+    history = foedus.simulate(tasks, aggregator="robust", **options)
+    assert history.rounds[-1].metrics["loss"] < 1e-3 < foedus.simulate(tasks, **options).rounds[-1].metrics["loss"]
+    assert [notice.code for notice in history.notices].count("rule_selected") == 1
 
 
 def test_one_model_goes_round() -> None:

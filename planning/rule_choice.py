@@ -1,0 +1,117 @@
+"""The aggregation rule that ``aggregator.name = "robust"`` stands for. docs/results/robustness.md has the evidence."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from ..aggregators.rules.geometric_median import GeometricMedian
+from ..core.conflict import Conflict, raise_conflicts
+from ..core.notice import Notice
+from ..core.protections import Access
+from ..plan import DEFAULT_MIN_SITES, ROBUST, Plan
+
+RULE_OPTIONS = ("m", "iterations", "clip", "selections", "coordinates", "parameters", "reference")
+
+
+@dataclass(frozen=True, slots=True)
+class RuleChoice:
+    """A plan that names a concrete rule.
+
+    Attributes:
+        notice: Which rule was selected and why, or None if the plan named one itself.
+    """
+
+    plan: Plan
+    notice: Notice | None = None
+
+
+def choose_rule(plan: Plan, num_sites: int = 0) -> RuleChoice:
+    """Replace "robust" by the rule that suits the plan. ``aggregator.f`` defaults to 1.
+
+    Args:
+        plan: Any plan.
+        num_sites: Number of sites that train, or 0 if unknown.
+
+    Raises:
+        ConfigError: The plan cannot have a robust rule, or sets options that depend on the rule.
+    """
+    if plan.aggregator.name != ROBUST:
+        return RuleChoice(plan)
+    f = 1 if plan.aggregator.f is None else plan.aggregator.f
+    raise_conflicts([*_check_options(plan), *_check_plan(plan, f, num_sites)])
+    settings, reason = _select(plan, f, num_sites)
+    text = f'aggregator.name = "robust" selected {settings["name"]} with f = {f}. {reason}'
+    promises_little = plan.example_privacy is not None or settings["name"] != "geometric-median"
+    return RuleChoice(
+        plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update=settings | {"f": f})}),
+        Notice("rule_selected", text, "warning" if promises_little else "info"),
+    )
+
+
+def _select(plan: Plan, f: int, num_sites: int) -> tuple[dict[str, Any], str]:
+    if plan.protection in ("sketch", "shares"):
+        return {"name": "multi-krum"}, (
+            f"Protection {plan.protection!r} can only select whole updates by default, so a site with unusual data may "
+            'be excluded in every round. With protection = "auto", a better rule is available.'
+        )
+    if plan.example_privacy is not None:
+        return {"name": "trimmed-mean"}, (
+            "DP-SGD noise hides a Byzantine update from the rules that compare distances. The trimmed mean stops "
+            "faulty sites and simple attacks, but an attacker who knows the rule can still ruin the model, and a class "
+            "that only one site has may be lost. Check the model on data that you trust."
+        )
+    smoothing: float | str = "auto"
+    if plan.gossip is not None:  # a site computes the rule, and earlier releases accept only a number up to 1
+        n = num_sites or max(plan.cohort.minimum, DEFAULT_MIN_SITES)
+        smoothing = round(min(1.0, GeometricMedian(f, smoothing="auto").relative_radius(n)), 2)
+    return {"name": "geometric-median", "parameters": {"smoothing": smoothing}}, (
+        "With smoothing, it weights similar updates equally and clips distant ones, so a site with unusual data still "
+        "contributes. Example counts are ignored, because a Byzantine site can report any count."
+    )
+
+
+def _check_options(plan: Plan) -> Iterator[Conflict]:
+    if keys := [f"aggregator.{key}" for key in RULE_OPTIONS if getattr(plan.aggregator, key)]:
+        text = f'aggregator "robust" does not take the options of a particular rule: {", ".join(keys)}'
+        yield Conflict("robust/options", text, "remove them, or name the rule")
+    if plan.aggregator.f == 0:
+        yield Conflict("robust/f", 'aggregator "robust" with f = 0 tolerates no Byzantine site', "remove aggregator.f")
+    if plan.aggregator.weighting == "examples":
+        text = 'aggregator "robust" cannot weight by examples, because a Byzantine site can report any count'
+        yield Conflict("robust/weighting", text, "remove aggregator.weighting")
+
+
+def _check_plan(plan: Plan, f: int, num_sites: int) -> Iterator[Conflict]:
+    """Yield the first reason why no rule can be robust. The usual validation then checks the selected rule."""
+    use_dp_sgd = 'use the mean, or DP-SGD at each site (privacy.unit = "example")'
+    needed = 2 * f + 1
+    checks = {
+        "central-dp": (plan.site_privacy is not None, "central DP calibrates its noise to the mean", use_dp_sgd),
+        "shared-noise": (
+            plan.shares_noise,
+            "shared noise protects only the sum of the sites' gradients",
+            'use the mean, or set privacy.noise = "local"',
+        ),
+        "distributed-dp": (
+            plan.secure.noise != "none" and plan.protection != "groups",
+            "distributed DP (secure.noise) protects only the sum of the updates",
+            use_dp_sgd,
+        ),
+        "gossip": (
+            plan.gossip is not None and plan.gossip.topology != "leader",
+            "in a gossip run no party aggregates all updates",
+            'remove [aggregator], and set gossip.mixing = "clipped" to tolerate Byzantine sites',
+        ),
+        "protection": (Access.COMPARISON not in plan.mode.provides, plan.mode.nature, 'set protection = "auto"'),
+        "too-few-sites": (
+            0 < num_sites < needed and plan.cohort.minimum < needed,
+            f"outvoting {f} of the sites takes {needed}, and the plan has {num_sites}",
+            f"{'lower aggregator.f' if f > 1 else 'use the mean'}, or set cohort.minimum = {needed} to wait for more",
+        ),
+    }
+    for name, (applies, cause, hint) in checks.items():
+        if applies:
+            yield Conflict(f"robust/{name}", f'aggregator "robust" has no rule for this plan: {cause}', hint)
+            return
