@@ -133,7 +133,7 @@ def up(home: Path, log_format: Any) -> None:
 @operator_option
 @json_option
 def status(operator: Path, as_json: bool) -> None:
-    """Show the server's version, connected sites and active runs, and your own name and role."""
+    """Show the server's version and load, and your own role."""
     from ...protos.v1 import operations_pb2
 
     reply = ask_server(operator, lambda stub: stub.Status(operations_pb2.StatusRequest()))
