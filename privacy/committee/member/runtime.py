@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import io
+import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -103,5 +104,10 @@ def _run_program(member: Membership, channel: MemberChannel) -> MemberReport:
     slots = (job.lock_slot, job.ranges_slot)
     locks = MemberLocks(*(StoredLock(member.locks, descriptor.run, descriptor.round, slot) for slot in slots))
     keys = MemberKeys(member.signer, member.private_key)
-    with keep_freed_memory(), storage_errors(f"computing {member.output}"), member.output.open("wb") as out:
-        return run_member(job, member.position, channel, open_upload, keys, locks, out)
+    with (
+        keep_freed_memory(),
+        storage_errors(f"computing {member.output}"),
+        member.output.open("wb") as out,
+        tempfile.TemporaryFile(dir=member.output.parent) as scratch,
+    ):
+        return run_member(job, member.position, channel, open_upload, keys, locks, out, scratch)

@@ -26,6 +26,7 @@ from .messenger import Transfer
 from .party import BITS, INTEGERS, JointInput, Party
 from .planes import GROUP, WORD, Words, count_groups, pack, planes_to_words
 from .steps import Steps, finish, interleave
+from .stored_halves import StoredHalves
 
 HALF_BITS: Final = 48
 SUM_BITS: Final = HALF_BITS + 1  # since (x + 2^48)² = x² modulo 2^49
@@ -82,10 +83,13 @@ class ChunkedDistances:
 
     Args:
         read: Returns the member's shares of a range of groups, as S x N x B x G.
+        keep: Receives this member's halves.
     """
 
-    def __init__(self, party: Party, num_rows: int, read: Callable[[range], Words]) -> None:
-        self._party, self._num_rows, self._read = party, num_rows, read
+    def __init__(
+        self, party: Party, num_rows: int, read: Callable[[range], Words], keep: StoredHalves | None = None
+    ) -> None:
+        self._party, self._num_rows, self._read, self._keep = party, num_rows, read, keep
         self._total_SP = np.zeros((len(party.shares), num_rows * (num_rows - 1) // 2), WORD)
         # For each chunk whose sums await their extension, its shift and this member's terms of the sums.
         self._pending: list[tuple[int, dict[frozenset[int], Words]]] = []
@@ -154,8 +158,10 @@ class ChunkedDistances:
             [part.reshape(self._num_rows, HALF_BITS, -1) for part in arrays]
             for arrays in zip(*(np.split(array, bounds) for array in (pad, rest, other)), strict=True)
         ]
-        for half_NWG, (pad_NWG, rest_NWG, _) in zip(halves, parts, strict=True):
+        for chunk, half_NWG, (pad_NWG, rest_NWG, _) in zip(chunks, halves, parts, strict=True):
             _subtract(half_NWG, pad_NWG, out=rest_NWG)
+            if self._keep is not None:
+                self._keep.add(chunk.start, chunk.stop, half_NWG)
         transfers = [Transfer(padded, sent, rest), *([Transfer(other_padded, other_sent, other)] * is_receiver)]
         yield from party.exchange(transfers)
 

@@ -24,6 +24,7 @@ from .distances import DistanceSums, to_integers
 from .party import PAIRS, Party
 from .planes import GROUP, WORD, Buffer, Words, as_words, count_groups, pack, packed_bytes
 from .steps import BLOCKS_IN_FLIGHT, Steps, finish, interleave
+from .stored_halves import StoredHalves, count_stored_bits, count_total_bits
 from .weighted import add_weighted, count_terms
 
 __all__ = [
@@ -63,11 +64,14 @@ class Section:
     Attributes:
         width: Bits per value.
         read: Given a row, a byte offset and a size, returns that range of the member's three shares.
+        halves: ``reveal_distances`` fills it if the rows are large, and ``sum_weighted`` then sends far less. Either
+            all members have one, or none.
     """
 
     num_values: int
     width: int
     read: Callable[[int, int, int], Sequence[Buffer]]
+    halves: StoredHalves | None = None
 
 
 def sum_kept(party: Party, section: Section, rows: Sequence[int], statistic: Middle | Closest, write: Write) -> None:
@@ -88,6 +92,11 @@ def sum_kept(party: Party, section: Section, rows: Sequence[int], statistic: Mid
 def sum_weighted(party: Party, section: Section, weights: Sequence[int], write: Write) -> None:
     """Sum the first rows with public weights, as ``weighted.add_weighted`` does. See ``sum_kept`` for ``write``."""
     rows = [row for row, weight in enumerate(weights) if weight]
+    halves = section.halves
+    if halves is not None and 0 < len(weights) <= halves.num_rows and _prefers_halves(section.width, weights):
+        blocks = _split(section, 2 * count_total_bits(section.width, weights), BLOCK_BYTES // 2)
+        _write_blocks((halves.add_weighted(party, block, section.width, weights) for block in blocks), write)
+        return
     used, one_S = [weights[row] for row in rows], party.share_public(~np.zeros((), WORD))
     num_terms = count_terms(used) + 1
     circuits = Circuits(party.multiply, _is_small(section.num_values, section.width, num_terms))
@@ -124,7 +133,8 @@ def reveal_distances(
         raise ValueError(f"{len(sizes)} tensors and {len(shifts)} shifts do not cover {section.num_values} values")
     chunks = list_chunks(sizes, shifts, len(rows))
     if not party.protocol_1 and _prefers_chunks(chunks, section.num_values, section.width, len(rows)):
-        return ChunkedDistances(party, len(rows), partial(_read_block, section, rows)).reveal(chunks)
+        keep = section.halves if list(rows) == list(range(len(rows))) else None
+        return ChunkedDistances(party, len(rows), partial(_read_block, section, rows), keep).reveal(chunks)
     circuits = Circuits(party.multiply, _is_small(section.num_values, section.width, len(rows)))
     sums = DistanceSums(party, len(rows))
     # A site can put anything in the padding of the last group, so the padding is a tensor of weight 0.
@@ -148,8 +158,13 @@ def estimate_sum_bytes(num_values: int, width: int, num_rows: int, statistic: Mi
     return packed_bytes(num_values, gates * len(PAIRS)) // NUM_MEMBERS
 
 
-def estimate_weighted_bytes(num_values: int, width: int, weights: Sequence[int]) -> int:
+def estimate_weighted_bytes(
+    num_values: int, width: int, weights: Sequence[int], *, after_distances: bool = False
+) -> int:
     """Return the bytes that each member sends in ``sum_weighted``, without tags and headers."""
+    chunks = list_chunks([num_values], [0], len(weights))
+    if after_distances and _prefers_chunks(chunks, num_values, width, len(weights)) and _prefers_halves(width, weights):
+        return packed_bytes(num_values, count_stored_bits(width, weights)) // NUM_MEMBERS
     shallow, one_S = _is_small(num_values, width, count_terms(weights) + 1), np.zeros(1, WORD)
     gates = _count_gates(lambda circuits, x: add_weighted(circuits, x, weights, one_S), width, len(weights), shallow)
     return packed_bytes(num_values, gates * len(PAIRS)) // NUM_MEMBERS
@@ -169,6 +184,11 @@ def _prefers_chunks(chunks: Sequence[Chunk], num_values: int, width: int, num_ro
         return False
     num_bytes = count_chunked_bits(chunks, width, num_rows) // 8 // NUM_MEMBERS
     return num_bytes < _estimate_unchunked_bytes(num_values, width, num_rows)
+
+
+def _prefers_halves(width: int, weights: Sequence[int]) -> bool:
+    """Return whether a weighted sum of halves sends less than adders do, which need a gate per bit of each term."""
+    return count_stored_bits(width, weights) < (count_terms(weights) - 1) * width * len(PAIRS)
 
 
 def _estimate_unchunked_bytes(num_values: int, width: int, num_rows: int) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import io
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
@@ -21,6 +22,7 @@ from ..mpc.evaluate import Section, find_ranges, reveal_distances, sum_kept, sum
 from ..mpc.party import BITS, Party
 from ..mpc.planes import as_words, unpack
 from ..mpc.steps import finish
+from ..mpc.stored_halves import StoredHalves
 from ..roster import NUM_MEMBERS
 from .admission import Admission, Disagreement, StageLock
 from .contribution import contribution_bytes
@@ -61,6 +63,7 @@ def run_member(
     keys: MemberKeys,
     locks: MemberLocks,
     out: BinaryIO,
+    scratch: BinaryIO | None = None,
 ) -> MemberReport:
     """Verify a job and compute it with the other members. Faults of the server, a peer or a site end in a report.
 
@@ -68,8 +71,10 @@ def run_member(
         job: The caller has verified the operator's signatures on its rosters.
         open_upload: Opens the seekable upload with the given SHA-256. This function checks and closes it.
         out: Receives the output share, which must not leave this machine unless the report says ``succeeded``.
+        scratch: An empty temporary file, which a weighted rule fills with 6 bytes per value and upload. By default
+            that data stays in memory.
     """
-    member = _Member(job, position, channel)
+    member = _Member(job, position, channel, scratch or io.BytesIO())
     try:
         with ExitStack() as stack:
             job.verify()
@@ -127,9 +132,9 @@ class _OutputShares:
 
 
 class _Member:
-    def __init__(self, job: CommitteeJob, position: int, channel: Channel) -> None:
+    def __init__(self, job: CommitteeJob, position: int, channel: Channel, scratch: BinaryIO) -> None:
         self.channel = _CountingChannel(channel)
-        self._job, self._position = job, position
+        self._job, self._position, self._scratch = job, position, scratch
         self._party: Party | None = None
         self._dropped: tuple[int, ...] = ()
         self._locked = self._lock_signature = b""
@@ -165,6 +170,8 @@ class _Member:
         self._party = Party(self._position, job_keys, self.channel, protocol_1=not job.is_checked)
         output = _OutputShares(self._party, out)
         sections = [open_section(part, uploads, self._party) for part in list_parts(job.descriptor)]
+        if job.descriptor.is_weighted:
+            sections[0] = replace(sections[0], halves=StoredHalves(self._scratch))
         distances: tuple[int, ...] = ()
         weights: tuple[int, ...] = ()
         unranged = agreement.unranged if job.needs_ranges and job.descriptor.is_weighted else ()

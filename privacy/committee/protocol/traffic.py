@@ -57,7 +57,7 @@ def estimate_traffic(
         if not count:
             continue
         if isinstance(circuit, IntegerWeights):
-            sent += estimate_weighted_bytes(count, bits, circuit.integers)
+            sent += estimate_weighted_bytes(count, bits, circuit.integers, after_distances=uses_distances)
             num_added = count_units(circuit.integers)
         else:
             sent += estimate_sum_bytes(count, bits, len(circuit.taken), circuit.statistic)

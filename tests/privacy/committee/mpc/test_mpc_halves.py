@@ -1,7 +1,9 @@
 """The conversion of large inputs to halves: exact results, traffic, and one corrupt member."""
 
+import io
 import os
 import random
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -9,11 +11,17 @@ from foedus.privacy.committee.mpc import chunked_distances, compiled, evaluate
 from foedus.privacy.committee.mpc.blame import MAX_CLAIMS, Evidence, narrow
 from foedus.privacy.committee.mpc.channel import Conflict
 from foedus.privacy.committee.mpc.chunked_distances import ChunkedDistances, list_chunks
-from foedus.privacy.committee.mpc.evaluate import estimate_distance_bytes, reveal_distances
+from foedus.privacy.committee.mpc.evaluate import (
+    estimate_distance_bytes,
+    estimate_weighted_bytes,
+    reveal_distances,
+    sum_weighted,
+)
 from foedus.privacy.committee.mpc.halves import split
 from foedus.privacy.committee.mpc.planes import to_values
 from foedus.privacy.committee.mpc.steps import finish
-from four_parties import run_members, share_rows
+from foedus.privacy.committee.mpc.stored_halves import StoredHalves
+from four_parties import open_output, run_members, share_rows
 
 WIDTH, TOP = 17, 2**17 - 1
 KEYS = [bytes([g]) * 32 for g in range(4)]
@@ -96,6 +104,60 @@ def test_large_inputs_take_half_the_traffic_except_in_protocol_1():
         sent[protocol_1] = max(member.party.bytes_sent for member in members)
     assert sent[False] == pytest.approx(estimate_distance_bytes(d, WIDTH, 4), rel=0.01)
     assert sent[False] < sent[True] / 2
+
+
+def run_weighted(shares, weights, sizes, shifts, files=None, **options):
+    """Compute distances and then a weighted sum. A member's result is what it sent for the sum."""
+
+    def program(member):
+        halves = StoredHalves(files[member.position] if files else io.BytesIO())
+        section = replace(member.section(shares, sum(sizes), WIDTH), halves=halves)
+        reveal_distances(member.party, section, range(shares.shape[1]), sizes, shifts)
+        before = member.party.bytes_sent
+        sum_weighted(member.party, section, weights, member.write)
+        return member.party.bytes_sent - before
+
+    return run_members(program, **options)
+
+
+@pytest.mark.parametrize(
+    ("weights", "width"), [([87_381, 0, 174_763], 17), ([2**18, 2**18 - 3, 199_999], 19), ([1365, 43_690], 17)], ids=str
+)
+def test_a_weighted_sum_of_stored_halves_is_exact(small_blocks, monkeypatch, weights, width):
+    monkeypatch.setattr(evaluate, "_prefers_chunks", lambda *_: True)
+    monkeypatch.setattr(evaluate, "BLOCK_BYTES", 4000)
+    monkeypatch.setattr(evaluate, "add_weighted", None)
+    values, d = draw_values(3), sum(SIZES)
+    members = run_weighted(share_rows(values, WIDTH), weights, SIZES, SHIFTS)
+    signed = (np.array(weights) @ (values[: len(weights), :d] - 2**16) + 2**17) >> 18
+    assert len(members[0].output) > 2
+    assert np.array_equal(open_output(members, width, d), signed + -(-sum(weights) // 2**18) * 2**16)
+
+
+def test_stored_halves_are_encrypted_and_save_most_of_the_traffic():
+    d, weights, files = 131_072, [87_381, 43_690, 70_001, 61_072], [io.BytesIO() for _ in range(4)]
+    members = run_weighted(share_rows(draw_values(4, d), WIDTH), weights, [d], [0], files)
+    sent = max(member.result for member in members)
+    assert sent == pytest.approx(estimate_weighted_bytes(d, WIDTH, weights, after_distances=True), rel=0.2)
+    assert sent < estimate_weighted_bytes(d, WIDTH, weights) / 5
+    first, second = (np.frombuffer(file.getvalue(), np.uint64) for file in files[:2])  # both hold the same half
+    assert first.nbytes == 6 * 4 * d
+    assert (first != second).all()
+
+
+@pytest.mark.adversarial
+@pytest.mark.parametrize("cheater", range(4))
+def test_a_member_that_alters_its_stored_half_gets_no_output(monkeypatch, cheater):
+    class Altered(io.BytesIO):
+        def read(self, size):
+            return bytes(len(super().read(size)))
+
+    monkeypatch.setattr(evaluate, "_prefers_chunks", lambda *_: True)
+    files = [Altered() if position == cheater else io.BytesIO() for position in range(4)]
+    members = run_weighted(share_rows(draw_values(2), WIDTH), [87_381, 174_763], [512], [0], files)
+    assert not any(member.output for member in members)
+    (suspects,) = narrow({member.position: member.party.collect_evidence() for member in members})
+    assert suspects == {cheater, cheater ^ 1}
 
 
 def test_many_tiny_tensors_are_not_chunked(monkeypatch):
