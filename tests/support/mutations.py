@@ -208,6 +208,12 @@ MUTATIONS = {
     "delayed-message-checks": Mutation(
         "Messenger._receive", "test_no_message_is_used_before_it_is_checked", "self._check(", "step < 9 or self._check("
     ),
+    "unencrypted-halves": Mutation(
+        "StoredHalves.__init__",
+        "test_stored_halves_are_encrypted_and_save_most_of_the_traffic",
+        "os.urandom(32)",
+        "bytes(32)",
+    ),
     "no-key-erasure": Mutation(
         "ExchangeKeys.erase_unused", "test_keys_are_erased_when_their_round_is_over_and_not_before"
     ),

@@ -74,7 +74,7 @@ def list_chunks(sizes: Sequence[int], shifts: Sequence[int], num_rows: int) -> l
 def count_chunked_bits(chunks: Sequence[Chunk], width: int, num_rows: int) -> int:
     """Estimate the bits that all members send in ``ChunkedDistances.reveal``."""
     num_values = GROUP * sum(len(chunk.groups) for chunk in chunks)
-    converted = num_rows * num_values * (count_split_bits(width, HALF_BITS) + len(HALVES) * HALF_BITS)
+    converted = num_values * (num_rows * count_split_bits(width, HALF_BITS) + (num_rows - 1) * len(HALVES) * HALF_BITS)
     return converted + len(chunks) * num_rows * (num_rows - 1) // 2 * _EXTENSION_BITS
 
 
@@ -143,19 +143,21 @@ class ChunkedDistances:
     def _add_chunks(self, chunks: Sequence[Chunk], halves: Sequence[Words], turn: int) -> Steps[None]:
         """Share both halves modulo 2^48 as joint inputs, and compute this member's terms of the chunks' sums.
 
+        Distances depend only on differences, so the first row is subtracted from the others and is not shared.
+
         Args:
             turn: Which member of each pair is the receiver. Taking turns balances their traffic.
         """
         party, side = self._party, self._party.position // 2
-        size = sum(half_NWG.size for half_NWG in halves)
+        size = sum(half_NWG[1:].size for half_NWG in halves)
         (padded, sent), (other_padded, other_sent) = ((HALVES[k][turn], HALVES[k][1 - turn]) for k in (side, 1 - side))
         # As in `Party.add_inputs`, the pad is the share that the receiver lacks.
         pad, rest = party.draw(padded, (size,)), np.empty(size, WORD)
         is_receiver = party.position == other_padded
         other = np.zeros(size, WORD) if is_receiver else party.draw(other_padded, (size,))
-        bounds = np.cumsum([half_NWG.size for half_NWG in halves[:-1]], dtype=int)
+        bounds = np.cumsum([half_NWG[1:].size for half_NWG in halves[:-1]], dtype=int)
         parts = [
-            [part.reshape(self._num_rows, HALF_BITS, -1) for part in arrays]
+            [part.reshape(self._num_rows - 1, HALF_BITS, -1) for part in arrays]
             for arrays in zip(*(np.split(array, bounds) for array in (pad, rest, other)), strict=True)
         ]
         for chunk, half_NWG, (pad_NWG, rest_NWG, _) in zip(chunks, halves, parts, strict=True):
@@ -198,27 +200,30 @@ class ChunkedDistances:
 def sum_products(a_NWG: Words, b_NWG: Words, c_NWG: Words) -> Words:
     """Return Σ (a + b)², Σ a c and Σ b c for the differences of each pair of rows of three packed arrays, as 3 x P.
 
-    The top 16 bits of a word count as part of its low value. The caller discards the bits that this changes.
+    The pairs include an implicit first row of zeros. The top 16 bits of a word count as part of its low value, and
+    the caller discards the bits that this changes.
     """
-    num_rows, arrays = len(a_NWG), [np.ascontiguousarray(array, WORD) for array in (a_NWG, b_NWG, c_NWG)]
+    num_rows, arrays = len(a_NWG) + 1, [np.ascontiguousarray(array, WORD) for array in (a_NWG, b_NWG, c_NWG)]
     if not a_NWG.shape == b_NWG.shape == c_NWG.shape or a_NWG.shape[1] != HALF_BITS:
         raise ValueError(f"the shapes {[array.shape for array in arrays]} are not those of equal packed arrays")
     sums_KP = np.zeros((3, num_rows * (num_rows - 1) // 2), WORD)
     if (library := compiled.find_library()) is not None:
         library.foedus_sum_products(*(x.ctypes.data for x in (*arrays, sums_KP)), num_rows, a_NWG[0].size // 3)
         return sums_KP
-    values = [np.concatenate([x, _join_tops(x)], axis=1).reshape(num_rows, -1) for x in arrays]
+    values = [np.concatenate([x, _join_tops(x)], axis=1).reshape(len(x), -1) for x in arrays]
     for pair, (i, j) in enumerate(zip(*np.triu_indices(num_rows, 1), strict=True)):
-        a, b, c = (x[i] - x[j] for x in values)
+        a, b, c = (x[j - 1] - x[i - 1] if i else x[j - 1] for x in values)
         both = a + b
         sums_KP[:, pair] = [np.einsum("d,d", x, y) for x, y in ((both, both), (a, c), (b, c))]
     return sums_KP
 
 
 def _subtract(half_NWG: Words, pad_NWG: Words, out: Words) -> None:
-    """Subtract a packed array from bit planes, and pack the result."""
-    for planes_WG, pad_WG, out_WG in zip(half_NWG, pad_NWG, out, strict=True):  # one row stays in the cache
+    """Subtract the first row and a packed array from the other rows of bit planes, and pack the result."""
+    first = planes_to_words(half_NWG[0])
+    for planes_WG, pad_WG, out_WG in zip(half_NWG[1:], pad_NWG, out, strict=True):  # one row stays in the cache
         values = planes_to_words(planes_WG)
+        values -= first
         np.subtract(values[:HALF_BITS], pad_WG, out=out_WG)
         out_WG &= _LOW
         tops = values[HALF_BITS:] - _join_tops(pad_WG)

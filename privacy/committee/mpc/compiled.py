@@ -17,7 +17,7 @@ from ....core.logs import log_event
 log = logging.getLogger(__name__)
 
 # Must equal VERSION in gates.c. Increment both when a function's parameters or results change.
-VERSION: Final = 2
+VERSION: Final = 3
 
 _PARAMETERS: Final = {
     "foedus_multiply": (*[c_void_p] * 4, c_char_p, c_int, *[c_ssize_t] * 3),

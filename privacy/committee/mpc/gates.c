@@ -12,7 +12,7 @@
 #define VARIANTS
 #endif
 
-enum { VERSION = 2 }; /* as in compiled.py */
+enum { VERSION = 3 }; /* as in compiled.py */
 enum { SHARES = 3 };
 enum { CHUNK = 256 }; /* words per array, so that all arrays of a chunk stay in the L1 cache */
 enum { TILE = 32 };   /* columns that are transposed together, for the same reason */
@@ -83,7 +83,8 @@ static inline uint64_t unpack(const uint64_t *x, ptrdiff_t length, int part) {
     return part < 3 ? x[part * length] : x[0] >> 48 | x[length] >> 48 << 16 | x[2 * length] >> 48 << 32;
 }
 
-/* Each row of a, b and c has three parts of `length` words. `sums` has three rows with one word per pair of rows. */
+/* Each row of a, b and c has three parts of `length` words. The first of the `num_rows` rows is zero, and is not
+   stored. `sums` has three rows with one word per pair of rows. */
 VARIANTS void foedus_sum_products(const uint64_t *a, const uint64_t *b, const uint64_t *c, uint64_t *sums,
                                   ptrdiff_t num_rows, ptrdiff_t length) {
     const ptrdiff_t num_pairs = num_rows * (num_rows - 1) / 2;
@@ -91,14 +92,15 @@ VARIANTS void foedus_sum_products(const uint64_t *a, const uint64_t *b, const ui
         const ptrdiff_t count = length - start < CHUNK ? length - start : CHUNK;
         for (ptrdiff_t i = 0, pair = 0; i < num_rows; i++) {
             for (ptrdiff_t j = i + 1; j < num_rows; j++, pair++) {
+                const uint64_t keep = i ? UINT64_MAX : 0;
                 uint64_t squares = 0, ac = 0, bc = 0;
                 for (ptrdiff_t k = start; k < start + count; k++) {
-                    const ptrdiff_t x = 3 * i * length + k, y = 3 * j * length + k;
+                    const ptrdiff_t x = 3 * (i ? i - 1 : 0) * length + k, y = 3 * (j - 1) * length + k;
 #pragma GCC unroll 4
                     for (int part = 0; part < 4; part++) {
-                        const uint64_t da = unpack(a + x, length, part) - unpack(a + y, length, part);
-                        const uint64_t db = unpack(b + x, length, part) - unpack(b + y, length, part);
-                        const uint64_t dc = unpack(c + x, length, part) - unpack(c + y, length, part);
+                        const uint64_t da = (unpack(a + x, length, part) & keep) - unpack(a + y, length, part);
+                        const uint64_t db = (unpack(b + x, length, part) & keep) - unpack(b + y, length, part);
+                        const uint64_t dc = (unpack(c + x, length, part) & keep) - unpack(c + y, length, part);
                         squares += (da + db) * (da + db);
                         ac += da * dc;
                         bc += db * dc;

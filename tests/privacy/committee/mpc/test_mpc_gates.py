@@ -66,5 +66,5 @@ def test_planes_and_products_are_the_same_without_the_library(in_c, monkeypatch,
 
 def test_a_library_of_another_version_is_refused(library, monkeypatch):
     monkeypatch.setattr(compiled, "VERSION", 0)
-    with pytest.raises(ImportError, match="is version 2, expected 0"):
+    with pytest.raises(ImportError, match="is version 3, expected 0"):
         compiled.load_library(library)
