@@ -84,7 +84,7 @@ def sum_kept(party: Party, section: Section, rows: Sequence[int], statistic: Mid
     circuits = Circuits(party.multiply, _is_small(section.num_values, section.width, len(rows)), party.protocol_1)
     max_bytes = PROTOCOL_1_BLOCK_BYTES if party.protocol_1 else BLOCK_BYTES
     if not isinstance(statistic, Middle):  # the comparisons with the median need copies of the rows
-        max_bytes = -(-max_bytes // 2)
+        max_bytes = -(-max_bytes // (2 if party.protocol_1 else 3))
     blocks = _split(section, len(rows) * section.width, max_bytes)
     _write_blocks((circuits.sum_kept(_read_block(section, rows, block), statistic) for block in blocks), write)
 
