@@ -118,6 +118,14 @@ def test_released_sites_make_a_classifier_report_averages(federation, monkeypatc
     assert "from site-0, site-2, site-3." in notices.get("metrics_not_pooled", ""), notices
 
 
+def test_released_sites_accept_a_roster_with_submitters_and_a_signed_plan(federation, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(federation, "operator_version", CURRENT)
+        run = federation.check_signed_run(seed=41)
+    assert federation.invoke("run", "show", run)  # the release's operator can read both
+    assert federation.invoke("roster", "show")
+
+
 def test_released_operator_manages_an_amended_run_with_new_keys(federation, release, monkeypatch):
     federation.finish(federation.submit_plan(sites=5, rounds=1, seed=6))  # writes the initial model
     plan = federation.folder / "named.toml"

@@ -116,6 +116,10 @@ def test_run_that_needs_released_sites_for_an_algorithm_fails_with_the_fix(five_
     assert "site-0, site-2 refused (ConfigError: the site lacks the algorithm 'fedprox': upgrade" in run.reason
 
 
+def test_released_sites_accept_a_roster_with_submitters_and_a_signed_plan(five_sites):
+    five_sites.check_signed_run(seed=41)
+
+
 def test_query_counts_every_site(five_sites):
     mean, histogram = five_sites.run_query()["answer"]["answers"]  # of the ages 0 to 49
     assert mean["estimates"][0]["value"] == pytest.approx(24.5)

@@ -12,6 +12,8 @@ from pathlib import Path
 import numpy as np
 from click.testing import CliRunner
 from foedus.cli import root
+from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.studies.overview import find_study, list_studies
 from foedus.modelfile import ModelFile
 from foedus.simulations.local import LocalFederation
 from release import CURRENT, Version
@@ -160,6 +162,16 @@ class Federation(LocalFederation):
             f"cohort = {{ minimum = {sites}, quorum = {sites} }}\n{settings}\n"
         )
         return self.json("run", "submit", plan)["id"]
+
+    def check_signed_run(self, seed):
+        """Finish a signed, masked run among five sites, which the current ``site-1`` must verify. Return its id."""
+        self.json("roster", "sign", "--yes", "--submitter", "operator")
+        run = self.submit_plan(f'purpose = "A test"\napproval_reference = "1"\n{MASKS}', sites=5, rounds=2, seed=seed)
+        self.finish(run)
+        np.testing.assert_allclose(self.last_model(run), reference_model(range(5), rounds=2, seed=seed), atol=1e-4)
+        study = find_study(list_studies(SiteHome(self.folder / "site-1")), run)
+        assert (study.requester, study.purpose) == ("operator (verified)", "A test")
+        return run
 
     def finish(self, run):
         """Wait for a run to finish and return its status."""
