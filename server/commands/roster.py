@@ -178,7 +178,7 @@ def sign(
 @operator_option
 @json_option
 def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
-    """Show the current roster, committee and submitters, and verify their signatures."""
+    """Show and verify the current roster, committee and submitters."""
     from ...privacy.pki.certificates import key_sha256, read_identity
     from ...privacy.secagg.crypto.signing import site_id
     from ...protos.v1 import operations_pb2

@@ -84,6 +84,8 @@ async def test_plans_that_the_server_fits_are_verified(tmp_path):
         {},
         {"protection": "auto"},
         {"aggregator": {"name": "median"}},
+        {"aggregator": {"name": "robust"}},
+        {"aggregator": {"name": "robust"}, "protection": "auto"},
         {"aggregator": {"name": "median"}, "protection": "auto"},
         {"privacy": {"unit": "site", "target_epsilon": 8.0}},
         {"privacy": {"unit": "example", "target_epsilon": 3.0, "tune": "auto"}, "rounds": 4, "training": {}},
@@ -173,14 +175,25 @@ async def test_amendments_and_extensions_are_signed(tmp_path):
         assert made.fed.runs.has_notice(run, "signature_mismatch")
 
 
-async def test_a_masked_run_stays_verified_when_it_shrinks(tmp_path):
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"protection": "masks"},
+        {"protection": "committee", "aggregator": {"name": "median"}},
+        {"coordinator": "asynchronous", "buffer": {"size": 5}},
+    ],
+    ids=["masks", "committee", "asynchronous"],
+)
+async def test_a_run_stays_verified_when_it_shrinks(tmp_path, settings):
     async with federation(tmp_path) as made:
         for site in made.sites:
             await site.connect()
-        run = await made.submit(cohort={"minimum": 5}, protection="masks")
+        run = await made.submit(cohort={"minimum": 5}, **settings)
         async with made.connect() as stub:
-            await operator.amend(stub, run, remove_sites=["d", "e"])
-        assert made.fed.runs.find(run).plan.secure.min_sites == 3
+            await operator.amend(stub, run, remove_sites=["e"], quorum=4 if "aggregator" in settings else None)
+            assert made.fed.runs.find(run).plan.cohort.minimum == 4
+            assert made.identify(run).label == "alice (verified)"
+            await operator.amend(stub, run, limits={"patience_seconds": 500})
         assert made.identify(run).label == "alice (verified)"
 
 
