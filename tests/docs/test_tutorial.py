@@ -1,5 +1,6 @@
 """The commands of the tutorial, taken from the page and executed with real server and site processes."""
 
+import asyncio
 import hashlib
 import json
 import os
@@ -9,11 +10,13 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 
 import foedus
 import pandas as pd
 import pytest
+from browser import find_chromium, open_page
 from foedus.simulations.local import free_port
 from hospital_files import load_patients
 
@@ -30,7 +33,7 @@ COMMANDS = [line for block in blocks("sh") for line in block.replace("\\\n", " "
 
 
 class Terminal:
-    """Runs lines of bash, keeping the folder and exported variables. ``up`` commands run in the background."""
+    """Runs lines of bash, keeping the folder and exported variables. Long commands run in the background."""
 
     def __init__(self, folder):
         self.folder, self.running = folder, []
@@ -42,7 +45,7 @@ class Terminal:
             self.folder /= words[1]
         elif words[0] == "export":
             self.environment.update([words[1].split("=")])
-        elif words[2:3] == ["up"]:
+        elif words[2:3] in (["up"], ["dashboard"]) or "--watch" in words:
             with (self.folder / f"{len(self.running)}.log").open("wb") as log:
                 self.running.append(
                     subprocess.Popen(words, cwd=self.folder, env=self.environment, stdout=log, stderr=log)
@@ -61,6 +64,18 @@ class Terminal:
             return done
         return None
 
+    def read_log(self, number):
+        return (self.folder / f"{number}.log").read_text()
+
+    def wait_for(self, pattern):
+        """Return the first match in the output of the latest background command."""
+        deadline = time.monotonic() + 120
+        while not (match := re.search(pattern, text := self.read_log(len(self.running) - 1))):
+            assert time.monotonic() < deadline, text
+            assert self.running[-1].poll() is None, text
+            time.sleep(0.1)
+        return match[0]
+
     def json(self, line):
         return json.loads(self.run(f"{line} --json").stdout)["data"]
 
@@ -76,7 +91,7 @@ def terminal(tmp_path):
 
 def test_each_site_runs_three_commands_before_training():
     before = COMMANDS[: next(index for index, line in enumerate(COMMANDS) if line.startswith("foedus run submit"))]
-    assert sum(line.startswith("foedus site") for line in before) == 3 * len(HOSPITALS)
+    assert sum(line.startswith("foedus site") and "ada" not in line for line in before) == 3 * len(HOSPITALS)
     for site in HOSPITALS:
         assert [line.split()[2] for line in before if f"homes/{site}" in line] == ["join", "data", "up"]
 
@@ -86,14 +101,37 @@ def test_page_shows_the_templates_plan_and_row_counts():
     assert [int(count) for count in re.findall(r"` \| (\d+) \|", PAGE)] == list(map(len, load_patients()[0].values()))
 
 
+async def approve_in_browser(link):
+    from playwright.async_api import expect
+
+    async with open_page() as page:
+        await page.goto(link)
+        await page.get_by_role("link", name="Review and decide").click()
+        for text in ("ada (verified)", "Predict heart disease", "38% of the budget"):
+            await expect(page.locator("main")).to_contain_text(text)
+        await page.get_by_role("button", name="Approve").click()
+        await expect(page.locator("#outcome")).to_contain_text("approved up to ε = 3")
+
+
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 def test_four_hospitals_get_a_private_model_and_predictions(terminal):
+    find_chromium()
     port, output = free_port(), {}
     for line in COMMANDS:
         if line == "foedus server up":  # the page's fixed ports may be taken
             settings = terminal.folder / "foedus-server" / "server.toml"
             settings.write_text(settings.read_text() + f'web = "127.0.0.1:{free_port()}"\n')
-        output[" ".join(line.split()[1:3])] = terminal.run(line.replace("8443", str(port)))
+        if line.endswith("approve heart --home homes/long-beach"):
+            assert not list(terminal.folder.glob("homes/*/ledger/ledger"))
+        output[line] = terminal.run(line.replace("8443", str(port)))
+        if line.startswith("foedus run submit"):
+            submission = len(terminal.running) - 1
+            terminal.wait_for(r"waiting for budapest, cleveland, long-beach, zurich \(approval pending\)")
+        elif line.startswith("foedus site dashboard"):
+            asyncio.run(approve_in_browser(terminal.wait_for(r"http://\S+")))
+        elif line.endswith("approve heart --home homes/long-beach"):
+            assert terminal.running[submission].wait(450) == 0, terminal.read_log(submission)
         deadline = time.monotonic() + 120
         while line == "foedus server up" and terminal.run("foedus server status", check=False).returncode:
             assert time.monotonic() < deadline, (terminal.folder / "0.log").read_text()
@@ -102,14 +140,15 @@ def test_four_hospitals_get_a_private_model_and_predictions(terminal):
     (summary,) = client.runs()
     run = client.show(summary).to_json()
 
+    assert "ada (verified)" in output["foedus site studies --home homes/budapest"].stdout
     assert (run["state"], len(run["rounds"])) == ("finished", 50)
     assert (run["plan"]["protection"], run["plan"]["evaluation"]["protection"]) == ("masks", "masks")
     for round in run["rounds"]:
         assert not round["training_metrics"]
         assert all(not site["metrics"] and not site["num_examples"] for site in round["participations"])
 
-    shown = float(re.search(r"together cost each record ε = ([\d.]+)", output["run submit"].stderr)[1])
-    assert 7.9 < shown <= 8
+    shown = float(re.search(r"together cost each record ε = ([\d.]+)", terminal.read_log(submission))[1])
+    assert 2.9 < shown <= 3
     queries = {query.id for query in client.queries()}
     for site in HOSPITALS:
         lines = (folder / "homes" / site / "ledger/ledger").read_text().splitlines()
@@ -124,6 +163,15 @@ def test_four_hospitals_get_a_private_model_and_predictions(terminal):
             total, abs=0.2
         )  # less the spare rounds
 
+        (study,) = terminal.json(f"foedus site studies --home homes/{site}")
+        assert (study["state"], study["submitter"], study["is_verified"]) == ("done", "ada", True)
+        assert set(study["runs"]) == {*queries, run["id"]}
+        assert study["budget_share"] == pytest.approx(total / 8)
+        kinds = Counter(one["kind"] for one in study["disclosures"])
+        assert kinds == {"masked answer": len(queries), "masked update": 50, "masked metrics": 1}
+        report = (folder / f"{site}.html").read_text()
+        assert all(text in report for text in (study["id"], "ada", *(one["sha256"] for one in study["disclosures"])))
+
     fetched = client.fetch(summary, "last", folder / "operator.safetensors")
     model = (folder / "model.safetensors").read_bytes()
     assert hashlib.sha256(model).hexdigest() == fetched.sha256
@@ -131,8 +179,3 @@ def test_four_hospitals_get_a_private_model_and_predictions(terminal):
     predictions, expected = pd.read_csv(folder / "predictions.csv"), load_patients()[1]
     assert predictions.patient.tolist() == expected.patient.tolist()
     assert (predictions.predicted_disease == predictions.disease).mean() >= 0.7  # guessing gives 0.55
-
-    again = terminal.run("foedus run submit plan.toml", check=False)
-    assert again.stderr.count("reused at no cost") == len(queries)
-    assert "privacy budget of dataset tables does not allow" in again.stderr
-    assert len(client.runs()) == 1
