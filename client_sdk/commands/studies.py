@@ -25,9 +25,9 @@ _reason_option = click.option("--reason", default="", help="An explanation, whic
 @json_option
 @click.pass_context
 def studies(context: click.Context, home: Path, as_json: bool) -> None:
-    """List the runs and queries that wait for approval, are running or are done.
+    """List, approve and decline studies.
 
-    STUDY in the commands below is a study's ID or its name.
+    Without a command, lists the runs and queries that are waiting, running or done. STUDY is an ID or a name.
     """
     if context.invoked_subcommand is not None:
         if as_json or context.get_parameter_source("home") is ParameterSource.COMMANDLINE:

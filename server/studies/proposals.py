@@ -22,10 +22,10 @@ def greet_site(fed: Federation, session: LiveSession) -> None:
     """Bring a site up to date. Call this before sending it any work."""
     if STUDIES not in session.hello.features:
         return
-    runs = [(run.id, run.state) for run in fed.runs.recent(RECENT_STUDIES)]
-    for id, state in (*runs, *((stored.id, stored.state) for stored in fed.queries.recent(RECENT_STUDIES))):
-        if state.terminal:
-            session.send(StudyEnd(id, str(state)))
+    recent: list[Run | StoredQuery] = [*fed.runs.recent(RECENT_STUDIES), *fed.queries.recent(RECENT_STUDIES)]
+    for study in recent:
+        if study.state.terminal:
+            session.send(StudyEnd(study.id, str(study.state)))
     for run in fed.runs.all(ALIVE):
         if not _is_invited(fed, run, session):
             session.send(StudyEnd(run.id, "removed"))

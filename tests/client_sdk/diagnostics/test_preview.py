@@ -25,6 +25,7 @@ from foedus.protos.messages import (
     Refusal,
     SecureMessage,
     SiteMessage,
+    StudyDecision,
     TaskSchema,
     UploadHeader,
     Work,
@@ -91,7 +92,7 @@ def test_all_kinds_of_messages_are_shown_and_could_be_sent(home, tmp_path):
     shown = preview(home, "toy", tmp_path / "out", model=None, plan=None)
     kinds = {"hello": Hello, "heartbeat": Heartbeat, "refusal": Refusal, "evaluation": Evaluation}
     kinds["task_schema"] = TaskSchema
-    under_other_plans = {SecureMessage, Ready, PrivacyReport, Delivery, ParcelTaken}
+    under_other_plans = {SecureMessage, Ready, PrivacyReport, Delivery, ParcelTaken, StudyDecision}
     assert {*kinds.values(), *under_other_plans, InlineUpdate, CommitteeKeys} == set(SiteMessage.__args__)
     assert [field.name for field in fields(CommitteeKeys)] == ["record", "held"]  # it updates these fields of Hello
     assert [field.name for field in fields(InlineUpdate)] == ["number", "header", "content"]  # the upload below
