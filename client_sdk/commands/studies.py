@@ -34,12 +34,12 @@ def studies(context: click.Context, home: Path, as_json: bool) -> None:
             raise click.UsageError(f"give the options after '{context.invoked_subcommand}'")
         return
     from ..home import SiteHome
-    from ..studies.display import format_data, format_state
+    from ..studies.display import format_state
     from ..studies.overview import list_studies
 
     found = list_studies(SiteHome(home))
     rows = [
-        (one.id, one.name or "-", format_state(one), one.requester, format_data(one)[:40], _format_share(one))
+        (one.id, one.name or "-", format_state(one), one.requester, one.dataset or "records", _format_share(one))
         for one in found
     ]
     parts = [table(("study", "name", "state", "asked by", "data", "budget"), rows)] if rows else ["no study yet"]

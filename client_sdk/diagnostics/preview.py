@@ -33,6 +33,8 @@ from ...privacy.secagg.parameters.staleness import to_round_plan
 from ...protos.bounds import MAX_REASON_LENGTH
 from ...protos.messages import (
     COMMITTEE_VERSION,
+    STUDIES,
+    STUDY_APPROVAL,
     Evaluation,
     Heartbeat,
     Hello,
@@ -263,7 +265,8 @@ def _build_hello(
         committee_keys=(PeerRecord.from_bytes(member_record).exchange_key,) if member_record else (),
         reads_round_files=True,
         describes_tasks=True,
-        features=list_features(policy.secure.colluding_all_but),
+        features=list_features(policy.secure.colluding_all_but)
+        | ({STUDIES, STUDY_APPROVAL} if policy.approve_studies else {STUDIES}),
         device=join_labels(
             report_device(found.task, config.devices, has_layout=False, may_initialise=True) for found in tasks.values()
         ),

@@ -79,6 +79,8 @@ def describe_learning(terms: Terms, num_sites: int) -> dict[str, str]:
         learns["server, at worst"] = f"a sum of only {fewest} updates; a site that approves studies refuses fewer"
     if plan.evaluation.every and plan.gossip is None:
         learns["server"] += "; " + ("the pooled metrics" if plan.evaluation.is_pooled else "every site's metrics")
+    if terms.tabular is not None:
+        learns["server"] += "; noisy statistics of the columns over all sites"
     return learns
 
 

@@ -66,6 +66,13 @@ def test_a_run_from_a_checkpoint_equals_unsplit_training_and_sites_never_receive
     assert stored == 4 * (40 + 16) + 8  # the first convolution and BatchNorm
     (statement,) = json.loads(run_command("ledger", "show", "--home", federation.folder / "a", "--json"))["data"]
     assert statement["activations"] == {"activations before 4 and labels, to split-worker through the server": 4}
+    (study,) = json.loads(run_command("site", "studies", "--home", federation.folder / "a", "--json"))["data"]
+    sent = [(one["kind"], one["recipient"], one["num_bytes"] > 0) for one in study["disclosures"]]
+    assert (
+        sent
+        == [("activations", WORKER, True), ("evaluation activations", WORKER, True), ("metrics", "server", True)] * 2
+    )
+    assert not study["deviation"]
     assert "FAIL" not in run_command("site", "doctor", "--home", federation.folder / "a")
 
 
