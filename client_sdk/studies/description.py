@@ -77,10 +77,11 @@ def describe_learning(terms: Terms, num_sites: int) -> dict[str, str]:
     if plan.protection == "masks":
         fewest = plan.secure.min_sites
         learns["server, at worst"] = f"a sum of only {fewest} updates; a site that approves studies refuses fewer"
-    if plan.evaluation.every and plan.gossip is None:
-        learns["server"] += "; " + ("the pooled metrics" if plan.evaluation.is_pooled else "every site's metrics")
+    server = next(party for party in learns if party.startswith("server"))
+    if plan.evaluation.every:
+        learns[server] += "; " + ("the pooled metrics" if plan.evaluation.is_pooled else "every site's metrics")
     if terms.tabular is not None:
-        learns["server"] += "; noisy statistics of the columns over all sites"
+        learns[server] += "; noisy statistics of the columns over all sites"
     return learns
 
 

@@ -46,7 +46,7 @@ class Study:
         submitter: Who asks; empty if unknown.
         is_verified: Whether the site has verified the submitter's signature.
         changed_by: The operators who have amended or extended it.
-        objection: Why the policy refuses an open study's submitter, whatever the administrator decides.
+        objection: Why the site refuses the study, whatever the administrator decides.
         deviation: Work that the server asked for beyond the plan, and that the policy did not forbid.
         purpose, approval_reference: As stated in the plan.
         columns: The columns that it reads; empty if the task's code chooses them.
@@ -229,7 +229,13 @@ def _summarise(history: History, entries: Sequence[LedgerEntry], policy: Policy,
         decisions=tuple(history.decisions),
         disclosures=disclosures,
     )
-    return _describe(study, history, history.subject, policy) if history.subject else study
+    if history.subject is None:
+        return study
+    try:
+        return _describe(study, history, history.subject, policy)
+    except ConfigError as error:  # such as a plan whose plugin was removed, which must not hide the other studies
+        state: State = "done" if history.is_done else "running"
+        return replace(study, name=history.subject.name, state=state, objection=f"its plan cannot be read: {error}")
 
 
 def _describe(study: Study, history: History, subject: Proposal, policy: Policy) -> Study:

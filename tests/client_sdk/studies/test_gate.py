@@ -294,6 +294,21 @@ def test_runs_that_only_the_ledger_has_are_listed(tmp_path):
     assert not site.home.studies.exists()
 
 
+@pytest.mark.parametrize(
+    ("settings", "output"),
+    [
+        ({"protection": "none", "split": {"cut": "4"}}, "activations"),
+        ({"protection": "none", "coordinator": "gossip", "gossip": {"topology": "ring"}}, "to other sites"),
+        ({"protection": "committee", "aggregator": {"name": "trimmed-mean", "f": 1}}, "secret-shared"),
+    ],
+)
+def test_study_without_privacy_is_described(tmp_path, settings, output):
+    study = make_site(tmp_path).propose(make_plan(privacy=None, evaluation={}, **settings))
+    assert output in study.outputs[0]
+    assert "every site's metrics" in next(iter(study.learns.values()))
+    assert (study.requested_epsilon, study.budget_share) == (math.inf, None)
+
+
 def test_modified_record_is_detected(tmp_path):
     site = make_site(tmp_path)
     site.approve(make_plan())
