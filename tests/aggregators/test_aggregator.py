@@ -131,7 +131,7 @@ def test_bad_parameters_are_refused() -> None:
         ("mean", {"clip_norm": "1"}, "clip_norm is '1', expected a positive number"),
         ("centered-clipping", {"clip": None}, "clip is None, expected a positive number"),
         ("dnc", {"f": 1, "c": "x"}, "c is 'x', expected a positive number"),
-        ("geometric-median", {"smoothing": True}, "smoothing is True, expected a positive number"),
+        ("geometric-median", {"smoothing": True}, "smoothing is True, expected a number from"),
         ("median", {"f": ""}, "f is '', expected an integer"),
         ("foolsgold", {"f": False}, "f is False, expected an integer"),
     ],
