@@ -89,10 +89,13 @@ class UploadLimits:
         """Return the r such that the upload may have ``MAX_WEIGHT_RATIO`` times the r-th largest weight, or 0 for any.
 
         At least r - 1 other updates then have a comparable weight, of which the colluders know only some.
+
+        The rank ignores ``num_unranged``. The lock does not cover that count, so the server could vary it to get two
+        sums of the same uploads.
         """
         if not self.forbids_exposure:
             return 0
-        return max(MIN_AVERAGED, self.count_colluders(inputs) + inputs.num_unranged + max(2, self.min_honest))
+        return max(MIN_AVERAGED, self.count_colluders(inputs) + max(2, self.min_honest))
 
     def _find_exposure(self, inputs: Inputs, colluders: int) -> str | None:
         """Assume that the rule keeps the colluders' values, which they achieve by sending central ones."""
@@ -118,7 +121,14 @@ class UploadLimits:
         if num_averaged - known <= 1 and (honest := num_sources - known) <= MAX_EXPOSING_SOURCES:
             helped = f", with the help of {_format_colluders(colluders)}" * (num_averaged > 1)
             return f"{what} can show about 1/{honest} of a contributing site's coordinates unchanged{helped}"
-        return describe_unequal_weights(rule) if is_weighted(rule) and not self.allows_weights else None
+        return self._check_weights(inputs) if is_weighted(rule) else None
+
+    def _check_weights(self, inputs: Inputs) -> str | None:
+        if not self.allows_weights:
+            return describe_unequal_weights(inputs.aggregator)
+        if inputs.num_unranged:  # the cap would count it among the updates that hide this one
+            return "the weighted sum would include an update that had no part in the ranges"
+        return None
 
 
 def merge_limits(all_limits: Iterable[UploadLimits]) -> UploadLimits:

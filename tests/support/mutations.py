@@ -196,6 +196,12 @@ MUTATIONS = {
         "not self.forbids_exposure",
         "True",
     ),
+    "unranged-weights": Mutation(
+        "UploadLimits._check_weights",
+        "test_repeating_the_first_stage_gives_no_second_sum_of_the_same_uploads",
+        "inputs.num_unranged",
+        "False",
+    ),
     "unconfirmed-weights": Mutation(
         "Admission.confirm_weights", "test_members_with_different_weights_stop_before_they_sum"
     ),

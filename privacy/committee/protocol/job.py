@@ -123,7 +123,7 @@ class CommitteeJob:
         rule.require(remaining + self.num_missing)
         return rule
 
-    def count_inputs(self, dropped: Collection[int], unranged: Collection[int]) -> Inputs:
+    def count_inputs(self, dropped: Collection[int], unranged: Collection[int] = ()) -> Inputs:
         """Return the counts to which the sites' limits apply.
 
         Args:

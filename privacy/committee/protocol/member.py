@@ -174,19 +174,18 @@ class _Member:
             sections[0] = replace(sections[0], halves=StoredHalves(self._scratch))
         distances: tuple[int, ...] = ()
         weights: tuple[int, ...] = ()
-        unranged = agreement.unranged if job.needs_ranges and job.descriptor.is_weighted else ()
         if job.descriptor.stage is Stage.RANGES:
             self._find_ranges(self._party, sections[0], len(uploads), output, locks.ranges)
         else:
             distances = self._reveal_distances(self._party, sections[0], len(uploads))
-            selection = select(job, self._dropped, distances, unranged)
+            selection = select(job, self._dropped, distances)
             if weights := selection.integers:
                 admission.confirm_weights(weights)
             _combine(self._party, sections, selection, output)
         admission.finish()
         digests = tuple(digest.digest() for digest in output.hashes)
         report = self.report(Outcome.DONE)
-        return replace(report, distances=distances, share_digests=digests, weights=weights, unranged=unranged)
+        return replace(report, distances=distances, share_digests=digests, weights=weights)
 
     def _share(self, index: int, file: BinaryIO, seeds: Mapping[int, Secret]) -> SharedUpload:
         digest, site = self._job.descriptor.digest, self._job.headers[index].site

@@ -110,7 +110,7 @@ def combine_update(
     if descriptor.exponents is None or not descriptor.matches(layout, sent):
         raise LayoutMismatch("the committee's job is not an update of this model")
     agreed = _require_agreement(job, reports)
-    selection = select(job, agreed.dropped, agreed.distances, agreed.unranged)
+    selection = select(job, agreed.dropped, agreed.distances)
     if selection.integers != agreed.weights:
         raise blame(job, range(NUM_MEMBERS), "the server computes other weights than the members: install one release")
     trainable, buffers = descriptor.trainable_sizes, descriptor.buffer_sizes
@@ -159,7 +159,7 @@ def _require_agreement(job: CommitteeJob, reports: Mapping[int, MemberReport]) -
             if position not in valid or not valid[position].succeeded
         )
         raise blame(job, map(job.members.index, find_suspects(job, valid)), "; ".join(causes))
-    claims = {p: (r.dropped, r.distances, r.weights, r.unranged, len(r.share_digests)) for p, r in valid.items()}
+    claims = {p: (r.dropped, r.distances, r.weights, len(r.share_digests)) for p, r in valid.items()}
     _require_unanimous(job, claims, "the reports differ")
     return valid[0]
 

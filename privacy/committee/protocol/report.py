@@ -15,7 +15,7 @@ from .encoding import decoding, encode_blob, encode_indices, read_blob, read_cou
 
 _MAX_REASON_CHARACTERS: Final = 300
 _MAX_DISTANCES: Final = MAX_UPLOADS * (MAX_UPLOADS + 1) // 2
-MAX_REPORT_BYTES: Final = 8 * _MAX_DISTANCES + 6 * MAX_UPLOADS + MAX_EVIDENCE_BYTES + (4 << 10)
+MAX_REPORT_BYTES: Final = 8 * _MAX_DISTANCES + 4 * MAX_UPLOADS + MAX_EVIDENCE_BYTES + (4 << 10)
 
 
 class Outcome(IntEnum):
@@ -46,7 +46,6 @@ class MemberReport:
         locked: The admission to which the member locked the stage in this job, or b"".
         lock_signature: In protocol 2, the member's signature on ``CommitteeJob.describe_lock`` of that admission.
         weights: For a weighted rule, the integer weight of each admitted upload.
-        unranged: For a weighted rule, the indices of the uploads whose sites had no part in the ranges.
     """
 
     job_digest: bytes
@@ -62,7 +61,6 @@ class MemberReport:
     locked: bytes = b""
     lock_signature: bytes = field(default=b"", repr=False)
     weights: tuple[int, ...] = field(default=(), repr=False)
-    unranged: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         printable = "".join(c if c.isprintable() else " " for c in self.reason[:_MAX_REASON_CHARACTERS])
@@ -74,9 +72,8 @@ class MemberReport:
         return self.outcome is Outcome.DONE
 
     def to_bytes(self) -> bytes:
-        """Encode the fields in order. The last two are omitted without ``weights``, which imply a signature."""
+        """Encode the fields in order. Empty ``weights`` are omitted, and others imply a signature."""
         weighted = encode_list(encode_uint(weight, 4) for weight in self.weights)
-        weighted += encode_list(encode_uint(index, 2) for index in self.unranged)
         return b"".join(
             (
                 self.job_digest + encode_uint(self.position, 1) + encode_uint(self.outcome, 1),
@@ -106,10 +103,9 @@ class MemberReport:
                 share_digests=tuple(reader.take(DIGEST_BYTES) for _ in range(read_count(reader, NUM_MEMBERS - 1))),
                 locked=read_blob(reader, MAX_UPLOADS),
                 lock_signature=b"" if reader.at_end else reader.take(SIGNATURE_BYTES),
-                weights=_read_optional_list(reader, 4),
-                unranged=_read_optional_list(reader, 2),
+                weights=_read_weights(reader),
             )
 
 
-def _read_optional_list(reader: Reader, num_bytes: int) -> tuple[int, ...]:
-    return () if reader.at_end else tuple(reader.number(num_bytes) for _ in range(read_count(reader, MAX_UPLOADS)))
+def _read_weights(reader: Reader) -> tuple[int, ...]:
+    return () if reader.at_end else tuple(reader.number(4) for _ in range(read_count(reader, MAX_UPLOADS)))

@@ -45,17 +45,16 @@ class Selection:
         return self.trainable.integers if isinstance(self.trainable, IntegerWeights) else ()
 
 
-def select(
-    job: CommitteeJob, dropped: Collection[int], distances: Sequence[int], unranged: Collection[int] = ()
-) -> Selection:
+def select(job: CommitteeJob, dropped: Collection[int], distances: Sequence[int]) -> Selection:
     """Run the job's rule, given the revealed distances if it needs them.
 
     A missing update is replaced by a value that its site could have sent. A coordinate-wise rule gets zero. A distance
     rule gets an update far from all others: zero would reveal the norms, and would often be selected.
 
+    The result must depend only on what the members lock. Two different sums of the same uploads could reveal one.
+
     Args:
         dropped: Indices into ``job.headers`` of the uploads that were not admitted.
-        unranged: Likewise, of those whose sites had no part in the ranges.
     """
     descriptor, count = job.descriptor, len(job.headers) - len(dropped)
     # Without clipping, the norms are not revealed, and no supported rule reads the distances to the origin.
@@ -65,7 +64,7 @@ def select(
         squared_PP[np.triu_indices(count + descriptor.uses_norms, 1)] = np.array(distances, np.uint64)
         squared_PP = np.ldexp(squared_PP + squared_PP.T, 2 * (floor - DISTANCE_BITS + 1))
     if descriptor.is_weighted:
-        return _weigh(job, dropped, unranged, Geometry(squared_PP))
+        return _weigh(job, dropped, Geometry(squared_PP))
     geometry = _add_defaults(Geometry(squared_PP), job.num_missing, 2 * squared_PP.max() + 1)
     return decide(descriptor.rule, job.adjust_rule(len(dropped)), geometry, job.num_missing)
 
@@ -88,7 +87,7 @@ def decide(configured: Aggregator, adjusted: Aggregator, geometry: Geometry, num
     return Selection(decision, _as_coordinatewise(decision.combination), _as_coordinatewise(buffers))
 
 
-def _weigh(job: CommitteeJob, dropped: Collection[int], unranged: Collection[int], geometry: Geometry) -> Selection:
+def _weigh(job: CommitteeJob, dropped: Collection[int], geometry: Geometry) -> Selection:
     """Clip, mix and weight the updates as a plain run does. The sites' limits then apply to the final integers."""
     descriptor, aggregator, count = job.descriptor, job.adjust_rule(len(dropped)), geometry.num_updates
     admitted = [header for index, header in enumerate(job.headers) if index not in dropped]
@@ -104,7 +103,7 @@ def _weigh(job: CommitteeJob, dropped: Collection[int], unranged: Collection[int
     decision = inputs.decide(aggregator.rule, aggregator.pre, np.full(total, 1 / total), seed=0)
     assert decision.weights_N is not None  # noqa: S101  (see ``limits.find_unsupported``)
 
-    counts = job.count_inputs(dropped, unranged)
+    counts = job.count_inputs(dropped)
     ranks = [header.limits.find_weight_rank(counts) if header.limits else 0 for header in admitted]
     weights = cap_weights(round_weights(decision.weights_N[:count]), staleness, ranks)
     effective = WeightedSum(weights.real * discounts_K)

@@ -28,6 +28,8 @@ from .key_rotation import holds_key
 from .substitution import list_connected
 from .uploads import find_lowest_version
 
+_LATE = "it had no part in the ranges, which other sites require for a weighted rule"
+
 
 def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None:
     """Return the stage of the round's current attempt, opening it if needed. Return None without four candidates.
@@ -190,21 +192,30 @@ def select_uploads(
 def find_unmet_limits(
     fed: Federation, stage: CommitteeStage, uploads: Mapping[str, ContributionHeader], ranged: Collection[str]
 ) -> dict[str, str]:
-    """Return the sites that must be left out so that the limits of the others hold, each with its reason."""
-    unmet: dict[str, str] = {}
-    while True:
-        kept = {site: header.limits for site, header in uploads.items() if site not in unmet}
+    """Return the sites that must be left out so that the limits of the others hold, each with its reason.
+
+    Under a weighted rule, one late site would exclude every strict site, so the late site is left out if that helps.
+    """
+    descriptor, roster_size = stage.descriptor, len(fed.rosters.roster(stage.roster_version).public_keys)
+
+    def find_violations(sites: Collection[str]) -> dict[str, str]:
         inputs = Inputs(
-            aggregator=stage.descriptor.aggregator,
-            roster_size=len(fed.rosters.roster(stage.roster_version).public_keys),
-            num_admitted=len(kept),
-            num_missing=max(0, stage.descriptor.min_updates - len(kept)),
-            num_unranged=sum(site not in ranged for site in kept),
+            aggregator=descriptor.aggregator,
+            roster_size=roster_size,
+            num_admitted=len(sites),
+            num_missing=max(0, descriptor.min_updates - len(sites)),
+            num_unranged=sum(site not in ranged for site in sites),
         )
-        found = {site: reason for site, limits in kept.items() if limits and (reason := limits.find_violation(inputs))}
-        if not found:
-            return unmet
+        limits = {site: uploads[site].limits for site in sites}
+        return {site: reason for site, each in limits.items() if each and (reason := each.find_violation(inputs))}
+
+    unmet: dict[str, str] = {}
+    while found := find_violations(kept := [site for site in uploads if site not in unmet]):
+        on_time = [site for site in kept if site in ranged]
+        if descriptor.is_weighted and (found.keys() & on_time) - find_violations(on_time).keys():
+            found = {site: _LATE for site in kept if site not in ranged}
         unmet |= found
+    return unmet
 
 
 def _find_irreplaceable(uploads: Mapping[str, ContributionHeader], connected: Mapping[str, int]) -> str | None:

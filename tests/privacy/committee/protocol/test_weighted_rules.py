@@ -199,16 +199,36 @@ def test_the_cap_applies_after_mixing_and_clipping(pre):
     assert relative_error(result, weights @ updates) < 0.05
 
 
-def test_the_cap_counts_staleness_and_updates_without_a_part_in_the_ranges():
-    updates = draw_updates(6, 200)
-    staleness = [1024, 1024, 1024, 1024, 1024, 100]
-    case = WeightedRound(SMOOTHED, updates, replace(CAPPED, min_honest=2), quorum=5, staleness=staleness)
+@pytest.mark.parametrize("num_stale", [2, 3])
+def test_the_cap_counts_staleness(num_stale):
+    staleness = [1024] * (6 - num_stale) + [100] * num_stale
+    case = WeightedRound(SMOOTHED, draw_updates(6, 200), replace(CAPPED, min_honest=2), 5, staleness)
     case.compute()
-    assert not case.aggregate.is_capped
-    case = WeightedRound(SMOOTHED, updates, replace(CAPPED, min_honest=2), 5, [*staleness[:4], 100, 100], late=1)
+    assert case.aggregate.is_capped == (num_stale == 3)
+
+
+def test_repeating_the_first_stage_gives_no_second_sum_of_the_same_uploads():
+    """Two sums with different caps would differ by a multiple of the one protected update."""
+    updates, limits = draw_updates(6, 200), [CAPPED] + [NO_LIMITS] * 5
+    updates[0] = updates[1:5].mean(axis=0)
+    case = WeightedRound(MEDIAN, updates, limits, quorum=5)
     case.compute()
-    assert case.reports[0].unranged == (5,)
     assert case.aggregate.is_capped
+
+    first = replace(case.descriptor, stage=Stage.RANGES, exponents=None)
+    headers = [case.local.upload(first, site, updates[site], limits=limits[site]) for site in (0, 2, 3, 4, 5)]
+    job = replace(case.local.create_job(first, headers), range_attempt=1)
+    run = case.local.run(job)
+    assert combine_ranges(job, run.reports, run.open_output).exponents == case.descriptor.exponents
+    run = case.local.run(replace(case.local.create_job(case.descriptor, case.headers), range_attempt=1))
+    assert not any(run.outputs.values())
+    assert all("no part in the ranges" in report.reason for report in run.reports.values())
+
+
+def test_sites_without_a_cap_accept_an_update_that_had_no_part_in_the_ranges():
+    updates = draw_updates(6, 200)[::-1]
+    result = WeightedRound(SMOOTHED, updates, quorum=5, late=1).compute()
+    assert relative_error(result, smoothed_median(updates.astype(np.float64), 1)) < 0.003
 
 
 def test_caps_of_different_ranks_all_hold():

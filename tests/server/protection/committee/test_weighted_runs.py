@@ -1,11 +1,18 @@
 """Runs of the geometric median, mixing and clipping with real sites, and the consent that strict sites give to them."""
 
+from dataclasses import replace
+from types import SimpleNamespace
+
 import committee_task as reference
 import numpy as np
 import pytest
 from committee_federation import make_plan
 from committee_task import assert_close, follow
+from foedus.plan import AggregatorPlan
 from foedus.planning.check.verdict import check_plan
+from foedus.privacy.committee.protocol.local import LocalCommittee, create_layout
+from foedus.privacy.committee.upload_limits import STRICT_UPLOAD_LIMITS, UploadLimits
+from foedus.server.protection.committee.stages import find_unmet_limits
 from weighted_rules import clip, mix_neighbours, smoothed_median
 
 pytestmark = pytest.mark.slow
@@ -73,6 +80,18 @@ async def test_strict_sites_name_the_key_and_take_part_once_it_is_set(world):
     run = await world.submit(make_median_plan())
     assert_close((await world.finished(run)).trainable_D, follow(smoothed_median, 1, range(5), (1,), scales=SCALES))
     assert list_warnings(world, run) == []
+
+
+@pytest.mark.parametrize(
+    ("num_sites", "num_strict", "left_out"), [(6, 0, []), (6, 1, ["s5"]), (6, 6, ["s5"]), (5, 1, ["s0"])]
+)
+def test_a_late_site_is_left_out_if_the_strict_sites_can_then_stay(num_sites, num_strict, left_out):
+    local, capped = LocalCommittee(num_sites), replace(STRICT_UPLOAD_LIMITS, allows_weights=True)
+    descriptor = local.describe(AggregatorPlan(name="geometric-median", f=1), create_layout([8]))
+    stage = SimpleNamespace(descriptor=replace(descriptor, min_updates=num_sites - 1), roster_version=1)
+    fed = SimpleNamespace(rosters=SimpleNamespace(roster=lambda _: local.roster))
+    uploads = {f"s{i}": SimpleNamespace(limits=capped if i < num_strict else UploadLimits()) for i in range(num_sites)}
+    assert list(find_unmet_limits(fed, stage, uploads, list(uploads)[:-1])) == left_out
 
 
 async def test_the_run_warns_when_the_cap_leaves_nothing(world):
