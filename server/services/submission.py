@@ -80,7 +80,7 @@ async def receive_submission(
             stored = lineage.to_json() if lineage.runs else ""
             base = await split.add(pins)
             run = fed.runs.create(
-                plan, split.model.sha256, claim_id(fed, signed), base, lineage=stored, submitter=submitter
+                plan, split.model.sha256, id=claim_id(fed, signed), base_blobs=base, lineage=stored, submitter=submitter
             )
             fed.studies.save_tabular(run.id, header.tabular_json)
             record_signature(fed, run, signed)

@@ -32,8 +32,12 @@ class SignatureRecords:
 
     def is_taken(self, study: str) -> bool:
         """Return whether a run, a query or a statement has this id."""
-        columns = (("runs", "id"), ("queries", "id"), ("signatures", "study"))
-        return any(self.store.query(f"SELECT 1 FROM {table} WHERE {key} = ?", study) for table, key in columns)  # noqa: S608
+        lookups = (
+            "SELECT 1 FROM runs WHERE id = ?",
+            "SELECT 1 FROM queries WHERE id = ?",
+            "SELECT 1 FROM signatures WHERE study = ?",
+        )
+        return any(self.store.query(lookup, study) for lookup in lookups)
 
     def _select(self, study: str) -> list[bytes]:
         rows = self.store.query("SELECT signed FROM signatures WHERE study = ? ORDER BY number", study)
