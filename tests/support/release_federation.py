@@ -129,7 +129,9 @@ class Federation(LocalFederation):
             "--home",
             home.resolve(),
         )
-        if version is CURRENT:
+        if version is CURRENT and self.operator_version is CURRENT:
+            self.json(*add)  # describe_json.py records this output
+        elif version is CURRENT:
             invoke(*add)
         else:
             version.python("-m", "foedus", *add, cwd=home)
