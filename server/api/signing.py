@@ -9,6 +9,7 @@ from collections.abc import Collection
 
 from ...core.configuration import validate_json
 from ...errors import ConfigError
+from ...models.layout import Layout
 from ...plan import Plan
 from ...privacy.analytics.query import Query
 from ...privacy.pki.certificates import read_identity
@@ -33,7 +34,7 @@ class Signer:
     def __init__(self, home: OperatorHome, stub: OperationsStub) -> None:
         self._home, self._stub = home, stub
 
-    async def sign_run(self, plan_json: str, stated: Collection[str], tabular_json: str = "") -> bytes:
+    async def sign_run(self, plan_json: str, stated: Collection[str], layout: Layout, tabular_json: str = "") -> bytes:
         """Sign a plan in the form that the server will store.
 
         The plan is fitted here, because signing the server's result would let the server choose the settings.
@@ -45,7 +46,7 @@ class Signer:
         try:
             plan = validate_json(Plan, plan_json, "the plan")
             num_sites = sum(map(plan.cohort.admits, names))
-            spec = await asyncio.to_thread(resolve, plan, num_sites, stated=stated, calibrate=False)
+            spec = await asyncio.to_thread(resolve, plan, num_sites, layout, stated=stated, calibrate=False)
         except ConfigError:  # the server explains the error, or has a plugin that this machine lacks
             return self._sign(RunRequest(plan_json=plan_json), tabular_json=tabular_json)
         return self._sign(RunRequest(plan_json=spec.plan.model_dump_json()), tabular_json=tabular_json)

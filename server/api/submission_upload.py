@@ -47,12 +47,12 @@ async def upload_submission(
     stub: operations_pb2_grpc.OperationsStub, plan: Plan, model: Path, *, tabular_json: str = ""
 ) -> operations_pb2.Run:
     """Submit a plan with the model file ``model``, and return the new run."""
-    size = await asyncio.to_thread(lambda: ModelFile.open(model).path.stat().st_size)
+    layout, size = await asyncio.to_thread(lambda: (ModelFile.open(model).layout, model.stat().st_size))
     sha256 = await asyncio.to_thread(sha256_file, model)
     stated = sorted(list_stated_keys(plan))
     plan = plan.model_copy(update={"secure": plan.resolve_secure_defaults()})  # a copied plan was not validated
     plan_json, signer = plan.model_dump_json(exclude={"model"}), find_signer(stub)
-    signature = await signer.sign_run(plan_json, stated, tabular_json) if signer else b""
+    signature = await signer.sign_run(plan_json, stated, layout, tabular_json) if signer else b""
     header = operations_pb2.SubmitMessage(
         header=operations_pb2.SubmitHeader(
             plan_json=plan_json,

@@ -62,7 +62,7 @@ async def receive_submission(
     require_named_sites(fed, submitted.cohort)
     num_sites = sum(map(submitted.cohort.admits, fed.registry.active_sites() - fed.registry.hosts()))
     stated = frozenset(header.stated_keys)
-    # A plan is refused before its model is uploaded. Only the notices need the model's layout.
+    # A plan is refused before its model is uploaded. Only the notices and tuned steps need the layout.
     plan = (await asyncio.to_thread(resolve_or_suggest, submitted, num_sites, stated=stated)).plan
     if not plan.mode.hides_updates and plan.evaluation.is_pooled and fed.rosters.latest() is None:
         # Masked training waits for a roster. This run would not, and would spend privacy on metrics that nobody sees.
@@ -73,6 +73,8 @@ async def receive_submission(
         await asyncio.to_thread(validate_initial_model, plan, scratch)
         layout = (await asyncio.to_thread(ModelFile.open, scratch)).layout
         spec = await asyncio.to_thread(resolve, submitted, num_sites, layout, stated=stated, calibrate=False)
+        if plan.is_tuned:  # it has no central DP, so it needs no calibration
+            plan = spec.plan
         split = await asyncio.to_thread(split_model, WrittenFile(scratch, sha256))
         require_no_model_as_tensor(fed.runs.store, split)
         lineage = trace_lineage(fed, split.model.sha256)

@@ -102,6 +102,17 @@ async def test_plans_that_the_server_fits_are_verified(tmp_path):
             assert not made.fed.runs.has_notice(run, "signature_mismatch")
 
 
+async def test_a_tuned_run_stores_and_signs_the_steps_that_its_model_needs(tmp_path):
+    tuned = {"privacy": {"unit": "example", "target_epsilon": 3.0, "tune": "auto"}, "rounds": 4, "training": {}}
+    shapes = {"body.weight": (8, 4), "body.bias": (8,), "head.weight": (2, 8), "head.bias": (2,)}
+    arrays = {name: np.ones(shape, np.float32) for name, shape in shapes.items()}
+    async with federation(tmp_path) as made:
+        write_model(made.model, Model.of(infer_layout(arrays), arrays))
+        run = await made.submit(cohort={}, **tuned)
+        assert made.fed.runs.find(run).plan.training.steps == 25  # hidden layers from scratch get 100 in all
+        assert made.identify(run).verified
+
+
 @pytest.mark.adversarial
 async def test_the_server_cannot_move_or_alter_a_signature(tmp_path):
     async with federation(tmp_path) as made:
