@@ -109,7 +109,7 @@ async def test_a_tuned_run_stores_and_signs_the_steps_that_its_model_needs(tmp_p
     async with federation(tmp_path) as made:
         write_model(made.model, Model.of(infer_layout(arrays), arrays))
         run = await made.submit(cohort={}, **tuned)
-        assert made.fed.runs.find(run).plan.training.steps == 25  # hidden layers from scratch get 100 in all
+        assert made.fed.runs.find(run).plan.training.steps == 34  # 100 in all, over the rounds after the first
         assert made.identify(run).verified
 
 
