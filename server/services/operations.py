@@ -34,6 +34,7 @@ from .amendment import amend_run
 from .authority import Authority
 from .extension import Extension, extend_run
 from .history import HistoryMethods
+from .permissions import PAUSED_BY_ADMINISTRATOR, require_resumable
 from .resumption import require_noise_seeds
 from .schemas import collect_schemas
 from .signatures import read_signature
@@ -143,9 +144,11 @@ class OperationsService(HistoryMethods):
 
     async def ChangeRun(self, request: operations_pb2.ChangeRunRequest, context: Context) -> operations_pb2.Run:
         """Pause, resume or stop a run."""
-        run = self._fed.runs.find_listed(request.run)
+        run, name = self._fed.runs.find_listed(request.run), caller.get().name
         changed: Run
         match request.action:
+            case "pause" if run.submitter not in ("", name):
+                changed = await self._runs.pause(run.id, PAUSED_BY_ADMINISTRATOR)
             case "pause":
                 changed = await self._runs.pause(run.id)
             case "resume":
@@ -155,6 +158,7 @@ class OperationsService(HistoryMethods):
                     run = self._fed.runs.find_listed(run.id)
                 if self.draining:
                     raise Draining("the server is draining (shutting down) and cannot resume runs")
+                require_resumable(run, self._fed.registry.member("operator", name).operator_role)
                 require_noise_seeds(self._fed, run)
                 if run.state is RunState.FAILED:
                     require_watermarks(self._fed, run)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from ...errors import AccessDenied
 from ..storage.members import OperatorRole
-from ..storage.records import Run
+from ..storage.records import Run, RunState
 
 SUBMITTER = "submitter"  # the researcher who submitted the run that the request's ``run`` field names
+PAUSED_BY_ADMINISTRATOR = "paused by an administrator"  # the stored reason of a pause that its submitter cannot end
 
 ADMINISTRATOR = frozenset[str]({OperatorRole.ADMINISTRATOR})
 OWNER = ADMINISTRATOR | {SUBMITTER}
@@ -94,4 +95,13 @@ def require_submitter(method: str, run: Run, name: str) -> None:
             f"run {run.id} {origin}, and {method.rsplit('/', 1)[-1]} needs the role administrator for a run that is "
             "not your own",
             hint=f"ask {f'{run.submitter} or ' if run.submitter else ''}an administrator",
+        )
+
+
+def require_resumable(run: Run, role: str) -> None:
+    """Raise AccessDenied if an administrator has paused a run and the caller has another role."""
+    if (run.state, run.reason) == (RunState.PAUSED, PAUSED_BY_ADMINISTRATOR) and role not in ADMINISTRATOR:
+        raise AccessDenied(
+            f"run {run.id} was {PAUSED_BY_ADMINISTRATOR}, and resuming it needs the role administrator",
+            hint="ask the administrator whom 'foedus server audit-log' names",
         )

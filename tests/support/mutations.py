@@ -331,6 +331,7 @@ MUTATIONS = {
     ),
     "no-role-check": Mutation("permissions.require_role", "test_each_role_may_do_what_the_table_says"),
     "no-ownership-check": Mutation("permissions.require_submitter", "test_each_role_may_do_what_the_table_says"),
+    "no-administrators-pause": Mutation("require_resumable", "test_only_an_administrator_ends_an_administrators_pause"),
     "no-last-administrator": Mutation(
         "_retire_administrator", "test_a_removed_administrator_cannot_return_by_invitation"
     ),

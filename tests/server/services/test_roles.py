@@ -52,7 +52,7 @@ async def test_a_researcher_controls_only_own_runs_and_every_entry_names_its_act
     async with loopback(tmp_path) as local:
         stub, site = local.enrol("ada", "researcher"), local.site("north")
         local.enrol("bob", "researcher"), local.enrol("vera", "viewer")
-        ada, bob, vera, first = tmp_path / "ada", tmp_path / "bob", tmp_path / "vera", local.home.operator
+        ada, bob, vera = tmp_path / "ada", tmp_path / "bob", tmp_path / "vera"
         await site.connect()
         run = await local.submit(plan(cohort={"count": 1}), stub=stub)
         assignment = await site.hear("assignment")
@@ -63,7 +63,7 @@ async def test_a_researcher_controls_only_own_runs_and_every_entry_names_its_act
                 refused = await invoke(home, "run", *words)
                 assert f"needs the role {needed}" in f"{refused.output}{refused.exception}"
         assert not (tmp_path / "model").exists()
-        await read_json(first, "run", "pause", run)
+        await read_json(ada, "run", "pause", run)
         await read_json(ada, "run", "resume", run[:6])
         await site.upload(assignment, update_bytes(1))
         assert (await local.ended(run)).state == "finished"
@@ -85,7 +85,7 @@ async def test_a_researcher_controls_only_own_runs_and_every_entry_names_its_act
         caused = [(one["name"], one["actor"]) for one in entries[1:] if one["actor"] != "server"]
         assert caused == [
             ("run_created", "operator:ada"),
-            ("run_paused", "operator:operator"),
+            ("run_paused", "operator:ada"),
             ("run_running", "operator:ada"),
             ("work_accepted", "site:north"),
             *((f"run_{name}", "operator:ada") for name in ("extended", "amended", "stopped", "deleted")),
@@ -93,6 +93,21 @@ async def test_a_researcher_controls_only_own_runs_and_every_entry_names_its_act
         ]
         assert {"round_opened", "round_committed", "run_finished"} <= {one["name"] for one in entries}
         assert verify_audit_log(local.fed.runs.store)[0] >= len(entries)
+
+
+async def test_only_an_administrator_ends_an_administrators_pause(tmp_path):
+    async with loopback(tmp_path) as local:
+        stub, ada = local.enrol("ada", "researcher"), tmp_path / "ada"
+        await (site := local.site("north")).connect()
+        run = await local.submit(plan(cohort={"count": 1}), stub=stub)
+        await site.hear("assignment")
+        await read_json(local.home.operator, "run", "pause", run)
+        await read_json(ada, "run", "amend", run, "--deadline-seconds", 99)
+        with pytest.raises(RunStateError, match="already paused"):
+            await typed(stub.ChangeRun(pb.ChangeRunRequest(run=run, action="pause")))
+        refused = await invoke(ada, "run", "resume", run)
+        assert "needs the role administrator" in f"{refused.output}{refused.exception}"
+        assert (await read_json(local.home.operator, "run", "resume", run))["state"] == "running"
 
 
 async def test_the_role_comes_from_the_invitation_and_survives_renewal(tmp_path):
