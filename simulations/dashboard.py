@@ -13,6 +13,7 @@ from ..core.extras import explain_imports
 from ..core.output import echo, rank_metrics
 from ..errors import ConfigError
 from ..protos.v1 import operations_pb2 as pb
+from ..server.api.privacy import PrivacyLoss
 from .history import History
 
 with explain_imports():
@@ -90,7 +91,9 @@ def _make_row(number: int, name: object, history: History) -> Row:
         name=str(name) or plan["name"],
         round=len(history.rounds),
     )
-    return Row(run, plan, (min if is_minimised(plan) else max)(values, default=None))
+    return Row(
+        run, plan, (min if is_minimised(plan) else max)(values, default=None), history.privacy_loss or PrivacyLoss()
+    )
 
 
 def _make_app(simulations: Mapping[str, tuple[Row, History]], token: str) -> ASGIApp:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from ..core.notice import Notice
     from ..planning.resolver import RunSpec
+    from ..server.api.privacy import PrivacyLoss
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +71,7 @@ class History:
         privacy: The privacy statement with the ε that was spent, as in ``Run.privacy``, or "" without differential
             privacy.
         spec: What the resolver made of the plan. ``spec.plan`` is the plan that a server would run.
+        privacy_loss: The training ε that the dashboard shows, as ``epsilon``, with a ``note`` on its unit and limits.
     """
 
     rounds: tuple[Round, ...]
@@ -78,6 +80,7 @@ class History:
     personal_models: Mapping[str, Model] = field(default_factory=dict, repr=False)
     privacy: str = ""
     spec: RunSpec | None = field(default=None, repr=False)
+    privacy_loss: PrivacyLoss | None = field(default=None, repr=False)
 
     def curve(self, metric: str, over: Literal["round", "seconds"] = "round") -> list[tuple[float, float]]:
         """Return a (round or seconds, value) pair for each round that reports the metric."""

@@ -20,7 +20,7 @@ from ..plan import Evaluation, Plan
 from ..privacy.evaluation import calibrate
 from ..privacy.events import Event, NoiselessRelease
 from ..privacy.guarantee import Coverage
-from ..server.api.privacy import describe_privacy
+from ..server.api.privacy import PrivacyLoss, describe_privacy, find_privacy_loss, read_site_level
 
 log = logging.getLogger(__name__)
 
@@ -77,8 +77,10 @@ class SimulatedLedger:
             return False
 
 
-def describe_spent_privacy(plan: Plan, ledgers: Mapping[str, SimulatedLedger], accounts: Iterable[str] = ()) -> str:
-    """Return the privacy statement of a finished run, as ``Run.privacy`` has it for sites with default policies.
+def describe_spent_privacy(
+    plan: Plan, ledgers: Mapping[str, SimulatedLedger], accounts: Iterable[str] = ()
+) -> tuple[str, PrivacyLoss]:
+    """Return the privacy statement and the ε of a finished run, as a server reports them for default policies.
 
     Args:
         plan: The resolved plan.
@@ -89,4 +91,7 @@ def describe_spent_privacy(plan: Plan, ledgers: Mapping[str, SimulatedLedger], a
     # The accountant is slow, and many sites have the same releases. A site without noise reports nothing.
     composed = {one: compute_guarantee(one, DatasetSettings()) for one in set(uses.values()) if one}
     guarantees = {site: composed.get(one) for site, one in uses.items()}
-    return describe_privacy(plan.model_dump(mode="json"), list(accounts), guarantees)
+    values, accounts = plan.model_dump(mode="json"), list(accounts)
+    site_level = read_site_level(accounts)
+    loss = find_privacy_loss(values, site_level and site_level[0], guarantees)
+    return describe_privacy(values, accounts, guarantees), loss

@@ -19,6 +19,7 @@ from ..models.modelfile import Model, ModelFile
 from ..models.site_state import SiteState
 from ..plan import Plan
 from ..protos.v1 import operations_pb2
+from ..server.api.privacy import find_privacy_loss
 from ..server.api.results import Run
 from .history import History, Round
 from .launch import RunningFederation, local_federation
@@ -54,12 +55,14 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
         model = replace(ModelFile.open(path).read(), frozen=initial.frozen)  # the files do not outlive the federation
         personal = sites if find_personal(plan.algorithm) else {}
         states = {site: _open_state(federation, member, run.id) for member, site in personal.items()}
+        site_epsilon = next((one.epsilon for one in reversed(run.rounds) if one.account), None)
         return History(
             rounds=_read_rounds(federation, run, sites),
             model=model,
             notices=(*(Notice(**vars(one)) for one in run.notices), *describe_early_end(run.reason, run.round, plan)),
             personal_models=personalise_all(plan, model, states),
             privacy=run.privacy,
+            privacy_loss=find_privacy_loss(run.plan, site_epsilon, run.privacy_by_site),
         )
 
 

@@ -238,12 +238,14 @@ def run_untimed(
         round = replace(round, pooled=executor.pooled.get(round.number))
         return replace(round, num_bytes=up + down, upload_bytes=up, site_metrics=site_metrics.get(round.number, {}))
 
+    privacy, loss = describe_spent_privacy(plan, executor.ledgers)
     return History(
         rounds=tuple(map(complete, rounds)),
         model=executor.model,
         notices=tuple(executor.list_notices()),
         personal_models=personalise_all(plan, executor.model, executor.states),
-        privacy=describe_spent_privacy(plan, executor.ledgers),
+        privacy=privacy,
+        privacy_loss=loss,
     )
 
 
@@ -276,6 +278,7 @@ def _run_in_virtual_time(plan: Plan, tasks: Mapping[str, Task], initial: Model, 
         notices=(*recorded, *describe_early_end(result.run.reason, len(result.rounds), plan)),
         personal_models=result.personal_models,
         privacy=result.privacy,
+        privacy_loss=result.privacy_loss,
     )
 
 

@@ -18,12 +18,13 @@ from ..core.configuration import validate
 from ..errors import ConfigError
 from ..plan import Plan
 from ..planning.tabular.plan import TabularPlan
-from ..planning.tabular.recipe import build_run, describe_privacy, draft_plan
+from ..planning.tabular.recipe import build_run, compute_total_epsilon, describe_privacy, draft_plan
 from ..planning.tabular.statistics import build_event, gather_statistics
 from ..privacy.analytics.answer import Answers
 from ..privacy.analytics.counters import decode, encode
 from ..privacy.analytics.query import Query
 from ..server.api.inputs import PlanSource, load_tabular_plan
+from ..server.api.privacy import PrivacyLoss
 from ..server.api.tabular import check_tabular_plan
 from ..server.storage.records import Notice
 from .history import History
@@ -87,6 +88,8 @@ def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
         notices.append(Notice("tabular_privacy", total, "info"))
         has_site_level = training.secure.noise != "none"
         history = replace(history, privacy=f"{total}. Without them: {history.privacy}" if has_site_level else total)
+        loss = PrivacyLoss(compute_total_epsilon(training, statistics), "per record, with statistics and evaluation")
+        history = replace(history, privacy_loss=loss)
     return replace(history, notices=(*notices, *history.notices))
 
 

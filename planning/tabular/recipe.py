@@ -152,8 +152,8 @@ def _plan_evaluation(plan: TabularPlan, statistics: Statistics) -> dict[str, Any
     return evaluation | {"every": plan.rounds, "privacy": privacy}
 
 
-def describe_privacy(plan: Plan, statistics: Statistics) -> str:
-    """State the ε of a private run once it has finished, as the sites' ledgers compute it."""
+def compute_total_epsilon(plan: Plan, statistics: Statistics) -> float:
+    """Return the ε of a finished private run with its statistics, as the sites' ledgers compute it."""
     privacy, training = plan.example_privacy, plan.training
     assert privacy is not None  # noqa: S101  (callers ask for private plans only)
     rate = min(1.0, training.batch_size / training.parameters["rows_per_site"])
@@ -162,10 +162,16 @@ def describe_privacy(plan: Plan, statistics: Statistics) -> str:
         sampling_probability=rate,
         steps=(training.steps or 0) * plan.rounds * count_trainings(plan.algorithm),
     )
-    alone = epsilon(statistics.events, privacy.delta)
-    total = max(
+    return max(
         epsilon((*statistics.events, last), privacy.delta) for last in (steps, calibrate(plan.evaluation, plan.rounds))
     )
+
+
+def describe_privacy(plan: Plan, statistics: Statistics) -> str:
+    """State the ε of a private run once it has finished."""
+    privacy = plan.example_privacy
+    assert privacy is not None  # noqa: S101  (callers ask for private plans only)
+    alone, total = epsilon(statistics.events, privacy.delta), compute_total_epsilon(plan, statistics)
     return (
         f"statistics, training and evaluation together cost each record ε = {total:.4g} at δ = {privacy.delta:g} "
         f"(the statistics alone: ε = {alone:.3g}); a record is a person if the site's table names one, otherwise a row"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, get_args
 
 from ...planning.privacy_statement import describe_planned_site_level, describe_targets
@@ -12,6 +13,19 @@ from ...privacy.guarantee import Guarantee, Unit, find_weakest
 from ...privacy.lineage import read_lineage
 
 MAX_NAMED = 10  # site names listed in a privacy statement
+
+
+@dataclass(frozen=True, slots=True)
+class PrivacyLoss:
+    """The ε of a run's training, as far as it is known.
+
+    Attributes:
+        epsilon: None if a report is missing, and infinite without a guarantee.
+        note: The privacy unit, and the limits of the guarantee.
+    """
+
+    epsilon: float | None = None
+    note: str = ""
 
 
 def read_guarantees(run: Any) -> dict[str, Guarantee | None]:
@@ -75,6 +89,24 @@ def read_site_level(accounts: Sequence[str]) -> tuple[float, float] | None:
     """Return the site-level ε and δ of the last round that has a privacy account, if any."""
     account = next((read_account(text) for text in reversed(accounts) if text), None)
     return None if account is None else (account.epsilon, account.delta)
+
+
+def find_privacy_loss(
+    plan: Mapping[str, Any], site_epsilon: float | None, guarantees: Mapping[str, Guarantee | None]
+) -> PrivacyLoss:
+    """Return the site-level ε if a run has one, and otherwise the largest training ε of its sites."""
+    if site_epsilon is not None:
+        return PrivacyLoss(site_epsilon, "per site")
+    known = [one for one in guarantees.values() if one is not None]
+    if not known or len(known) < len(guarantees):
+        is_planned = plan["privacy"] or plan["secure"].get("noise", "none") != "none"
+        return PrivacyLoss(None if is_planned else math.inf)
+    notes = [f"per {' or '.join(sorted({one.unit for one in known}))}"]
+    if any(one.colluders is not None for one in known):
+        notes.append("with shared noise")
+    if any(one.held_out_epsilon == math.inf for one in known):
+        notes.append("exact evaluation")
+    return PrivacyLoss(max(one.training_epsilon for one in known), ", ".join(notes))
 
 
 def combine_guarantees(lineage_json: str, guarantees: Mapping[str, Guarantee | None]) -> dict[str, Guarantee | None]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -11,7 +10,7 @@ from typing import Any
 
 from ...core.metric_direction import infer_goal
 from ...protos.v1 import operations_pb2 as pb
-from ..api.privacy import read_guarantees, read_site_level
+from ..api.privacy import PrivacyLoss, find_privacy_loss, read_guarantees, read_site_level
 from .parameters import Parameters
 
 RUNS_PER_PAGE = 15
@@ -21,26 +20,13 @@ Key = tuple[str, ...]  # the path to a setting
 
 
 @dataclass(frozen=True, slots=True)
-class PrivacyLoss:
-    """The ε of a run's training, as far as it is known.
-
-    Attributes:
-        epsilon: None if a report is missing, and infinite without a guarantee.
-        note: The privacy unit, and the limits of the guarantee.
-    """
-
-    epsilon: float | None = None
-    note: str = ""
-
-
-@dataclass(frozen=True, slots=True)
 class Row:
     """A run in the table. ``plan`` is empty if it was not read, and ``differences`` is set by ``arrange``."""
 
     run: pb.Run
     plan: Mapping[str, Any] = field(default_factory=dict)
     best: float | None = None
-    loss: PrivacyLoss = PrivacyLoss()
+    loss: PrivacyLoss = field(default_factory=PrivacyLoss)
     differences: Sequence[tuple[str, str]] = ()
 
     @property
@@ -74,7 +60,9 @@ def make_row(run: pb.Run, summary: pb.Run | None) -> Row:
     metric = plan["evaluation"]["metric"]
     values = [one.evaluation_metrics[metric] for one in summary.rounds if metric in one.evaluation_metrics]
     best = (min if is_minimised(plan) else max)(values, default=None)
-    return Row(run, plan, summary.best_value if summary.HasField("best_value") else best, _read_loss(plan, summary))
+    site_level = read_site_level([round.account_json for round in summary.rounds])
+    loss = find_privacy_loss(plan, site_level and site_level[0], read_guarantees(summary))
+    return Row(run, plan, summary.best_value if summary.HasField("best_value") else best, loss)
 
 
 def arrange(rows: Sequence[Row], parameters: Parameters) -> Table:
@@ -158,22 +146,6 @@ def _matches(row: Row, words: Sequence[str]) -> bool:
         word in text.casefold() or ("=" in word and any(f".{one}".endswith(f".{word}") for one in settings))
         for word in words
     )
-
-
-def _read_loss(plan: Mapping[str, Any], summary: pb.Run) -> PrivacyLoss:
-    if site_level := read_site_level([round.account_json for round in summary.rounds]):
-        return PrivacyLoss(site_level[0], "per site")
-    guarantees = read_guarantees(summary).values()
-    known = [one for one in guarantees if one is not None]
-    if not known or len(known) < len(guarantees):
-        is_planned = plan["privacy"] or plan["secure"].get("noise", "none") != "none"
-        return PrivacyLoss(None if is_planned else math.inf)
-    notes = [f"per {' or '.join(sorted({one.unit for one in known}))}"]
-    if any(one.colluders is not None for one in known):
-        notes.append("with shared noise")
-    if any(one.held_out_epsilon == math.inf for one in known):
-        notes.append("exact evaluation")
-    return PrivacyLoss(max(one.training_epsilon for one in known), ", ".join(notes))
 
 
 def _rank_best(row: Row) -> tuple[str, float] | None:

@@ -137,11 +137,14 @@ def _make_client_app(plan: Plan, case_json: str) -> ClientApp:
 def _run_on_grid(spec: RunSpec, tasks: Mapping[str, Task], model: Model, grid: Grid) -> History:
     plan = spec.plan
     executor = _FlowerExecutor(plan, tasks, model, grid)
+    rounds = run_rounds(executor, plan.rounds, plan.evaluation)
+    privacy, loss = describe_spent_privacy(plan, executor.ledgers)
     history = History(
-        rounds=run_rounds(executor, plan.rounds, plan.evaluation),
+        rounds=rounds,
         model=model_of(executor.arrays, model.layout),
         notices=(*describe_emulation(plan), *describe_idle_keys(plan, Runtime.IN_PROCESS)),
-        privacy=describe_spent_privacy(plan, executor.ledgers),
+        privacy=privacy,
+        privacy_loss=loss,
     )
     return attach_notices(spec, history)
 

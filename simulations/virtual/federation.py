@@ -278,6 +278,7 @@ class VirtualFederation:
         rounds = tuple(server.fed.rounds.all(run.id))
         states = {name: self._open_state(server, run, name) for name in self._sites} if run.plan.algorithm else {}
         ledgers = {name: site.get_ledger(run.id) for name, site in self._sites.items()}
+        privacy, loss = describe_spent_privacy(run.plan, ledgers, (round.account for round in rounds))
         return TimedRun(
             run=run,
             rounds=rounds,
@@ -288,7 +289,8 @@ class VirtualFederation:
             seconds=self._loop.time() - run.created,
             stints=tuple(activity for activity in self.stints if activity.ended >= run.created),
             notices=tuple(server.fed.runs.list_notices(run.id)),
-            privacy=describe_spent_privacy(run.plan, ledgers, (round.account for round in rounds)),
+            privacy=privacy,
+            privacy_loss=loss,
             spec=self._specs.get(run.id),
         )
 

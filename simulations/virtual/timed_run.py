@@ -8,6 +8,7 @@ from typing import Literal
 
 from ...models.modelfile import Model
 from ...planning.resolver import RunSpec
+from ...server.api.privacy import PrivacyLoss
 from ...server.storage.records import Notice, Round, Run
 
 ActivityKind = Literal["download", "train", "upload", "evaluate"]
@@ -48,6 +49,7 @@ class TimedRun:
         site_metrics: each site's evaluation metrics, by round.
         personal_models: in a personalised run, each site's final model.
         privacy: the privacy statement with the ε that was spent, or "" without differential privacy.
+        privacy_loss: that ε as a number.
         spec: the resolver's result at submission, with all notices about the plan.
     """
 
@@ -61,6 +63,7 @@ class TimedRun:
     site_metrics: Mapping[int, Mapping[str, Mapping[str, float]]] = field(default_factory=dict, repr=False)
     personal_models: Mapping[str, Model] = field(default_factory=dict, repr=False)
     privacy: str = ""
+    privacy_loss: PrivacyLoss | None = None
     spec: RunSpec | None = field(default=None, repr=False)
 
     def reached(self, value: float) -> TimeToTarget | None:

@@ -37,7 +37,7 @@ def store_sweep(local):
                 db.execute(f"{sql} VALUES (?, ?, ?, ?, ?, 1e-5, 1)", (run, site, rounds, epsilon, float("inf")))
 
 
-def simulate(rate, site="north"):
+def simulate(rate, site="north", **settings):
     def train(arrays, job):
         return {"w": arrays["w"] + np.float32(rate) * (1 - arrays["w"])}, 1
 
@@ -47,7 +47,8 @@ def simulate(rate, site="north"):
         train=train,
         evaluate=lambda arrays: (1, {"loss": float(1 - arrays["w"][0])}),
     )
-    return foedus.simulate({site: task, "south": task}, rounds=3, training={"steps": 1, "learning_rate": rate})
+    training = {"steps": 1, "learning_rate": rate}
+    return foedus.simulate({site: task, "south": task}, rounds=3, training=training, **settings)
 
 
 async def list_names(dashboard, query):
@@ -104,13 +105,34 @@ async def test_simulations_are_shown_without_a_server():
         dashboard = Dashboard(link)
         assert await list_names(dashboard, "") == ["slow", "fast"]
         assert await list_names(dashboard, "sort=best") == ["fast", "slow"]
-        assert "3 of 3 0.125 loss training.learning_rate 0.5" in await dashboard.read("runs")
+        assert "3 of 3 0.125 loss No DP training.learning_rate 0.5" in await dashboard.read("runs")
         assert "north 0.4219 south 0.4219" in await dashboard.read("runs/1/overview")
         assert (await dashboard.request("/views/runs/3/overview"))[0] == 404
         assert (await dashboard.request("/views/runs", Authorization=""))[0] == 401
     for wrong in ({}, "history", [None]):
         with pytest.raises(ConfigError):
             foedus.show_dashboard(wrong)
+
+
+async def test_the_table_of_simulations_has_the_epsilon_of_their_statements(tmp_path):
+    rows = np.random.default_rng(0).integers(0, 2, (4, 500, 2))
+    files = [tmp_path / f"{number}.csv" for number in range(4)]
+    for file, values in zip(files, rows, strict=True):
+        np.savetxt(file, values, "%d", ",", header="x,y", comments="")
+    tabular = {"name": "t", "rounds": 2, "tabular": {"target": "y", "features": ["x"], "model": "linear"}}
+    histories = {
+        "plain": simulate(0.5),
+        "central": simulate(0.5, privacy={"unit": "site", "target_epsilon": 5.0, "clip_norm": 1.0}),
+        "tabular": foedus.simulate_tabular(tabular | {"privacy": {"target_epsilon": 3}}, files),
+    }
+    for name, target in (("central", 5), ("tabular", 3)):
+        stated = float(re.search(r"ε = ([\d.]+)", histories[name].privacy)[1])
+        assert (
+            histories[name].privacy_loss.epsilon == pytest.approx(stated, rel=1e-2) == pytest.approx(target, rel=0.05)
+        )
+    async with serve_simulations(histories) as link:
+        assert await list_names(Dashboard(link), "sort=epsilon") == ["tabular", "central", "plain"]
+        assert "per site" in await Dashboard(link).read("runs")
 
 
 @pytest.mark.slow
