@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from ...core.logs import log_event
 from ...errors import FoedusError
-from ...privacy.secagg.crypto.signing import Kind, SignedMessage
+from ...privacy.secagg.crypto.signing import Kind
 from ...protos.messages import (
     Evaluation,
     Phase,
@@ -30,7 +30,7 @@ from .intake import FindCode
 log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5  # another process records the decisions
-_DATA_KINDS: dict[Kind, DisclosureKind] = {  # the other messages of secure aggregation carry keys and signatures
+_DATA_KINDS: dict[int, DisclosureKind] = {  # the other messages of secure aggregation carry keys and signatures
     Kind.VOTE: "masked ranges",
     Kind.DEAL: "share message",
     Kind.PRODUCTS: "share message",
@@ -112,8 +112,8 @@ def disclose_message(gate: StudyGate, message: Evaluation | SecureMessage) -> No
         content = site_message_to_pb(message).SerializeToString(deterministic=True)
     elif message.words:
         kind, content = "masked answer" if work is message.work else "masked metrics", message.words
-    elif (step := SignedMessage.from_bytes(message.body).kind) in _DATA_KINDS:
-        kind, content = _DATA_KINDS[step], message.body
+    elif message.body[0] in _DATA_KINDS:  # a message starts with its kind, and shares may follow its signature
+        kind, content = _DATA_KINDS[message.body[0]], message.body
     else:
         return
     sha256 = hashlib.sha256(content).hexdigest()

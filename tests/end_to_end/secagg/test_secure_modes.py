@@ -7,6 +7,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.algorithms import registry
 from foedus.algorithms.interface import Algorithm
+from foedus.client_sdk.studies.overview import list_studies
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.plan import AlgorithmPlan
@@ -48,6 +49,8 @@ async def test_multi_krum_over_sketches_leaves_the_liar_out(tmp_path, operator):
             )
             shown = await local.ended(run)
         assert (shown.state, shown.reason, shown.round) == ("finished", "", 2)
+        (study,) = list_studies(homes[0])
+        assert ({one.kind for one in study.disclosures}, study.deviation) == ({"share message", "masked update"}, "")
         for round in shown.rounds:
             parts = {part.site: part for part in round.participations}
             assert (parts["site-9"].verdict, parts["site-9"].code) == ("rejected", "LeftOut")
