@@ -70,6 +70,11 @@ class SiteHome:
         return self.path / "submitters"
 
     @property
+    def definitions(self) -> Path:
+        """The column definitions from data dictionaries that the site has checked its tables against."""
+        return self.path / "definitions.json"
+
+    @property
     def certificate(self) -> Path:
         """The certificate, renewed in place."""
         return self.path / "certificate.pem"

@@ -26,6 +26,7 @@ EXTRAS: Final = {
     "charset_normalizer": "tables",
     "pandas": "tables",
     "pyarrow": "tables",
+    "pint": "tables",
     "python_calamine": "tables",
     "starlette": "dashboard",
     "uvicorn": "dashboard",

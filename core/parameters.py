@@ -20,6 +20,7 @@ MAX_LIST_LENGTH = 256
 MAX_JSON_BYTES = 16 << 10  # all parameters together, as ``to_json`` encodes them
 STATISTICS = "foedus.statistics"  # a reserved name: the IDs of the queries whose ε counts towards the run's
 TOTAL_EPSILON = "foedus.target_epsilon"  # a reserved name: the target for those queries and the run together
+DICTIONARY = "foedus.dictionary"  # a reserved name: the digest of the data dictionary in a tabular model
 
 Scalar = bool | int | float | str
 

@@ -18,6 +18,7 @@ from ..core.configuration import validate
 from ..errors import ConfigError
 from ..plan import Plan
 from ..planning.tabular.plan import TabularPlan
+from ..planning.tabular.preprocessing import Columns
 from ..planning.tabular.recipe import build_run, compute_total_epsilon, describe_privacy, draft_plan
 from ..planning.tabular.statistics import build_event, gather_statistics
 from ..privacy.analytics.answer import Answers
@@ -50,7 +51,7 @@ def simulate_tabular(
     Args:
         plan: A plan with a ``[tabular]`` table: the path of its file, or a dictionary.
         files: Three or more CSV, Excel or Parquet files.
-        person: The column of person IDs. Only the first row of each person is used.
+        person: The column of person IDs. The plan's dictionary combines a person's rows, or else the first is used.
         options: How to read the files, where they are ambiguous.
 
     Raises:
@@ -70,11 +71,12 @@ def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
     admitted = select_sites(validate(Plan, draft_plan(plan, len(sites)), f"the plan {plan.name!r}"), sites)
     check_tabular_plan(plan, len(admitted))
     rng = np.random.default_rng(int.from_bytes(os.urandom(16)) if plan.privacy else plan.seed)
+    tables = [_conform(plan, name, rows) for name, rows in admitted.items()]
     survey = gather_statistics(plan, list(admitted))
     try:
         query = next(survey)
         while True:
-            query = survey.send(_answer_query(query, list(admitted.values()), rng))
+            query = survey.send(_answer_query(query, tables, rng))
     except StopIteration as finished:
         statistics = finished.value
     for warning in statistics.warnings:
@@ -93,9 +95,16 @@ def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
     return replace(history, notices=(*notices, *history.notices))
 
 
-def _answer_query(query: Query, sites: Sequence[Rows], rng: np.random.Generator) -> Answers:
+def _conform(plan: TabularPlan, site: str, rows: Rows) -> Columns:
+    try:
+        return rows.select_columns(plan.used_dictionary)
+    except ConfigError as error:
+        raise ConfigError(f"{site}: {error}", hint=error.hint) from None
+
+
+def _answer_query(query: Query, sites: Sequence[Columns], rng: np.random.Generator) -> Answers:
     """Sum the sites' counters, and add as much Skellam noise as all of them would."""
-    sum_K = np.sum([encode(query, rows.columns) for rows in sites], axis=0)
+    sum_K = np.sum([encode(query, columns) for columns in sites], axis=0)
     variance = build_event(query).variance * len(sites) / (len(sites) - (query.colluders or 0))
     sum_K += rng.poisson(variance / 2, len(sum_K)) - rng.poisson(variance / 2, len(sum_K))
     return Answers(decode(query, sum_K, deviation=math.sqrt(variance)), len(sites))

@@ -21,6 +21,7 @@ from ...privacy.analytics.query import Count, Profile, Query, Question, Top
 from ..config import RecordsEntry
 from ..isolation.call import Call, Control
 from ..isolation.task_spec import SiteFile
+from ..tables.dictionary.requests import apply_dictionary
 from ..tables.registered import TableEntry, read_entry
 from ..task import Task
 from ..task_source import load_attribute
@@ -57,6 +58,8 @@ class Records:
             ConfigError: a column is missing or has the wrong type.
             InvalidUpdate: the site has more records than the query allows.
         """
+        if query.dictionary and self.rows_R is None:
+            raise ConfigError("a data dictionary needs a registered table, but these records come from a function")
         return encode(query, self.source, self.people_R, self.person_column)
 
 
@@ -86,14 +89,18 @@ class CountTable(Call[list[int]]):
         return [int(counter) for counter in read_table_records(entry, self.home, query).compute_counters(query)]
 
 
-def read_table_records(entry: TableEntry, home: Path, query: Query) -> Records:
+def read_table_records(entry: TableEntry, home: Path, query: Query, *, preview: bool = False) -> Records:
     """Read the columns of a registered table that a query needs. This blocks, so run it in a thread.
 
+    A ``preview`` sends nothing, so its dictionary does not count towards ``data.max_definitions``.
+
     Raises:
-        SiteVeto: a column is not registered.
-        ConfigError: the file cannot be read.
+        SiteVeto: a column is not registered, or has had too many definitions.
+        ConfigError: the file cannot be read, or does not fit the query's dictionary.
     """
     table = read_entry(entry, home, query.columns, spellings=any(isinstance(one, Top) for one in query.questions))
+    if query.dictionary:
+        table = apply_dictionary(table, query.dictionary, None if preview else home)
 
     def select(question: Question) -> Values:
         if isinstance(question, Top):

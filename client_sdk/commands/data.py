@@ -127,6 +127,29 @@ def show(name: str | None, home: Path, as_json: bool) -> None:
 
 
 @data.command()
+@click.argument("plan", type=click.Path(path_type=Path), required=False)
+@home_option
+@json_option
+def check(plan: Path | None, home: Path, as_json: bool) -> None:
+    """Check the registered tables against a data dictionary.
+
+    PLAN is a TOML file with a [dictionary] table. Without it, each column is checked against the definition that the
+    server last requested. Nothing leaves this machine. The exit status is 1 if a column does not fit.
+    """
+    from ..tables.dictionary.report import check_tables
+
+    _open_home(home)
+    findings = check_tables(home, plan)
+    lines = [
+        f"{one.column} {'fits' if one.fits else 'DOES NOT FIT'} ({one.definition})" + (one.detail and f": {one.detail}")
+        for one in findings
+    ]
+    emit([asdict(one) for one in findings], "\n".join(map(escape, lines)), as_json=as_json)
+    if not all(one.fits for one in findings):
+        raise SystemExit(1)
+
+
+@data.command()
 @click.argument("name")
 @home_option
 @json_option
@@ -201,7 +224,8 @@ def _describe(name: str, entry: TableEntry, table: Table, policy: Policy) -> tup
     if entry.person is None:
         notes.append("each row counts as one person; if people have several rows, add --person COLUMN")
     elif num_people < len(table):
-        notes.append(f"{num_people:,} people in column {entry.person}; training uses the first row of each")
+        use = "training uses the first row of each, unless a data dictionary combines their rows"
+        notes.append(f"{num_people:,} people in column {entry.person}; {use}")
     report = {
         "name": name,
         "path": entry.path,

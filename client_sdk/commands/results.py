@@ -70,17 +70,26 @@ def model(
 @click.option("--model", type=_FILE, default=_MODEL, show_default=True, help="A model from 'foedus site model'.")
 @click.option("--out", type=_FILE, default=Path("predictions.csv"), show_default=True, help="File to write.")
 @click.option("--personal", is_flag=True, help="Use the site's latest personal model instead of --model.")
+@click.option("--person", help="The column with the person ID, to combine each person's rows as in training.")
 @read_options
 @home_option
 @json_option
 def predict(
-    file: Path, model: Path, out: Path, personal: bool, options: ReadOptions, home: Path, as_json: bool
+    file: Path,
+    model: Path,
+    out: Path,
+    personal: bool,
+    person: str | None,
+    options: ReadOptions,
+    home: Path,
+    as_json: bool,
 ) -> None:
     """Score a table with a model of the tabular task.
 
     FILE is a CSV, Excel or Parquet file with the model's features. The output is a CSV file with one line per record:
     its row number, its columns and the predictions. Nothing leaves this machine. If the site has registered a table
-    with these features, its renames, units and spellings of missing values also apply to FILE.
+    with these features, its renames, units and spellings of missing values also apply to FILE. A model with a data
+    dictionary refuses a file that does not fit it.
     """
     from ..results import fetch_site_model
     from ..tabular.scoring import predict as score
@@ -100,9 +109,8 @@ def predict(
             for warning in fetched.warnings:
                 print_warning(warning)
             echo(f"using the personal model of run {fetched.run}, round {fetched.personal_round}", err=True)
-        predictions = score(
-            model, file, options, home=home if "home" in given or home.exists() else None, warn=print_warning
-        )
+        site = home if "home" in given or home.exists() else None
+        predictions = score(model, file, options, home=site, warn=print_warning, person=person)
     predictions.to_csv(out)
     data = {"path": str(out), "rows": len(predictions), "warnings": predictions.warnings}
     emit(data, escape(f"{out}: {len(predictions)} rows with {', '.join(predictions.columns)}"), as_json=as_json)

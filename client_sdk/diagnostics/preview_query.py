@@ -59,7 +59,10 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
         budgets = PrivacyBudgets(site_home, config.federation, open_ledger(site_home, config.ledger))
         require_table_budget(budgets, policy, query, RUN)
         num_sites = max(num_sites, limits.min_honest + (query.colluders if query.colluders is not None else 1))
-        limits, records = policy.for_queries(query.columns, num_sites), read_table_records(source, home, query)
+        limits, records = (
+            policy.for_queries(query.columns, num_sites),
+            read_table_records(source, home, query, preview=True),
+        )
     else:
         records = read_records(source, site_home.path)
     counters_K = records.compute_counters(query)  # the K counts and totals of all statistics (``query.questions``)

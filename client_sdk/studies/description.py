@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from ...core.parameters import TOTAL_EPSILON
+from ...core.parameters import DICTIONARY, TOTAL_EPSILON
 from ...errors import ConfigError
 from ...plan import Plan
 from ...planning.check.disclosure import describe_disclosure
@@ -39,8 +39,12 @@ def list_outputs(terms: Terms) -> list[str]:
     elif terms.query is not None:
         statistics = ", ".join(f"{question.kind} of {question.column}" for question in terms.query.questions)
         outputs.append(f"masked, {'noisy' if terms.query.noise else 'exact'} counts and totals: {statistics}")
+    dictionary = terms.tabular.used_dictionary if terms.tabular else terms.query.dictionary if terms.query else None
+    outputs += [f"whether {name} fits its definition: {one.describe()}" for name, one in (dictionary or {}).items()]
     if (plan := terms.plan) is None:
         return outputs
+    if not dictionary and DICTIONARY in plan.training.parameters:
+        outputs.append("whether each column fits a data dictionary that the plan does not show")
     noise = "with DP-SGD" if plan.example_privacy else "without DP-SGD"
     algorithm = f" and {plan.algorithm.name}" if plan.algorithm else ""
     rounds = "1 round" if plan.rounds == 1 else f"each of {plan.rounds} rounds"

@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import Any
 
 from ...core.configuration import Settings, validate, validate_json
+from ...core.parameters import DICTIONARY
 from ...errors import ConfigError
 from ...plan import Plan
 from ...planning.amendment import LIMITS
@@ -58,7 +59,8 @@ def is_part_of(terms: Terms, tabular: TabularPlan, num_sites: int) -> bool:
     if (query := terms.query) is not None:
         has_only_profiles = all(question.kind == "profile" for question in query.questions)
         is_protected = query.noise is not None and query.min_sites >= num_sites
-        return has_only_profiles and is_protected and {*query.columns} <= columns
+        has_columns = {*query.columns} <= columns and query.dictionary == tabular.used_dictionary
+        return has_only_profiles and is_protected and has_columns
     if (plan := terms.plan) is None:
         return False
     try:
@@ -76,6 +78,7 @@ def _sketch(plan: Plan) -> tuple[object, ...]:
         (plan.task, plan.coordinator, plan.protection, plan.aggregator.name, plan.secure.fallback, plan.secure.noise),
         (_dump(plan.algorithm), _dump(plan.split), plan.example_privacy is None, plan.shares_noise),
         (plan.evaluation.protection, plan.evaluation.every, plan.evaluation.privacy is None),
+        plan.training.parameters.get(DICTIONARY),
     )
 
 

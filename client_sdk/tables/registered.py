@@ -65,11 +65,14 @@ class DataSettings(Settings):
             person may be in several, and so that registering a file again does not renew its budget.
         min_sites: The minimum number of sites in a result. Limits that are set elsewhere in the policy also apply.
         tables: The tables, by a name that is known only at the site.
+        max_definitions: How many different definitions of one column, from data dictionaries, the site ever checks.
+            Each check tells the server whether the column fits, which ε does not cover. 0 refuses all dictionaries.
     """
 
     dataset: Name = "tables"
     min_sites: Annotated[int, Field(ge=3)] = 3
     tables: dict[Name, TableEntry] = Field(default_factory=dict)
+    max_definitions: Annotated[int, Field(ge=0)] = 5
 
     def find(self, columns: Collection[str]) -> TableEntry:
         """Return the only table that has all these columns.

@@ -22,7 +22,7 @@ from .columns import Column, convert_columns
 from .grid import Floats, Indices, Mask, Strings, name_column
 from .options import EVERY_COLUMN, Kind, ReadOptions, fold_name
 from .parallel import map_in_threads, use_threads
-from .strings import find_among, find_filled, find_matches, list_slices
+from .strings import find_among, find_filled, find_matches, list_slices, to_mask
 from .vocabulary import BOOLEANS, MISSING_UNLESS_TEXT
 
 if TYPE_CHECKING:
@@ -84,6 +84,13 @@ class Table:
         assert column.numbers_D is not None  # noqa: S101
         return _expand(column, column.numbers_D)
 
+    def find_present(self, name: str) -> Mask:
+        """Mark the records that have a value in a column."""
+        column = self._find(name)
+        if column.numbers_D is not None:
+            return _expand(column, ~np.isnan(column.numbers_D))
+        return _expand(column, to_mask(pc.is_valid(column.text_D)))
+
     def spell_as(self, name: str, categories: Sequence[str]) -> npt.NDArray[Any]:
         """Return ``values``, but with a number or boolean replaced by the category that spells it.
 
@@ -132,6 +139,10 @@ class Table:
         people = None if self.people is None else self.people[keep]
         original = {name: cells.filter(keep) for name, cells in self.original.items()}
         return replace(self, columns=columns, rows=self.rows[keep], people=people, original=original)
+
+    def select_columns(self, names: Sequence[str]) -> Table:
+        """Return only these columns, under these names."""
+        return replace(self, columns={name: self._find(name) for name in names})
 
     def to_pandas(self) -> pandas.DataFrame:
         """Return the columns as a data frame, indexed by row number. It may share memory with the table.

@@ -5,7 +5,7 @@ Shape suffixes: R rows.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING
 from ...core.configuration import validate
 from ...errors import ConfigError
 from ...planning.tabular.preprocessing import Columns
+from ...privacy.analytics.dictionary import Variable
+from ..tables.dictionary.requests import apply_dictionary
 from ..tables.options import ReadOptions
 from ..tables.registered import TableEntry, find_table, keep_first_records, read_entry
 from .split import Mask, split_rows
@@ -26,13 +28,23 @@ if TYPE_CHECKING:
 class Rows:
     """Columns of a table with one row per person, the rows that are held out, and a digest of those.
 
-    Unless the table ``names_people``, one person may have several of the rows.
+    Unless the table ``names_people``, one person may have several of the rows. ``conform`` returns the columns of the
+    same rows as a data dictionary defines them.
     """
 
     columns: Columns
     held_out_R: Mask
     split: str
     names_people: bool = False
+    conform: Callable[[Mapping[str, Variable]], Columns] | None = None
+
+    def select_columns(self, dictionary: Mapping[str, Variable] | None) -> Columns:
+        """Return the columns under a dictionary, if there is one. Raises like ``apply_dictionary``."""
+        if not dictionary:
+            return self.columns
+        if self.conform is None:
+            raise ConfigError("a data dictionary needs rows that were read from a file")
+        return self.conform(dictionary)
 
 
 class RegisteredRows:
@@ -55,7 +67,7 @@ class RegisteredRows:
             version = status.st_ino, status.st_size, status.st_ctime_ns
         key = entry, tuple(columns), version
         if self._cached is None or self._cached[0] != key:
-            self._cached = key, _select_rows(read_entry(entry, self._home), columns)
+            self._cached = key, _select_rows(read_entry(entry, self._home), columns, self._home)
         return self._cached[1]
 
 
@@ -63,13 +75,19 @@ def read_file(path: Path, columns: Sequence[str], person: str | None, options: R
     """Return the rows of a file as if it were registered with these columns; raise ConfigError if it cannot be read."""
     values = {"path": str(path), "columns": columns, "person": person, "options": options}
     try:
-        return _select_rows(read_entry(validate(TableEntry, values, "the table"), Path()), columns)
+        return _select_rows(read_entry(validate(TableEntry, values, "the table"), Path()), columns, None)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}", hint=error.hint) from None
 
 
-def _select_rows(table: Table, columns: Sequence[str]) -> Rows:
-    """Split by person ID, or else by all registered columns, so that the plan's choice of columns has no effect."""
+def _select_rows(table: Table, columns: Sequence[str], home: Path | None) -> Rows:
+    """Split by person ID, or else by all registered columns, so that no plan or dictionary affects the split."""
+    chosen = table.select_columns(columns)
+
+    def conform(dictionary: Mapping[str, Variable]) -> Columns:
+        combined = apply_dictionary(chosen, dictionary, home)
+        return {name: combined.values(name) for name in columns}
+
     table = keep_first_records(table)
     keys = [table.values(name) for name in sorted(table.columns)] if table.people is None else [table.people]
-    return Rows({name: table.values(name) for name in columns}, *split_rows(keys), table.people is not None)
+    return Rows({name: table.values(name) for name in columns}, *split_rows(keys), table.people is not None, conform)

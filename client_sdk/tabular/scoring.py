@@ -6,8 +6,7 @@ import logging
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,9 +19,11 @@ from ...errors import ConfigError
 from ...models.modelfile import Model, ModelFile
 from ...planning.tabular.model import TabularModel
 from ...planning.tabular.preprocessing import MAX_DEVIATIONS, Categorical, Numeric, Preprocessing
+from ...privacy.analytics.dictionary import Variable
 from ..home import SiteHome
-from ..tables.options import EVERY_COLUMN, ReadOptions, fold_name
-from ..tables.registered import load_data_settings
+from ..tables.dictionary.requests import apply_dictionary
+from ..tables.options import EVERY_COLUMN, ReadOptions, fold_name, get_setting
+from ..tables.registered import keep_first_records, load_data_settings
 
 with explain_imports():
     from ..tables.reader import read_table
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 ROW = "source_row"
+MIN_ROWS_FOR_EMPTY = 20  # in a smaller file, a column may be empty by chance
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -75,10 +77,12 @@ def predict(
     *,
     home: str | os.PathLike[str] | None = None,
     warn: Callable[[str], None] = log.warning,
+    person: str | None = None,
 ) -> Predictions:
     """Score every record of a CSV, Excel or Parquet file with a model of the tabular task.
 
-    The file needs the model's features, but not its target. Missing values and unseen categories are allowed.
+    The file needs the model's features, but not its target. Missing values are allowed. If the model has a data
+    dictionary, the file is checked against it and converted; otherwise unusual values cause warnings.
 
     Args:
         model: A model, or a file from ``foedus site model`` or ``foedus run fetch``.
@@ -87,10 +91,11 @@ def predict(
         home: A site's home. If a table with the model's features is registered there, the options that give its cells
             their meaning, such as ``missing`` and ``replace``, also apply.
         warn: Receives each of ``Predictions.warnings``.
+        person: A column of person IDs. Each person then gets one prediction, from their rows as training combined them.
 
     Raises:
-        ConfigError: The model is not tabular, a feature is missing, a numeric feature has a cell that is no number,
-            or ``home`` is not a site's home.
+        ConfigError: The model is not tabular, a feature is missing or does not fit the dictionary, a numeric feature
+            has a cell that is no number, or ``home`` is not a site's home.
     """
     if not isinstance(file, str | os.PathLike):
         raise ConfigError(
@@ -100,9 +105,13 @@ def predict(
         raise ConfigError(f"{home} is not a site's home", hint="name the folder that you joined in, or no home")
     tabular = TabularModel.from_model(model if isinstance(model, Model) else ModelFile.open(Path(model)).read())
     features = tabular.preprocessing.features
-    table = _read_file(file, tabular.preprocessing, options or ReadOptions(), home)
+    table = _read_file(file, tabular.preprocessing, options or ReadOptions(), home, person)
+    dictionary = tabular.preprocessing.dictionary or {}
+    doubts = [_describe_doubt(table, feature, dictionary.get(feature.column)) for feature in features]
+    table = _apply_dictionary(table, dictionary)
     columns = {feature.column: _read_feature(table, feature) for feature in features}
-    warnings = tuple(filter(None, (_describe_unusual(table, feature, columns[feature.column]) for feature in features)))
+    unusual = (_describe_unusual(table, feature, columns[feature.column]) for feature in features)
+    warnings = tuple(filter(None, (*doubts, *unusual)))
     for warning in warnings:
         warn(warning)
     predicted = tabular.predict(columns)
@@ -115,9 +124,17 @@ def _read_file(
     preprocessing: Preprocessing,
     options: ReadOptions,
     home: str | os.PathLike[str] | None,
+    person: str | None,
 ) -> Table:
     names = preprocessing.feature_names
-    read = partial(read_table, file, names, original=True, spellings=True)
+
+    def read(options: ReadOptions) -> Table:
+        if person is None:
+            return read_table(file, names, options, original=True, spellings=True)
+        options = options.model_copy(update={"types": options.types | {person: "text"}})
+        table = read_table(file, [*names, person], options, original=True, spellings=True)
+        return replace(table.select_columns(names), people=table.identify_people(person))
+
     tables = load_data_settings(Path(home)).tables if home is not None else {}
     entries = [entry for entry in tables.values() if entry.has_columns([preprocessing.target.column, *names])]
     if len(entries) != 1:
@@ -139,6 +156,29 @@ def _read_file(
             if inherited["rename"] != options.rename:  # the file may have the model's own column names
                 return read(options.model_copy(update=inherited | {"rename": options.rename}))
         raise
+
+
+def _apply_dictionary(table: Table, dictionary: Mapping[str, Variable]) -> Table:
+    if not dictionary:
+        return keep_first_records(table)
+    if len(table) < MIN_ROWS_FOR_EMPTY:
+        dictionary = {name: variable.model_copy(update={"optional": True}) for name, variable in dictionary.items()}
+    return apply_dictionary(table, dictionary, None)
+
+
+def _describe_doubt(table: Table, feature: Numeric | Categorical, variable: Variable | None) -> str:
+    """Describe a way in which a whole column may differ from the training data."""
+    name = feature.column
+    if not table.find_present(name).any():
+        return "" if variable and variable.optional else f"{name!r} has no values, so the predictions ignore it"
+    unit = table.columns[name].unit
+    if unit and not (variable and variable.unit) and get_setting(table.options.units, name) is None:
+        return f"{name!r} is in {unit}, but the model records no unit; check that it was trained on {unit}"
+    if variable and variable.combine not in ("first", "first-row") and table.people is None:
+        return (
+            f"the model takes each person's {variable.combine} of {name!r}; if people have several rows, add --person"
+        )
+    return ""
 
 
 def _read_feature(table: Table, feature: Numeric | Categorical) -> npt.NDArray[Any]:

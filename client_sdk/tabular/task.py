@@ -15,7 +15,7 @@ import numpy as np
 from ...algorithms.personal.base import LAST_ROW
 from ...core.counts.layout import CountLayout
 from ...core.counts.predictions import CountedMetrics
-from ...core.parameters import current_parameters
+from ...core.parameters import DICTIONARY, current_parameters
 from ...errors import ConfigError
 from ...models.layout import Layout, Role, names
 from ...models.modelfile import Model
@@ -23,6 +23,7 @@ from ...planning.tabular import TASK_NAME
 from ...planning.tabular.model import Dimensions, TabularModel
 from ...planning.tabular.network import Floats, Inputs, sum_gradients
 from ...planning.tabular.preprocessing import Classes, Preprocessing
+from ...privacy.analytics.dictionary import hash_dictionary
 from ...privacy.guarantee import Coverage
 from ..algorithm.runner import with_proximal_term
 from ..dpsgd.calibration import calibrate_dp_sgd
@@ -164,9 +165,13 @@ class TabularTask:
         preprocessing = model.preprocessing
         if columns != [preprocessing.target.column, *preprocessing.feature_names]:  # the policy checks the parameters
             raise ConfigError("the model reads other columns than the plan's parameters target and features name")
+        # The approval of a study covers its parameters, but not its model.
+        if hash_dictionary(preprocessing.dictionary) != current_parameters().get(DICTIONARY):
+            raise ConfigError("the model has another data dictionary than the plan")
         rows = self._read(columns)
         if self._encoded is None or self._encoded[:2] != (rows, preprocessing):
-            encoded = preprocessing.encode_features(rows.columns), preprocessing.encode_target(rows.columns)
+            values = rows.select_columns(preprocessing.dictionary)
+            encoded = preprocessing.encode_features(values), preprocessing.encode_target(values)
             self._encoded = rows, preprocessing, *encoded
         inputs_RI, targets_R = self._encoded[2:]
         chosen_R = rows.held_out_R == held_out

@@ -9,7 +9,8 @@ from pydantic import Field, PositiveInt, model_validator
 from ...core.configuration import Settings
 from ...core.parameters import MAX_LIST_LENGTH
 from ...plan import SEED_LIMIT, AlgorithmPlan, ApprovalReference, ClipNorm, Name, Positive, Protection, Purpose
-from ...privacy.analytics.profile import to_key
+from ...privacy.analytics.cells import to_key
+from ...privacy.analytics.dictionary import Dictionary
 from ...privacy.analytics.query import Category, Column
 
 MAX_CLASSES = 256
@@ -129,6 +130,8 @@ class TabularPlan(Settings):
         server_optimizer: As in any plan. The default is FedAdam, or FedAvg with momentum for an MLP without DP.
         purpose: What the study is for. It is shown to the sites.
         approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
+        dictionary: The definitions of the columns, by name. Each site checks and converts its table before any budget
+            is spent. See docs/guides/data-dictionary.md.
     """
 
     name: Name
@@ -145,3 +148,27 @@ class TabularPlan(Settings):
     algorithm: AlgorithmPlan | None = None
     purpose: Purpose = ""
     approval_reference: ApprovalReference = ""
+    dictionary: Dictionary = Field(default_factory=dict)
+
+    @property
+    def used_dictionary(self) -> Dictionary | None:
+        """The definitions of the target and the features, or None if there are none."""
+        names = (self.tabular.target, *self.tabular.features)
+        return {name: self.dictionary[name] for name in names if name in self.dictionary} or None
+
+    @model_validator(mode="after")
+    def _validate_dictionary(self) -> TabularPlan:
+        tabular, used = self.tabular, self.used_dictionary or {}
+        undefined = [name for name in (tabular.target, *tabular.features) if name not in used]
+        if undefined and (unused := [name for name in self.dictionary if name not in used]):
+            raise ValueError(
+                f"the dictionary defines {unused[0]!r}, which the plan does not use, but not {undefined[0]!r}: "
+                "spell the names alike, define every column of the plan, or remove the unused definitions"
+            )
+        for name in tabular.ranges:
+            if name in used and used[name].categories:
+                raise ValueError(f"ranges lists {name!r}, which the dictionary defines as a category")
+        categories = list(used[tabular.target].categories) if tabular.target in used else []
+        if categories and not (tabular.labels and {*map(to_key, tabular.labels)} <= {*map(to_key, categories)}):
+            raise ValueError(f"the target is a category, so classes must list two or more of {categories}")
+        return self

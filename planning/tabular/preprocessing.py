@@ -10,10 +10,11 @@ from typing import Annotated, Any, Literal
 
 import numpy as np
 import numpy.typing as npt
-from pydantic import Field
+from pydantic import Field, SerializerFunctionWrapHandler, model_serializer
 
 from ...core.configuration import Settings
 from ...privacy.analytics.cells import find_present
+from ...privacy.analytics.dictionary import Dictionary
 from ...privacy.analytics.profile import find_buckets, find_categories, read_numbers
 from ...privacy.analytics.query import Column
 
@@ -98,11 +99,17 @@ Feature = Annotated[Numeric | Categorical, Field(discriminator="kind")]
 
 
 class Preprocessing(Settings):
-    """The encoding of a model's features and target."""
+    """The encoding of a model's features and target, and the data dictionary that its tables must fit."""
 
     version: Literal[1] = 1
     features: tuple[Feature, ...] = Field(min_length=1)
     target: Annotated[Numeric | Classes, Field(discriminator="kind")]
+    dictionary: Dictionary | None = None
+
+    @model_serializer(mode="wrap")
+    def _omit_absent_dictionary(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Release 0.2.0 rejects the key, so it reads exactly the models that it can apply correctly."""
+        return {key: value for key, value in handler(self).items() if key != "dictionary" or value}
 
     @property
     def feature_names(self) -> tuple[str, ...]:

@@ -12,11 +12,12 @@ from ...algorithms.interface import Feature
 from ...algorithms.registry import algorithm_for, count_trainings
 from ...core.configuration import validate
 from ...core.counts.layout import MAX_CURVES
-from ...core.parameters import STATISTICS, TOTAL_EPSILON
+from ...core.parameters import DICTIONARY, STATISTICS, TOTAL_EPSILON
 from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...plan import Plan
 from ...privacy.accounting.renyi import epsilon
+from ...privacy.analytics.dictionary import hash_dictionary
 from ...privacy.evaluation import calibrate
 from ...privacy.events import Gaussian, PoissonSampledGaussian
 from . import TASK_NAME, network
@@ -64,6 +65,8 @@ def _build_values(plan: TabularPlan, statistics: Statistics, query_ids: Sequence
         "rows_per_site": rows_per_site,
         STATISTICS: query_ids,
     } | ({TOTAL_EPSILON: plan.privacy.target_epsilon} if plan.privacy else {})
+    if digest := hash_dictionary(preprocessing.dictionary):
+        parameters[DICTIONARY] = digest
     training, optimizer, clip_norm = _choose_settings(plan, statistics, num_rows)
     training |= plan.training.model_dump(exclude_none=True)
     values = {
@@ -97,7 +100,7 @@ def draft_plan(plan: TabularPlan, num_sites: int) -> dict[str, Any]:
     target, *features = (
         Numeric(column=name, centre=0, scale=1) for name in (plan.tabular.target, *plan.tabular.features)
     )
-    preprocessing = Preprocessing(features=tuple(features), target=target)
+    preprocessing = Preprocessing(features=tuple(features), target=target, dictionary=plan.used_dictionary)
     return _build_values(plan, Statistics(preprocessing, 1000, num_sites, (), ()), ())[0]
 
 

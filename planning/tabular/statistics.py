@@ -142,7 +142,12 @@ def gather_statistics(plan: TabularPlan, sites: Sequence[str]) -> Generator[Quer
     first, deviation = dict(zip(names, counts, strict=True)), labels.deviation
     bins = {name: find_magnitudes(one.bins, one.deviation) for name, one in first.items() if name not in tabular.ranges}
     class_counts, num_rows = _count_target(tabular, first[tabular.target], labels, bins.get(tabular.target), warnings)
-    text = [name for name in tabular.features if _is_categorical(tabular, name, first[name], bins.get(name), warnings)]
+    declared = {*tabular.categorical, *(name for name, one in plan.dictionary.items() if one.categories)}
+    text = [
+        name
+        for name in tabular.features
+        if name in declared or _is_categorical(name, first[name], bins.get(name), warnings)
+    ]
     bins = {name: found for name, found in bins.items() if found and name not in text}
     if tabular.labels:
         bins.pop(tabular.target, None)
@@ -167,7 +172,9 @@ def gather_statistics(plan: TabularPlan, sites: Sequence[str]) -> Generator[Quer
         warnings.append(f"{message}, so the model does not use {'them' if unused[1:] else 'it'}")
     target = Classes(column=tabular.target, labels=tabular.labels) if tabular.labels else encoded[tabular.target]
     features = tuple(feature for name in tabular.features if (feature := encoded[name]))
-    preprocessing = Preprocessing.model_validate({"features": features, "target": target})
+    preprocessing = Preprocessing.model_validate(
+        {"features": features, "target": target, "dictionary": plan.used_dictionary}
+    )
     return Statistics(preprocessing, num_rows, len(sites), tuple(survey.events), tuple(warnings), class_counts)
 
 
@@ -199,6 +206,7 @@ def _build_query(
         purpose=plan.purpose,
         approval_reference=plan.approval_reference,
         questions=profiles,
+        dictionary=plan.used_dictionary,  # all of it, so that the first query finds every column that does not fit
         sites=tuple(sorted(sites)),
         min_sites=len(sites),
         colluders=min(colluders, len(sites) - MIN_HONEST),
@@ -291,12 +299,10 @@ def _count_target(
     return tuple(np.maximum(counts_C, labels.deviation).tolist()), usable + other + missing
 
 
-def _is_categorical(
-    tabular: Tabular, name: str, counts: _Counts, bins: Sequence[Bin] | None, warnings: list[str]
-) -> bool:
+def _is_categorical(name: str, counts: _Counts, bins: Sequence[Bin] | None, warnings: list[str]) -> bool:
     text, numbers = counts.buckets[0], sum(one.count for one in bins or () if one.certain)
-    if name in tabular.categorical or bins is None or not counts.is_significant(text):
-        return name in tabular.categorical
+    if bins is None or not counts.is_significant(text):
+        return False
     categorical = text > TEXT_SHARE * (text + numbers)
     if numbers:
         warnings.append(

@@ -14,6 +14,7 @@ import math
 import re
 import unicodedata
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
@@ -128,6 +129,19 @@ def match_categories(categories: Sequence[str], values_R: Values) -> npt.NDArray
         return cache[cell]
 
     return np.fromiter(map(match, values_R), np.int64, len(values_R))
+
+
+def to_number(value: object) -> float:
+    """Return a cell as a number, or NaN if it is missing or not a number."""
+    with suppress(ValueError, TypeError, OverflowError):
+        return parse_number(value)
+    return math.nan
+
+
+def to_key(value: object) -> str:
+    """Return the text by which a category is compared. Case and spacing are ignored; 1, "1.0" and true are equal."""
+    number = to_number(value)
+    return repr(number + 0.0) if math.isfinite(number) else normalise(value).casefold()
 
 
 def _make_keys(value: object, *, numeric: bool) -> list[str | Decimal]:

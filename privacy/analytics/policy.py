@@ -38,6 +38,7 @@ class QueryPolicy:
         """Raise ``SiteVeto`` for the first condition that the query violates."""
         z = query.noise.multiplier if query.noise else 0.0
         for holds, reason, hint in (
+            *map(self._check_column, query.columns),
             *(condition for question in query.questions for condition in self._check_statistic(question, z > 0)),
             (
                 query.min_sites >= self.min_sites,
@@ -64,14 +65,16 @@ class QueryPolicy:
             if not holds:
                 raise SiteVeto(f"query {query.name!r}: {reason}", hint=hint)
 
+    def _check_column(self, column: str) -> tuple[bool, str, str]:
+        return (
+            self.columns is None or column in self.columns,
+            f"this site does not allow queries on the column {column!r}",
+            "ask the site to allow the column",
+        )
+
     def _check_statistic(self, question: Question, noisy: bool) -> tuple[tuple[bool, str, str], ...]:
         num_counters = compute_shape(question).num_counters
         return (
-            (
-                self.columns is None or question.column in self.columns,
-                f"this site does not allow queries on the column {question.column!r}",
-                "ask the site to allow the column",
-            ),
             (
                 question.kind in self.kinds,
                 f"this site does not allow statistics of kind {question.kind!r}",

@@ -11,7 +11,6 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
@@ -20,23 +19,12 @@ import numpy.typing as npt
 
 from ...core.booleans import BOOLEANS
 from .answer import Estimate, Integers, estimate, is_small_count, suppress_estimate
-from .cells import find_present, normalise, parse_number
+from .cells import find_present
+from .cells import to_key as to_key
+from .cells import to_number as to_number
 from .query import Profile
 
 MISSING = "missing"
-
-
-def to_number(value: object) -> float:
-    """Return a cell as a number, or NaN if it is missing or not a number."""
-    with suppress(ValueError, TypeError, OverflowError):
-        return parse_number(value)
-    return math.nan
-
-
-def to_key(value: object) -> str:
-    """Return the text by which a category is compared. Case and spacing are ignored; 1, "1.0" and true are equal."""
-    number = to_number(value)
-    return repr(number + 0.0) if math.isfinite(number) else normalise(value).casefold()
 
 
 def read_numbers(column_R: npt.NDArray[Any]) -> npt.NDArray[np.float64]:

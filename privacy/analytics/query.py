@@ -15,6 +15,7 @@ from ...core.configuration import Settings
 from ...plan import ApprovalReference, Purpose
 from ..mechanisms.discrete import MAX_DEVIATION
 from ..secagg.parameters.colluders import MIN_HONEST
+from .dictionary import Dictionary
 
 MAX_COUNTERS = 1 << 17  # 1 MiB of 64-bit counters, the limit of one message
 MAX_QUESTIONS = 1000  # statistics per query
@@ -314,6 +315,8 @@ class Query(Settings):
             release that costs as much as all of them and this query, or 0 if one is exact. A site refuses the query
             unless its dataset's budget covers that release. Only the query is charged.
         sites: The names of the sites to ask; all sites on the roster by default.
+        dictionary: The definitions of columns, by name. Each site checks and converts its registered table, and
+            combines each person's rows into one record. See docs/guides/data-dictionary.md.
         purpose: What the study is for. It is shown to the sites.
         approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
     """
@@ -329,6 +332,7 @@ class Query(Settings):
     noise: Noise | None = None
     reserve: Annotated[float, Field(ge=0, le=1e6)] | None = None
     sites: tuple[str, ...] | None = None
+    dictionary: Dictionary | None = None
     # Sites of earlier releases reject these two keys, so they travel only with the submitter's signature.
     purpose: Purpose = Field(default="", exclude=True)
     approval_reference: ApprovalReference = Field(default="", exclude=True)
@@ -336,7 +340,7 @@ class Query(Settings):
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Keep the digest of a query that uses no newer key equal to that of release 0.1.0."""
-        unset = (("reserve", None), ("sites", None))
+        unset = (("reserve", None), ("sites", None), ("dictionary", None))
         return {key: value for key, value in handler(self).items() if (key, value) not in unset}
 
     @model_validator(mode="before")
@@ -352,6 +356,8 @@ class Query(Settings):
     @model_validator(mode="after")
     def _check_limits(self) -> Query:
         self._fit_scales()
+        if self.dictionary and self.records_per_person > 1:
+            raise ValueError("a dictionary combines each person's rows into one record: remove records_per_person")
         if self.noise is None and any(isinstance(question, Profile) for question in self.questions):
             raise ValueError("an exact profile could reveal single records: add [noise] with a multiplier of 1 or more")
         if (num := self.shape.num_counters) > MAX_COUNTERS:
@@ -415,8 +421,8 @@ class Query(Settings):
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """Queried columns, without duplicates."""
-        return tuple(dict.fromkeys(question.column for question in self.questions))
+        """Columns that the statistics or the dictionary name, without duplicates."""
+        return tuple(dict.fromkeys([*(question.column for question in self.questions), *(self.dictionary or ())]))
 
     @property
     def most_per_site(self) -> int:

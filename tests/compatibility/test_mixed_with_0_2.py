@@ -3,6 +3,7 @@
 import foedus
 import numpy as np
 import pytest
+from foedus.errors import RoundFailed
 from foedus.protos.v1.common_pb2 import PHASE_TRAIN
 from foedus.server.config import ServerHome
 from release import CURRENT, V0_2
@@ -116,6 +117,16 @@ def test_released_sites_make_a_classifier_report_averages(federation, monkeypatc
     assert not shown.rounds[-1].pooled_json
     notices = {one.code: one.text for one in shown.notices}
     assert "from site-0, site-2, site-3." in notices.get("metrics_not_pooled", ""), notices
+
+
+def test_released_sites_refuse_a_data_dictionary(federation, monkeypatch):
+    monkeypatch.setattr(federation, "operator_version", CURRENT)
+    plan = federation.folder / "defined.toml"
+    tabular = '[tabular]\ntarget = "ward"\nfeatures = ["days"]\nmodel = "logistic"\nclasses = ["medicine", "surgery"]'
+    dictionary = '[dictionary]\ndays = { type = "number", unit = "days" }'
+    plan.write_text(f'name = "defined"\nprivacy = {{ target_epsilon = 1.0 }}\n{tabular}\n{dictionary}\n')
+    with pytest.raises(RoundFailed, match=r"site-[023]: the query: dictionary is not a known key"):
+        federation.json("run", "submit", plan)
 
 
 def test_released_sites_accept_a_roster_with_submitters_and_a_signed_plan(federation, monkeypatch):

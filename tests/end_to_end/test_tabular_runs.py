@@ -95,6 +95,33 @@ async def test_one_approval_covers_statistics_and_training_but_no_second_run(tmp
             assert 1 < studies[-1].spent_epsilon <= studies[-1].approved_epsilon == 3
 
 
+async def test_dictionary_is_checked_before_any_charge_and_approved_with_the_study(tmp_path):
+    wards = {"heart": ["cardiology"], "cancer": ["oncology"], "surgery": []}
+    dictionary = {"ward": {"type": "category", "categories": wards}, "year": {"type": "number", "range": [2000, 2015]}}
+
+    async def submit(number):
+        submitted = asyncio.create_task(trial.submit(make_plan(epsilon=3, rounds=2, dictionary=dictionary)))
+        for home in trial.homes:
+            while len(studies := list_studies(home)) < number:
+                await asyncio.sleep(0.05)
+            approve_study(home, studies[-1].id, studies[-1].sha256)
+        return await submitted
+
+    async with federation(tmp_path, policy="approve_studies = true\n") as trial:
+        with pytest.raises(FoedusError, match="site-2: column 'year' does not fit the data dictionary") as refused:
+            await submit(1)
+        assert "outside" not in f"{refused.value} {refused.value.hint}"
+        assert [list_uses(home) for home in trial.homes] == [[]] * 3
+        checked = CliRunner().invoke(root, ["site", "data", "check", "--home", str(trial.homes[2].path)])
+        assert checked.exit_code == 1
+        assert "outside 2000 to 2015: 2016, 2017" in checked.output
+        dictionary["year"]["range"] = [2000, 2030]
+        run = await submit(2)
+        shown = await trial.local.ended(run.id)
+        assert (shown.state, shown.reason) == ("finished", "")
+        assert len(list_studies(trial.homes[0])) == 2
+
+
 async def test_plan_above_the_cap_per_study_spends_nothing(tmp_path):
     async with federation(tmp_path) as trial:
         policy = trial.homes[0].policy

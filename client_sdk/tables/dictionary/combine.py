@@ -1,0 +1,58 @@
+"""Combine each person's rows into one record.
+
+A record depends only on its person's rows, so adding or removing a person adds or removes exactly one record. A privacy
+guarantee per record therefore holds per person.
+
+Shape suffixes: R rows, P people, V rows that have a value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import numpy as np
+
+from ....privacy.analytics.dictionary import Combine, Variable
+from ..columns import Column
+from ..grid import Indices
+from ..table import Table
+from .conform import find_variable
+
+
+def combine_rows(table: Table, dictionary: Mapping[str, Variable]) -> Table:
+    """Return one record per person of a conformed table, in the order of their first rows.
+
+    A column that the dictionary does not define takes each person's first value.
+    """
+    if table.people is None:
+        return table
+    _, first_P, person_R = np.unique(table.people.astype(str), return_index=True, return_inverse=True)
+    first_P, person_R = np.sort(first_P), np.argsort(np.argsort(first_P))[person_R]
+    columns = {}
+    for name in table.columns:
+        variable = find_variable(dictionary, name)
+        columns[name] = _combine_column(table, name, variable.combine if variable else "first", first_P, person_R)
+    is_first_R = np.zeros(len(table), np.bool_)
+    is_first_R[first_P] = True
+    return replace(table.select(is_first_R), columns=columns)
+
+
+def _combine_column(table: Table, name: str, rule: Combine, first_P: Indices, person_R: Indices) -> Column:
+    column, rows_V = table.columns[name], np.flatnonzero(table.find_present(name))
+    if rule in ("first", "last", "first-row"):
+        chosen_P = first_P.copy()
+        if rule != "first-row":
+            rows_V = rows_V if rule == "first" else rows_V[::-1]
+            people, earliest = np.unique(person_R[rows_V], return_index=True)
+            chosen_P[people] = rows_V[earliest]
+        return replace(column, codes_R=chosen_P if column.codes_R is None else column.codes_R[chosen_P])
+    values_V, person_V = table.numbers(name)[rows_V], person_R[rows_V]
+    counts_P, values_P = np.bincount(person_V, minlength=len(first_P)), np.full(len(first_P), np.nan)
+    if rule in ("min", "max"):
+        (np.fmin if rule == "min" else np.fmax).at(values_P, person_V, values_V)
+    else:
+        terms_V = values_V / counts_P[person_V] if rule == "mean" else values_V
+        sums_P = np.bincount(person_V, terms_V, len(first_P))
+        values_P = np.where((counts_P > 0) & np.isfinite(sums_P), sums_P, np.nan)
+    return replace(column, codes_R=None, numbers_D=values_P, text_D=None)

@@ -1,0 +1,75 @@
+"""Apply the data dictionary of a server's request, and limit how many definitions a server may try.
+
+Whether a column fits is one exact bit about the data, and costs no ε. By varying a range or the categories, a server
+could find single values. So a site records each definition before it checks it, whatever the outcome, and checks only
+``data.max_definitions`` per column.
+"""
+
+from __future__ import annotations
+
+import fcntl
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from pydantic import Field
+
+from ....core.configuration import Settings, validate_json
+from ....core.files import storage_errors, write_private
+from ....errors import SiteVeto
+from ....privacy.analytics.dictionary import Variable
+from ...home import SiteHome
+from ..options import fold_name
+from ..registered import load_data_settings
+
+if TYPE_CHECKING:
+    from ..table import Table
+
+
+class _Record(Settings):
+    """The definitions that have been requested, by folded column name and with the latest last."""
+
+    columns: dict[str, list[Variable]] = Field(default_factory=dict)
+
+
+def apply_dictionary(table: Table, dictionary: Mapping[str, Variable], home: Path | None) -> Table:
+    """Return the table as the dictionary defines it, with one record per person.
+
+    The definitions count against the limit of the site in ``home``. Pass None only if no server learns the outcome.
+
+    Raises:
+        SiteVeto: the site has checked too many definitions of a column.
+        ConfigError: a column does not fit. Only the hint has details.
+    """
+    from .combine import combine_rows
+    from .conform import conform_table, find_variable
+
+    if home is not None:
+        _record_definitions(home, {name: one for name in table.columns if (one := find_variable(dictionary, name))})
+    return combine_rows(conform_table(table, dictionary), dictionary)
+
+
+def list_definitions(home: Path) -> dict[str, list[Variable]]:
+    """Return the definitions that servers have requested, by folded column name and with the latest last."""
+    path = SiteHome(home).definitions
+    with storage_errors(f"reading {path.name}"):
+        return validate_json(_Record, path.read_text("utf-8"), path.name).columns if path.exists() else {}
+
+
+def _record_definitions(home: Path, dictionary: Mapping[str, Variable]) -> None:
+    path, limit = SiteHome(home).definitions, load_data_settings(home).max_definitions
+    with storage_errors(f"writing {path.name}"), path.with_suffix(".lock").open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # queries and training run in separate processes
+        before = list_definitions(home)
+        after = dict(before)
+        for name, variable in dictionary.items():
+            checked = variable.model_copy(update={"combine": "first"})  # rows are checked before they are combined
+            known = after.get(fold_name(name), [])
+            if checked not in known and len(known) >= limit:
+                raise SiteVeto(
+                    f"this site checks at most {limit} definitions of the column {name!r}: use an earlier one, or ask "
+                    "the site to raise data.max_definitions"
+                )
+            after[fold_name(name)] = [*(one for one in known if one != checked), checked]
+        if after != before:
+            write_private(path, _Record(columns=after).model_dump_json(exclude_defaults=True, indent=1))

@@ -1,0 +1,116 @@
+"""Tabular plans on sites that code their tables differently."""
+
+import foedus
+import numpy as np
+import pandas as pd
+import pytest
+from foedus.client_sdk.studies.terms import Terms, is_part_of, outline_tabular
+from foedus.client_sdk.tables.options import ReadOptions
+from foedus.client_sdk.tabular.rows import read_file
+from foedus.client_sdk.tabular.task import TabularTask
+from foedus.core.parameters import use_parameters
+from foedus.errors import ConfigError
+from foedus.planning.tabular.plan import TabularPlan
+from foedus.planning.tabular.statistics import gather_statistics
+from sklearn.linear_model import LogisticRegression
+
+TABULAR = {"target": "event", "features": ["weight", "sex"], "model": "logistic"}
+DICTIONARY = {
+    "event": {"type": "boolean", "combine": "max"},
+    "weight": {"type": "number", "unit": "kg", "range": [10, 250]},
+    "sex": {"type": "category", "categories": {"female": ["F"], "male": ["M"]}},
+}
+PLAN = {"name": "t", "tabular": TABULAR, "dictionary": DICTIONARY}
+
+
+def make_site(seed, count=500):
+    rng = np.random.default_rng(seed)
+    weight, male = rng.normal(78, 14, count).round(1), rng.random(count) < 0.5
+    event = rng.random(count) < 1 / (1 + np.exp(1.5 - 0.05 * (weight - 78) - male))
+    return pd.DataFrame({"id": range(count), "weight": weight, "sex": np.where(male, "M", "F"), "event": event * 1})
+
+
+SITES = [make_site(seed) for seed in range(4)]
+
+
+def in_pounds(frame):
+    return frame.assign(weight=[f"{one / 0.45359237:.2f} lb" for one in frame.weight])
+
+
+def in_words(frame):
+    return frame.assign(sex=frame.sex.map({"M": "Male", "F": "Female"}))
+
+
+def with_follow_up(frame):
+    return pd.concat([frame.assign(event=None), frame[["id", "event"]]])
+
+
+def save(folder, *frames):
+    for index, frame in enumerate(frames):
+        frame.to_csv(folder / f"{index}.csv", index=False)
+    return [folder / f"{index}.csv" for index in range(len(frames))]
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    frames = SITES[0], in_pounds(SITES[1]), in_words(SITES[2]), with_follow_up(SITES[3])
+    history = foedus.simulate_tabular(PLAN, save(tmp_path_factory.mktemp("sites"), *frames), person="id")
+    assert not [one.text for one in history.notices if one.code.startswith("tabular_column")]
+    return history.model
+
+
+def test_model_equals_pooled_training_however_tables_are_coded(model, tmp_path):
+    pooled, new = pd.concat(SITES), make_site(9, 100)
+    reference = LogisticRegression().fit(np.c_[pooled.weight, pooled.sex == "M"], pooled.event)
+    plain, recoded, long = save(tmp_path, new, in_words(in_pounds(new)), with_follow_up(new))
+    risks = foedus.predict(model, plain).columns["probability_1"]
+    np.testing.assert_allclose(risks, reference.predict_proba(np.c_[new.weight, new.sex == "M"])[:, 1], atol=0.04)
+    for other in (foedus.predict(model, recoded), foedus.predict(model, long, person="id")):
+        np.testing.assert_allclose(other.columns["probability_1"], risks, atol=1e-3)
+        assert (other.warnings, len(other.frame())) == ((), 100)
+
+
+@pytest.mark.parametrize("change", [{"weight": None}, {"weight": 78_000}, {"weight": "78 cm"}, {"sex": "w"}])
+def test_predict_refuses_a_file_that_does_not_fit(model, tmp_path, change):
+    with pytest.raises(ConfigError, match=f"column '{next(iter(change))}' does not fit"):
+        foedus.predict(model, *save(tmp_path, SITES[0].assign(**change)))
+
+
+def test_predict_warns_of_an_empty_cell_in_a_single_record(model, tmp_path):
+    (warning,) = foedus.predict(model, *save(tmp_path, SITES[0][:1].assign(weight=None))).warnings
+    assert "'weight' has no values" in warning
+
+
+def test_model_without_a_dictionary_is_as_released_and_warns_of_units(tmp_path):
+    model = foedus.simulate_tabular({"name": "t", "tabular": TABULAR, "rounds": 1}, save(tmp_path, *SITES)).model
+    assert b"dictionary" not in bytes(model.frozen["preprocessing"])
+    (warning,) = foedus.predict(model, *save(tmp_path, in_pounds(SITES[0]))).warnings
+    assert "'weight' is in lb" in warning
+
+
+def test_simulation_names_the_site_that_does_not_fit(tmp_path):
+    with pytest.raises(ConfigError, match="site-3: columns 'weight', 'sex' do not fit"):
+        foedus.simulate_tabular(PLAN, save(tmp_path, *SITES[:2], SITES[2].assign(weight=5, sex=1)))
+
+
+@pytest.mark.parametrize("other", [{}, DICTIONARY | {"weight": {"type": "number", "range": [10, 131]}}])
+def test_approval_binds_the_dictionary(model, tmp_path, other):
+    approved, changed = TabularPlan(**PLAN), TabularPlan(**PLAN | {"dictionary": other})
+    rows = read_file(*save(tmp_path, SITES[0]), ["event", "weight", "sex"], None, ReadOptions())
+    for plan, expected in ((approved, True), (changed, False)):
+        query, run = next(gather_statistics(plan, list("abcde"))), outline_tabular(plan, 5)
+        assert is_part_of(Terms(query=query), approved, 5) == is_part_of(Terms(plan=run), approved, 5) == expected
+    with use_parameters(run.training.parameters), pytest.raises(ConfigError, match="another data dictionary"):
+        TabularTask(lambda _: rows).evaluate(model)
+
+
+@pytest.mark.parametrize(
+    ("dictionary", "message"),
+    [
+        ({"wieght": DICTIONARY["weight"]}, "defines 'wieght', which the plan does not use"),
+        ({"event": {"type": "category", "categories": ["dead", "alive"]}}, "classes must list"),
+    ],
+)
+def test_dictionary_must_suit_the_plan(dictionary, message):
+    with pytest.raises(ConfigError, match=message):
+        foedus.simulate_tabular(PLAN | {"dictionary": dictionary}, [])
