@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...core.output import emit, escape, json_option
+from ...core.output import emit, escape, json_option, print_warning
 from ...core.output import table as format_table
 from ...errors import ConfigError, FoedusError
 from .data_options import read_options
@@ -124,6 +124,29 @@ def show(name: str | None, home: Path, as_json: bool) -> None:
     entry = get_entry(policy, name)
     report, lines = _describe(name, entry, read_entry(entry, home), policy)
     emit(report, "\n".join(lines), as_json=as_json)
+
+
+@data.command()
+@click.argument("file", type=click.Path(path_type=Path))
+@click.option("--columns", "listed", multiple=True, help="The columns to define, separated by commas. By default all.")
+@click.option("--person", help="The column with the person ID, which is left out.")
+@read_options
+@json_option
+def draft(file: Path, listed: tuple[str, ...], person: str | None, options: ReadOptions, as_json: bool) -> None:
+    """Print a data dictionary for a file, to edit and add to a plan.
+
+    Ranges are widened and rounded, and rare categories are not named. The draft still describes the file's data, so
+    read it before you share it. This needs no site and registers nothing.
+    """
+    from ..tables.dictionary.draft import draft_dictionary, format_dictionary
+    from ..tables.registered import read_unregistered
+
+    columns = [one.strip() for one in ",".join(listed).split(",") if one.strip()]
+    dictionary, warnings = draft_dictionary(read_unregistered(file, columns, person, options))
+    for warning in warnings:
+        print_warning(warning)
+    text = "\n".join(map(escape, format_dictionary(dictionary).splitlines()))
+    emit({"dictionary": dictionary, "warnings": warnings}, text, as_json=as_json)
 
 
 @data.command()

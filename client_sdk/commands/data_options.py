@@ -21,6 +21,8 @@ _REPEATABLE = {  # by field of ReadOptions
     "keep": ("--keep", "[COLUMN:]TEXT", "Read these cells as values, such as analyte:NA."),
     "replace": ("--replace", "COLUMN:OLD=NEW", "Read a cell as another, such as 'crp:<5=2.5'."),
     "skip": ("--skip", "TEXT", "Leave out rows whose first non-empty cell is TEXT."),
+    "derive": ("--derive", "NAME=EXPRESSION", "Compute a column, such as 'stay=days(admitted, discharged)'."),
+    "where": ("--where", "CONDITION", "Keep only the rows that meet a condition, such as 'age >= 18'."),
 }
 _OPTIONS = (
     click.option("--sheet", help="The worksheet of a workbook."),
@@ -37,7 +39,7 @@ _OPTIONS = (
     click.option("--date-format", help="The format of dates, such as %d/%m/%Y, or 'excel' for day numbers."),
     click.option("--allow", type=click.Choice(_CHECKS), multiple=True, help="Accept what a check has flagged."),
 )
-_PLAIN = ("sheet", "encoding", "header_row", "skip", "skip_rows", "percent", "date_format", "allow")
+_PLAIN = ("sheet", "encoding", "header_row", "skip", "skip_rows", "percent", "date_format", "allow", "where")
 
 
 def read_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -62,6 +64,8 @@ def _pop_options(arguments: dict[str, Any]) -> dict[str, Any]:
     delimiter = arguments.pop("delimiter")
     values |= {"delimiter": _DELIMITER_NAMES.get(delimiter, delimiter), "quotes": not arguments.pop("no_quotes")}
     values["rename"] = dict(_split_assignment("rename", text, str.partition) for text in arguments.pop("rename"))
+    derived = (_split_assignment("derive", text, str.partition) for text in arguments.pop("derive"))
+    values["derive"] = {name.strip(): text.strip() for name, text in derived}
     for key in ("types", "decimal", "units"):
         values[key] = dict(map(_split_column, arguments.pop(key)))
     for key in ("missing", "keep"):

@@ -8,11 +8,12 @@ from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Annotated, Literal, TypeVar, get_args
 
-from pydantic import Field, PositiveInt, field_validator
+from pydantic import Field, PositiveInt, field_validator, model_validator
 
 from ...core.configuration import Settings
 from ...errors import ConfigError
 from ...privacy.analytics.cells import normalise
+from .expressions import Expression
 
 Kind = Literal["number", "text", "boolean", "date"]
 Check = Literal["totals", "ragged-rows", "line-breaks", "merged-cells", "notes"]
@@ -46,6 +47,8 @@ class ReadOptions(Settings):
         skip: Rows whose first non-empty cell is one of these are not records.
         skip_rows: The numbers of rows that are not records.
         allow: Checks to waive: "totals", "ragged-rows", "line-breaks", "merged-cells" or "notes".
+        derive: New columns, each with an expression over the file's columns and earlier derived ones.
+        where: Conditions that a row must meet to be a record, such as "age >= 18".
     """
 
     sheet: str | None = None
@@ -65,6 +68,21 @@ class ReadOptions(Settings):
     skip: tuple[str, ...] = ()
     skip_rows: tuple[PositiveInt, ...] = ()
     allow: tuple[Check, ...] = ()
+    derive: dict[str, str] = Field(default_factory=dict)
+    where: tuple[str, ...] = ()
+
+    @model_validator(mode="after")
+    def _validate_expressions(self) -> ReadOptions:
+        pending = [*map(fold_name, self.derive)]
+        for index, (name, text) in enumerate(self.derive.items()):
+            if early := [one for one in Expression(text).columns if fold_name(one) in pending[index:]]:
+                raise ValueError(
+                    f"the expression for {name!r} uses {early[0]!r} before it is derived; to use the file's column, "
+                    "give it another name with --rename"
+                )
+        for text in self.where:
+            Expression(text)
+        return self
 
     @field_validator("encoding")
     @classmethod
@@ -93,10 +111,26 @@ def get_setting(by_column: Mapping[str, V], column: str) -> V | None:
     return next(iter(list_settings(by_column, column)), None)
 
 
+def list_inputs(options: ReadOptions, columns: Sequence[str]) -> list[str]:
+    """Return the columns, followed by those that their expressions and the conditions use."""
+    names = [*columns, *(name for text in options.where for name in Expression(text).columns)]
+    for name, text in reversed(options.derive.items()):
+        if fold_name(name) in map(fold_name, names):
+            names += Expression(text).columns
+    first = {fold_name(name): name for name in reversed(names)}
+    return list(dict.fromkeys([*columns, *(first[fold_name(name)] for name in names)]))
+
+
+def list_sources(options: ReadOptions, columns: Sequence[str]) -> list[str]:
+    """Return the columns of the file that must be read to obtain these columns."""
+    derived = set(map(fold_name, options.derive))
+    return [name for name in list_inputs(options, columns) if fold_name(name) not in derived]
+
+
 def check_option_columns(options: ReadOptions, columns: Sequence[str]) -> None:
     """Raise ``ConfigError`` if an option names a column that is not read, which is usually a typing error."""
-    known = {EVERY_COLUMN, *map(fold_name, columns)}
-    for option in ("rename", "types", "decimal", "units", "missing", "keep", "replace"):
+    known = {EVERY_COLUMN, *map(fold_name, list_inputs(options, columns))}
+    for option in ("rename", "types", "decimal", "units", "missing", "keep", "replace", "derive"):
         for name in getattr(options, option):
             if fold_name(name) not in known:
                 raise ConfigError(

@@ -24,6 +24,7 @@ from ...errors import ConfigError
 from .buffer import ColumnBuffer, RawColumn, collect_column
 from .cells import Cells, prepare_cells
 from .columns import convert_columns
+from .derived import apply_expressions
 from .formats.delimited import DelimitedFile
 from .formats.encoding import NOT_A_TABLE, is_garbled, suggest_encoding
 from .formats.parquet import ParquetTable, convert_directly, to_cells
@@ -31,7 +32,7 @@ from .formats.workbook import Worksheet, open_worksheet
 from .grid import MAX_BYTES, Grid, Indices, damaged, name_column, too_large
 from .header import list_names, locate_columns, require_header_row
 from .numbers import find_mark, looks_numeric
-from .options import ReadOptions, get_setting, list_settings
+from .options import ReadOptions, get_setting, list_settings, list_sources
 from .parallel import use_threads
 from .plain_numbers import NumberBuffer, ReducedColumn, TextNeeded, complete_columns
 from .rows import RecordScanner
@@ -94,7 +95,8 @@ def read_table(
     Raises:
         ConfigError: the file is unreadable, too large or ambiguous. Only the hint names a path, a row or a value.
     """
-    wanted = None if columns is None else {name: get_setting(options.rename, name) or name for name in columns}
+    sources = None if columns is None else list_sources(options, columns)
+    wanted = None if sources is None else {name: get_setting(options.rename, name) or name for name in sources}
     request = _Request(wanted, options, original, spellings, isolated)
     table = None
     with suppress(TextNeeded):
@@ -104,7 +106,7 @@ def read_table(
     if not len(table):
         raise ConfigError("the table is empty", hint="it has a header, but no records")
     _refuse_unlabelled_total(table)
-    return table
+    return apply_expressions(table, columns, options) if options.derive or options.where else table
 
 
 def list_columns(path: str | os.PathLike[str], options: ReadOptions = _DEFAULT_OPTIONS) -> list[str]:

@@ -18,7 +18,7 @@ from ...plan import Name
 from ...planning.tabular import TASK_NAME
 from ...privacy.analytics.query import Column
 from ..home import SiteHome
-from .options import ReadOptions, check_option_columns, fold_name
+from .options import ReadOptions, check_option_columns, fold_name, list_inputs
 
 if TYPE_CHECKING:
     from .table import Table
@@ -54,6 +54,8 @@ class TableEntry(Settings):
             raise ValueError("a column is listed twice")
         if self.person is not None and fold_name(self.person) in names:
             raise ValueError("the person ID cannot also be a column that may be used")
+        if self.person and fold_name(self.person) in map(fold_name, list_inputs(self.options, self.columns)):
+            raise ValueError("the person ID cannot be used in an expression")
         return self
 
 
@@ -160,8 +162,9 @@ def describe_file(
     values = {"path": str(path.absolute()), "columns": columns, "person": person, "options": options}
     entry = validate(TableEntry, values, "the table")
     check_option_columns(options, [*columns, *filter(None, [person])])
-    table = _read_columns(entry, path, spellings=False, isolated=False)
-    read = {name: table.columns[name] for name in columns}
+    inputs = list_inputs(options, columns)
+    table = _read_columns(entry.model_copy(update={"columns": inputs}), path, spellings=False, isolated=False)
+    read = {name: table.columns[name] for name in inputs}
     fixed = {
         # Nothing shows the type of an empty column yet.
         "types": {name: one.kind for name, one in read.items() if not one.is_empty},
@@ -170,7 +173,18 @@ def describe_file(
     }
     options = options.model_copy(update={key: value | getattr(options, key) for key, value in fixed.items()})
     sha256 = sha256_file(path) if options.skip_rows else None
-    return entry.model_copy(update={"options": options, "sha256": sha256}), replace(table, columns=read)
+    return entry.model_copy(update={"options": options, "sha256": sha256}), table.select_columns(columns)
+
+
+def read_unregistered(path: Path, columns: Sequence[str], person: str | None, options: ReadOptions) -> Table:
+    """Read a file as ``describe_file`` does, by default with all columns but the person ID."""
+    from .reader import list_columns
+
+    if not columns:
+        hidden = {fold_name(name) for name in (*options.rename.values(), person or "")}
+        names = {fold_name(name): name for name in (*list_columns(path, options), *options.rename, *options.derive)}
+        columns = [name for key, name in names.items() if key not in hidden]
+    return describe_file(path, columns, person, options)[1]
 
 
 def _suggest_columns(path: Path, options: ReadOptions) -> str:

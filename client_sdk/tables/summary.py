@@ -10,6 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from .columns import describe_column
+from .derived import NOT_IN_FILE
 from .grid import name_column
 from .numbers import looks_numeric
 from .table import Table
@@ -24,7 +25,7 @@ class ColumnSummary:
     """How a column was read.
 
     Attributes:
-        position: Its spreadsheet letters.
+        position: Its spreadsheet letters, or "-" if it is derived.
         values: Its range, or its most frequent values.
         read_as: The decimal mark, unit and spellings of missing values that it uses.
     """
@@ -54,7 +55,8 @@ def summarise_column(table: Table, name: str) -> ColumnSummary:
         ends = pc.min_max(present).as_py().values()
         shown = " to ".join(end if isinstance(end, str) else f"{end:.10g}" for end in ends)
     missing = len(values) - len(present)
-    return ColumnSummary(name, name_column(column.position), column.kind, missing, shown, describe_column(column))
+    position = "-" if column.position == NOT_IN_FILE else name_column(column.position)
+    return ColumnSummary(name, position, column.kind, missing, shown, describe_column(column))
 
 
 def list_warnings(table: Table) -> list[str]:

@@ -22,7 +22,7 @@ from ...planning.tabular.preprocessing import MAX_DEVIATIONS, Categorical, Numer
 from ...privacy.analytics.dictionary import Variable
 from ..home import SiteHome
 from ..tables.dictionary.requests import apply_dictionary
-from ..tables.options import EVERY_COLUMN, ReadOptions, fold_name, get_setting
+from ..tables.options import EVERY_COLUMN, ReadOptions, fold_name, get_setting, list_inputs
 from ..tables.registered import keep_first_records, load_data_settings
 
 with explain_imports():
@@ -139,11 +139,12 @@ def _read_file(
     entries = [entry for entry in tables.values() if entry.has_columns([preprocessing.target.column, *names])]
     if len(entries) != 1:
         return read(options)
-    registered, used = entries[0].options, {EVERY_COLUMN, *map(fold_name, names)}
+    registered = entries[0].options
+    used = {EVERY_COLUMN, *map(fold_name, list_inputs(registered, names))}
     inherited: dict[str, Any] = {
         key: getattr(options, key) or getattr(registered, key) for key in ("percent", "date_format")
     }
-    for key in ("rename", "types", "units", "missing", "keep", "replace"):
+    for key in ("rename", "types", "units", "missing", "keep", "replace", "derive"):
         own = getattr(options, key)
         wanted = used - set(map(fold_name, own))
         inherited[key] = {
@@ -152,9 +153,10 @@ def _read_file(
     try:
         return read(options.model_copy(update=inherited))
     except ConfigError:
+        own_columns = {"rename": options.rename, "derive": options.derive}  # the file may have the model's columns
         with suppress(ConfigError):
-            if inherited["rename"] != options.rename:  # the file may have the model's own column names
-                return read(options.model_copy(update=inherited | {"rename": options.rename}))
+            if inherited != inherited | own_columns:
+                return read(options.model_copy(update=inherited | own_columns))
         raise
 
 

@@ -114,3 +114,12 @@ def test_approval_binds_the_dictionary(model, tmp_path, other):
 def test_dictionary_must_suit_the_plan(dictionary, message):
     with pytest.raises(ConfigError, match=message):
         foedus.simulate_tabular(PLAN | {"dictionary": dictionary}, [])
+
+
+def test_predict_derives_columns_as_the_registered_table_does(model, tmp_path):
+    plain, grams = save(tmp_path, SITES[0], SITES[0].assign(mass=SITES[0].weight * 1000).drop(columns="weight"))
+    entry = 'path = "1.csv"\ncolumns = ["event", "weight", "sex"]\noptions = { derive = { weight = "mass / 1000" } }'
+    (tmp_path / "policy.toml").write_text(f"[data.tables.t]\n{entry}\n")
+    expected = foedus.predict(model, plain).columns["probability_1"]
+    for file in (plain, grams):
+        np.testing.assert_allclose(foedus.predict(model, file, home=tmp_path).columns["probability_1"], expected)
