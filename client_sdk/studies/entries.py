@@ -43,6 +43,7 @@ class Proposal:
         unverified_reason: Why it has not.
         purpose, approval_reference: As the submitter has stated them.
         changed_by: The operators who have amended or extended it, separated by spaces.
+        signed_rounds: The rounds of a verified run before any extension, and otherwise 0.
     """
 
     study: str
@@ -63,6 +64,7 @@ class Proposal:
     purpose: str = ""
     approval_reference: str = ""
     changed_by: str = ""
+    signed_rounds: int = 0
 
     @property
     def sha256(self) -> str:
@@ -72,7 +74,7 @@ class Proposal:
     def get_attribution(self) -> dict[str, Any]:
         """Return the fields that say who asks, and why."""
         names = ("submitter", "is_verified", "unverified_reason", "purpose", "approval_reference", "changed_by")
-        return {name: getattr(self, name) for name in names}
+        return {name: getattr(self, name) for name in (*names, "signed_rounds")}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

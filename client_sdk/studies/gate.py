@@ -6,6 +6,7 @@ import json
 import logging
 import time
 from dataclasses import replace
+from functools import cached_property
 
 from ...core.configuration import load
 from ...core.logs import log_event
@@ -13,6 +14,7 @@ from ...errors import SiteVeto
 from ...plan import Plan
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
 from ...protos.messages import Assignment, Phase, Question, StudyDecision, StudyProposal
+from ..config import SiteConfig
 from ..home import SiteHome
 from ..ledger.balance import Share
 from ..ledger.entries import Use
@@ -27,6 +29,7 @@ log = logging.getLogger(__name__)
 
 MAX_ANSWERS = 2  # the server tries a query twice
 AWAITING = "awaits the approval of the site's administrator"  # the server retries a refusal with these words
+UNINVITED = "work from this site"  # of a study that is only for other sites
 _TRAINED: tuple[DisclosureKind, ...] = ("update", "masked update", "secret shares", "activations")
 _EVALUATED: tuple[DisclosureKind, ...] = ("metrics", "evaluation activations")
 
@@ -41,6 +44,10 @@ class StudyGate:
     def __init__(self, home: SiteHome) -> None:
         self._home = home
         self._record = StudyRecord(home)
+
+    @cached_property
+    def _name(self) -> str:
+        return load(SiteConfig, self._home.config).name
 
     def receive(self, message: StudyProposal, find_code: FindCode) -> None:
         """Record a proposal unless it repeats the last one."""
@@ -72,7 +79,12 @@ class StudyGate:
                 self._record.append(describe_assignment(assignment, policy, time.time()))
             history = histories.by_run[run]
             if (plan := self._find_plan(history, run, policy)) is not None:
-                excess = find_excess(plan, assignment) or _find_repetition(history, plan, assignment)
+                signed_rounds = max(one.signed_rounds for one in history.proposals if one.run == run)
+                excess = (
+                    ("" if plan.cohort.admits(self._name) else UNINVITED)
+                    or find_excess(plan, assignment, signed_rounds)
+                    or _find_repetition(history, plan, assignment)
+                )
                 self._handle_excess(history, run, policy, excess)
 
     def admit_query(self, question: Question) -> None:
@@ -87,6 +99,8 @@ class StudyGate:
             if evaluation is None and proposal is not None and proposal.request_json:
                 is_same = proposal.kind == "query" and _is_same_json(proposal.request_json, question.query_json)
                 self._handle_excess(history, run, policy, "" if is_same else "another query")
+                if (query := read_terms(proposal).query) and query.sites is not None and self._name not in query.sites:
+                    self._handle_excess(history, run, policy, UNINVITED)
 
     def admit_code(self, run: str, code_sha256: str) -> None:
         """Check the code that is about to read the data. Other code than before makes a new version of the study."""

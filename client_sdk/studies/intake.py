@@ -73,6 +73,7 @@ def _attribute(proposal: Proposal, message: StudyProposal, home: SiteHome) -> Pr
         purpose=stated.purpose,
         approval_reference=stated.approval_reference,
         changed_by=" ".join(who.changed_by),
+        signed_rounds=who.signed_rounds,
     )
 
 
@@ -120,6 +121,8 @@ def _revise(history: History, proposal: Proposal) -> Proposal | None:
     revised = replace(last, request_json=proposal.request_json, **proposal.get_attribution())
     if revised == last:
         return None
+    if revised.is_verified and not last.is_verified and _get_subject(last) != _get_subject(proposal):
+        return replace(proposal, study=history.id, version=version + 1, tabular_json="")  # the first was made up
     before, after = read_terms(last), read_terms(revised)
     if before.plan and after.plan:
         asks_for_more = bool(find_increase(before.plan, after.plan))
@@ -138,6 +141,11 @@ def _revise(history: History, proposal: Proposal) -> Proposal | None:
         num_sites=proposal.num_sites,
         unix_seconds=proposal.unix_seconds,
     )
+
+
+def _get_subject(proposal: Proposal) -> tuple[str, str, str]:
+    """Return the fields that a revision takes over from the earlier proposal."""
+    return proposal.name, proposal.dataset, proposal.tabular_json
 
 
 def _keeps_tabular_plan(last: Proposal, revised: Proposal) -> bool:

@@ -116,12 +116,16 @@ def _dump_fixed(plan: Plan) -> dict[str, Any]:
     return plan.model_dump(mode="json", exclude=free)
 
 
-def find_excess(plan: Plan, assignment: Assignment) -> str:
-    """Check an assignment against a plan."""
+def find_excess(plan: Plan, assignment: Assignment, signed_rounds: int = 0) -> str:
+    """Check an assignment against a plan, which was first signed with ``signed_rounds`` rounds."""
     work, peers = assignment.work, assignment.peers
     last = plan.rounds + (SPARE_ROUNDS if plan.mode.hides_updates else 0)
-    if work.round > last or assignment.rounds > plan.rounds:
+    noised = [privacy for privacy in (plan.example_privacy, plan.evaluation.privacy) if privacy is not None]
+    # An extended run with DP still announces its original rounds, over which the site spreads a target ε.
+    if work.round > last or (assignment.rounds > plan.rounds and not noised):
         return f"more than {plan.rounds} rounds"
+    if assignment.rounds < signed_rounds and any(privacy.target_epsilon for privacy in noised):
+        return f"the noise of {assignment.rounds} rounds instead of {signed_rounds}"
     if (work.phase is Phase.EVALUATE or (peers and peers.evaluates)) and not plan.evaluation.every:
         return "an evaluation"
     if (work.phase is Phase.PREPARE or assignment.staleness) and plan.buffer is None:

@@ -27,6 +27,7 @@ class Attribution:
         reason: Why the study is not verified.
         changed_by: Names of the operators who amended or extended it.
         signed_at: Unix time of the submission, by the submitter's clock.
+        signed_rounds: The rounds of a verified run before any extension, and otherwise 0.
     """
 
     submitter: str = ""
@@ -36,6 +37,7 @@ class Attribution:
     approval_reference: str = ""
     changed_by: tuple[str, ...] = ()
     signed_at: float | None = None
+    signed_rounds: int = 0
 
     @property
     def label(self) -> str:
@@ -68,6 +70,7 @@ def attribute(study: Study, statements: Sequence[bytes], submitters: SubmitterRo
     first, *changes = (signed.statement for signed in chain)
     described = first.request if isinstance(first.request, QueryRequest) else study.settings
     reason = _check_signers(chain, submitters) or find_mismatch(study, chain)
+    signed = None if reason or not isinstance(first.request, RunRequest) else _read_plan(first.request)
     return Attribution(
         submitter=first.submitter,
         verified=not reason,
@@ -76,6 +79,7 @@ def attribute(study: Study, statements: Sequence[bytes], submitters: SubmitterRo
         approval_reference=described.approval_reference,
         changed_by=tuple(dict.fromkeys(change.submitter for change in changes)),
         signed_at=first.signed_at,
+        signed_rounds=signed.rounds if signed else 0,
     )
 
 
@@ -94,11 +98,15 @@ def find_mismatch(study: Study, chain: Sequence[SignedStatement]) -> str:
     if not isinstance(first.request, RunRequest) or len(changes) < len(later) or not is_linked:
         return "the signatures are incomplete or out of order"
     try:
-        signed_plan = validate_json(Plan, first.request.plan_json, "the signed plan")
+        signed_plan = _read_plan(first.request)
     except ConfigError:
         return "the signed plan cannot be read"
     keys = list_unsigned_keys(signed_plan, changes, study.settings)
     return f"the plan differs from the signed one in {', '.join(keys[:_MAX_LISTED_KEYS])}" if keys else ""
+
+
+def _read_plan(request: RunRequest) -> Plan:
+    return validate_json(Plan, request.plan_json, "the signed plan")
 
 
 def _check_signers(chain: Sequence[SignedStatement], submitters: SubmitterRoster | None) -> str:

@@ -6,7 +6,8 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from ...plan import Plan
+from ...core.parameters import list_statistics
+from ...plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
 from .statements import AmendRequest, ExtendRequest
 
 Values = dict[str, Any]  # a plan's settings by dotted key, such as "cohort.quorum"
@@ -30,21 +31,36 @@ def list_unsigned_keys(signed: Plan, changes: Sequence[AmendRequest | ExtendRequ
         _accept(expected, actual, "privacy.noise_multiplier")  # the server both calibrates and adds this noise
     for change in changes:
         if isinstance(change, ExtendRequest):
-            _extend(expected, actual, change, has_central_dp=signed.site_privacy is not None)
+            _extend(expected, actual, change, signed)
         else:
             _amend(expected, actual, change)
     if any(isinstance(change, ExtendRequest) for change in changes):  # the run may have ended early
         expected["rounds"] = min(expected["rounds"], actual["rounds"])
         if actual["evaluation.target"] is None:  # an extension removes a target that was reached
             expected["evaluation.target"] = None
+    expected["secure.min_sites"] = max(expected["secure.min_sites"], _find_fewest_sites(signed, changes))
     return sorted(key for key in expected.keys() | actual.keys() if expected.get(key) != actual.get(key))
 
 
-def _extend(expected: Values, actual: Values, change: ExtendRequest, *, has_central_dp: bool) -> None:
-    expected["rounds"] += change.rounds
+def _find_fewest_sites(signed: Plan, changes: Sequence[AmendRequest | ExtendRequest]) -> int:
+    """Return the lowest ``secure.min_sites`` that the amendments allow."""
+    floor = signed.secure.min_sites
+    for change in changes:
+        if isinstance(change, AmendRequest) and (change.remove_sites or change.quorum):
+            floor = min(floor, change.quorum or floor)
+            if floor <= DEFAULT_MIN_SITES:  # it may be the default, which follows the number of sites
+                floor = min(floor, MIN_MASKED_SITES)
+    return floor
+
+
+def _extend(expected: Values, actual: Values, change: ExtendRequest, signed: Plan) -> None:
+    privacy = signed.example_privacy
+    has_target = privacy is not None and (privacy.target_epsilon or list_statistics(signed.training.parameters))
+    if change.exceed_epsilon or not has_target:  # otherwise it can only make up for an early end
+        expected["rounds"] += change.rounds
     if change.target is not None:
         expected["evaluation.target"] = change.target
-    if change.exceed_epsilon and has_central_dp:
+    if change.exceed_epsilon and signed.site_privacy is not None:
         _accept(expected, actual, "privacy.target_epsilon")
 
 

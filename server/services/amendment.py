@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import replace
 
 from ...core.notice import Notice
 from ...errors import ConfigError, RunStateError
@@ -22,7 +23,7 @@ from ..storage.members import MemberState
 from ..storage.records import RoundState, Run, RunState, Verdict
 from ..storage.retries import list_past_uploaders
 from ..storage.run_sites import SiteStatus
-from .signatures import read_signature, record_signature
+from .signatures import explain_unverified, read_signature, record_signature
 
 
 async def amend_run(
@@ -50,6 +51,8 @@ async def amend_run(
         raise RunStateError(f"another request has changed run {run.id}", hint="repeat the amendment")
     _require_model_stays(fed, run, amendment)
     signed = read_signature(fed, signature, "amend", run)
+    if unverified := explain_unverified(fed, replace(run, plan=amended.plan), signed):
+        amended = replace(amended, warnings=(*amended.warnings, unverified))
     effect = find_effect(fed, run, amended.plan, amendment.remove_sites)
     working = [(work, site) for work, site in effect.cancelled if _is_working(fed, work, site)]
     last, notice = fed.rounds.last(run.id), _describe_amendment(fed, run, amendment, amended, effect, operator)

@@ -55,14 +55,24 @@ def record_signature(fed: Federation, run: Run, signed: SignedStatement | None) 
     """Store the signature of a request that was carried out, and warn if the sites can no longer verify the run."""
     if signed is not None:
         fed.signatures.add(signed)
+    if text := explain_unverified(fed, run):
+        record_notice(fed, run.id, Notice("signature_mismatch", text))
+
+
+def explain_unverified(fed: Federation, run: Run, unstored: SignedStatement | None = None) -> str:
+    """Return why the sites cannot verify a run of a listed submitter, with a further statement if given, or ""."""
     chain, submitters = fed.signatures.chain(run.id), fed.rosters.latest_submitters()
     if not chain or submitters is None or chain[0].statement.submitter not in submitters.keys:
-        return
-    if mismatch := find_mismatch(
-        Study(fed.config.federation, run.id, run.plan, chain[0].statement.tabular_sha256), chain
-    ):
-        text = (
-            f"Sites show this run as unverified, because {mismatch}. Use the server's version of foedus and its "
-            "plugins to submit, amend and extend runs."
+        return ""
+    chain = [*chain, unstored] if unstored else chain
+    start = "Sites show this run as unverified, and those that limit submitters refuse it, because"
+    study = Study(fed.config.federation, run.id, run.plan, chain[0].statement.tabular_sha256)
+    if mismatch := find_mismatch(study, chain):
+        return (
+            f"{start} {mismatch}. Use the server's version of foedus and its plugins to submit, amend and extend runs."
         )
-        record_notice(fed, run.id, Notice("signature_mismatch", text))
+    for signed in chain:
+        if submitters.keys.get(name := signed.statement.submitter) != signed.key_sha256:
+            remedy = f"foedus roster sign --submitter {name}"
+            return f"{start} the roster does not list the key of {name}. To list it, run '{remedy}'."
+    return ""

@@ -14,8 +14,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.cli import root
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.policy import Policy
+from foedus.client_sdk.studies.gate import StudyGate
+from foedus.client_sdk.studies.overview import list_studies
 from foedus.client_sdk.submitters import check_submitter, identify_submitter
-from foedus.errors import ProtocolError, RunStateError
+from foedus.errors import ProtocolError, RunStateError, SiteVeto
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model, write_model
 from foedus.privacy.analytics.query import Query
@@ -23,6 +25,7 @@ from foedus.privacy.pki.certificates import key_sha256, new_key_pem
 from foedus.privacy.submitters.attribution import UNSIGNED
 from foedus.privacy.submitters.roster import create_submitter_roster
 from foedus.privacy.submitters.statements import ExtendRequest, decode_bundle, encode_bundle, sign_statement
+from foedus.protos.messages import Assignment, Phase, Question, StudyProposal, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api import operator
 from foedus.server.api.credentials import OperatorHome
@@ -45,6 +48,7 @@ class Federation:
         self.sites = [local.site(name) for name in "abcde"]
         self.home, credentials = SiteHome(local.folder / "site"), self.sites[0].credentials
         self.home.create()
+        self.home.config.write_text('name = "a"\nfederation = "hearts"\nserver = "127.0.0.1:1"\n')
         self.home.key.write_bytes(credentials.key_pem)
         self.home.certificate.write_bytes(credentials.certificate_pem)
         self.home.authority.write_bytes(credentials.authority_pem)
@@ -252,3 +256,95 @@ async def test_only_listed_submitters_are_verified(tmp_path):
 
         made.home.roster_key.unlink()
         assert made.identify(founders).label == "operator (unverified: this site has pinned no roster key)"
+
+
+def open_gate(made):
+    """Return the gate of site a, which limits submitters, and a function that proposes a run and returns its work."""
+    made.home.policy.write_text('submitters = ["*"]\n')
+    gate = StudyGate(made.home)
+
+    def propose(run):
+        stored, bundle = made.fed.runs.find(run).plan, made.fed.signatures.bundle(run)
+        gate.receive(StudyProposal(run, stored.model_dump_json(), False, 5, "", bundle), lambda _: "ab" * 32)
+        work = Work(run, 1, Phase.TRAIN)
+        assignment = Assignment(work, "toy", stored.task, "", 1, "", stored.training, 5, stored.rounds, 60.0, 0)
+        return replace(assignment, privacy=stored.example_privacy)
+
+    return gate, propose
+
+
+@pytest.mark.adversarial
+async def test_a_study_of_other_sites_is_refused(tmp_path):
+    async with federation(tmp_path) as made, made.connect() as stub:
+        gate, propose = open_gate(made)
+        for cohort in ({"sites": ["b"]}, {"exclude": ["a"]}):
+            assignment = propose(await made.submit(cohort=cohort))
+            with pytest.raises(SiteVeto, match="work from this site"):
+                gate.admit(assignment)
+        query = QUERY.model_copy(update={"sites": ("b", "c", "d")})
+        text, signature = query.model_dump_json(), find_signer(stub).sign_query(query)
+        id = (await stub.SubmitQuery(operations_pb2.SubmitQueryRequest(query_json=text, signature=signature))).id
+        gate.receive(StudyProposal(id, text, True, 3, "", made.fed.signatures.bundle(id)), str)
+        with pytest.raises(SiteVeto, match="work from this site"):
+            gate.admit_query(Question(Work(id, 1, Phase.QUERY), text, 3))
+
+
+@pytest.mark.adversarial
+async def test_noise_is_calibrated_to_the_signed_rounds(tmp_path):
+    async with federation(tmp_path) as made:
+        gate, propose = open_gate(made)
+        run = await made.submit(rounds=10, privacy={"unit": "example", "target_epsilon": 2.0})
+        stored, assignment = made.fed.runs.find(run).plan, propose(run)
+        gate.admit(assignment)
+        with pytest.raises(SiteVeto, match="noise of 1 rounds instead of 10"):
+            gate.admit(replace(assignment, rounds=1))
+
+        async def extend(rounds, **options):
+            async with made.connect() as stub:
+                signed = await find_signer(stub).sign_change(run, ExtendRequest(rounds=rounds, **options))
+            listed, statements = decode_bundle(made.fed.signatures.bundle(run))
+            return encode_bundle(listed, [*statements, signed])
+
+        assert not made.identify(run, bundle=await extend(5), rounds=15).verified
+        assert made.identify(run, bundle=await extend(5, exceed_epsilon=True), rounds=15).verified
+        shortened = stored.model_copy(update={"rounds": 5}).model_dump_json()  # it ended after three rounds
+        gate.receive(StudyProposal(run, shortened, False, 5, "", await extend(2)), lambda _: "ab" * 32)
+        gate.admit(assignment)
+        with pytest.raises(SiteVeto, match="noise of 5 rounds instead of 10"):
+            gate.admit(replace(assignment, rounds=5))
+
+
+@pytest.mark.adversarial
+async def test_an_unsigned_proposal_leaves_nothing_in_the_verified_study(tmp_path):
+    async with federation(tmp_path) as made:
+        gate, propose = open_gate(made)
+        run = await made.submit()
+        forged = made.fed.runs.find(run).plan.model_copy(update={"name": "harmless"})
+        gate.receive(StudyProposal(run, forged.model_dump_json(), False, 5), lambda _: "ab" * 32)
+        propose(run)
+        assert [(study.name, study.is_verified) for study in list_studies(made.home)] == [("toy", True)]
+
+
+@pytest.mark.adversarial
+async def test_an_amendment_lowers_a_stated_min_sites_only_to_its_quorum(tmp_path):
+    async with federation(tmp_path) as made, made.connect() as stub:
+        for site in (*made.sites, *map(made.local.site, "fgh")):
+            await site.connect()
+        run = await made.submit(cohort={"minimum": 8}, protection="masks", secure={"min_sites": 7})
+        for amendment, floor in (({"remove_sites": ["h"]}, 7), ({"remove_sites": ["g"], "quorum": 6}, 6)):
+            await operator.amend(stub, run, **amendment)
+            secure = made.fed.runs.find(run).plan.secure
+            assert (secure.min_sites, made.identify(run).verified) == (floor, True)
+            lowered = made.identify(run, secure=secure.model_copy(update={"min_sites": floor - 1}))
+            assert lowered.reason.endswith("in secure.min_sites")
+
+
+async def test_an_unlisted_operator_is_warned_that_a_change_makes_the_run_unverified(tmp_path):
+    async with federation(tmp_path) as made:
+        run = await made.submit()
+        words = ["run", "amend", run, "--remove-site", "e", "--operator", str(made.local.home.operator)]
+        result = await asyncio.to_thread(CliRunner().invoke, root, words, catch_exceptions=False)
+        assert "foedus roster sign --submitter operator" in " ".join(result.output.split())
+        assert made.identify(run).reason == "the roster does not list operator as a submitter"
+        await made.roster("sign", "--yes", "--submitter", "operator")
+        assert made.identify(run).verified

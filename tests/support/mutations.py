@@ -333,6 +333,15 @@ MUTATIONS = {
     "no-role-check": Mutation("permissions.require_role", "test_each_role_may_do_what_the_table_says"),
     "no-ownership-check": Mutation("permissions.require_submitter", "test_each_role_may_do_what_the_table_says"),
     "no-administrators-pause": Mutation("require_resumable", "test_only_an_administrator_ends_an_administrators_pause"),
+    "study-of-other-sites": Mutation(
+        "StudyGate.admit", "test_a_study_of_other_sites_is_refused", "plan.cohort.admits(self._name)", "True"
+    ),
+    "noise-of-fewer-rounds": Mutation(
+        "terms.find_excess",
+        "test_noise_is_calibrated_to_the_signed_rounds",
+        "assignment.rounds < signed_rounds",
+        "False",
+    ),
     "no-last-administrator": Mutation(
         "_retire_administrator", "test_a_removed_administrator_cannot_return_by_invitation"
     ),
