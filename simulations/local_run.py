@@ -55,7 +55,7 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
         model = replace(ModelFile.open(path).read(), frozen=initial.frozen)  # the files do not outlive the federation
         personal = sites if find_personal(plan.algorithm) else {}
         states = {site: _open_state(federation, member, run.id) for member, site in personal.items()}
-        site_epsilon = next((one.epsilon for one in reversed(run.rounds) if one.account), None)
+        site_epsilon = next((one.account["epsilon"] for one in reversed(run.rounds) if one.account), None)
         return History(
             rounds=_read_rounds(federation, run, sites),
             model=model,
