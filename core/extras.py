@@ -27,6 +27,7 @@ EXTRAS: Final = {
     "pandas": "tables",
     "pyarrow": "tables",
     "pint": "tables",
+    "pyreadstat": "tables",
     "python_calamine": "tables",
     "starlette": "dashboard",
     "uvicorn": "dashboard",

@@ -50,7 +50,7 @@ def simulate_tabular(
 
     Args:
         plan: A plan with a ``[tabular]`` table: the path of its file, or a dictionary.
-        files: Three or more CSV, Excel or Parquet files.
+        files: Three or more CSV, Excel, Parquet, SPSS, Stata or SAS files.
         person: The column of person IDs. The plan's dictionary combines a person's rows, or else the first is used.
         options: How to read the files, where they are ambiguous.
 

@@ -86,7 +86,7 @@ def predict(
 ) -> None:
     """Score a table with a model of the tabular task.
 
-    FILE is a CSV, Excel or Parquet file with the model's features. The output is a CSV file with one line per record:
+    FILE is a table, such as a CSV file, with the model's features. The output is a CSV file with one line per record:
     its row number, its columns and the predictions. Nothing leaves this machine. If the site has registered a table
     with these features, its renames, units and spellings of missing values also apply to FILE. A model with a data
     dictionary refuses a file that does not fit it.

@@ -1,4 +1,4 @@
-"""Read CSV, Excel and Parquet files as people save them, and load the tables that a site has registered.
+"""Read tables as people save them, and load those that a site has registered.
 
 Errors follow one rule: the message may be sent to the server and names no row, value, count or path. The hint names
 them, and stays at the site. All modules but ``options`` and ``registered`` need the extra ``foedus[tables]``.

@@ -14,6 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from ...errors import ConfigError
+from .bands import MAX_BANDS, are_bands
 from .cells import Cells, collect_spellings
 from .dates import convert_dates, looks_like_date
 from .grid import Floats, Indices, Mask, Strings, flag
@@ -109,7 +110,7 @@ def infer_kind(cells: Cells) -> Kind:
     # Many different numbers beside one frequent phrase, such as "not weighed", are still a column of numbers.
     if 2 * sum(numeric) < sample.total() and len(numeric) < max(_MIN_DIFFERENT_NUMBERS, len(sample) / 2):
         return "text"
-    return "text" if _has_identifiers(cells, present) else "number"
+    return "text" if _has_identifiers(cells, present) or _has_bands(cells, present) else "number"
 
 
 def convert_columns(
@@ -204,6 +205,15 @@ def _has_identifiers(cells: Cells, present: Mask) -> bool:
         if suspect.any() and pc.any(pc.ascii_is_decimal(text.filter(suspect & present[part]))).as_py():
             return True
     return False
+
+
+def _has_bands(cells: Cells, present: Mask) -> bool:
+    if not cells.wordy_D.any() and not find_substrings(cells.text_D, "-", "+", ".."):
+        return False
+    if len(pc.unique(cells.text_D[: 10 * MAX_BANDS])) > MAX_BANDS:  # saves hashing a large column of numbers
+        return False
+    distinct = pc.unique(select(cells.text_D, present))
+    return len(distinct) <= MAX_BANDS and are_bands(distinct.to_pylist())
 
 
 def _convert_booleans(cells: Cells) -> Floats:

@@ -15,6 +15,7 @@ _SERIAL_EPOCH = datetime(1899, 12, 30)
 _TIME = r"(?:[ T,]+(\d{1,2}:\d\d(?::\d\d(?:\.\d+)?)?) ?([AaPp][Mm])?(Z|[+-]\d\d:?\d\d)?)?"
 _DATE = re.compile(rf"(\d{{4}}|\d\d?)([-/.]) ?(\d\d?)\2 ?(\d{{4}}|\d\d?){_TIME}")
 _NAMED_DATE = re.compile(r"[A-Za-z]{3}.*\d{4}$")
+_MAX_NAMED_LENGTH = 40  # also bounds the search for _NAMED_DATE, which takes quadratic time
 _NAMED_MONTH = ("%d %b %Y", "%d-%b-%Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y", "%d%b%Y")
 
 
@@ -22,7 +23,7 @@ def looks_like_date(cell: str) -> bool:
     """Return whether a cell is written like a date. Codes such as 1.2.3 are not."""
     if match := _DATE.fullmatch(cell):
         return len(match[1]) == 4 or len(match[4]) == 4 or (len(match[4]) == 2 and match[2] == "/")
-    return bool(_NAMED_DATE.search(cell) and _parse_named(cell))
+    return len(cell) <= _MAX_NAMED_LENGTH and bool(_NAMED_DATE.search(cell) and _parse_named(cell))
 
 
 def format_date(moment: datetime) -> str:

@@ -28,7 +28,8 @@ NO_SAVED_RESULT = "#FORMULA"  # stands for a formula whose result is not in the 
 ERROR_CELL = r"^(#[\p{L}/0¡¿_]+[!?]|#{3,}|#FORMULA|Err:\d+)$"
 
 _AMBIGUOUS = r"^[-+]?[1-9]\d{0,2}[.,]\d{3}$"
-_AFFIXED = re.compile(r"([-+]?)([€$£¥]|CHF|EUR|USD|GBP)? ?([-+]?[.,]?\d(?:[\d.,' ]*\d)?) ?([^\d\s.,+-].*)?")
+# The unit may contain line breaks. If it could not, a long cell with one would take quadratic time to reject.
+_AFFIXED = re.compile(r"(?s)([-+]?)([€$£¥]|CHF|EUR|USD|GBP)? ?([-+]?[.,]?\d(?:[\d.,' ]*\d)?) ?([^\d\s.,+-].*)?")
 _PLAIN = re.compile(r"-?\d+([.,]\d+)?")
 _EXPONENT = r"^[-+]?[\d.,]+[eE][-+]?\d+$"
 _PROBE_CELLS = 200

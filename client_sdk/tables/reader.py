@@ -1,4 +1,4 @@
-"""Read a table from a CSV, Excel or Parquet file. The format is recognised by the content, not the extension."""
+"""Read a table from a file. The format is recognised by the content, not the extension."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import os
 import stat
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -27,9 +27,11 @@ from .columns import convert_columns
 from .derived import apply_expressions
 from .formats.delimited import DelimitedFile
 from .formats.encoding import NOT_A_TABLE, is_garbled, suggest_encoding
+from .formats.labels import interpret
 from .formats.parquet import ParquetTable, convert_directly, to_cells
+from .formats.statistical import MAGIC_BYTES, StatisticalFile, detect_format
 from .formats.workbook import Worksheet, open_worksheet
-from .grid import MAX_BYTES, Grid, Indices, damaged, name_column, too_large
+from .grid import MAX_BYTES, Grid, Indices, Mask, Strings, damaged, name_column, too_large
 from .header import list_names, locate_columns, require_header_row
 from .numbers import find_mark, looks_numeric
 from .options import ReadOptions, get_setting, list_settings, list_sources
@@ -43,6 +45,7 @@ MAX_EXPANSION = 500  # ratio of a zip archive's content to its size; tables reac
 _MIN_SUMMED = 4  # among fewer numbers, the last can be the sum of the others by chance
 _ASCII = bytes(range(128))
 _DEFAULT_OPTIONS = ReadOptions()
+_Source = Grid | ParquetTable | StatisticalFile
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,10 +84,10 @@ def read_table(
     spellings: bool = False,
     isolated: bool = False,
 ) -> Table:
-    """Read the records of a CSV, Excel or Parquet file.
+    """Read the records of a CSV, Excel, Parquet, SPSS, Stata or SAS file.
 
     Args:
-        path: The file. A text file may be compressed with gzip or zip.
+        path: The file. A text, SPSS, Stata or SAS file may be compressed with gzip or zip.
         columns: The columns to read, whatever their case and spacing in the file; all by default. The content of other
             columns is not interpreted.
         options: Settings for what the file leaves ambiguous.
@@ -112,18 +115,20 @@ def read_table(
 def list_columns(path: str | os.PathLike[str], options: ReadOptions = _DEFAULT_OPTIONS) -> list[str]:
     """Return the names of a file's columns, without interpreting its records. Raises as ``read_table``."""
     with _open(path, _Request(None, options, False, False, False)) as source:
-        if isinstance(source, ParquetTable):
+        if isinstance(source, ParquetTable | StatisticalFile):
             return list(list_names(source.header))
         return list(list_names(source.head[require_header_row(source.head, (), options.header_row) - 1]))
 
 
 def _read(path: str | os.PathLike[str], request: _Request) -> Table:
     with _open(path, request) as source:
+        if isinstance(source, StatisticalFile):
+            return _read_statistical(source, request)
         return _read_parquet(source, request) if isinstance(source, ParquetTable) else _read_grid(source, request)
 
 
 @contextmanager
-def _open(path: str | os.PathLike[str], request: _Request) -> Iterator[Grid | ParquetTable]:
+def _open(path: str | os.PathLike[str], request: _Request) -> Iterator[_Source]:
     """Open a file, and translate the errors that reading it causes."""
     try:
         before = os.stat(path)  # noqa: PTH116
@@ -146,7 +151,7 @@ def _open(path: str | os.PathLike[str], request: _Request) -> Iterator[Grid | Pa
         raise ConfigError("the table's file changed while it was read", hint="try again once it has been saved")
 
 
-def _detect_format(file: IO[bytes], size: int, request: _Request, stack: ExitStack) -> Grid | ParquetTable:
+def _detect_format(file: IO[bytes], size: int, request: _Request, stack: ExitStack) -> _Source:
     magic, max_bytes = file.read(8), min(MAX_BYTES, max(size * MAX_EXPANSION, 1 << 24))
     file.seek(0)
     if magic.startswith(b"PAR1") and magic[4:5] < b" " and magic[4:5] not in b"\t\r\n":
@@ -171,6 +176,10 @@ def _detect_format(file: IO[bytes], size: int, request: _Request, stack: ExitSta
         if len(members) != 1:
             raise ConfigError(NOT_A_TABLE, hint="it is an archive of several files; unpack the table first")
         file = stack.enter_context(archive.open(members[0]))
+    format = detect_format(file.read(MAGIC_BYTES))
+    file.seek(0)
+    if format is not None:
+        return StatisticalFile(file, format, max_bytes, request.options.encoding)
     return DelimitedFile(file, max_bytes, request.headers, request.options)
 
 
@@ -253,25 +262,55 @@ def _find_other_mark(grid: Grid, header_row: int, used: set[int]) -> str:
 
 
 def _read_parquet(file: ParquetTable, request: _Request) -> Table:
-    options = request.options
-    positions = request.locate(file.header, 0)
-    keep = ~np.isin(np.arange(1, file.num_rows + 1), options.skip_rows)
-    rows = np.flatnonzero(keep) + 1
-    columns, cells = {}, []
-    for name, position in positions.items():
-        stored = file.read(position)
-        if request.is_plain(name) and (column := convert_directly(stored, position, keep)):
-            columns[name] = column
-        else:
-            cells.append(partial(prepare_cells, name, position, collect_column(to_cells(stored), keep), rows, options))
-    columns |= convert_columns(cells, options, "", spellings=request.spellings)
-    table = Table({name: columns[name] for name in positions}, rows, "Parquet", options=options)
+    keep = ~np.isin(np.arange(1, file.num_rows + 1), request.options.skip_rows)
+    stored = ((name, position, file.read(position)) for name, position in request.locate(file.header, 0).items())
+    table = _convert_stored(stored, keep, request, "Parquet")
     if not request.original:
         return table
     flat = {name: index for name, index in list_names(file.header).items() if file.is_plain(index)}
-    return replace(
-        table, original={name: collect_column(to_cells(file.read(i)), keep).to_strings() for name, i in flat.items()}
-    )
+    return replace(table, original={name: _spell(file.read(index), keep) for name, index in flat.items()})
+
+
+def _read_statistical(file: StatisticalFile, request: _Request) -> Table:
+    options, program = request.options, file.format.program
+    positions, named = request.locate(file.header, 0), list_names(file.header) if request.original else {}
+    variables = file.read({*positions.values(), *named.values()} or {0})
+    keep = ~np.isin(np.arange(1, len(next(iter(variables.values())).values) + 1), options.skip_rows)
+    readings = {name: interpret(variables[at], program, name, options) for name, at in positions.items()}
+    types = options.types | {name: one.kind for name, one in readings.items() if one.kind}
+    typed = replace(request, options=options.model_copy(update={"types": types}))
+    stored = ((name, positions[name], one.values) for name, one in readings.items())
+    table = _convert_stored(stored, keep, typed, file.format.name, file.legacy_sample)
+    shown = {at: readings[name] for name, at in positions.items()}
+    original = {
+        name: _spell((shown.get(at) or interpret(variables[at], program, name, _DEFAULT_OPTIONS)).values, keep)
+        for name, at in named.items()
+    }
+    notes = tuple(one.note for one in readings.values() if one.note)
+    return replace(table, notes=notes, options=options, original=original)
+
+
+def _convert_stored(
+    stored: Iterable[tuple[str, int, Strings]], keep: Mask, request: _Request, format: str, legacy: bytes = b""
+) -> Table:
+    """Convert columns that have a type in the file. Each comes with its name and position."""
+    options, rows = request.options, np.flatnonzero(keep) + 1
+    names, columns, cells = [], {}, []
+    for name, position, values in stored:
+        names.append(name)
+        if request.is_plain(name) and (column := convert_directly(values, position, keep)):
+            columns[name] = column
+            continue
+        raw = collect_column(to_cells(values), keep)
+        if legacy:
+            _refuse_garbled(name, position, raw, rows, legacy)
+        cells.append(partial(prepare_cells, name, position, raw, rows, options))
+    columns |= convert_columns(cells, options, "", spellings=request.spellings)
+    return Table({name: columns[name] for name in names}, rows, format, options=options)
+
+
+def _spell(values: Strings, keep: Mask) -> Strings:
+    return collect_column(to_cells(values), keep).to_strings()
 
 
 def _refuse_unlabelled_total(table: Table) -> None:

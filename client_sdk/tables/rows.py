@@ -26,6 +26,7 @@ _NUMBER_START = re.compile(rf"{STORED_NUMBER}|\s*[-+<>$€£]?[.,]?\d")
 _UNIT = re.compile(r"%|\[[^\]]*\]|\(\D*\)")
 _SAMPLE_ROWS = 200
 _MAX_NOTE_CELLS = 3
+_MAX_MATCHED_LENGTH = 200  # of a label; matching time grows with the pattern
 _MAX_NOTES = 10_000
 
 
@@ -296,7 +297,8 @@ def _fold_label(label: str) -> str:
 
 def _match_label(label: str) -> str:
     """Return an RE2 pattern for cells that may equal the label. It may match more, and is followed by a comparison."""
-    return "(?i)^[^a-z0-9]*" + "[^a-z0-9]*".join(re.findall(r"[A-Za-z0-9]+", label)) + "[^a-z0-9]*$"
+    words = re.findall(r"[A-Za-z0-9]+", label[:_MAX_MATCHED_LENGTH])
+    return "(?i)^[^a-z0-9]*" + "[^a-z0-9]*".join(words) + ("[^a-z0-9]*$" if len(label) <= _MAX_MATCHED_LENGTH else "")
 
 
 def _locate(row: _OddRow) -> str:

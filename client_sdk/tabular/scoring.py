@@ -79,7 +79,7 @@ def predict(
     warn: Callable[[str], None] = log.warning,
     person: str | None = None,
 ) -> Predictions:
-    """Score every record of a CSV, Excel or Parquet file with a model of the tabular task.
+    """Score every record of a CSV, Excel, Parquet, SPSS, Stata or SAS file with a model of the tabular task.
 
     The file needs the model's features, but not its target. Missing values are allowed. If the model has a data
     dictionary, the file is checked against it and converted; otherwise unusual values cause warnings.

@@ -16,7 +16,7 @@ import unicodedata
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -29,6 +29,8 @@ _INVISIBLE = dict.fromkeys(map(ord, "\ufeff\u200b\u200e\u200f\u2060\u00ad"))
 MISSING_NUMBERS = frozenset({"", ".", "na", "n/a", "#n/a", "<na>", "null", "none"})
 _BOOLEANS = {"true": 1, "false": 0}
 _NUMBER = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d{1,3})?")
+_MAX_WHOLE_LENGTH = 1000
+_PIECE = re.compile(r"(?s).{1,200}[^\x00-\x7f]{0,200}")  # ends before an ASCII character, if one is near
 _INTEGER_AS_FLOAT = re.compile(r"^(-?\d+)\.0+$")
 _NUMBER_TYPES = (int, float, Decimal, np.integer, np.floating, np.bool_)
 _MAX_LISTED_COLUMNS = 50
@@ -38,8 +40,14 @@ def normalise(value: object) -> str:
     """Return a cell as text in Unicode form NFKC, trimmed, with single spaces and no zero-width characters."""
     text = value.decode(errors="surrogateescape") if isinstance(value, bytes) else str(value)
     if not text.isascii():
-        text = unicodedata.normalize("NFKC", text.translate(_INVISIBLE))
+        text = to_normal_form("NFKC", text.translate(_INVISIBLE))
     return " ".join(text.split())
+
+
+def to_normal_form(form: Literal["NFC", "NFKC"], text: str) -> str:
+    """Return ``unicodedata.normalize``, which alone takes quadratic time for a long run of combining marks."""
+    pieces = [text] if len(text) <= _MAX_WHOLE_LENGTH else _PIECE.findall(text)
+    return "".join(unicodedata.normalize(form, piece) for piece in pieces)
 
 
 def to_array(values: Values) -> npt.NDArray[Any]:

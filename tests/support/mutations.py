@@ -45,6 +45,7 @@ MUTATIONS = {
         "encode_ranges(ranges)",
         "b''",
     ),
+    "truncated-transport-file": Mutation("StatisticalFile._check_end", "test_a_truncated_file_is_refused"),
     "unmasked-vote": Mutation(
         "ranges.encode_vote",
         "test_the_server_learns_the_largest_exponents_and_not_how_many_sites_reach_them",

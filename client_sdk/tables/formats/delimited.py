@@ -88,7 +88,8 @@ class DelimitedFile:
         if rest:
             raise ConfigError(
                 "a quotation mark in the table is never closed",
-                hint=f"it is in row {row}; if quotation marks are ordinary characters in this file, add --no-quotes",
+                hint=f"it is in row {row}, and a row may have {MAX_ROW_BYTES >> 20} MiB; if quotation marks are "
+                "ordinary characters in this file, add --no-quotes",
             )
 
     def _check_last_row(self, block: Block) -> None:

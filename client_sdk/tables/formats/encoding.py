@@ -5,7 +5,6 @@ from __future__ import annotations
 import codecs
 import io
 import re
-import unicodedata
 from collections.abc import Iterator
 from typing import IO
 
@@ -14,14 +13,16 @@ import pyarrow as pa
 
 from ....core.inputs import detect_encoding
 from ....errors import ConfigError
+from ....privacy.analytics.cells import to_normal_form
 from ..grid import too_large
 
 CHUNK_BYTES = 1 << 21
 _CHUNK_ROWS = 25_000  # each column of a chunk has a fixed cost, so long rows get chunks of up to twice the size
 _SAMPLE_BYTES = 1 << 16
 MAX_ROW_BYTES = 16 << 20
-NOT_A_TABLE = "the file is not a CSV, Excel or Parquet table"
+NOT_A_TABLE = "the file is not a CSV, Excel, Parquet, SPSS, Stata or SAS table"
 
+_LINE = re.compile(rb"[^\r\n]*")
 _STRAY_BYTES = {0xDC00 + byte: bytes([byte]).decode("cp1252", "replace") for byte in range(128, 256)}
 # Text in another code page, read as Windows-1252, has symbols inside words, rare letters or long runs of accents.
 _GARBLED = re.compile(
@@ -60,6 +61,8 @@ class Utf8Chunks:
                 while data.startswith(codecs.BOM_UTF8):
                     data = data[3:]
             end = data.rfind(b"\n") + 1 or data.rfind(b"\r", 0, -1) + 1
+            if pending and end and len(pending) + _LINE.match(data).end() > MAX_ROW_BYTES:  # type: ignore[union-attr]
+                raise too_large(f"{MAX_ROW_BYTES >> 20} MiB in one row")
             if end:
                 yield self._repair(pending + memoryview(data)[:end] if pending or end < len(data) else data)
             pending = data[end:] if end else pending + data
@@ -121,7 +124,7 @@ def _is_utf8(chunk: bytes) -> bool:
 
 def is_garbled(cell: str) -> bool:
     """Return whether text that was read as Windows-1252 is likely to be in another code page."""
-    return bool(_GARBLED.search(unicodedata.normalize("NFC", cell)))
+    return bool(_GARBLED.search(to_normal_form("NFC", cell)))
 
 
 def suggest_encoding(sample: bytes) -> str:
