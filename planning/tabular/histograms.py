@@ -1,7 +1,7 @@
 """Estimation of a numeric column's mean and standard deviation from noisy histograms that zoom in on its values.
 
 The first histogram has fixed bins for the orders of magnitude. Each later one splits the bins that hold values.
-``deviation`` is the standard deviation of the noise in one count. Shape suffixes: B bins.
+``deviation`` is the standard deviation of the noise in one count. Shape suffixes: B bins, W windows.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ _POWERS = tuple(4.0**power for power in range(-20, 25))  # from 1e-12 to 3e14
 MAGNITUDES = (*(-power for power in reversed(_POWERS)), *_POWERS)  # the first edges; the middle bin holds zero
 SIGNIFICANT = 4.0  # deviations above which a single count is taken as real
 MAX_BINS = 96
+_WIDE_GAP = 16  # two bins of the first histogram
+_WINDOW = 1.25  # the ratio of the ends of a range in which ``find_modes`` counts values
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,11 +60,41 @@ def find_magnitudes(counts_B: Floats, deviation: float) -> list[Bin]:
 
 def find_gap(bins: Sequence[Bin]) -> tuple[float, float] | None:
     """Return an empty range between two groups of positive values in the first histogram, if there is one."""
-    for index, (below, above) in enumerate(pairwise(bins), 1):
-        if 0 < below.high < above.low and all(
-            any(one.certain and one.low > 0 for one in side) for side in (bins[:index], bins[index:])
-        ):
+    certain = [one for one in bins if one.certain and one.low > 0]
+    for below, above in pairwise(certain):
+        between = [one for one in bins if below.high <= one.low < above.low]
+        # Bins that hold only noise may bridge a wide gap, so there it is enough that none is certain.
+        if above.low >= _WIDE_GAP * below.high:
             return below.high, above.low
+        for first, second in pairwise([below, *between, above]):
+            if first.high < second.low:
+                return first.high, second.low
+    return None
+
+
+def find_modes(bins: Sequence[Bin], deviation: float) -> tuple[float, float] | None:
+    """Return the centres of two separate groups of positive values in a refined histogram, if there are such.
+
+    The groups must be as far apart as kilograms and pounds, or inches and centimetres. A group that lies mostly in one
+    bin is ignored, since it is more likely a code or a standard dose.
+    """
+    positive = [one for one in bins if one.low > 0]
+    if not positive:
+        return None
+    low_B, high_B, count_B = np.array([(one.low, one.high, one.count) for one in positive]).T
+    starts_W = np.exp(np.arange(math.log(low_B.min() / _WINDOW), math.log(high_B.max()), math.log(_WINDOW) / 4))
+    overlaps_WB = np.minimum(high_B, _WINDOW * starts_W[:, None]) - np.maximum(low_B, starts_W[:, None])
+    counts_WB = count_B * np.maximum(overlaps_WB, 0) / (high_B - low_B)
+    counts_W = counts_WB.sum(axis=1)
+    # The margin for DP noise is the wider one, because bins that it hides are dropped and look like a valley.
+    margins_W = 3 * np.sqrt(counts_W) + 6 * deviation * np.sqrt((counts_WB > 0).sum(axis=1))
+    for valley in np.argsort(counts_W[1:-1]) + 1:
+        peaks = [int(counts_W[:valley].argmax()), valley + 1 + int(counts_W[valley + 1 :].argmax())]
+        least = np.maximum(2 * counts_W[valley] + margins_W[peaks], 0.03 * count_B.sum())
+        are_spread = (counts_WB[peaks].max(axis=1) < 0.6 * counts_W[peaks]).all()
+        first, second = starts_W[peaks] * math.sqrt(_WINDOW)
+        if (counts_W[peaks] > least).all() and are_spread and second > 1.7 * first:
+            return float(first), float(second)
     return None
 
 

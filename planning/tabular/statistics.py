@@ -40,6 +40,7 @@ from .histograms import (
     compute_moments,
     find_gap,
     find_magnitudes,
+    find_modes,
     is_resolved,
     refine_bins,
     split_bins,
@@ -52,6 +53,14 @@ MAX_CATEGORIES = 100  # inputs per categorical column
 MAX_ROWS = 100_000_000  # per site
 TEXT_SHARE = 0.2  # a column with more text among its values is categorical
 MISSING_SHARE = 0.15  # the operator is warned of more missing values, which may all be at one site
+_SYNONYMS = (
+    "male m man männlich homme masculino",
+    "female f w woman weiblich femme femenino",
+    "yes y ja oui",
+    "no n nein non",
+    "positive pos +",
+    "negative neg",
+)
 _COLUMNS_WITHOUT_DP = 16  # per query; each query has the least noise that sites accept, which grows with its columns
 
 
@@ -151,13 +160,11 @@ def gather_statistics(plan: TabularPlan, sites: Sequence[str]) -> Generator[Quer
     bins = {name: found for name, found in bins.items() if found and name not in text}
     if tabular.labels:
         bins.pop(tabular.target, None)
-    warnings += [
-        f"{name!r} has values below {gap[0]:.3g} and above {gap[1]:.3g}, but few in between; check that all sites use "
-        "the same unit, and no number that stands for a missing value"
-        for name, found in bins.items()
-        if (gap := find_gap(found))
-    ]
+    gaps = {name: find_gap(found) for name, found in bins.items()}
+    noise = survey.predict_deviation(1, len(bins) + len(text))
     hashed = yield from _refine(survey, bins, text)
+    warnings += filter(None, (_describe_groups(name, gaps[name], find_modes(bins[name], noise)) for name in bins))
+    warnings += filter(None, (_describe_synonyms(name, hashed[name]) for name in text if name not in plan.dictionary))
     encoded = {name: _encode_column(tabular, name, first[name], bins, hashed, num_rows) for name in names}
     warnings += filter(None, (_describe_weakness(encoded[name]) for name in tabular.features))
     if num_rows < 10 * deviation:
@@ -296,6 +303,11 @@ def _count_target(
             "it has that accuracy; use the predicted probabilities, with a threshold of your own"
         )
     missing = numbers.missing if numbers.is_significant(numbers.missing) else 0.0
+    if (share := missing / (usable + other + missing)) > MISSING_SHARE:
+        warnings.append(
+            f"the target {name} is missing in about {share:.0%} of the rows, which are not used; if it is on a later "
+            "row of each person, add a [dictionary] to the plan, which combines their rows"
+        )
     return tuple(np.maximum(counts_C, labels.deviation).tolist()), usable + other + missing
 
 
@@ -311,6 +323,26 @@ def _is_categorical(name: str, counts: _Counts, bins: Sequence[Bin] | None, warn
             "check that all sites code it alike"
         )
     return categorical
+
+
+def _describe_groups(name: str, gap: tuple[float, float] | None, modes: tuple[float, float] | None) -> str:
+    fix = "check that all sites use the same unit, and no number that stands for a missing value"
+    if gap:
+        return f"{name!r} has values below {gap[0]:.3g} and above {gap[1]:.3g}, but few in between; {fix}"
+    return f"{name!r} has two groups of values, around {modes[0]:.3g} and {modes[1]:.3g}; {fix}" if modes else ""
+
+
+def _describe_synonyms(name: str, counts: _Counts) -> str:
+    """Look for two usual spellings of one category among the hashed values."""
+    frequent = [bucket for bucket, count in counts.buckets.items() if counts.is_significant(count)]
+    for words in _SYNONYMS:
+        spellings = np.array(words.split(), object)
+        if len(found := spellings[np.isin(find_buckets(spellings, NUM_BUCKETS), frequent)]) > 1:
+            return (
+                f"{name!r} seems to have both {found[0]!r} and {found[1]!r}, which count as different categories; if "
+                "they mean the same, list the spellings in a [dictionary]"
+            )
+    return ""
 
 
 def _describe_weakness(feature: Numeric | Categorical | None) -> str:

@@ -10,6 +10,7 @@ from foedus.client_sdk.tabular.rows import read_file
 from foedus.client_sdk.tabular.task import TabularTask
 from foedus.core.parameters import use_parameters
 from foedus.errors import ConfigError
+from foedus.planning.tabular.histograms import Bin, find_gap
 from foedus.planning.tabular.plan import TabularPlan
 from foedus.planning.tabular.statistics import gather_statistics
 from sklearn.linear_model import LogisticRegression
@@ -123,3 +124,25 @@ def test_predict_derives_columns_as_the_registered_table_does(model, tmp_path):
     expected = foedus.predict(model, plain).columns["probability_1"]
     for file in (plain, grams):
         np.testing.assert_allclose(foedus.predict(model, file, home=tmp_path).columns["probability_1"], expected)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (in_pounds, "'weight' has two groups of values"),
+        (in_words, "'sex' seems to have both 'male' and 'm'"),
+        (with_follow_up, "the target 'event' is missing in about 25%"),
+        (lambda frame: frame, None),
+    ],
+)
+def test_sites_that_disagree_cause_a_warning_without_a_dictionary(tmp_path, change, message):
+    plan = {"name": "t", "tabular": TABULAR, "rounds": 1}
+    history = foedus.simulate_tabular(plan, save(tmp_path, *SITES[:3], change(SITES[3])), person="id")
+    warnings = [one.text for one in history.notices if one.code.startswith("tabular_column")]
+    assert [message in one for one in warnings] == ([True] if message else [])
+
+
+def test_noise_does_not_hide_grams_among_kilograms():
+    noise = [Bin(4.0**power, 4.0 ** (power + 1), 2) for power in (4, 5, 6)]
+    assert find_gap([Bin(64, 256, 1500, True), *noise, Bin(4**7, 4**8, 500, True)]) == (256, 4**7)
+    assert find_gap([Bin(64, 256, 1500, True), noise[0], Bin(4**5, 4**6, 20, True)]) is None
