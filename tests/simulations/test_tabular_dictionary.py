@@ -83,9 +83,10 @@ def test_predict_warns_of_an_empty_cell_in_a_single_record(model, tmp_path):
 
 
 def test_model_without_a_dictionary_is_as_released_and_warns_of_units(tmp_path):
-    model = foedus.simulate_tabular({"name": "t", "tabular": TABULAR, "rounds": 1}, save(tmp_path, *SITES)).model
-    assert b"dictionary" not in bytes(model.frozen["preprocessing"])
-    (warning,) = foedus.predict(model, *save(tmp_path, in_pounds(SITES[0]))).warnings
+    files = save(tmp_path, *map(in_words, SITES))
+    model = foedus.simulate_tabular({"name": "t", "tabular": TABULAR, "rounds": 1}, files).model
+    assert not any(word in bytes(model.frozen["preprocessing"]).lower() for word in (b"dictionary", b"male"))
+    (warning,) = foedus.predict(model, *save(tmp_path, in_words(in_pounds(SITES[0])))).warnings
     assert "'weight' is in lb" in warning
 
 
