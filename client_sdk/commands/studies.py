@@ -15,7 +15,7 @@ from .options import home_option
 
 if TYPE_CHECKING:
     from ..home import SiteHome
-    from ..studies.overview import Study
+    from ..studies.overview import State, Study
 
 _reason_option = click.option("--reason", default="", help="An explanation, which is sent to the server.")
 
@@ -115,16 +115,16 @@ def withdraw(study: str, reason: str, home: Path, as_json: bool) -> None:
     from ..studies.decisions import withdraw_study
     from ..studies.display import format_decision
 
-    site_home, found = _find(home, study)
+    site_home, found = _find(home, study, prefer="running")
     decision = withdraw_study(site_home, found.id, reason)
     emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
 
 
-def _find(home: Path, key: str) -> tuple[SiteHome, Study]:
+def _find(home: Path, key: str, prefer: State = "waiting") -> tuple[SiteHome, Study]:
     from ..home import SiteHome
     from ..studies.overview import find_study, list_studies
 
-    return SiteHome(home), find_study(list_studies(SiteHome(home)), key)
+    return SiteHome(home), find_study(list_studies(SiteHome(home)), key, prefer)
 
 
 def _format_study(study: Study) -> str:

@@ -6,13 +6,13 @@ import fcntl
 import hashlib
 import os
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
 from ...core.files import is_fsync_enabled, private_folder, storage_errors, sync_descriptor, sync_folder
-from ...errors import Corrupt
+from ...errors import Corrupt, StoreError
 
 GENESIS_HASH: Final = bytes(32)  # the predecessor of the first line
 T = TypeVar("T")
@@ -58,6 +58,16 @@ class ChainedFile(Generic[T]):
             yield
         finally:
             os.close(descriptor)
+
+    def preload(self) -> None:
+        """Read the file without the lock, so that a long file does not hold up its writer.
+
+        Call this before other threads can use the object. Errors are left to ``lock``, since a concurrent append can
+        look like damage.
+        """
+        with suppress(Corrupt, StoreError, OSError):
+            if self.path.exists():
+                self._read()
 
     @property
     def last(self) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import time
 from dataclasses import replace
 from functools import cached_property
@@ -31,7 +32,7 @@ MAX_ANSWERS = 2  # the server tries a query twice
 AWAITING = "awaits the approval of the site's administrator"  # the server retries a refusal with these words
 UNINVITED = "work from this site"  # of a study that is only for other sites
 _TRAINED: tuple[DisclosureKind, ...] = ("update", "masked update", "secret shares", "activations")
-_EVALUATED: tuple[DisclosureKind, ...] = ("metrics", "evaluation activations")
+_EVALUATED: tuple[DisclosureKind, ...] = ("metrics", "masked metrics", "evaluation activations")
 
 
 class StudyGate:
@@ -79,13 +80,15 @@ class StudyGate:
                 self._record.append(describe_assignment(assignment, policy, time.time()))
             history = histories.by_run[run]
             if (plan := self._find_plan(history, run, policy)) is not None:
+                kinds = _EVALUATED if assignment.work.phase is Phase.EVALUATE else _TRAINED
                 signed_rounds = max(one.signed_rounds for one in history.proposals if one.run == run)
                 excess = (
                     ("" if plan.cohort.admits(self._name) else UNINVITED)
                     or find_excess(plan, assignment, signed_rounds)
-                    or _find_repetition(history, plan, assignment)
+                    or _find_repetition(history, plan, policy, kinds, assignment.work.round, assignment.model_sha256)
                 )
                 self._handle_excess(history, run, policy, excess)
+                self._set_outcome(history, run, "")  # a study that seems to have ended could not be stopped
 
     def admit_query(self, question: Question) -> None:
         """Check a query, or the pooling of an evaluation, before anything is read or sent for it."""
@@ -101,6 +104,7 @@ class StudyGate:
                 self._handle_excess(history, run, policy, "" if is_same else "another query")
                 if (query := read_terms(proposal).query) and query.sites is not None and self._name not in query.sites:
                     self._handle_excess(history, run, policy, UNINVITED)
+                self._set_outcome(history, run, "")
 
     def admit_code(self, run: str, code_sha256: str) -> None:
         """Check the code that is about to read the data. Other code than before makes a new version of the study."""
@@ -158,8 +162,7 @@ class StudyGate:
         policy = load(Policy, self._home.policy)
         with self._record.held() as histories:
             history = histories.by_run.get(run) or History(run)
-            if not is_sent:
-                self._require_consent(history, run, policy)
+            proposal = None if is_sent else self._require_consent(history, run, policy)
             sent = Disclosure(
                 study=history.id,
                 run=run,
@@ -175,6 +178,11 @@ class StudyGate:
                 return
             if kind == "masked answer" and sum(one.run == run for one in history.disclosures.values()) >= MAX_ANSWERS:
                 self._handle_excess(history, run, policy, f"more than {MAX_ANSWERS} answers to one query")
+            # The server can assign many jobs before the first one has a result.
+            if proposal and (plan := read_terms(proposal).plan) and kind in (*_EVALUATED, *_TRAINED):
+                kinds = _EVALUATED if kind in _EVALUATED else _TRAINED
+                excess = _find_repetition(history, plan, policy, kinds, round, model_sha256)
+                self._handle_excess(history, run, policy, excess)
             self._record.append(sent)
 
     def list_decisions(self) -> list[StudyDecision]:
@@ -237,13 +245,23 @@ class StudyGate:
             self._record.append(Ending(study=history.id, run=run, outcome=outcome, unix_seconds=time.time()))
 
 
-def _find_repetition(history: History, plan: Plan, assignment: Assignment) -> str:
-    """Check that the server does not get more results than the plan has rounds by assigning a round with new models."""
+def _find_repetition(
+    history: History, plan: Plan, policy: Policy, kinds: tuple[DisclosureKind, ...], round: int, model_sha256: str
+) -> str:
+    """Check that one more result, of one of these ``kinds``, does not give the server more than the plan states."""
     if plan.gossip is not None:  # the sites continue from their own models
         return ""
-    kinds = _EVALUATED if assignment.work.phase is Phase.EVALUATE else _TRAINED
-    models = {(assignment.work.round, assignment.model_sha256)}.union(*(history.models.get(kind, ()) for kind in kinds))
-    return f"results for more than {plan.rounds} models" if len(models) > plan.rounds + SPARE_ROUNDS else ""
+    results = {(round, model_sha256)}.union(*(history.models.get(kind, ()) for kind in kinds))
+    named = {number for number, model in results if model}
+    count = sum(bool(model) or number not in named for number, model in results)  # masked metrics name no model
+    if count > plan.rounds + SPARE_ROUNDS:
+        return f"results for more than {plan.rounds} models"
+    if kinds != _EVALUATED or not plan.evaluation.every:
+        return ""
+    # A run is also evaluated at each end from which it was extended.
+    extensions = len(history.decisions) - 1 if policy.approve_studies else history.proposals[-1].version - 1
+    planned = math.ceil(plan.rounds / plan.evaluation.every)
+    return f"more than {planned} evaluations" if count > planned + extensions + SPARE_ROUNDS else ""
 
 
 def _is_same_json(one: str, other: str) -> bool:

@@ -27,15 +27,16 @@ def place_proposal(
     """Return the entry for a message, or None if the record already has it.
 
     Raises:
-        ConfigError: The message has no valid plan or query.
+        ConfigError: The message has no valid plan or query, or would hide a request from the administrator.
     """
     proposal = _attribute(_parse(message, policy, find_code, now), message, home)
     history = histories.by_run.get(message.run)
     if history is not None:
+        _require_visible(history, proposal)
         return _revise(history, proposal)
     if proposal.tabular_json:
         for candidate in reversed(histories.by_id.values()):
-            if _belongs_to(candidate, proposal):
+            if _belongs_to(candidate, proposal, policy):
                 last = candidate.proposals[-1]
                 return replace(
                     proposal,
@@ -100,22 +101,35 @@ def _parse(message: StudyProposal, policy: Policy, find_code: FindCode, now: flo
     return replace(proposal, name=name, task=task, dataset=dataset, code_sha256=find_code(task) if task else "")
 
 
-def _belongs_to(history: History, proposal: Proposal) -> bool:
+def _belongs_to(history: History, proposal: Proposal, policy: Policy) -> bool:
     """Return whether a query or run continues a tabular study, which ends with its only run."""
     first, terms = history.subject, read_terms(proposal)
     if first is None or terms.tabular is None or first.tabular_json != proposal.tabular_json:
         return False
-    if history.training is not None or (history.decisions and history.approval is None):
+    # Without approval, a new study would start at once, although the administrator has declined this plan.
+    is_reviewed_anew = policy.approve_studies and history.decisions and history.approval is None
+    if history.training is not None or is_reviewed_anew:
         return False
     last = history.proposals[-1]
     is_same_submitter = (last.submitter, last.is_verified) == (proposal.submitter, proposal.is_verified)
     return is_same_submitter and is_part_of(terms, terms.tabular, first.num_sites)
 
 
+def _require_visible(history: History, proposal: Proposal) -> None:
+    """Refuse a revision that an approval would cover unseen. A study shows only its run, or else its last query."""
+    if (last := history.find_latest(proposal.run)) is None:
+        return
+    if last.kind != proposal.kind:
+        now = "a query" if proposal.kind == "query" else "a run"
+        raise ConfigError(f"the server now describes {proposal.run} as {now}")
+    if len(history.outcomes) > 1 and read_terms(last).query != read_terms(proposal).query:
+        raise ConfigError(f"the server has changed a query of study {history.id}")
+
+
 def _revise(history: History, proposal: Proposal) -> Proposal | None:
     last = history.find_latest(proposal.run)
     version = history.proposals[-1].version if history.proposals else 0
-    if last is None or not last.request_json or last.kind != proposal.kind:
+    if last is None or not last.request_json:
         return replace(proposal, study=history.id, version=version + 1, tabular_json="")
     # The first proposal has settled whether it is part of a tabular plan. ``admit_code`` notices changed code.
     revised = replace(last, request_json=proposal.request_json, **proposal.get_attribution())

@@ -153,17 +153,17 @@ def list_studies(home: SiteHome) -> list[Study]:
     return sorted(studies, key=lambda study: study.unix_seconds)
 
 
-def find_study(studies: Sequence[Study], key: str) -> Study:
+def find_study(studies: Sequence[Study], key: str, prefer: State = "waiting") -> Study:
     """Return the study with this name, or with a run or query whose ID starts with ``key``.
 
-    Among several of one name, the only waiting one is chosen, or else the only running one.
+    Among several of one name, the only one in the state ``prefer`` is chosen, or else the only open one.
 
     Raises:
         NotFound: There is none, or several.
     """
     found = [study for study in studies if key in study.runs]
     found = found or [one for one in studies if one.name == key or any(run.startswith(key) for run in one.runs)]
-    for state in ("waiting", "running"):
+    for state in (prefer, "waiting", "running"):
         if chosen := [study for study in found if study.state == state]:
             found = chosen
             break

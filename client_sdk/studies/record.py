@@ -10,7 +10,7 @@ from ..storage.hash_chain import ChainedFile
 from .entries import Entry, format_entry, parse_entry
 from .history import Histories
 
-HINT = "restore the file from a backup, or move it away: studies then need approval again"
+HINT = "restore the file from a backup, or move it away, which discards all decisions; then restart the site"
 
 
 class StudyRecord:
@@ -20,6 +20,8 @@ class StudyRecord:
         self._file = ChainedFile(home.studies, parse_entry, HINT)
         self._histories = Histories()
         self._num_applied = 0
+        self._file.preload()
+        self._apply()
 
     @contextmanager
     def read(self) -> Iterator[Histories]:

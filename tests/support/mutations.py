@@ -83,6 +83,12 @@ MUTATIONS = {
         "self._budgets.studies.admit(assignment)",
         "pass",
     ),
+    "approval-covers-a-hidden-query": Mutation(
+        "place_proposal",
+        "test_query_cannot_hide_behind_a_plan_with_its_id",
+        "_require_visible(history, proposal)",
+        "pass",
+    ),
     "decision-from-another-page": Mutation(
         "Guard._refuse", "test_only_the_dashboards_own_page_can_decide", "'origin' not in headers", "False"
     ),

@@ -1,5 +1,6 @@
 """The site's own checks of a study, against a server that sends whatever it likes."""
 
+import fcntl
 import math
 import time
 from dataclasses import replace
@@ -13,6 +14,7 @@ from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.ledger.entries import Use
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.studies.decisions import approve_study, decline_study, withdraw_study
+from foedus.client_sdk.studies.entries import parse_entry
 from foedus.client_sdk.studies.overview import list_budgets, list_studies
 from foedus.core.configuration import validate
 from foedus.errors import BudgetExhausted, ConfigError, Corrupt, SiteVeto
@@ -323,3 +325,95 @@ def test_text_from_the_server_adds_no_line_to_the_terminal(tmp_path):
     output = CliRunner().invoke(root, ["site", "studies", "--home", str(tmp_path)]).output
     assert "x\\n  spent: nothing\\x1b[2J" in output
     assert "\x1b" not in output
+
+
+def propose_tabular(site, run):
+    columns = {"target": "y", "features": ["age"], "model": "linear"}
+    tabular = TabularPlan.model_validate({"name": "t", "tabular": columns})
+    return site.propose(next(gather_statistics(tabular, list("abcd"))), run, tabular)
+
+
+def test_query_cannot_hide_behind_a_plan_with_its_id(tmp_path):
+    site = make_site(tmp_path)
+    site.propose(make_plan())
+    with pytest.raises(ConfigError, match="as a query"):
+        site.propose(QUERY)
+    approve_study(site.home, "r1", list_studies(site.home)[0].sha256)
+    with pytest.raises(SiteVeto, match="another query"):
+        site.gate.admit_query(Question(Work("r1", 1, Phase.QUERY), QUERY.model_dump_json(), 6))
+
+
+def test_query_cannot_hide_among_those_of_a_tabular_plan(tmp_path):
+    site = make_site(tmp_path, APPROVAL)
+    for run in ("q1", "q2"):
+        propose_tabular(site, run)
+    with pytest.raises(ConfigError, match="changed a query"):
+        site.propose(QUERY, "q1")
+    approve_study(site.home, "q1", propose_tabular(site, "q1").sha256)
+    with pytest.raises(SiteVeto, match="another query"):
+        site.gate.admit_query(Question(Work("q1", 1, Phase.QUERY), QUERY.model_dump_json(), 6))
+
+
+def test_declined_tabular_plan_does_not_continue_as_a_new_study(tmp_path):
+    site = make_site(tmp_path, "")
+    decline_study(site.home, propose_tabular(site, "q1").id)
+    assert propose_tabular(site, "q2").state == "declined"
+    with pytest.raises(SiteVeto, match="declined study q1"):
+        site.gate.disclose("q2", 1, "masked answer", 8, MODEL)
+
+
+@pytest.mark.parametrize(("kind", "model"), [("metrics", MODEL), ("masked metrics", "")], ids=["plain", "masked"])
+def test_metrics_are_not_sent_much_more_often_than_the_plan_says(tmp_path, kind, model):
+    site, plan = make_site(tmp_path, APPROVAL + TASK), make_plan(rounds=20, privacy=None, evaluation={"every": 10})
+    site.approve(plan)
+    for round in range(1, 7):  # the server may assign them all before the first result
+        site.gate.admit(assign(plan, work=Work("r1", round, Phase.EVALUATE)))
+    for round in range(1, 6):
+        site.gate.disclose("r1", round, kind, 8, CODE, model_sha256=model)
+    site.gate.admit(assign(plan, work=Work("r1", 5, Phase.EVALUATE)))
+    with pytest.raises(SiteVeto, match="more than 2 evaluations"):
+        site.gate.disclose("r1", 6, kind, 8, CODE, model_sha256=model)
+    with pytest.raises(SiteVeto, match="more than 2 evaluations"):
+        site.gate.admit(assign(plan, work=Work("r1", 7, Phase.EVALUATE)))
+
+
+@pytest.mark.parametrize("policy", [APPROVAL + TASK, TASK])
+def test_each_extension_allows_for_another_final_evaluation(tmp_path, policy):
+    site = make_site(tmp_path, policy)
+    for rounds in range(1, 8):
+        site.approve(make_plan(rounds=rounds, privacy=None, evaluation={"every": 10}))
+        site.gate.disclose("r1", rounds, "metrics", 8, CODE, model_sha256=MODEL)
+    assert not list_studies(site.home)[0].deviation
+
+
+def test_work_after_the_announced_end_shows_the_study_as_running(tmp_path):
+    site, plan = make_site(tmp_path), make_plan()
+    site.approve(plan)
+    site.gate.end("r1", "finished")
+    site.gate.admit(assign(plan))
+    assert list_studies(site.home)[0].state == "running"
+    withdraw_study(site.home, "r1")
+    assert [one.state for one in site.gate.list_decisions()] == ["withdrawn"]
+
+
+def test_withdrawal_by_name_stops_the_running_study(tmp_path):
+    site = make_site(tmp_path)
+    site.approve(make_plan())
+    site.propose(make_plan(), "r2")
+    CliRunner().invoke(root, ["site", "studies", "withdraw", "trial", "--home", str(tmp_path)])
+    assert [study.state for study in list_studies(site.home)] == ["withdrawn", "waiting"]
+
+
+def test_reader_parses_the_record_without_locking_out_the_site(tmp_path, monkeypatch):
+    site, parsed = make_site(tmp_path), []
+    site.approve(make_plan())
+
+    def parse(text):
+        with (site.home.studies.parent / "lock").open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        parsed.append(text)
+        return parse_entry(text)
+
+    monkeypatch.setattr("foedus.client_sdk.studies.record.parse_entry", parse)
+    assert list_studies(site.home)[0].state == "running"
+    assert parsed

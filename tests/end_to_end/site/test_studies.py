@@ -181,8 +181,11 @@ MASKS = {"protection": "masks", "evaluation": {"protection": "masks"}}
         (BUFFER | {"protection": "masks"}, {"masked update", "metrics"}),
         (GOSSIP, {"peer message", "metrics"}),
         ({"compression": {"name": "int8"}, "training": {"steps": 1, "momentum": 0.0}}, {"update", "metrics"}),
+        ({"protection": "auto"}, {"masked update", "metrics"}),
+        ({"aggregator": {"name": "robust"}}, {"update", "metrics"}),
+        (MASKS | {"rounds": 7, "evaluation": {"protection": "masks", "every": 2}}, {"masked update", "masked metrics"}),
     ],
-    ids=["masks", "asynchronous", "asynchronous-masks", "gossip", "compression"],
+    ids=["masks", "asynchronous", "asynchronous-masks", "gossip", "compression", "auto", "robust", "sparse-metrics"],
 )
 async def test_approved_run_of_each_kind_finishes_and_is_recorded(tmp_path, settings, kinds):
     async with loopback(tmp_path) as local:
