@@ -36,6 +36,8 @@ def read(request: dict[str, Any], content: bytes) -> tuple[dict[str, Any], dict[
     data, meta = getattr(pyreadstat, request["function"])(
         io.BytesIO(content), output_format="dict", disable_datetime_conversion=True, **request["arguments"]
     )
+    if None in data:
+        raise ValueError("a column has no name")
     types = meta.readstat_variable_types
     columns = {name: pa.array(data.pop(name), _TYPES.get(types[name], pa.float64())) for name in list(data)}
     return columns, {

@@ -124,7 +124,7 @@ class StatisticalFile:
             values = table.column(name)
             is_text = pa.types.is_large_string(values.type)
             labels = {
-                self._decode(code) if is_text else code: self._decode(label)
+                self._decode(code) if is_text else float(code): self._decode(label)
                 for code, label in answer["labels"].get(name, ())
                 if isinstance(code, str) == is_text  # a letter among numbers is a tagged missing value
             }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from datetime import time
 
+import pandas as pd
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
@@ -268,3 +269,15 @@ def test_preview_names_spreadsheet_rows_and_needs_noise(site, tmp_path):
 def test_cell_text_cannot_control_the_terminal(site):
     site.file.write_text('age,sex\n1,"\x1b[2Jx"\n')
     assert "\x1b" not in site.add()
+
+
+@pytest.mark.slow
+def test_a_registered_stata_file_keeps_its_labels_when_unlabelled_codes_are_added(site):
+    def save(codes):
+        frame = pd.DataFrame({"age": range(50, 50 + len(codes)), "sex": codes})
+        frame.to_stata(site.file, write_index=False, value_labels={"sex": {1: "M", 2: "F"}})
+
+    save([1, 2] * 4)
+    assert "1 = 'M', 2 = 'F'" in site.add()
+    save([1, 2, 3] * 4)
+    assert list(site.read_rows(["sex"])["sex"]) == ["M", "F", "3"] * 4

@@ -65,7 +65,7 @@ def test_user_defined_missing_values(path):
 
 def test_tagged_missing_values_and_single_precision(path):
     frame = pd.DataFrame({"count": np.int16([7, 12345, 9]), "dose": np.float32([0.1, 72.3, np.nan])})
-    WRITERS["dta118"](frame, path)
+    frame.to_stata(path, write_index=False, version=118, value_labels={"dose": {99_999_999: "unknown"}})
     path.write_bytes(path.read_bytes().replace(struct.pack("<h", 12345), struct.pack("<h", 32742)))  # .a
     assert read(path) == {"count": [7, None, 9], "dose": [0.1, 72.3, None]}
 
@@ -200,6 +200,13 @@ def test_a_file_that_claims_more_rows_is_refused(path, num_rows):
     WRITERS["sav"](FRAME, path)
     content = path.read_bytes()
     path.write_bytes(content[:80] + struct.pack("<i", num_rows) + content[84:])
+    with pytest.raises(ConfigError, match="cannot be read"):
+        read(path)
+
+
+def test_a_column_without_a_name_is_refused(path):
+    WRITERS["dta118"](FRAME, path)
+    path.write_bytes(path.read_bytes().replace(b"DOSE", bytes(4)))
     with pytest.raises(ConfigError, match="cannot be read"):
         read(path)
 
