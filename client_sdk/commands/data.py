@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def data() -> None:
-    """Register CSV, Excel, Parquet, SPSS, Stata or SAS files for use.
+    """Register tables, such as CSV or Excel files, for use.
 
     \b
     foedus site data add patients.xlsx --columns age,sex,outcome --person id

@@ -9,9 +9,9 @@ Shape suffixes: R rows.
 from __future__ import annotations
 
 import ast
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import reduce
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -19,11 +19,22 @@ import numpy.typing as npt
 from ...errors import ConfigError
 from ...privacy.analytics.profile import find_categories
 
-if TYPE_CHECKING:
-    from .table import Table
-
 Floats = npt.NDArray[np.float64]
-Formula = Callable[["Table"], Floats]
+
+
+class Source(Protocol):
+    """The part of ``Table`` that an expression reads. That class depends on this module through its options."""
+
+    @property
+    def kinds(self) -> Mapping[str, str]: ...
+    def __len__(self) -> int: ...
+    def values(self, name: str) -> npt.NDArray[Any]: ...
+    def numbers(self, name: str) -> Floats: ...
+    def find_present(self, name: str) -> npt.NDArray[np.bool_]: ...
+    def select_columns(self, names: Sequence[str]) -> Source: ...
+
+
+Formula = Callable[[Source], Floats]
 
 MAX_LENGTH = 300  # characters; this also bounds the depth of recursion
 _OPERATORS: dict[type[ast.AST], Callable[..., Any]] = {
@@ -70,7 +81,7 @@ class Expression:
         if not self.columns:
             raise ValueError(f"{text!r} uses no column; write column names without quotation marks")
 
-    def evaluate(self, table: Table) -> Floats:
+    def evaluate(self, table: Source) -> Floats:
         """Return each row's value, or NaN. Raise ``ConfigError`` if a column has the wrong type."""
         with np.errstate(all="ignore"):
             return self._formula(table)
@@ -100,7 +111,7 @@ class Expression:
                 return lambda table: _choose(condition(table), then(table), otherwise(table))
             case ast.Call(ast.Name("missing"), [ast.Name(name)], []):
                 self.columns.append(name)
-                return lambda table: 1.0 - table.find_present(name)
+                return lambda table: np.where(table.find_present(name), 0.0, 1.0)
             case ast.Call(ast.Name("days"), [ast.Name(start), ast.Name(end)], []):
                 self.columns += [start, end]
                 return lambda table: (_read_dates(table, end) - _read_dates(table, start)) / np.timedelta64(1, "D")
@@ -111,7 +122,7 @@ class Expression:
     def _compile_call(self, function: Callable[..., Any], *operands: ast.expr) -> Formula:
         formulas = [*map(self._compile, operands)]
 
-        def call(table: Table) -> Floats:
+        def call(table: Source) -> Floats:
             inputs = [formula(table) for formula in formulas]
             result_R = np.asarray(function(*inputs), np.float64)
             return np.where(np.isfinite([result_R, *inputs]).all(axis=0), result_R, np.nan)
@@ -143,7 +154,7 @@ def _choose(condition_R: Floats, then_R: Floats, otherwise_R: Floats) -> Floats:
     return np.where(np.isnan(condition_R), np.nan, np.where(condition_R != 0, then_R, otherwise_R))
 
 
-def _read_dates(table: Table, name: str) -> npt.NDArray[np.datetime64]:
+def _read_dates(table: Source, name: str) -> npt.NDArray[np.datetime64]:
     if not table.find_present(name).any():
         return np.full(len(table), np.datetime64("NaT", "D"))
     if table.select_columns([name]).kinds[name] != "date":
