@@ -47,7 +47,7 @@ def main() -> None:
     parser.add_argument("--rules", nargs="*", default=RULES, help="aggregation rules")
     parser.add_argument("--sites", type=int, default=5, help="number of sites")
     parser.add_argument("--mb", type=float, default=25.0, help="model size in MB")
-    parser.add_argument("--rounds", type=int, default=4, help="rounds per run; at least 2")
+    parser.add_argument("--rounds", type=int, default=4, help="rounds per committee run; at least 2")
     parser.add_argument("--without-peers", action="store_true", help="skip Flower")
     parser.add_argument("--page", type=Path, help="write the table into this results page")
     options = parser.parse_args()
@@ -88,6 +88,7 @@ def measure(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
 def measure_rule(rule: str, sites: int, mb: float, rounds: int) -> dict[str, Any]:
     """Run a plain and a protected federation, and compare their rounds."""
     protection = "masks" if rule == "mean" else "committee"
+    rounds *= 3 if protection == "masks" else 1  # a few short rounds vary too much
     plain = time_foedus_rounds(sites, mb, 2 * rounds, rule=rule)  # short rounds need more samples
     protected = time_foedus_rounds(sites, mb, rounds, protection, rule=rule)
     plain_bytes = (plain.first_upload_bytes + (2 * rounds - 1) * plain.upload_bytes) / (2 * rounds)
