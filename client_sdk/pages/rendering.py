@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Total:
-    """What has left the site, of one kind. ``num_bytes`` leaves out the ``num_unsized`` items of unknown size."""
+    """The total of one kind of data sent. ``num_bytes`` leaves out the ``num_unsized`` items of unknown size."""
 
     kind: str
     count: int
