@@ -32,7 +32,9 @@ def configure() -> None:
 
 async def serve(address: str, folders: list[Path]) -> None:
     """Serve the sites, whose homes differ only in their names and keys."""
-    config = SiteConfig.model_validate(tomllib.loads(SiteHome(folders[0]).config.read_text()))
+    values = tomllib.loads(SiteHome(folders[0]).config.read_text())
+    values.pop("devices", None)  # release 0.1.0 refuses this key, and the tasks use no GPU
+    config = SiteConfig.model_validate(values)
     tasks = load_tasks(config.tasks, folders[0], config.cluster)
     sites = [Site(SiteHome(f), config.model_copy(update={"name": f.name, "server": address}), tasks) for f in folders]
     for site in sites:
