@@ -45,4 +45,4 @@ async def open_page():
             yield page
         finally:
             await browser.close()
-    assert not problems
+    assert not problems, [getattr(problem, "stack", problem) for problem in problems]

@@ -29,7 +29,10 @@ async def wait_for_ink(page):
     """Wait until the first chart has a line in the current colour of its first series."""
     count = """canvas => {
         const hex = getComputedStyle(document.documentElement).getPropertyValue("--series-0").match(/\\w\\w/g);
-        const { data } = canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height);
+        // Chromium logs a warning when the same canvas is read twice, so each attempt reads a new copy.
+        const copy = new OffscreenCanvas(canvas.width, canvas.height).getContext("2d");
+        copy.drawImage(canvas, 0, 0);
+        const { data } = copy.getImageData(0, 0, canvas.width, canvas.height);
         const matches = (at) => hex.every((pair, k) => Math.abs(data[at + k] - parseInt(pair, 16)) < 25);
         return data.filter((_, at) => at % 4 === 0 && data[at + 3] > 200 && matches(at)).length;
     }"""
