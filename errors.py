@@ -187,6 +187,10 @@ class TaskFailed(FoedusError):
     """The task's code raised an exception, crashed, ran out of memory or hung at a site."""
 
 
+class AnalysisFailed(FoedusError):
+    """The data do not support a statistical result, for example because of separation or collinearity."""
+
+
 class BaseUnavailable(FoedusError):
     """A frozen tensor that the model names by digest is neither stored nor built by the task."""
 

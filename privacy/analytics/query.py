@@ -15,12 +15,15 @@ from ...core.configuration import Settings
 from ...plan import ApprovalReference, Purpose
 from ..mechanisms.discrete import MAX_DEVIATION
 from ..secagg.parameters.colluders import MIN_HONEST
-from .dictionary import Dictionary
+from .analyses.encoding import count_counters
+from .analyses.method import Column, Context, Request
+from .analyses.methods.registry import Analysis
+from .dictionary import Dictionary, Variable
+from .shape import MAX_COUNTERS, MAX_STEPS, Shape
 
-MAX_COUNTERS = 1 << 17  # 1 MiB of 64-bit counters, the limit of one message
 MAX_QUESTIONS = 1000  # statistics per query
+MAX_ANALYSES = 20
 MAX_ESTIMATES = 2000  # numbers in a query's result
-MAX_STEPS = 1 << 50  # limit on a site's counter: exact in float64, and a sum over 2^13 sites fits in 64 bits
 MAX_NOISY_STEPS = 1 << 13  # default quantisation steps per half range of a noisy sum or mean; more cost memory
 
 
@@ -30,24 +33,6 @@ def _spell_category(value: object) -> object:
 
 
 Category = Annotated[str, BeforeValidator(_spell_category)]
-Column = Annotated[str, Field(min_length=1, max_length=200)]
-
-
-@dataclass(frozen=True, slots=True)
-class Shape:
-    """Size of a counter vector and its sensitivity to one record.
-
-    Attributes:
-        num_counters: Length of the vector.
-        largest: L∞ sensitivity.
-        l1: L1 sensitivity.
-        l2: L2 sensitivity.
-    """
-
-    num_counters: int
-    largest: int
-    l1: float
-    l2: float
 
 
 class Count(Settings):
@@ -297,12 +282,29 @@ class Part:
     stretch: int
 
 
+class Step(Settings):
+    """One secure sum of an analysis.
+
+    Attributes:
+        analysis: Index of the analysis in the query.
+        number: Index of the sum within that analysis.
+        request: The public inputs of the sum.
+    """
+
+    analysis: int = Field(ge=0)
+    number: int = Field(ge=0)
+    request: Request
+
+
 class Query(Settings):
     """Federated analytics query: statistics that are computed together in one secure aggregation.
 
     Attributes:
         name: Name shown in listings and logs.
         questions: The statistics, one ``[[questions]]`` table each. A single one may be written as ``[question]``.
+        analyses: In place of ``questions``, statistical analyses such as regressions, one ``[[analyses]]`` table each.
+            A single one may be written as ``[analysis]``.
+        step: The sum of an analysis that the sites are asked for. Only the server sets it.
         min_sites: Minimum number of sites in the result.
         colluders: Number of sites that may collude with the server. Defaults to a fifth of the sites asked.
         deadline_seconds: Time that a site has to answer each protocol message before it is dropped.
@@ -322,7 +324,9 @@ class Query(Settings):
     """
 
     name: str = Field(min_length=1, max_length=100)
-    questions: tuple[Question, ...] = Field(min_length=1, max_length=MAX_QUESTIONS)
+    questions: tuple[Question, ...] = Field(default=(), max_length=MAX_QUESTIONS)
+    analyses: tuple[Analysis, ...] = Field(default=(), max_length=MAX_ANALYSES)
+    step: Step | None = None
     min_sites: int = Field(default=5, ge=3)
     colluders: int | None = Field(default=None, ge=0)
     deadline_seconds: float = Field(default=60.0, gt=0, le=86_400)
@@ -340,21 +344,42 @@ class Query(Settings):
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Keep the digest of a query that uses no newer key equal to that of release 0.1.0."""
-        unset = (("reserve", None), ("sites", None), ("dictionary", None))
-        return {key: value for key, value in handler(self).items() if (key, value) not in unset}
+        unset = {key for key in ("reserve", "sites", "dictionary", "step") if getattr(self, key) is None}
+        unset.add("questions" if self.analyses else "analyses")
+        return {key: value for key, value in handler(self).items() if key not in unset}
 
     @model_validator(mode="before")
     @classmethod
-    def _accept_single_question(cls, values: Any) -> Any:
-        if not isinstance(values, dict) or "question" not in values:
-            return values
-        if "questions" in values:
-            raise ValueError("use either [question] or [[questions]] in a query, not both")
-        others, given = {name: value for name, value in values.items() if name != "question"}, values["question"]
-        return others | {"questions": given if isinstance(given, list) else (given,)}
+    def _accept_single_tables(cls, values: Any) -> Any:
+        for single, plural in (("question", "questions"), ("analysis", "analyses")):
+            if not isinstance(values, dict) or single not in values:
+                continue
+            if plural in values:
+                raise ValueError(f"use either [{single}] or [[{plural}]] in a query, not both")
+            others, given = {name: value for name, value in values.items() if name != single}, values[single]
+            values = others | {plural: given if isinstance(given, list) else (given,)}
+        return values
+
+    @model_validator(mode="after")
+    def _check_analyses(self) -> Query:
+        if bool(self.questions) == bool(self.analyses):
+            raise ValueError("a query needs either [[questions]] or [[analyses]]")
+        if self.analyses and (self.records_per_person > 1 or self.reserve is not None):
+            raise ValueError("an analysis uses one record per person: remove records_per_person and reserve")
+        for analysis in self.analyses:
+            analysis.check(self.context)
+            if self.noise and analysis.compute_sensitivity(self.context) is None:
+                raise ValueError(f"the {analysis.describe()} is always exact: move it to a query without [noise]")
+        if (step := self.step) is not None and (
+            step.analysis >= len(self.analyses) or step.number >= self.analyses[step.analysis].count_steps(self.context)
+        ):
+            raise ValueError("the step is not part of the query's analyses")
+        return self
 
     @model_validator(mode="after")
     def _check_limits(self) -> Query:
+        if self.analyses and self.step is None:
+            return self
         self._fit_scales()
         if self.dictionary and self.records_per_person > 1:
             raise ValueError("a dictionary combines each person's rows into one record: remove records_per_person")
@@ -384,6 +409,8 @@ class Query(Settings):
 
     def _fit_scales(self) -> None:
         """Choose the default scales, from the query alone, so that the counters fit and the noise can be sampled."""
+        if self.analyses:
+            return
         largest = linear = MAX_STEPS // self.max_records_per_site
         if self.noise:
             # With stretching, a record adds at most `largest` to each counter that it touches.
@@ -411,6 +438,8 @@ class Query(Settings):
     @property
     def shape(self) -> Shape:
         """Size of the whole counter vector, and its sensitivity to a record that enters every statistic."""
+        if self.analyses:
+            return self._compute_step_shape()
         parts = [(compute_shape(part.question), part.stretch) for part in self.parts]
         return Shape(
             num_counters=sum(shape.num_counters for shape, _ in parts),
@@ -419,14 +448,37 @@ class Query(Settings):
             l2=math.hypot(*(shape.l2 * stretch for shape, stretch in parts)),
         )
 
+    def _compute_step_shape(self) -> Shape:
+        if self.step is None:
+            raise ValueError("only a step of an analysis has counters")
+        analysis, context = self.analyses[self.step.analysis], self.context
+        num_counters = count_counters(*analysis.count_values(self.step.request, context))
+        if self.noise and (shape := analysis.compute_sensitivity(context)):
+            return shape
+        return Shape(num_counters, MAX_STEPS, math.inf, math.inf)
+
+    @property
+    def context(self) -> Context:
+        """The settings that the analyses share."""
+        defined, number = self.dictionary or {}, Variable(type="number")
+        return Context(
+            variables={name: defined.get(name, number) for name in self.columns},
+            withhold_below=self.withhold_below,
+            noise_multiplier=self.noise.multiplier if self.noise else 0.0,
+        )
+
     @property
     def columns(self) -> tuple[str, ...]:
         """Columns that the statistics or the dictionary name, without duplicates."""
-        return tuple(dict.fromkeys([*(question.column for question in self.questions), *(self.dictionary or ())]))
+        named = [question.column for question in self.questions]
+        named += [column for analysis in self.analyses for column in analysis.list_columns()]
+        return tuple(dict.fromkeys([*named, *(self.dictionary or ())]))
 
     @property
     def most_per_site(self) -> int:
         """Largest possible magnitude of one site's counter."""
+        if self.analyses and self.noise is None:
+            return MAX_STEPS
         return self.shape.largest * self.max_records_per_site
 
     @property

@@ -1,0 +1,7 @@
+"""The methods that a query can name."""
+
+from __future__ import annotations
+
+from ..method import Method
+
+Analysis = Method
