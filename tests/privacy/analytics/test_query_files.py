@@ -103,8 +103,8 @@ def test_sensitivities_in_steps(kind: str) -> None:
         (table(noise={"multiplier": 1, "kind": "laplace"}), "skellam"),
         (table(seed=1), "seed is not a known key"),
         (table(questions=[]), "not both"),
-        ({"name": "q", "questions": []}, "at least 1"),
-        ({"name": "q"}, "questions is missing"),
+        ({"name": "q", "questions": []}, "needs either [[questions]] or [[analyses]]"),
+        ({"name": "q"}, "needs either [[questions]] or [[analyses]]"),
         ({"name": "q", "questions": 2 * [table("quantile", height=16)["question"]]}, "at most 131072 are allowed"),
     ],
 )
