@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import unicodedata
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -53,11 +53,15 @@ def emit(data: object, text: str, *, as_json: bool) -> None:
     echo(json.dumps({"schema": JSON_SCHEMA, "status": "ok", "data": data}) if as_json else text)
 
 
-def table(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    """Format rows as a plain-text table with left-aligned columns."""
+def table(headings: Sequence[str], rows: Iterable[Sequence[object]], *, right: Collection[int] = ()) -> str:
+    """Format rows as a plain-text table. Columns are left-aligned unless their index is in ``right``."""
     cells = [[escape(str(cell)) for cell in row] for row in (headings, *rows)]
     widths = [max(len(row[column]) for row in cells) for column in range(len(headings))]
-    return "\n".join("  ".join(c.ljust(w) for c, w in zip(row, widths, strict=True)).rstrip() for row in cells)
+    pads = [str.rjust if column in right else str.ljust for column in range(len(headings))]
+    return "\n".join(
+        "  ".join(pad(cell, width) for pad, cell, width in zip(pads, row, widths, strict=True)).rstrip()
+        for row in cells
+    )
 
 
 def format_share(count: int, total: int) -> str:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, Self
+
+from pydantic import model_validator
 
 from ....core.configuration import Settings
 from ....core.frames import make_frame
@@ -11,6 +13,12 @@ if TYPE_CHECKING:
     import pandas as pd
 
 Cell = str | int | float | None
+_ROLES = {
+    "forest": ("label", "value", "low", "high"),
+    "survival": ("group", "time", "value", "low", "high", "at_risk"),
+    "roc": ("x", "y"),
+    "calibration": ("x", "y", "low", "high"),
+}
 
 
 class Heading(Settings):
@@ -45,6 +53,12 @@ class Table(Settings):
     rows: tuple[tuple[Cell, ...], ...]
     notes: tuple[str, ...] = ()
     is_shown: bool = True
+
+    @model_validator(mode="after")
+    def _check_rows(self) -> Self:
+        if any(len(row) != len(self.headings) for row in self.rows):
+            raise ValueError(f"table {self.name!r} needs one cell per heading in every row")
+        return self
 
     def column(self, key: str) -> list[Cell]:
         """Return the cells of one column."""
@@ -103,6 +117,15 @@ class Result(Settings):
     warnings: tuple[str, ...] = ()
     problem: str = ""
     model_json: str = ""
+
+    @model_validator(mode="after")
+    def _check_figures(self) -> Self:
+        for figure in self.figures:
+            table = next((one for one in self.tables if one.name == figure.table), None)
+            keys = [heading.key for heading in table.headings] if table else []
+            if any(figure.columns.get(role) not in keys for role in _ROLES[figure.kind]):
+                raise ValueError(f"a {figure.kind} plot needs columns for {', '.join(_ROLES[figure.kind])}")
+        return self
 
     def table(self, name: str | None = None) -> Table:
         """Return the table of this name, or the main one. Raise ``LookupError`` if there is none."""

@@ -1,0 +1,92 @@
+"""Forest plot: one estimate with its interval per row."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from ....privacy.analytics.analyses.results import Figure, Table
+from ....web.axes import Axis, fit_axis
+from .canvas import GREY, LINE_HEIGHT, MARGIN, Canvas, Frame, measure, wrap
+from .cells import GAP, format_cell
+from .series import read_labels, read_numbers
+
+LABEL_WIDTH = 260
+PLOT_WIDTH = 320
+GUTTER = 24
+MAX_RATIO = 100.0  # the axis ends here, so that one extreme interval does not squeeze the others
+
+Estimate = tuple[float | None, float | None, float | None]  # value, low, high
+
+
+def draw_forest(figure: Figure, table: Table) -> str:
+    """Return the plot as SVG. An arrow marks an interval that runs past the axis."""
+    labels = [wrap(label, LABEL_WIDTH) for label in read_labels(figure, table, "label")]
+    estimates: list[Estimate] = read_numbers(figure, table, "value", "low", "high")  # type: ignore[assignment]
+    texts = [_describe(*estimate) for estimate in estimates]
+    if figure.is_ratio:
+        estimates = [(_log(value), _log(low), _log(high)) for value, low, high in estimates]
+    numbers = [0.0, *(number for estimate in estimates for number in estimate if number is not None)]
+    axis = _fit_log_axis(numbers) if figure.is_ratio else fit_axis(min(numbers), max(numbers), num_steps=4)
+
+    heading = wrap(f"{figure.x_label or 'Estimate'} (95% CI)", LABEL_WIDTH)
+    heights = [LINE_HEIGHT * len(lines) + 7 for lines in labels]
+    left = MARGIN + max((measure(line) for lines in labels for line in lines), default=0) + GUTTER
+    frame = Frame(left, MARGIN + LINE_HEIGHT * len(heading) + 4, PLOT_WIDTH, sum(heights) + 4, axis, axis)
+    right = left + PLOT_WIDTH + GUTTER
+
+    canvas = Canvas(figure.title)
+    canvas.write(right, MARGIN + LINE_HEIGHT / 2, *heading, font_weight="bold")
+    canvas.draw_line((frame.to_x(0), frame.top), (frame.to_x(0), frame.bottom), stroke=GREY, stroke_dasharray="4 3")
+    top = frame.top
+    for lines, estimate, text, height in zip(labels, estimates, texts, heights, strict=True):
+        canvas.write(MARGIN, top + 11, *lines)
+        canvas.write(right, top + height / 2, text)
+        _draw_estimate(canvas, frame, top + height / 2, estimate)
+        top += height
+    bottom = canvas.draw_x_axis(frame, figure.x_label + (" (log scale)" if figure.is_ratio else ""))
+    return canvas.finish(right + 1.06 * max(map(measure, [*heading, *texts])), bottom)
+
+
+def _describe(value: float | None, low: float | None, high: float | None) -> str:
+    if value is None:
+        return GAP
+    if low is None and high is None:
+        return f"{value:.4g}"
+    return f"{format_cell(value)} ({format_cell(low)} to {format_cell(high)})"
+
+
+def _draw_estimate(canvas: Canvas, frame: Frame, y: float, estimate: Estimate) -> None:
+    value, low, high = estimate
+    if value is None:
+        return
+    if low is not None and high is not None:
+        canvas.draw_line((frame.to_x(low), y), (frame.to_x(high), y), stroke_width=1.3)
+    ends = [number for number in estimate if number is not None]
+    for end in min(ends), max(ends):
+        if not frame.across.low <= end <= frame.across.high:
+            x, inward = frame.to_x(end), 7 if end < 0 else -7
+            canvas.draw_area((x, y), (x + inward, y - 4), (x + inward, y + 4))
+    if frame.across.low <= value <= frame.across.high:
+        fill = "white" if low is None and high is None else "black"
+        canvas.add("rect", x=frame.to_x(value) - 3, y=y - 3, width=6, height=6, fill=fill, stroke="black")
+
+
+def _log(ratio: float | None) -> float | None:
+    return None if ratio is None else math.log(max(ratio, 1e-300))
+
+
+def _fit_log_axis(logs: Sequence[float]) -> Axis:
+    """Return an axis of natural logarithms, whose ticks are round ratios."""
+    limit = math.log(MAX_RATIO)
+    low, high = math.exp(min(0, max(min(logs), -limit))), math.exp(max(0, min(max(logs), limit)))
+    if high / low < 3:
+        ticks = [value for value, _ in fit_axis(low, high).ticks]
+    else:
+        digits = (1, 2, 5) if high / low < 150 else (1,)
+        rounded = [float(f"{digit}e{power}") for power in range(-3, 4) for digit in digits]
+        first = max(value for value in rounded if value <= low * (1 + 1e-9))
+        last = min(value for value in rounded if value >= high * (1 - 1e-9))
+        ticks = [value for value in rounded if first <= value <= last]
+    marks = tuple((math.log(value), f"{value:.10g}") for value in ticks)
+    return Axis(marks[0][0], marks[-1][0], marks)
