@@ -2,6 +2,13 @@
 
 from __future__ import annotations
 
-from ..method import Method
+from typing import Annotated
 
-Analysis = Method
+from pydantic import Field
+
+from .cox import Cox
+from .linear import Linear
+from .logistic import Logistic
+from .poisson import Poisson
+
+Analysis = Annotated[Linear | Logistic | Poisson | Cox, Field(discriminator="method")]

@@ -1,0 +1,142 @@
+"""Poisson regression of counts or rates by maximum likelihood."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import ClassVar, Literal
+
+import numpy as np
+
+from ..design import Mask
+from ..method import Column, Context, Fit, Floats, Request, Sums
+from ..newton import pack_point, sum_products
+from ..regression import Columns, Regression
+from ..regression_tables import (
+    compare_with_null,
+    compute_chi_square_tail,
+    restore_units,
+    tabulate_coefficients,
+    tabulate_effects,
+)
+from ..results import Cell
+
+OVERDISPERSED = 1.2  # at this dispersion, standard errors are about 10% too small
+
+
+class Poisson(Regression):
+    """Poisson regression, with rate ratios.
+
+    Attributes:
+        method: Selects this method.
+        outcome: The number of events of each person. A boolean or a category with two levels counts as 0 or 1.
+        exposure: The column with each person's time at risk, whose logarithm is the model's offset. Records without
+            events and without time at risk are excluded.
+    """
+
+    method: Literal["poisson"] = "poisson"
+    outcome: Column
+    exposure: Column | None = None
+
+    _num_outcome_totals: ClassVar[int] = 3
+
+    def describe(self) -> str:
+        return f"Poisson regression of {self.outcome} on {', '.join(self.predictors)}"
+
+    def describe_disclosure(self, context: Context) -> str:  # noqa: ARG002
+        return (
+            "The server learns, summed over the sites, the number of records with and without events in each "
+            "category, the means of the terms, the outcome and the exposure, and the log-likelihood, its derivatives "
+            "and Pearson's χ² at coefficients of its choice."
+        )
+
+    def fit(self, context: Context) -> Fit:
+        sample = yield from self._request_sample(context)
+        num_events, exposure, saturated = sample.outcome_totals
+        self._check_range(1 / exposure if exposure else math.inf)
+        start = yield from self._request_start(sample, math.log(num_events / exposure))
+        point = yield from self._request_maximum(sample, start)
+        sums = yield self._make_request("diagnostics", sample, point.coefficients)
+        self._check_range(sums.reals)
+        coefficients = tabulate_coefficients(restore_units(sample.design, point.coefficients, point.invert()))
+        ratios, forest = tabulate_effects(coefficients, "Rate ratio", is_ratio=True)
+        gain, num_terms = point.log_likelihood - start.log_likelihood, len(sample.design.names)
+        pearson, freedom = float(sums.reals[0]), sample.num_records - num_terms - 1
+        dispersion = pearson / freedom
+        statistics: dict[str, Cell] = {
+            "Events": round(num_events),
+            **({"Total exposure": exposure} if self.exposure else {}),
+            **compare_with_null(saturated + point.log_likelihood, gain, num_terms + 1, num_terms),
+            "Deviance": max(-2 * point.log_likelihood, 0.0),
+            "Dispersion (Pearson χ² / df)": dispersion,
+        }
+        warnings = []
+        if dispersion > OVERDISPERSED and compute_chi_square_tail(pearson, freedom) < 0.01:
+            warnings.append(
+                f"The counts are overdispersed (dispersion {dispersion:.2f}), so the intervals are too narrow and the "
+                f"p-values too small. A quasi-Poisson model multiplies the standard errors by {dispersion**0.5:.2f}."
+            )
+        offset = f", with the logarithm of {self.exposure} as offset" if self.exposure else ""
+        description = (
+            f"Poisson regression of {self._name_outcome(context)} on {', '.join(self.predictors)} by maximum "
+            f"likelihood{offset}. Confidence intervals and two-sided p-values are Wald's, and assume that the "
+            "variance equals the mean."
+        )
+        return self._make_result(
+            sample,
+            context,
+            description=description,
+            statistics=statistics,
+            tables=(ratios, coefficients),
+            figures=[forest],
+            warnings=warnings,
+        )
+
+    def _list_outcome_columns(self) -> tuple[str, ...]:
+        return (self.outcome, self.exposure) if self.exposure else (self.outcome,)
+
+    def _list_rules(self) -> tuple[str, ...]:
+        counts = f"the outcome {self.outcome} has values that are negative or not whole numbers"
+        exposures = f"the exposure {self.exposure} is negative, or 0 in a record with events"
+        return (counts, exposures) if self.exposure else (counts,)
+
+    def _find_invalid(self, columns: Columns) -> tuple[Mask, ...]:
+        counts = columns[self.outcome]
+        is_no_count = (counts < 0) | (counts != np.floor(counts))
+        if not self.exposure:
+            return (is_no_count,)
+        return is_no_count, (columns[self.exposure] < 0) | ((columns[self.exposure] == 0) & (counts > 0))
+
+    def _select_rows(self, columns: Columns, is_complete: Mask) -> np.ndarray:
+        return np.flatnonzero(is_complete & (self._get_exposures(columns) > 0))
+
+    def _get_exposures(self, columns: Columns) -> Floats:
+        return columns[self.exposure] if self.exposure else np.ones(len(columns[self.outcome]))
+
+    def _total_outcome(self, columns: Columns) -> Sequence[float]:
+        """Return the events, the exposure, and the log-likelihood of the model that predicts every count exactly."""
+        counts_N = columns[self.outcome]
+        # Larger counts overflow the first total anyway, and math.lgamma would raise an error.
+        values, repeats = np.unique(counts_N[(counts_N > 0) & (counts_N < 1e100)], return_counts=True)
+        log_factorials = np.array([math.lgamma(value + 1) for value in values.tolist()])
+        saturated = repeats @ (values * np.log(values) - values - log_factorials)
+        return counts_N.sum(), self._get_exposures(columns).sum(), saturated
+
+    def _compute_derivatives(self, matrix_PN: Floats, columns: Columns, request: Request) -> Floats:
+        counts_N, means_N = columns[self.outcome], self._predict(matrix_PN, columns, request)
+        has_events = counts_N > 0
+        # Relative to the saturated model, so that large counts do not swamp the differences between iterations.
+        log_likelihood = counts_N[has_events] @ np.log(means_N[has_events] / counts_N[has_events])
+        residuals_N = counts_N - means_N
+        return pack_point(log_likelihood + residuals_N.sum(), matrix_PN @ residuals_N, sum_products(matrix_PN, means_N))
+
+    def _count_diagnostics(self, num_parameters: int) -> tuple[int, int]:  # noqa: ARG002
+        return 0, 1
+
+    def _compute_diagnostics(self, matrix_PN: Floats, columns: Columns, request: Request) -> Sums:
+        means_N = np.maximum(self._predict(matrix_PN, columns, request), np.finfo(np.float64).tiny)
+        return Sums(reals=np.array([((columns[self.outcome] - means_N) ** 2 / means_N).sum()]))
+
+    def _predict(self, matrix_PN: Floats, columns: Columns, request: Request) -> Floats:
+        means_N: Floats = np.exp(np.array(request.inputs["coefficients"]) @ matrix_PN) * self._get_exposures(columns)
+        return means_N

@@ -1,0 +1,403 @@
+"""The shared part of the regression methods: settings, complete cases, the first sum and Newton's method.
+
+The stage "totals" counts the records and sums each term. Each "newton" stage then sums the log-likelihood and its
+derivatives at the requested coefficients. A method may end with a "diagnostics" stage at the fitted coefficients.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Generator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import ClassVar
+
+import numpy as np
+from pydantic import Field
+
+from ....errors import AnalysisFailed
+from . import newton
+from .design import (
+    MAX_TERMS,
+    Design,
+    Mask,
+    Term,
+    TermTotals,
+    build_matrix,
+    choose_design,
+    count_cells,
+    count_requested_terms,
+    count_terms,
+    list_terms,
+    split_predictor,
+    total_terms,
+)
+from .method import Column, Context, Exposure, Floats, Method, Records, Request, Sums
+from .newton import Point
+from .regression_tables import tabulate_fit
+from .results import Cell, Figure, Result, Table
+
+MANY_EXCLUDED = 0.1  # the share of incomplete records that gets a warning
+FEW_PER_TERM = 10  # the number of events per term below which estimates get a warning
+
+Columns = Mapping[str, Floats]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Sample:
+    """The complete records of all sites, as the first sum describes them.
+
+    Attributes:
+        num_records: The number of complete records.
+        num_excluded: The number of other records.
+        num_events: The number of complete records that have the event.
+        outcome_totals: The sums of the method's ``_total_outcome``.
+        design: The model's terms.
+    """
+
+    num_records: int
+    num_excluded: int
+    num_events: int
+    outcome_totals: list[float]
+    design: Design
+
+
+class Regression(Method):
+    """Base class of the regression methods.
+
+    Attributes:
+        predictors: The columns of the model. "age:sex" adds the interaction of two predictors, and "age:age" a square.
+        reference: The reference level of categorical columns, such as ``{ sex = "female" }``. The default is the first
+            category that has at least ``withhold_below`` records. For an outcome with two categories, it is the one
+            that is not the event, and by default the first.
+    """
+
+    predictors: tuple[Column, ...] = Field(min_length=1, max_length=MAX_TERMS)
+    reference: dict[Column, Column] = Field(default_factory=dict, max_length=MAX_TERMS)
+
+    _is_stratified: ClassVar[bool] = False  # a model that is stratified by site has no intercept
+    _has_events: ClassVar[bool] = True
+    _is_binomial: ClassVar[bool] = False  # whether records without the event are as necessary as those with it
+    _num_outcome_totals: ClassVar[int] = 0
+    _num_outcome_inputs: ClassVar[int] = 0
+    _divergence: ClassVar[str] = "separation"
+
+    @abstractmethod
+    def _list_outcome_columns(self) -> tuple[str, ...]:
+        """Return the columns that are not predictors, with the outcome or the event first."""
+
+    @abstractmethod
+    def _compute_derivatives(self, matrix_PN: Floats, columns: Columns, request: Request) -> Floats:
+        """Return a site's ``pack_point`` at the request's coefficients."""
+
+    def _list_rules(self) -> tuple[str, ...]:
+        """Return the description of each kind of invalid value."""
+        return ()
+
+    def _find_invalid(self, columns: Columns) -> tuple[Mask, ...]:  # noqa: ARG002
+        """Return the records that have each kind of invalid value."""
+        return ()
+
+    def _select_rows(self, columns: Columns, is_complete: Mask) -> np.ndarray:  # noqa: ARG002
+        """Return the indices of the records to use, in the order that the method needs."""
+        return np.flatnonzero(is_complete)
+
+    def _total_outcome(self, columns: Columns) -> Sequence[float]:  # noqa: ARG002
+        """Return a site's ``_num_outcome_totals`` reals for the first sum."""
+        return ()
+
+    def _count_diagnostics(self, num_parameters: int) -> tuple[int, int]:  # noqa: ARG002
+        """Return the number of counts and of reals in the stage "diagnostics"."""
+        raise ValueError("the method has no diagnostics")
+
+    def _compute_diagnostics(self, matrix_PN: Floats, columns: Columns, request: Request) -> Sums:
+        """Return a site's part of the stage "diagnostics", if ``_count_diagnostics`` allows it."""
+        raise NotImplementedError
+
+    def list_columns(self) -> tuple[str, ...]:
+        named = [name for one in self.predictors for name in split_predictor(one, self.predictors)]
+        return tuple(dict.fromkeys([*self._list_outcome_columns(), *named]))
+
+    def check(self, context: Context) -> None:
+        outcomes = self._list_outcome_columns()
+        if len(set(outcomes)) < len(outcomes):
+            raise ValueError(f"{outcomes[0]!r} has two roles in the model: name two different columns")
+        for name in outcomes[1:]:
+            if context.variables[name].type != "number":
+                raise ValueError(f'{name!r} is a time, so it needs type = "number" in the dictionary')
+        if len(context.variables[outcomes[0]].categories) not in (0, 2):
+            raise ValueError(
+                f"the outcome {outcomes[0]!r} must be a number, a boolean or a category with two levels: "
+                "merge its categories in the dictionary"
+            )
+        self._check_predictors(context)
+        for name, level in self.reference.items():
+            if name not in self.list_columns() or not (categories := context.variables[name].categories):
+                raise ValueError(f"reference names {name!r}, which is not a column of the model with categories")
+            if level not in categories:
+                raise ValueError(f"the reference level of {name!r} must be one of {', '.join(categories)}")
+
+    def _check_predictors(self, context: Context) -> None:
+        seen = set()
+        for predictor in self.predictors:
+            columns = split_predictor(predictor, self.predictors)
+            if (key := tuple(sorted(columns))) in seen:
+                raise ValueError(f"the predictor {predictor!r} is named twice: remove one")
+            seen.add(key)
+            if len(columns) > 2:
+                raise ValueError(f"an interaction has two columns: remove {predictor!r}, or derive a column for it")
+            for name in columns:
+                if name in self._list_outcome_columns()[: 1 + self._is_stratified]:
+                    raise ValueError(f"{name!r} is part of the outcome: remove it from the predictors")
+                if name not in self.predictors:
+                    raise ValueError(
+                        f"the interaction {predictor!r} needs its main effects: add {name!r} to predictors"
+                    )
+                if columns.count(name) > 1 and context.variables[name].type != "number":
+                    raise ValueError(f"only a number has a square: remove {predictor!r}")
+        if (num := count_terms(self.predictors, context.variables, with_references=True)) > MAX_TERMS:
+            raise ValueError(
+                f"the model has {num} terms, counting every category, and at most {MAX_TERMS} are allowed: "
+                "remove predictors or merge categories"
+            )
+
+    def count_steps(self, context: Context) -> int:  # noqa: ARG002
+        return newton.MAX_EVALUATIONS + 2
+
+    def count_values(self, request: Request, context: Context) -> tuple[int, int]:
+        num_candidates = count_terms(self.predictors, context.variables, with_references=True)
+        if request.stage == "totals" and not request.inputs:
+            return 3 + len(self._list_rules()) + 4 * num_candidates, self._num_outcome_totals + 2 * num_candidates
+        inputs = request.inputs
+        expected = {"terms", "centres", "scales", "coefficients", "outcome"}
+        if request.stage not in ("newton", "diagnostics") or set(inputs) != expected:
+            raise ValueError("the request is not a stage of a regression")
+        num_parameters = count_requested_terms(inputs, num_candidates) + (not self._is_stratified)
+        if len(inputs["coefficients"]) != num_parameters or len(inputs["outcome"]) != self._num_outcome_inputs:
+            raise ValueError("the request's inputs do not fit the model")
+        if request.stage == "diagnostics":
+            return self._count_diagnostics(num_parameters)
+        return 0, newton.count_reals(num_parameters)
+
+    def compute_sums(self, request: Request, records: Records, context: Context) -> Sums:
+        columns, invalid = self._read(records, context)
+        terms = list_terms(self.predictors, context.variables)
+        # The encoding reports values that overflow, and the server then takes a shorter step.
+        with np.errstate(all="ignore"):
+            if request.stage == "totals":
+                has_event = self._find_events(columns)
+                counts, reals = total_terms(terms, columns, has_event)
+                num_excluded = len(records.columns[self.list_columns()[0]]) - len(has_event)
+                sizes = [len(has_event), num_excluded, np.count_nonzero(has_event), *invalid]
+                return Sums(counts=np.append(sizes, counts), reals=np.append(self._total_outcome(columns), reals))
+            matrix_PN = build_matrix(terms, columns, request.inputs, intercept=not self._is_stratified)
+            if request.stage == "diagnostics":
+                return self._compute_diagnostics(matrix_PN, columns, request)
+            return Sums(reals=self._compute_derivatives(matrix_PN, columns, request))
+
+    def measure_exposure(self, request: Request, records: Records, context: Context) -> Exposure:  # noqa: ARG002
+        columns, _ = self._read(records, context)
+        outcome = columns[self._list_outcome_columns()[0]]
+        is_binary = np.isin(outcome, (0, 1)).all()
+        groups = [outcome == 0, outcome == 1] if is_binary else [np.ones(len(outcome), bool)]
+        with np.errstate(all="ignore"):
+            cells = count_cells(list_terms(self.predictors, context.variables), columns, groups)
+        num_terms = count_terms(self.predictors, context.variables, with_references=False)
+        return Exposure(num_records=len(outcome), num_parameters=num_terms + (not self._is_stratified), cells=cells)
+
+    def _read(self, records: Records, context: Context) -> tuple[Columns, list[int]]:
+        """Return the columns of a site's valid complete records, and the number of each kind of invalid value."""
+        key = self.model_dump_json()
+        if (cached := records.cache.get(key)) is None:
+            columns = {name: records.columns[name] for name in self.list_columns()}
+            outcome = self._list_outcome_columns()[0]
+            if self._is_reversed(context):
+                columns[outcome] = 1 - columns[outcome]
+            is_complete = np.logical_and.reduce([np.isfinite(values) for values in columns.values()])
+            invalid = [mask & is_complete for mask in self._find_invalid(columns)]
+            for mask in invalid:
+                is_complete &= ~mask
+            rows = self._select_rows(columns, is_complete)
+            selected = {name: values[rows] for name, values in columns.items()}
+            cached = records.cache[key] = selected, [np.count_nonzero(mask) for mask in invalid]
+        return cached
+
+    def _find_events(self, columns: Columns) -> Mask:
+        return (columns[self._list_outcome_columns()[0]] > 0) & self._has_events
+
+    def _is_reversed(self, context: Context) -> bool:
+        """Return whether the event is the first of the outcome's two categories."""
+        outcome = self._list_outcome_columns()[0]
+        return outcome in self.reference and self.reference[outcome] == list(context.variables[outcome].categories)[1]
+
+    def _name_outcome(self, context: Context) -> str:
+        """Return the outcome's name, with the category that is the event if it has categories."""
+        outcome = self._list_outcome_columns()[0]
+        categories = list(context.variables[outcome].categories)
+        return f"{outcome} = {categories[0 if self._is_reversed(context) else 1]}" if categories else outcome
+
+    def _request_sample(self, context: Context) -> Generator[Request, Sums, Sample]:
+        """Request the first sum, and choose the terms."""
+        sums = yield Request(stage="totals")
+        rules, terms = self._list_rules(), list_terms(self.predictors, context.variables)
+        num_records, num_excluded, num_events, *invalid = sums.counts[: 3 + len(rules)].tolist()
+        for rule, num in zip(rules, invalid, strict=True):
+            if num:
+                shown = num if num >= context.withhold_below else f"fewer than {context.withhold_below}"
+                raise AnalysisFailed(
+                    f"{rule} (records affected: {shown})",
+                    hint="correct the data, or define the column's type and valid range in the dictionary",
+                )
+        if num_records < (least := max(context.withhold_below, 2)):
+            raise AnalysisFailed(
+                f"fewer than {least} records have a value in every column of the model",
+                hint="remove the predictors that are often missing, or add sites",
+            )
+        self._check_range(sums.reals)
+        if self._has_events:
+            self._check_events(num_events, num_records, context)
+        zeros, ones, zero_events, one_events = sums.counts[3 + len(rules) :].reshape(4, -1)
+        term_sums, magnitudes = sums.reals[self._num_outcome_totals :].reshape(2, -1)
+        totals = TermTotals(zeros, ones, zero_events, one_events, term_sums, magnitudes)
+        design = choose_design(terms, totals, num_records, self.reference, context)
+        if num_records <= len(design.names) + 1:
+            raise AnalysisFailed(
+                f"{num_records} complete records are too few for {len(design.names)} terms",
+                hint="remove predictors, merge categories or add sites",
+            )
+        if self._has_events:
+            self._check_levels(terms, totals, num_records)
+        outcome_totals = sums.reals[: self._num_outcome_totals].tolist()
+        return Sample(num_records, num_excluded, num_events, outcome_totals, design)
+
+    def _check_range(self, reals: Floats | float) -> None:
+        if not np.isfinite(reals).all():
+            raise AnalysisFailed(
+                f"the sums overflow, because a value in one of {', '.join(self.list_columns())} is too large",
+                hint="use a larger unit, or exclude impossible values with a range in the dictionary",
+            )
+
+    def _check_events(self, num_events: int, num_records: int, context: Context) -> None:
+        least = max(context.withhold_below, 1)
+        if num_events < least or (self._is_binomial and num_records - num_events < least):
+            subject = "no complete record has" if least == 1 else f"fewer than {least} complete records have"
+            raise AnalysisFailed(
+                f"the outcome {self._name_outcome(context)} varies too little: {subject} "
+                + ("the event" if num_events < least else "no event"),
+                hint="check how the outcome is coded, or add sites",
+            )
+
+    def _check_levels(self, terms: Sequence[Term], totals: TermTotals, num_records: int) -> None:
+        """Find the usual cause of separation, a level without events, before any iteration."""
+        is_pure = np.zeros(len(terms), bool)
+        is_binary = (totals.zeros + totals.ones == num_records) & (totals.zeros > 0) & (totals.ones > 0)
+        # The records outside a category are in other categories, which have their own terms.
+        is_plain = np.array([len(term.factors) == 1 and term.factors[0][1] is None for term in terms])
+        levels = ((totals.ones, totals.one_events, True), (totals.zeros, totals.zero_events, is_plain))
+        for sizes, events, applies in levels:
+            is_pure |= is_binary & applies & ((events == 0) | ((events == sizes) & self._is_binomial))
+        if is_pure.any():
+            names = ", ".join(term.name for term, pure in zip(terms, is_pure, strict=True) if pure)
+            outcome = "the same outcome" if self._is_binomial else "no event"
+            raise AnalysisFailed(
+                f"{self._divergence}: all records at a level have {outcome}, so no finite estimate exists for {names}",
+                hint="merge that level with another in the dictionary, or remove the predictor",
+            )
+
+    def _make_request(self, stage: str, sample: Sample, coefficients: Floats, outcome: Sequence[float] = ()) -> Request:
+        inputs = {"coefficients": tuple(coefficients.tolist()), "outcome": tuple(outcome)}
+        return Request(stage=stage, inputs=sample.design.to_inputs() | inputs)
+
+    def _request_point(
+        self, sample: Sample, coefficients: Floats, outcome: Sequence[float] = ()
+    ) -> Generator[Request, Sums, Point]:
+        sums = yield self._make_request("newton", sample, coefficients, outcome)
+        return newton.unpack_point(coefficients, sums.reals)
+
+    def _request_start(
+        self, sample: Sample, intercept: float = 0.0, outcome: Sequence[float] = ()
+    ) -> Generator[Request, Sums, Point]:
+        """Evaluate the model without effects, and check that the terms can be told apart."""
+        coefficients = np.zeros(len(sample.design.names))
+        if not self._is_stratified:
+            coefficients = np.append(intercept, coefficients)
+        start = yield from self._request_point(sample, coefficients, outcome)
+        self._check_range(start.log_likelihood)
+        if self._is_stratified:
+            covariance = start.information / sample.num_events
+        else:
+            moments = start.information / start.information[0, 0]
+            covariance = moments[1:, 1:] - np.outer(moments[0, 1:], moments[0, 1:])
+        newton.check_rank(covariance, sample.design.names, is_stratified=self._is_stratified)
+        return start
+
+    def _request_maximum(self, sample: Sample, start: Point) -> Generator[Request, Sums, Point]:
+        try:
+            return (yield from newton.maximise(partial(self._request_point, sample), start))
+        except newton.Diverged as diverged:
+            names = sample.design.names
+            moving = newton.name_largest(names, diverged.movement[-len(names) :], 0.2)
+            if diverged.is_infinite:
+                problem = f"{self._divergence}: the outcome of some or all records is predicted perfectly by {moving}"
+                problem += ", so there is no finite estimate"
+            else:
+                problem = f"the fit did not converge in {newton.MAX_EVALUATIONS} iterations, mainly for {moving}"
+            hint = "remove such a predictor or merge its categories, and exclude impossible values with a range"
+            raise AnalysisFailed(problem, hint=hint) from None
+
+    def _make_result(
+        self,
+        sample: Sample,
+        context: Context,
+        *,
+        description: str,
+        statistics: Mapping[str, Cell],
+        tables: Sequence[Table],
+        figures: Sequence[Figure],
+        diagnostics: Sequence[Table] = (),
+        warnings: Sequence[str] = (),
+    ) -> Result:
+        """Return the result, with the sample's sizes and warnings added to the method's own."""
+        is_withheld = 0 < sample.num_excluded < context.withhold_below
+        sizes: dict[str, Cell] = {
+            "Records": sample.num_records,
+            "Records excluded": None if is_withheld else sample.num_excluded,
+        }
+        title = self.describe()
+        return Result(
+            method=self.model_dump()["method"],
+            title=self.title or title[0].upper() + title[1:],
+            description=(
+                f"{description} Records with a missing value in any column of the model were excluded. "
+                "The model was fitted to sums over the sites, without pooling their records."
+            ),
+            num_records=sample.num_records,
+            tables=(*tables, tabulate_fit(sizes | dict(statistics)), *diagnostics),
+            figures=tuple(figures),
+            warnings=(*self._warn_about_sample(sample, context), *warnings),
+        )
+
+    def _warn_about_sample(self, sample: Sample, context: Context) -> list[str]:
+        warnings = []
+        if (share := sample.num_excluded / (sample.num_records + sample.num_excluded)) > MANY_EXCLUDED:
+            is_withheld = sample.num_excluded < context.withhold_below
+            amount = f"More than {MANY_EXCLUDED:.0%}" if is_withheld else f"{share:.0%}"
+            warnings.append(
+                f"{amount} of the records were excluded as incomplete. The estimates can be biased if these differ "
+                "from the others, for example because one site lacks a column."
+            )
+        num, unit = (
+            (sample.num_events, "records with the event") if self._has_events else (sample.num_records, "records")
+        )
+        if self._is_binomial and sample.num_records - num < num:
+            num, unit = sample.num_records - num, "records without the event"
+        if num < FEW_PER_TERM * len(sample.design.names):
+            warnings.append(
+                f"There are only {num / len(sample.design.names):.1f} {unit} per term. With fewer than {FEW_PER_TERM}, "
+                "the model may be overfitted and its intervals unreliable."
+            )
+        if withheld := [name for name in sample.design.names if name in sample.design.withheld]:
+            warnings.append(
+                f"Estimates from fewer than {context.withhold_below} records are withheld: {', '.join(withheld)}."
+            )
+        return warnings
