@@ -46,6 +46,9 @@ MUTATIONS = {
         "b''",
     ),
     "truncated-transport-file": Mutation("StatisticalFile._check_end", "test_a_truncated_file_is_refused"),
+    "report-overwrites-foreign-file": Mutation(
+        "folder._claim", "test_a_report_does_not_overwrite_a_foreign_file", "name not in earlier", "False"
+    ),
     "unmasked-vote": Mutation(
         "ranges.encode_vote",
         "test_the_server_learns_the_largest_exponents_and_not_how_many_sites_reach_them",

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
+
 from ....privacy.analytics.analyses.results import Cell, Table
 
 GAP = "–"
-GAP_NOTE = f"{GAP} marks a value that is suppressed or undefined."
+GAP_NOTE = "A dash marks a value that is suppressed or undefined."
 
 
 def format_rows(table: Table) -> list[tuple[str, ...]]:
@@ -31,6 +33,8 @@ def format_cell(cell: Cell, kind: str = "number") -> str:
         return GAP
     if isinstance(cell, str):
         return cell
+    if isinstance(cell, int) and abs(cell) >= 1e12:  # it may be too large for a float
+        return f"{Decimal(cell):.3e}"
     if kind == "p-value":
         return "<0.001" if cell < 0.001 else f"{cell:.3f}"
     if kind == "proportion":

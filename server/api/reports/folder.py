@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
+from functools import cache
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from .... import __version__
 from ....core.files import storage_errors, write
@@ -18,6 +20,9 @@ from .forest import draw_forest
 from .performance import draw_calibration, draw_roc
 from .survival import draw_survival
 from .text import describe_privacy
+
+if TYPE_CHECKING:
+    from jinja2 import Template
 
 PAGE = "report.html"
 MANIFEST = ".foedus-report"  # lists the files that the next report in this folder may replace or remove
@@ -91,13 +96,18 @@ def _render(results: Results) -> _Files:
             figures.append((figure, svg, _add(files, f"{stem}-{figure.kind}", "svg", svg)))
         model = _add(files, f"{stem}-model", "json", result.model_json) if result.model_json else ""
         sections.append({"result": result, "tables": tables, "figures": figures, "model": model})
-    environment = make_environment(__package__)
-    environment.filters.update(rows=format_rows, notes=list_notes)
-    page = environment.get_template(PAGE)
+    page = _load_page()
     files[PAGE] = page.render(
         results=results, sections=sections, privacy=describe_privacy(results), version=__version__
     )
     return files
+
+
+@cache
+def _load_page() -> Template:
+    environment = make_environment(__package__)
+    environment.filters.update(rows=format_rows, notes=list_notes)
+    return environment.get_template(PAGE)
 
 
 def _add(files: _Files, stem: str, suffix: str, content: Table | str) -> str:
