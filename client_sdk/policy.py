@@ -25,7 +25,7 @@ from ..plan import (
     SplitLearning,
 )
 from ..privacy.accounting.renyi import epsilon
-from ..privacy.analytics.policy import QueryPolicy
+from ..privacy.analytics.policy import NOISY_METHODS, ExposureLimits, MethodName, NoisyMethod, QueryPolicy
 from ..privacy.analytics.query import KINDS, Column, Kind, Query
 from ..privacy.analytics.sessions import DELTA
 from ..privacy.committee.roster import NUM_MEMBERS, Candidate
@@ -46,21 +46,31 @@ class QuerySettings(Settings):
 
     Attributes:
         columns: The columns of ``[records]`` that may be queried, or "any". If set, it also limits registered tables.
-        kinds: The allowed kinds of statistic. If unset, registered tables also allow "profile".
+        kinds: The allowed kinds of statistic, and methods of analyses with noise. If unset, registered tables also
+            allow "profile", "summary", "crosstab" and "kaplan-meier".
+        exact_methods: The methods of analyses that may be answered without noise, from registered tables. No ε covers
+            their results, which can reveal single records. They are recorded, but are exempt from every budget.
         min_sites: The minimum number of sites in a result. For registered tables it applies only if set.
-        min_records: The site refuses a query if a statistic has fewer local records.
+        min_records: The site refuses a query if a statistic or an analysis has fewer local records.
+        min_cell_size: The site refuses an exact analysis that describes a group of fewer local records, unless the
+            group is empty.
+        max_parameter_ratio: The site refuses an exact analysis whose model has more parameters per local record;
+            unlimited if unset.
         min_noise_multiplier: The minimum noise, relative to one person's largest contribution; 0 allows exact answers.
         max_epsilon: The total ε per person over all queries, at δ = 10⁻⁶; unlimited if unset. Any limit forbids exact
-            answers.
+            answers, except those of ``exact_methods``.
         dataset: A dataset whose privacy budget queries are also charged to.
         max_counters: The maximum number of counters, such as histogram bins, in a statistic without noise.
         max_records_per_person: The maximum number of records that one person may contribute.
     """
 
     columns: tuple[Column, ...] | Literal["any"] = ()
-    kinds: tuple[Kind, ...] = tuple(kind for kind in KINDS if kind != "profile")
+    kinds: tuple[Literal[Kind, NoisyMethod], ...] = tuple(kind for kind in KINDS if kind != "profile")
+    exact_methods: tuple[MethodName, ...] = ()
     min_sites: PositiveInt = 5
     min_records: NonNegativeInt = 5
+    min_cell_size: NonNegativeInt = 0
+    max_parameter_ratio: Annotated[float, Field(gt=0)] | None = None
     min_noise_multiplier: Annotated[float, Field(ge=0)] = 0.0
     max_epsilon: Annotated[float, Field(gt=0)] | None = None
     dataset: Name | None = None
@@ -76,11 +86,19 @@ class QuerySettings(Settings):
         QueryPolicy(
             columns=None if self.columns == "any" else frozenset(self.columns),
             kinds=frozenset(self.kinds),
+            exact_methods=frozenset(self.exact_methods),
             min_sites=self.min_sites,
             min_noise_multiplier=self.min_noise_multiplier,
             max_counters=self.max_counters,
             max_records_per_person=self.max_records_per_person,
         ).require(query)
+
+    @property
+    def exposure_limits(self) -> ExposureLimits:
+        """The limits that are checked on the records of an analysis."""
+        return ExposureLimits(
+            min_records=self.min_records, min_cell_size=self.min_cell_size, max_parameter_ratio=self.max_parameter_ratio
+        )
 
     def require_budget(self, query: Query, spent: Iterable[Event]) -> None:
         """Check the composed privacy loss of ``spent``, which includes this query.
@@ -468,7 +486,7 @@ class Policy(Settings):
         if "columns" in given and own.columns != "any":
             columns = [one for one in columns if fold_name(one) in map(fold_name, own.columns)]
         min_sites = max(self.data.min_sites, own.min_sites if "min_sites" in given else 0)
-        kinds = own.kinds if "kinds" in given else KINDS
+        kinds = own.kinds if "kinds" in given else (*KINDS, *NOISY_METHODS)
         analytics = own.model_copy(update={"columns": tuple(columns), "kinds": kinds, "min_sites": min_sites})
         return self.model_copy(update={"analytics": analytics})
 

@@ -6,7 +6,7 @@ import math
 import os
 import shlex
 import tomllib
-from collections.abc import Callable, Collection, MutableMapping
+from collections.abc import Callable, Collection, Mapping, MutableMapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -19,6 +19,7 @@ from ...core.files import lock_folder, private_folder
 from ...core.inputs import read_text
 from ...core.toml_parser import parse_toml
 from ...errors import ConfigError
+from ...privacy.analytics.policy import METHODS, NOISY_METHODS
 from ..config import SiteConfig, format_toml_value
 from ..home import SiteHome
 from ..policy import ANY_CODE, Policy
@@ -40,6 +41,8 @@ class Consent:
     Attributes:
         max_epsilon: The budget of all tables; infinite for none.
         training: Whether the built-in tabular task is allowed.
+        allow_exact: Whether exact analyses are allowed. Without it, giving up the budget allows them, and setting one
+            again denies them.
         loosen: Whether a present limit may be weakened.
         profile: A named profile for the whole site.
     """
@@ -47,6 +50,7 @@ class Consent:
     max_epsilon: float | None = None
     min_sites: int | None = None
     training: bool | None = None
+    allow_exact: bool | None = None
     loosen: bool = False
     profile: str | None = None
 
@@ -74,6 +78,7 @@ def register_table(
                     hint=f"add --person {shlex.quote(person)}, or {_LOOSEN}",
                 )
         _set_limits(document, policy, consent)
+        _set_exact(document, policy, consent)
         if consent.profile is not None:
             _set_profile(document, policy, consent.profile)
         if not own_task:  # the code of the site's own task of this name needs its own approval
@@ -94,6 +99,49 @@ def select_profile(home: SiteHome, profile: str) -> Policy:
 def require_approval(home: SiteHome) -> Policy:
     """Make every study wait for the administrator's approval."""
     return _edit_policy(home, lambda document, _: document.update(approve_studies=True))
+
+
+def allow_exact(
+    home: SiteHome, methods: Collection[str], limits: Mapping[str, float], *, loosen: bool = False
+) -> Policy:
+    """Allow exact analyses by these methods too, and set ``min_cell_size`` or ``max_parameter_ratio`` to ``limits``.
+
+    Raises:
+        ConfigError: no table is registered, or a limit would be weakened.
+    """
+
+    def edit(document: Document, policy: Policy) -> None:
+        if not policy.data.tables:
+            raise ConfigError(
+                "no table is registered", hint="run 'foedus site data add FILE --columns … --allow-exact'"
+            )
+        present = policy.analytics
+        size, ratio = present.min_cell_size, present.max_parameter_ratio or math.inf
+        is_weaker = limits.get("min_cell_size", size) < size or limits.get("max_parameter_ratio", ratio) > ratio
+        if is_weaker and not loosen:
+            raise ConfigError("this would weaken a limit on exact analyses that is set", hint=_LOOSEN)
+        _write_methods(document, {*present.exact_methods, *methods})
+        document["analytics"].update(limits)
+
+    return _edit_policy(home, edit)
+
+
+def deny_exact(home: SiteHome, methods: Collection[str]) -> Policy:
+    """Stop allowing exact analyses by these methods."""
+    return _edit_policy(
+        home, lambda document, policy: _write_methods(document, {*policy.analytics.exact_methods} - {*methods})
+    )
+
+
+def describe_exact(policy: Policy) -> str:
+    """Describe in one line which exact analyses the policy allows."""
+    methods = ", ".join(policy.analytics.exact_methods)
+    if not methods:
+        return "no exact analyses, such as regressions; 'foedus site data allow-exact' allows them"
+    for table in ("analytics", "secure"):
+        if getattr(policy, table).min_noise_multiplier:
+            return f"no exact analyses, because {table}.min_noise_multiplier in policy.toml requires noise"
+    return f"EXACT analyses by {methods}: no ε covers their results, which can reveal single records"
 
 
 def unregister_table(home: SiteHome, name: str) -> Policy:
@@ -119,12 +167,15 @@ def describe_consent(policy: Policy, entry: TableEntry) -> list[str]:
     """Describe, in one line each, what the policy allows on a table and which other limits apply."""
     budget, task = policy.limits_of(policy.data.dataset), policy.tasks.get(TABULAR_TASK)
     limits, unit = policy.for_queries(entry.columns), "person" if entry.person else "row"
-    allowed = policy.for_columns(entry.columns).analytics.columns
-    columns = [one for one in entry.columns if allowed == "any" or one in allowed]
+    allowed = policy.for_columns(entry.columns).analytics
+    columns = [one for one in entry.columns if allowed.columns == "any" or one in allowed.columns]
     kind = "statistics with noise" if budget.limited else "exact or noisy statistics"
     lines = [
         f"{kind} on {', '.join(columns) or 'no column'}, securely aggregated over {limits.min_sites} or more sites"
     ]
+    if noisy := [method for method in NOISY_METHODS if method in allowed.kinds]:
+        lines.append(f"analyses with noise by {', '.join(noisy)}")
+    lines.append(describe_exact(policy))
     if limits.min_sites == 3:
         lines.append("with exactly 3 sites, the ε of a statistic assumes that no site colludes with the server")
     if task is None or policy.dataset_of(TABULAR_TASK) != policy.data.dataset:
@@ -155,6 +206,7 @@ def _list_owner_limits(policy: Policy) -> list[str]:
     limits |= {
         f"{table}.{key}": value for table in ("analytics", "secure") for key, value in given.get(table, {}).items()
     }
+    limits.pop("analytics.exact_methods", None)
     lines = [f"{key} = {format_toml_value(value)}" for key, value in limits.items()]
     return lines + ([] if policy.relaxed else ["the strict defaults of [secure]"])
 
@@ -205,6 +257,22 @@ def _set_limits(document: Document, policy: Policy, consent: Consent) -> None:
             document["tasks"][TABULAR_TASK]["protections"] = ["masks"]  # see ``_set_training``
 
 
+def _set_exact(document: Document, policy: Policy, consent: Consent) -> None:
+    allowed, is_set = consent.allow_exact, "exact_methods" in policy.analytics.model_fields_set
+    had_no_budget = "data" in policy.model_fields_set and policy.limits_of(policy.data.dataset).max_epsilon is None
+    if allowed is not None:
+        _write_methods(document, METHODS if allowed else ())
+    elif consent.max_epsilon == math.inf and not is_set:
+        _write_methods(document, METHODS)
+    elif consent.max_epsilon not in (None, math.inf) and had_no_budget and is_set:
+        del document["analytics"]["exact_methods"]
+
+
+def _write_methods(document: Document, methods: Collection[str]) -> None:
+    """Name each method, so that one that a later release adds is not allowed."""
+    _get_table(document, "analytics")["exact_methods"] = [method for method in METHODS if method in methods]
+
+
 def _set_training(document: Document, policy: Policy, training: bool | None) -> None:
     listed = TABULAR_TASK in policy.tasks
     if training is False and listed:
@@ -245,7 +313,8 @@ def _edit_policy(home: SiteHome, edit: Callable[[Document, Policy], None]) -> Po
                 rewrite_policy(home.policy, edited)
                 return after
         raise ConfigError(
-            f"{source} cannot be edited safely", hint="write tasks, datasets and data as [tables], not in braces"
+            f"{source} cannot be edited safely",
+            hint="write tasks, datasets, analytics and data as [tables], not in braces",
         )
     finally:
         os.close(lock)

@@ -2,17 +2,20 @@
 
 Only masked counts and totals leave the site. Refusals reveal neither the number of records nor their content.
 ``Question`` is the server's request, and ``counters_K`` holds the K counts and totals that answer it. A request with
-``pooled_evaluation`` asks for a round's evaluation metrics instead.
+``pooled_evaluation`` asks for a round's evaluation metrics instead. Each step of an analysis is a request of its own.
 """
 
 from __future__ import annotations
 
 import asyncio
+import hmac
 import logging
+import os
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import datetime, time
+from typing import TypeVar
 
 import numpy as np
 
@@ -32,6 +35,7 @@ from ...protos.messages import Question, Refusal, Release, SecureMessage, SiteMe
 from ..config import RecordsEntry
 from ..home import SiteHome
 from ..isolation.call import Call, Control
+from ..isolation.pool import WorkerPool
 from ..isolation.site_tasks import SiteWorkers, is_imported
 from ..ledger.balance import NEXT_SPLIT
 from ..ledger.entries import Purpose, Use
@@ -41,11 +45,13 @@ from ..protection.session.evaluation import mask_metrics
 from ..rounds.budget import PrivacyBudgets
 from ..rounds.task_thread import run_task_code
 from ..tables.registered import TableEntry
+from .analysis_budget import record_exact_analyses, require_analysis_budget
 from .records import CountRecords, CountTable, read_records, read_table_records
+from .step_records import CHANGED, AnswerStep, RecordsCache
 
 log = logging.getLogger(__name__)
 
-
+R = TypeVar("R")
 Source = RecordsEntry | TableEntry
 # A site with more records refuses at no cost to its budget, so a free choice would let a server bisect the exact count.
 TABLE_RECORD_LIMITS = tuple(10**power for power in range(6, 16))
@@ -81,6 +87,8 @@ class QueryResponder:
     workers: SiteWorkers | None = None
     _answering: dict[Work, asyncio.Task[None]] = field(default_factory=dict)
     _counters: dict[Work, _Counted] = field(default_factory=dict)
+    _cache: RecordsCache = field(default_factory=RecordsCache)  # used only without ``workers``
+    _step_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def ask(self, question: Question) -> None:
         """Start answering a query. A repeated request reuses the counters already computed."""
@@ -116,6 +124,7 @@ class QueryResponder:
         """Cancel all queries for shutdown."""
         for work in list(self._answering):
             self.cancel(work)
+        self._cache.clear()
 
     async def _answer(self, question: Question) -> None:
         work = question.work
@@ -139,6 +148,11 @@ class QueryResponder:
         source = choose_source(policy, self.records, query, question.cohort_size, datetime.now().time())
         if (cached := self._counters.get(work)) is not None and (cached.query, cached.source) == (query, source):
             return cached
+        if query.analyses and isinstance(source, TableEntry):
+            counters_K = await self._compute_step(source, question, query, policy)
+            self._counters = {other: kept for other, kept in self._counters.items() if other.run != work.run}
+            self._counters[work] = counted = _Counted(query, source, counters_K)
+            return counted
         if isinstance(source, TableEntry):
             await asyncio.to_thread(require_table_budget, self.accounts, policy, query, work.run)
         counters_K = await self._compute_counters(source, question, query)
@@ -162,12 +176,42 @@ class QueryResponder:
             return await run_task_code(lambda: read_records(source, home).compute_counters(query))
         else:
             call = CountRecords(workers.file, question.query_json)
-        stop = threading.Event()
-        try:
-            control = Control(should_stop=stop.is_set)
-            return np.array(await run_task_code(workers.records.call, None, call, control), np.int64)
-        finally:
-            stop.set()  # ends the worker if the query was cancelled
+        return np.array(await _call_worker(workers.records, call), np.int64)
+
+    async def _compute_step(self, source: TableEntry, question: Question, query: Query, policy: Policy) -> Integers:
+        run = question.work.run
+        async with self._step_lock:  # a concurrent call would get a second worker, which reads the table again
+            call = await asyncio.to_thread(self._admit_step, source, question, query, policy)
+            if self.workers is None:
+                answer = await run_task_code(self._cache.answer, call)
+            else:
+                answer = await _call_worker(self.workers.analyses, call)
+            if not call.records_sha256:
+                if not await asyncio.to_thread(self.secagg.store.claim_records, run, answer.records_sha256):
+                    raise SiteVeto(CHANGED)
+                log_event(log, "analyses_started", run=run, name=query.name, analyses=len(query.analyses))
+        return np.array(answer.counters, np.int64)
+
+    def _admit_step(self, source: TableEntry, question: Question, query: Query, policy: Policy) -> AnswerStep:
+        """Bind a step to its request before any record is read, because even a refusal says something about them."""
+        store, work, step, digest = self.secagg.store, question.work, query.step, query.digest
+        assert step is not None  # noqa: S101  (``admit_query`` has checked it)
+        if not store.claim_step(work, step.analysis, step.number, digest):
+            raise SiteVeto(
+                f"step {step.number + 1} of analysis {step.analysis + 1}, or round {work.round}, has had another "
+                "request; this site answers each step only once"
+            )
+        if not (records_sha256 := store.find_records(work.run)):
+            require_analysis_budget(self.accounts, policy, query, work.run, store.spent())
+        key = signer.private_bytes_raw() if (signer := self.home.signer()) else os.urandom(32)
+        return AnswerStep(
+            home=self.home.path,
+            entry_json=source.model_dump_json(),
+            query_json=question.query_json,
+            limits=policy.analytics.exposure_limits,
+            records_sha256=records_sha256,
+            seed=hmac.digest(key, b"foedus/analysis-blinding/" + digest + work.run.encode(), "sha256").hex(),
+        )
 
     def _charge(self, session: SessionDescriptor, counted: _Counted) -> Integers:
         """Charge the query and return its counters. A site cannot know whether the sum will be unmasked.
@@ -180,6 +224,10 @@ class QueryResponder:
         event, from_table = build_query_event(query, session), isinstance(counted.source, TableEntry)
         if policy.uses_table(query.columns) != from_table:
             raise SiteVeto("the site's registered tables changed during the query")
+        if query.analyses and query.noise is None:
+            record_exact_analyses(self.accounts, policy, query, session.run)
+            store.mark_exact(session.run)
+            return counted.counters_K
         # Compose this query with the answers of all other sessions.
         policy.analytics.require_budget(query, [*store.spent(beside=session.sid), event])
         self.accounts.charge_answer(session, event, unit := _get_unit(counted.source))
@@ -195,6 +243,14 @@ class QueryResponder:
         self.send(Refusal(work, code, reason))
 
 
+async def _call_worker(pool: WorkerPool, call: Call[R]) -> R:
+    stop = threading.Event()
+    try:
+        return await run_task_code(pool.call, None, call, Control(should_stop=stop.is_set))
+    finally:
+        stop.set()  # ends the worker if the query was cancelled
+
+
 def choose_source(
     policy: Policy, records: RecordsEntry | None, query: Query, cohort_size: int, local_time: time
 ) -> Source:
@@ -205,6 +261,11 @@ def choose_source(
     """
     from_table = policy.uses_table(query.columns) or (records is None and policy.data.tables)
     source = policy.data.find(query.columns) if from_table else records
+    if query.analyses and not isinstance(source, TableEntry):
+        raise SiteVeto(
+            "analyses need a registered table with all their columns: the site can register one with "
+            "'foedus site data add'"
+        )
     require_allowed(policy.for_columns(query.columns), query, cohort_size, local_time)
     if source is None:
         raise SiteVeto(

@@ -30,6 +30,7 @@ def data() -> None:
 
     \b
     foedus site data add patients.xlsx --columns age,sex,outcome --person id
+    foedus site data allow-exact logistic cox
     foedus site data ls
     """
 
@@ -57,6 +58,11 @@ def _parse_epsilon(_context: click.Context, _parameter: click.Parameter, text: s
 )
 @click.option("--min-sites", type=click.IntRange(min=3), help="The fewest sites in a result. At first 3.")
 @click.option("--training/--no-training", default=None, help="Allow the built-in tabular task. At first allowed.")
+@click.option(
+    "--allow-exact/--no-allow-exact",
+    default=None,
+    help="Allow exact analyses, such as regressions, which no ε covers. At first only with --max-epsilon none.",
+)
 @click.option("--loosen", is_flag=True, help="Confirm a higher --max-epsilon, a lower --min-sites or no --person.")
 @profile_option
 @read_options
@@ -91,6 +97,61 @@ def add(
     if replaced:
         lines.append(f"This replaces {', '.join(replaced)}. Privacy budget that has been spent stays spent.")
     emit(report | {"replaced": replaced}, "\n".join(lines), as_json=as_json)
+
+
+@data.command("allow-exact")
+@click.argument("methods", nargs=-1)
+@click.option("--min-cell-size", type=click.IntRange(min=0), help="Refuse analyses with a smaller group of records.")
+@click.option(
+    "--max-parameter-ratio",
+    type=click.FloatRange(min=0, min_open=True),
+    help="Refuse models with more parameters per record, such as 0.1.",
+)
+@click.option("--loosen", is_flag=True, help="Confirm a lower --min-cell-size or a higher --max-parameter-ratio.")
+@home_option
+@json_option
+def allow_exact(methods: tuple[str, ...], loosen: bool, home: Path, as_json: bool, **limits: float | None) -> None:
+    """Allow exact analyses of the registered tables.
+
+    METHODS are summary, crosstab, kaplan-meier, linear, logistic, poisson, cox and boosted-trees; by default all.
+    Exact results have no differential privacy and can reveal single records. The privacy budget remains for other work.
+    """
+    from ..analytics import consent
+
+    given = {key: value for key, value in limits.items() if value is not None}
+    _emit_exact(consent.allow_exact(_open_home(home)[0], _parse_methods(methods), given, loosen=loosen), as_json)
+
+
+@data.command("deny-exact")
+@click.argument("methods", nargs=-1)
+@home_option
+@json_option
+def deny_exact(methods: tuple[str, ...], home: Path, as_json: bool) -> None:
+    """Stop allowing exact analyses.
+
+    METHODS are those of 'allow-exact'; by default all. An analysis that is running is refused from its next step.
+    """
+    from ..analytics import consent
+
+    _emit_exact(consent.deny_exact(_open_home(home)[0], _parse_methods(methods)), as_json)
+
+
+def _parse_methods(methods: tuple[str, ...]) -> tuple[str, ...]:
+    from ...privacy.analytics.policy import METHODS
+
+    for method in methods:
+        if method not in METHODS:
+            raise ConfigError(f"there is no method {method!r}", hint=f"the methods are {', '.join(METHODS)}")
+    return methods or METHODS
+
+
+def _emit_exact(policy: Policy, as_json: bool) -> None:
+    from ..analytics.consent import describe_exact
+
+    limits = policy.analytics.model_dump(mode="json", include={"min_cell_size", "max_parameter_ratio"})
+    lines = [f"On all registered tables, this site allows {describe_exact(policy)}."]
+    lines += [f"{key} = {value:g}" for key, value in limits.items() if value and policy.analytics.exact_methods]
+    emit({"exact_methods": policy.analytics.exact_methods} | limits, "\n".join(lines), as_json=as_json)
 
 
 @data.command()
@@ -191,7 +252,7 @@ def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:
     """Return the registered tables for ``site status``, as JSON and as lines. The files are not read."""
     from ...core.configuration import load
     from ..config import SiteConfig
-    from ..ledger.balance import summarise_dataset
+    from ..ledger.balance import describe_exact_queries, summarise_dataset
     from ..policy import Policy
     from ..rounds.budget import open_ledger
 
@@ -205,6 +266,7 @@ def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:
         return [], [f"tables: unknown, because {error}"]
     spent, limit = statement.price.epsilon, statement.max_epsilon
     budget = {"epsilon": spent if math.isfinite(spent) else None, "max_epsilon": limit, "unit": statement.unit}
+    budget["num_exact_queries"] = statement.num_exact_queries
     tables = [
         {"name": name, "columns": entry.columns, "file_exists": (home.path / entry.path).is_file()} | budget
         for name, entry in policy.data.tables.items()
@@ -214,7 +276,10 @@ def summarise_tables(home: SiteHome) -> tuple[list[dict[str, Any]], list[str]]:
         for table, (name, entry) in zip(tables, policy.data.tables.items(), strict=True)
     ]
     total = "no limit" if limit is None else f"a budget of {limit:g}"
-    return tables, [*lines, f"spent on tables: ε = {spent:.4g} per {statement.unit}, with {total}"]
+    lines.append(f"spent on tables: ε = {spent:.4g} per {statement.unit}, with {total}")
+    if statement.num_exact_queries:
+        lines.append(describe_exact_queries(statement.num_exact_queries))
+    return tables, lines
 
 
 def _open_home(home: Path) -> tuple[SiteHome, Policy]:

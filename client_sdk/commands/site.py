@@ -199,12 +199,15 @@ def preview(
     To preview an analytics query instead: foedus site preview --query ages.toml [FOLDER].
     """
     if query is not None:
+        from ..diagnostics.preview_analyses import format_analyses
         from ..diagnostics.preview_query import preview_query
 
         data = preview_query(
             home, query, Path(task) if task else folder, warn=lambda line: echo(f"warning: {line}", err=True)
         )
-        emit(data, json.dumps(data, indent=2), as_json=as_json)
+        emit(data, format_analyses(data) if "analyses" in data else json.dumps(data, indent=2), as_json=as_json)
+        if any(one["refusal"] for one in data.get("analyses", ())):
+            raise SystemExit(EXIT_FAILED)
         return
     if task is None:
         raise click.UsageError("specify a TASK or --query")
@@ -339,10 +342,10 @@ def _summarise_queries(home: SiteHome) -> tuple[int, float | None]:
     if not home.sums.exists():  # the folder of the secure aggregation state
         return 0, 0.0
     store = SecAggStore.open(home.sums)
-    spent = store.spent()
+    spent, num_exact = store.spent(), store.count_exact_queries()
     store.close()
     total = epsilon(spent, DELTA)
-    return len(spent), total if math.isfinite(total) else None
+    return len(spent) + num_exact, total if math.isfinite(total) and not num_exact else None
 
 
 def _format_epsilon(status: dict[str, Any]) -> str:

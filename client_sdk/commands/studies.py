@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
     from ..home import SiteHome
     from ..studies.overview import State, Study
 
+MAX_STEPS_SHOWN = 10
 _reason_option = click.option("--reason", default="", help="An explanation, which is sent to the server.")
 
 
@@ -51,17 +53,22 @@ def studies(context: click.Context, home: Path, as_json: bool) -> None:
 
 @studies.command()
 @click.argument("study")
+@click.option("--all", "with_all", is_flag=True, help="List every step of a query's analyses, not only the latest.")
 @click.option("--plan", "with_plan", is_flag=True, help="Also print the whole plan or query.")
 @home_option
 @json_option
-def show(study: str, with_plan: bool, home: Path, as_json: bool) -> None:
+def show(study: str, with_all: bool, with_plan: bool, home: Path, as_json: bool) -> None:
     """Show a study and everything that has left the site for it."""
     found = _find(home, study)[1]
+    shown = found.disclosures[-MAX_STEPS_SHOWN:] if found.has_analyses and not with_all else found.disclosures
     rows = [
         (format_time(one.unix_seconds), one.round, one.kind, one.recipient, one.num_bytes or "-", one.sha256 or "-")
-        for one in found.disclosures
+        for one in shown
     ]
     sent = table(("sent", "round", "kind", "to", "bytes", "SHA-256"), rows) if rows else "nothing has left the site"
+    if len(shown) < len(found.disclosures):
+        total = f"{len(found.disclosures):,} masked answers of {sum(one.num_bytes or 0 for one in found.disclosures):,}"
+        sent = f"{total} bytes have left the site. These are the latest; --all lists every one.\n{sent}"
     plan = [json.dumps(found.request, indent=2, ensure_ascii=False)] if with_plan else []
     emit(found.to_json(), "\n\n".join([_format_study(found), *plan, sent]), as_json=as_json)
 
@@ -137,4 +144,6 @@ def _format_study(study: Study) -> str:
 def _format_share(study: Study) -> str:
     if study.budget_share is not None:
         return f"{study.budget_share:.0%}"
+    if study.max_epsilon is not None and study.has_analyses and study.requested_epsilon == math.inf:
+        return "outside (exact)"
     return "no limit" if study.max_epsilon is None else "unknown"

@@ -31,8 +31,8 @@ from ..policy import Policy
 from ..protection.session.dry_run import DryRun, describe_payload, dry_run_session
 from ..rounds.budget import PrivacyBudgets, open_ledger
 from ..tables.registered import TableEntry
+from .preview_analyses import RUN, preview_analyses
 
-RUN = "preview"  # placeholder for the query ID, which the server assigns
 REASON = "the violated policy condition, or that the records could not be read; never a record's value"
 
 
@@ -44,6 +44,7 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
 
     Returns:
         The content of ``query.json``: the outgoing messages, and the unmasked ``counters``, which stay at the site.
+        For a query with analyses, it is the result of ``preview_analyses``, and there is no ``query.bin``.
 
     Raises:
         ConfigError: the query, the site's settings or a column is invalid.
@@ -52,6 +53,10 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     """
     site_home = SiteHome(home)
     config, policy, query = load(SiteConfig, site_home.config), load(Policy, site_home.policy), load(Query, path)
+    if query.analyses:
+        outline = preview_analyses(site_home, query)
+        write_private(private_folder(folder) / "query.json", json.dumps(outline, indent=2) + "\n")
+        return outline
     limits = policy.for_queries(query.columns)
     num_sites = max(limits.min_sites, limits.min_survivors, query.min_sites)
     source = choose_source(policy, config.records, query, num_sites, datetime.now().time())

@@ -39,6 +39,8 @@ from .worker_process import GRACE_SECONDS
 
 log = logging.getLogger(__name__)
 
+ANALYSIS_IDLE_SECONDS = 120.0  # without a step, after which the records of an analysis leave memory
+
 R = TypeVar("R")
 
 CLUSTER_MARGIN_SECONDS = 2.0  # lets a worker's own supervisor end the ranks first
@@ -123,12 +125,14 @@ class SiteWorkers:
     Attributes:
         file: The ``site.toml`` from which workers load code.
         records: The pool that answers queries. Each query gets a new process, so no records stay in memory.
+        analyses: The pool that answers the steps of analyses. Its worker keeps the records between steps.
     """
 
     def __init__(self, file: SiteFile) -> None:
         self.file, self._config = file, file.parse()
         self.records = WorkerPool("records", 0, self._config.hang_seconds)
-        self._pools = [self.records]
+        self.analyses = WorkerPool("analyses", ANALYSIS_IDLE_SECONDS, self._config.hang_seconds)
+        self._pools = [self.records, self.analyses]
         self._dedicated: dict[tuple[str, str], WorkerPool] = {}  # by task and client
 
     def load_tasks(self) -> ConfiguredTasks:

@@ -146,7 +146,7 @@ class DatasetStatement:
     """A dataset's privacy loss and remaining budget.
 
     Attributes:
-        guarantee: the guarantee over all releases, including metrics declared non-private.
+        guarantee: the guarantee over all releases, including exact analyses and metrics declared non-private.
         runs: the guarantee of each run that used noise.
         price: the loss that counts against the budget: that of training or held-out records, whichever is higher.
         unit: the privacy unit of ``price``.
@@ -154,6 +154,7 @@ class DatasetStatement:
         rounds_left: how many more rounds like the last fit the budget; None without a budget or a charge.
         num_charges: the total number of charges.
         num_not_counted: the number of charges for metrics declared non-private.
+        num_exact_queries: the number of queries with exact analyses, which the budget does not cover.
         last_unix_seconds: the time of the last charge; 0 if there is none.
         activations: the number of split learning jobs, by what they sent.
     """
@@ -167,6 +168,7 @@ class DatasetStatement:
     rounds_left: int | None
     num_charges: int
     num_not_counted: int
+    num_exact_queries: int = 0
     last_unix_seconds: float
     activations: dict[str, int] = field(default_factory=dict, hash=False)
 
@@ -178,7 +180,14 @@ class DatasetStatement:
         spent = self.price.describe(self.unit) if math.isfinite(self.price.epsilon) else unbounded
         runs = "".join(f"\n  run {one.run}: {one.guarantee}" for one in self.runs)
         sent = "".join(f"\n  split learning, {count} jobs: {what}" for what, count in self.activations.items())
+        sent += f"\n  {describe_exact_queries(self.num_exact_queries)}" if self.num_exact_queries else ""
         return f"{self.dataset}: {self.guarantee}\n  spent: {spent}{metrics}{sent}\n  budget: {budget}{left}{runs}"
+
+
+def describe_exact_queries(count: int) -> str:
+    """Say that exact analyses have left the site."""
+    queries = "1 query" if count == 1 else f"{count} queries"
+    return f"exact analyses of {queries} have left the site outside the budget, and no ε covers them"
 
 
 def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSettings) -> DatasetStatement:
@@ -201,7 +210,8 @@ def summarise_dataset(entries: Sequence[Entry], dataset: str, limits: DatasetSet
         max_epsilon=limits.max_epsilon,
         rounds_left=min(left, default=None),
         num_charges=len(charges),
-        num_not_counted=sum(not limits.counts(use) for use in uses),
+        num_not_counted=sum(not limits.counts(use) and not use.exact_method for use in uses),
+        num_exact_queries=len({(use.federation, use.run) for use in uses if use.exact_method}),
         last_unix_seconds=charges[-1].unix_seconds if charges else 0.0,
         activations=dict(Counter(one.use.activations for one in charges if one.use.activations).items()),
     )

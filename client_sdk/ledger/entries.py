@@ -31,6 +31,8 @@ class Use:
         unit: the privacy unit of the events.
         honest_sites: for a "sum" with shared noise, the number of shares on which the round's training charge relies.
         colluders: for such a sum, the number of sites that may collude with the server.
+        exact_method: the method of exact analyses that the policy has exempted from the budget. One use covers all
+            steps of a query's analyses by this method.
     """
 
     dataset: str
@@ -47,6 +49,7 @@ class Use:
     unit: Coverage = "example"
     honest_sites: int = 0
     colluders: int = 0
+    exact_method: str = ""
 
     @property
     def work(self) -> tuple[str, str, int]:
@@ -105,7 +108,7 @@ def entry_fields(entry: Entry) -> dict[str, Any]:
     if isinstance(entry, Charge):
         data["use"]["events"] = [event_to_dict(event) for event in entry.use.events]
         # Entries without these fields must keep their hashed bytes.
-        for name in ("split", "statistics", "activations", "honest_sites", "colluders"):
+        for name in ("split", "statistics", "activations", "honest_sites", "colluders", "exact_method"):
             if not data["use"][name]:
                 del data["use"][name]
         for fields in (data, data["use"]):

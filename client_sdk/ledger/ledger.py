@@ -43,13 +43,14 @@ class Ledger:
         return after
 
     def charge(self, use: Use, limits: DatasetSettings, share: Share | None = None) -> None:
-        """Charge a use irrevocably, before the data are read. A secure aggregation session is charged only once.
+        """Charge a use irrevocably, before the data are read. A session or an exact analysis is charged only once.
 
         Raises:
             BudgetExhausted, ConfigError, Corrupt, StoreError: see ``require``; the data must not be read.
         """
         with self.chain.held() as entries:
-            if use.session and any(isinstance(entry, Charge) and entry.use == use for entry in entries):
+            is_unique = use.session or use.exact_method
+            if is_unique and any(isinstance(entry, Charge) and entry.use == use for entry in entries):
                 return
             after = require_budget(entries, use, limits)
             require_share(entries, use, limits, share)

@@ -21,7 +21,8 @@ class DatasetSettings(Settings):
     """The privacy budget of a dataset, across all runs and federations.
 
     Attributes:
-        max_epsilon: The total ε allowed; unlimited if unset. With a limit, releases without noise are refused.
+        max_epsilon: The total ε allowed; unlimited if unset. With a limit, releases without noise are refused, except
+            the analyses in ``analytics.exact_methods``.
         max_epsilon_per_round: The ε allowed for a single round; unlimited if unset.
         max_epsilon_per_study: The ε allowed for one run or query, or for a tabular plan's queries and run together;
             unlimited if unset.
@@ -51,6 +52,8 @@ class DatasetSettings(Settings):
 
     def counts(self, use: Use) -> bool:
         """Return whether a use counts against the budget."""
+        if use.exact_method:
+            return False
         only_metrics = use.purpose == "evaluation" and not use.activations
         return not only_metrics or self.metrics == "charged" or NoiselessRelease() not in use.events
 

@@ -5,7 +5,8 @@ States contain secrets: the folder is owner-only, and erased data are overwritte
 Tables: ``sums`` has each round's protocol state, ``trainings`` the models that sent updates started from, ``groups``
 this site's group in each run, ``answered`` the sites in each exact query result, ``spent`` the DP events of queries,
 and ``rosters`` the versions seen of the operator's signed list of sites. For committee rounds, ``contributions`` has
-the models that sent updates started from, and ``recipients`` the candidates that were given shares.
+the models that sent updates started from, and ``recipients`` the candidates that were given shares. For
+analysis queries, ``steps`` has the request of each step, and ``analysed`` the digest of the records.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ ALTER TABLE sums DROP COLUMN roster_version;
 )
 SCHEMA_VERSION: Final = len(_MIGRATIONS)
 # These tables need no schema version, so release 0.1.0 can still open the store.
-_COMMITTEE_TABLES: Final = """
+_UNVERSIONED_TABLES: Final = """
 CREATE TABLE IF NOT EXISTS contributions (
     model_sha256 TEXT NOT NULL,
     run TEXT NOT NULL,
@@ -87,6 +88,20 @@ CREATE TABLE IF NOT EXISTS recipients (
     stage INTEGER NOT NULL,
     candidate BLOB NOT NULL,
     PRIMARY KEY (run, round, stage, candidate)
+) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS steps (
+    run TEXT NOT NULL,
+    round INTEGER NOT NULL,
+    analysis INTEGER NOT NULL,
+    number INTEGER NOT NULL,
+    query_digest BLOB NOT NULL,
+    PRIMARY KEY (run, round),
+    UNIQUE (run, analysis, number)
+) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS analysed (
+    run TEXT PRIMARY KEY,
+    records_sha256 TEXT NOT NULL,
+    sent_exact INTEGER NOT NULL DEFAULT 0
 ) STRICT, WITHOUT ROWID;
 """
 
@@ -125,7 +140,7 @@ class SecAggStore:
                 )
             for number, script in enumerate(_MIGRATIONS[version:], version + 1):
                 db.executescript(f"BEGIN IMMEDIATE; {script} PRAGMA user_version = {number}; COMMIT;")
-            db.executescript(f"BEGIN IMMEDIATE; {_COMMITTEE_TABLES} COMMIT;")
+            db.executescript(f"BEGIN IMMEDIATE; {_UNVERSIONED_TABLES} COMMIT;")
         return SecAggStore(path, db)
 
     def close(self) -> None:
@@ -188,6 +203,36 @@ class SecAggStore:
         """Record a query session's DP event before its answer is sent. Idempotent."""
         with self._locked(), transaction(self._db):
             self._db.execute("INSERT OR IGNORE INTO spent VALUES (?, ?)", (sid, event_to_json(event)))
+
+    def claim_step(self, work: Work, analysis: int, number: int, query_digest: bytes) -> bool:
+        """Permanently bind a step to its request and round. Return False if the step or the round has another."""
+        row = (work.run, work.round, analysis, number, query_digest)
+        with self._locked(), transaction(self._db):
+            self._db.execute("INSERT OR IGNORE INTO steps VALUES (?, ?, ?, ?, ?)", row)
+            found = self._db.execute("SELECT * FROM steps WHERE run = ? AND round = ?", row[:2]).fetchone()
+        return found is not None and tuple(found) == row
+
+    def find_records(self, run: str) -> str:
+        """Return the digest of the records from which an analysis query is answered, or "" before its first step."""
+        with self._locked():
+            row = self._db.execute("SELECT records_sha256 FROM analysed WHERE run = ?", (run,)).fetchone()
+        return row[0] if row else ""
+
+    def claim_records(self, run: str, sha256: str) -> bool:
+        """Permanently bind an analysis query to a version of the records. Return False if it has another."""
+        with self._locked(), transaction(self._db):
+            self._db.execute("INSERT OR IGNORE INTO analysed VALUES (?, ?, 0)", (run, sha256))
+        return self.find_records(run) == sha256
+
+    def mark_exact(self, run: str) -> None:
+        """Record that an exact sum of an analysis query is sent. No budget covers it, so ``spent`` omits it."""
+        with self._locked(), transaction(self._db):
+            self._db.execute("UPDATE analysed SET sent_exact = 1 WHERE run = ? AND NOT sent_exact", (run,))
+
+    def count_exact_queries(self) -> int:
+        """Return the number of queries that ``mark_exact`` has recorded."""
+        with self._locked():
+            return int(self._db.execute("SELECT count(*) FROM analysed WHERE sent_exact").fetchone()[0])
 
     def trainings(self, model_sha256: str, beside: Work, *, committee: bool = False) -> tuple[ModelUse, ...]:
         """Return the attempts that sent an update from this model: masked ones, oldest first, then a committee's.

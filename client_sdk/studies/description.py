@@ -13,6 +13,7 @@ from ...planning.tabular import TASK_NAME
 from ...planning.tabular.statistics import build_event
 from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.query import Query
+from ...privacy.events import Event, SkellamSum
 from ..ledger.settings import DatasetSettings
 from .terms import Terms
 
@@ -31,11 +32,13 @@ def list_columns(terms: Terms) -> tuple[str, ...]:
     return tuple(map(str, (target, *features))) if isinstance(features, list) else ()
 
 
-def list_outputs(terms: Terms) -> list[str]:
+def list_outputs(terms: Terms, delta: float) -> list[str]:
     """Describe each kind of data that leaves the site."""
     outputs = []
     if terms.tabular is not None:
         outputs.append("masked, noisy counts of each column's values")
+    elif terms.query is not None and terms.query.analyses:
+        outputs += [describe_analysis(terms.query, index, delta) for index in range(len(terms.query.analyses))]
     elif terms.query is not None:
         statistics = ", ".join(f"{question.kind} of {question.column}" for question in terms.query.questions)
         outputs.append(f"masked, {'noisy' if terms.query.noise else 'exact'} counts and totals: {statistics}")
@@ -57,6 +60,18 @@ def list_outputs(terms: Terms) -> list[str]:
     return outputs
 
 
+def describe_analysis(query: Query, index: int, delta: float) -> str:
+    """Describe one of a query's analyses, its columns, its ε at ``delta``, and the sums that leave the site for it."""
+    analysis, context = query.analyses[index], query.context
+    num_steps, noise = analysis.count_steps(context), "noisy" if query.noise else "exact"
+    sums = f"1 masked, {noise} sum" if num_steps == 1 else f"up to {num_steps} masked, {noise} sums"
+    columns = ", ".join(analysis.list_columns())
+    cost = ""
+    if query.noise:
+        cost = f"; alone ε = {ROUNDING * epsilon([list_query_events(query)[index]], delta):.3g}"
+    return f"{analysis.describe()} ({sums} of {columns}{cost}): {analysis.describe_disclosure(context)}"
+
+
 def _describe_upload(plan: Plan) -> str:
     if plan.split is not None:
         return plan.split.describe_disclosure()
@@ -73,7 +88,10 @@ def describe_learning(terms: Terms, num_sites: int) -> dict[str, str]:
         if terms.query is None:
             return {}
         noise = "noisy" if terms.query.noise else "exact"
-        return {"server": f"{noise} sums over {terms.query.min_sites} or more sites"}
+        learns = {"server": f"{noise} sums over {terms.query.min_sites} or more sites"}
+        if terms.query.analyses and terms.query.noise is None:
+            learns["server, at worst"] = "single records, by subtracting two results or by crafting its requests"
+        return learns
     try:
         learns = describe_disclosure(outline_round(plan, max(num_sites, count_sites_needed(plan)), NOMINAL_LAYOUT))
     except ConfigError as error:
@@ -120,8 +138,20 @@ def estimate_epsilon(terms: Terms, limits: DatasetSettings) -> float | None:
 
 
 def estimate_query_epsilon(query: Query, delta: float, num_answers: int = 1) -> float:
-    """Return an upper estimate of the ε of answering a query."""
-    return math.inf if query.noise is None else ROUNDING * epsilon([build_event(query)] * num_answers, delta)
+    """Return an upper estimate of the ε of answering a query, with all its analyses."""
+    return math.inf if query.noise is None else ROUNDING * epsilon(list_query_events(query) * num_answers, delta)
+
+
+def list_query_events(query: Query) -> tuple[Event, ...]:
+    """Return the events of a query with noise, up to rounding: one per analysis, or one for all its statistics."""
+    if not query.analyses:
+        return (build_event(query),)
+    context = query.context
+    shapes = filter(None, (analysis.compute_sensitivity(context) for analysis in query.analyses))
+    return tuple(
+        SkellamSum(l2_sensitivity=one.l2, l1_sensitivity=one.l1, variance=(context.noise_multiplier * one.l2) ** 2)
+        for one in shapes
+    )
 
 
 def _convert(target: float | None, delta: float, limits: DatasetSettings) -> float | None:

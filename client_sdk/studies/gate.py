@@ -9,10 +9,11 @@ import time
 from dataclasses import replace
 from functools import cached_property
 
-from ...core.configuration import load
+from ...core.configuration import load, validate_json
 from ...core.logs import log_event
 from ...errors import SiteVeto
 from ...plan import Plan
+from ...privacy.analytics.query import Query
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
 from ...protos.messages import Assignment, Phase, Question, StudyDecision, StudyProposal
 from ..config import SiteConfig
@@ -28,7 +29,7 @@ from .terms import SPARE_ROUNDS, find_excess, find_session_excess, read_terms
 
 log = logging.getLogger(__name__)
 
-MAX_ANSWERS = 2  # the server tries a query twice
+MAX_ANSWERS = 2  # the server tries a query, or a step of an analysis, twice
 AWAITING = "awaits the approval of the site's administrator"  # the server retries a refusal with these words
 UNINVITED = "work from this site"  # of a study that is only for other sites
 _TRAINED: tuple[DisclosureKind, ...] = ("update", "masked update", "secret shares", "activations")
@@ -99,9 +100,10 @@ class StudyGate:
                 self._record.append(describe_question(question, policy, time.time()))
             history = histories.by_run.get(run) or History(run)
             proposal = self._require_consent(history, run, policy)
+            is_step = evaluation is None and _admit_step(history, proposal, question)
             if evaluation is None and proposal is not None and proposal.request_json:
                 is_same = proposal.kind == "query" and _is_same_json(proposal.request_json, question.query_json)
-                self._handle_excess(history, run, policy, "" if is_same else "another query")
+                self._handle_excess(history, run, policy, "" if is_step or is_same else "another query")
                 if (query := read_terms(proposal).query) and query.sites is not None and self._name not in query.sites:
                     self._handle_excess(history, run, policy, UNINVITED)
                 self._set_outcome(history, run, "")
@@ -176,7 +178,7 @@ class StudyGate:
             )
             if identify(sent) in history.disclosures:
                 return
-            if kind == "masked answer" and sum(one.run == run for one in history.disclosures.values()) >= MAX_ANSWERS:
+            if kind == "masked answer" and _count_answers(history, proposal, run, round) >= MAX_ANSWERS:
                 self._handle_excess(history, run, policy, f"more than {MAX_ANSWERS} answers to one query")
             # The server can assign many jobs before the first one has a result.
             if proposal and (plan := read_terms(proposal).plan) and kind in (*_EVALUATED, *_TRAINED):
@@ -243,6 +245,24 @@ class StudyGate:
     def _set_outcome(self, history: History, run: str, outcome: str) -> None:
         if history.outcomes[run] != outcome:
             self._record.append(Ending(study=history.id, run=run, outcome=outcome, unix_seconds=time.time()))
+
+
+def _admit_step(history: History, proposal: Proposal | None, question: Question) -> bool:
+    """Return whether a request is a step of the proposed analyses. Whatever the policy, other steps are refused."""
+    proposed = read_terms(proposal).query if proposal else None
+    asked = validate_json(Query, question.query_json, "the query")
+    if not asked.analyses and not (proposed and proposed.analyses):
+        return False
+    if asked.step is None or proposed is None or asked.model_copy(update={"step": None}).digest != proposed.digest:
+        raise SiteVeto(f"the request is not a step of the analyses that the server has proposed as study {history.id}")
+    return True
+
+
+def _count_answers(history: History, proposal: Proposal | None, run: str, round: int) -> int:
+    """Return how many answers were sent to a query or, if it has analyses, to the step in this round."""
+    query = read_terms(proposal).query if proposal else None
+    has_steps = bool(query and query.analyses)
+    return sum(one.run == run and (one.round == round or not has_steps) for one in history.disclosures.values())
 
 
 def _find_repetition(

@@ -122,7 +122,9 @@ def _require_visible(history: History, proposal: Proposal) -> None:
     if last.kind != proposal.kind:
         now = "a query" if proposal.kind == "query" else "a run"
         raise ConfigError(f"the server now describes {proposal.run} as {now}")
-    if len(history.outcomes) > 1 and read_terms(last).query != read_terms(proposal).query:
+    before, after = read_terms(last).query, read_terms(proposal).query
+    has_changed_analyses = before and after and (before.analyses or after.analyses) and before.digest != after.digest
+    if has_changed_analyses or (len(history.outcomes) > 1 and before != after):
         raise ConfigError(f"the server has changed a query of study {history.id}")
 
 

@@ -104,6 +104,11 @@ class Study:
         )
 
     @property
+    def has_analyses(self) -> bool:
+        """Whether it is a query with analyses, which can send hundreds of answers."""
+        return "analyses" in self.request
+
+    @property
     def budget_share(self) -> float | None:
         """The fraction of the budget that it has taken or, until it ends, may take; None if there is no such figure."""
         limit = self.approved_epsilon if self.state == "running" else None
@@ -127,12 +132,17 @@ class BudgetPoint:
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """A dataset's budget, if it has one, and its total ε over time."""
+    """A dataset's budget, if it has one, and its total ε over time.
+
+    Attributes:
+        exact_studies: The studies with exact analyses, which the total does not cover.
+    """
 
     dataset: str
     max_epsilon: float | None
     delta: float
     points: tuple[BudgetPoint, ...]
+    exact_studies: tuple[str, ...] = ()
 
     @property
     def spent_epsilon(self) -> float:
@@ -179,15 +189,20 @@ def list_budgets(home: SiteHome) -> list[Budget]:
     policy, entries = load(Policy, home.policy), open_ledger(home, load(SiteConfig, home.config).ledger).chain.entries()
     histories = _gather_histories(home, entries)
     points: dict[str, list[BudgetPoint]] = {dataset: [] for dataset in policy.datasets}
+    exact: dict[str, dict[str, None]] = {}
     for charge in entries:
-        if isinstance(charge, Charge):
+        if isinstance(charge, Charge) and charge.use.exact_method:
+            points.setdefault(charge.use.dataset, [])
+            exact.setdefault(charge.use.dataset, {})[histories[charge.use.run].id] = None
+        elif isinstance(charge, Charge):
             # A charge states the ε of the records that it reads, which is lower for held-out ones.
             known = points.setdefault(charge.use.dataset, [])
             total = max(math.inf if charge.epsilon is None else charge.epsilon, known[-1].epsilon if known else 0.0)
             known.append(BudgetPoint(charge.unix_seconds, total, histories[charge.use.run].id))
+    limits = {dataset: policy.limits_of(dataset) for dataset in sorted(points)}
     return [
-        Budget(dataset, policy.limits_of(dataset).max_epsilon, policy.limits_of(dataset).delta, tuple(points[dataset]))
-        for dataset in sorted(points)
+        Budget(dataset, one.max_epsilon, one.delta, tuple(points[dataset]), tuple(exact.get(dataset, ())))
+        for dataset, one in limits.items()
     ]
 
 
@@ -214,6 +229,7 @@ def _summarise(history: History, entries: Sequence[LedgerEntry], policy: Policy,
     dataset = uses[-1].dataset if uses else history.proposals[-1].dataset if history.proposals else ""
     limits, disclosures = policy.limits_of(dataset), _list_disclosures(history, entries)
     times = [one.unix_seconds for group in (history.proposals, entries, disclosures) for one in group[:1]]
+    is_exact = any(use.exact_method for use in uses)
     study = Study(
         id=history.id,
         kind="query" if uses and uses[-1].purpose == "answer" else "training",
@@ -222,7 +238,7 @@ def _summarise(history: History, entries: Sequence[LedgerEntry], policy: Policy,
         federation=uses[0].federation if uses else federation,
         code_sha256=next((use.code_sha256 for use in reversed(uses) if use.code_sha256), ""),
         dataset=dataset,
-        spent_epsilon=compute_spent(list_uses(entries, dataset), limits),
+        spent_epsilon=math.inf if is_exact else compute_spent(list_uses(entries, dataset), limits),
         max_epsilon=limits.max_epsilon,
         delta=limits.delta,
         unix_seconds=min(times, default=0.0),
@@ -270,7 +286,7 @@ def _describe(study: Study, history: History, subject: Proposal, policy: Policy)
         code_sha256=latest.code_sha256,
         columns=list_columns(terms),
         num_sites=latest.num_sites,
-        outputs=tuple(list_outputs(terms)),
+        outputs=tuple(list_outputs(terms, limits.delta)),
         learns=describe_learning(terms, latest.num_sites),
         request=json.loads(stated.model_dump_json()) if stated else {},
         sha256=subject.sha256 if subject.request_json else "",

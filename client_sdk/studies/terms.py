@@ -57,7 +57,7 @@ def is_part_of(terms: Terms, tabular: TabularPlan, num_sites: int) -> bool:
     """Return whether a query or run is one that a tabular plan leads to among ``num_sites`` sites."""
     columns = {tabular.tabular.target, *tabular.tabular.features}
     if (query := terms.query) is not None:
-        has_only_profiles = all(question.kind == "profile" for question in query.questions)
+        has_only_profiles = not query.analyses and all(question.kind == "profile" for question in query.questions)
         is_protected = query.noise is not None and query.min_sites >= num_sites
         has_columns = {*query.columns} <= columns and query.dictionary == tabular.used_dictionary
         return has_only_profiles and is_protected and has_columns

@@ -1,13 +1,20 @@
-"""Site policy for federated analytics queries, checked before any record is read."""
+"""Site policy for federated analytics queries: the checks of a query, and of the sizes behind an analysis."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Literal, get_args
 
 from ...errors import SiteVeto
+from .analyses.method import Exposure, Records
 from .query import KINDS, Quantile, Query, Question, compute_shape
+
+NoisyMethod = Literal["summary", "crosstab", "kaplan-meier"]
+MethodName = Literal[NoisyMethod, "linear", "logistic", "poisson", "cox", "boosted-trees"]
+NOISY_METHODS: tuple[NoisyMethod, ...] = get_args(NoisyMethod)
+METHODS: tuple[MethodName, ...] = get_args(MethodName)
 
 MIN_QUERY_NOISE = 1.0  # otherwise negligible noise would bypass the limits on exact queries
 # The server parses this refusal, also from older sites, so its wording must not change.
@@ -20,7 +27,8 @@ class QueryPolicy:
 
     Attributes:
         columns: Columns that may be queried, or None for all. By default no column is allowed.
-        kinds: Allowed kinds of statistic.
+        kinds: Allowed kinds of statistic, and methods of analyses with noise.
+        exact_methods: Allowed methods of analyses without noise.
         min_sites: Minimum number of sites in a result.
         min_noise_multiplier: Minimum noise multiplier. 0 allows exact results.
         max_counters: Maximum summed integers per statistic without noise, since fine histograms expose individuals.
@@ -29,6 +37,7 @@ class QueryPolicy:
 
     columns: frozenset[str] | None = frozenset()
     kinds: frozenset[str] = frozenset(KINDS)
+    exact_methods: frozenset[str] = frozenset()
     min_sites: int = 5
     min_noise_multiplier: float = 0.0
     max_counters: int = 64
@@ -40,6 +49,7 @@ class QueryPolicy:
         for holds, reason, hint in (
             *map(self._check_column, query.columns),
             *(condition for question in query.questions for condition in self._check_statistic(question, z > 0)),
+            self._check_methods(query),
             (
                 query.min_sites >= self.min_sites,
                 f"min_sites is {query.min_sites}, this site expects at least {self.min_sites}",
@@ -72,6 +82,19 @@ class QueryPolicy:
             "ask the site to allow the column",
         )
 
+    def _check_methods(self, query: Query) -> tuple[bool, str, str]:
+        """Check the step's analysis, or all of them. The reason has the fix, because the analyst gets no hint."""
+        allowed = self.kinds if query.noise else self.exact_methods
+        asked = query.analyses if query.step is None else [query.analyses[query.step.analysis]]
+        denied = list(dict.fromkeys(one.method for one in asked if one.method not in allowed))
+        names = ", ".join(denied)
+        if query.noise:
+            return not denied, f"this site does not allow {names}: it can add that to analytics.kinds", ""
+        fix = f"its administrator can run 'foedus site data allow-exact {' '.join(denied)}'"
+        if {*denied} <= self.kinds:
+            fix += ", or the query can add [noise]"
+        return not denied, f"this site does not allow exact analyses by {names}, which no ε covers: {fix}", ""
+
     def _check_statistic(self, question: Question, noisy: bool) -> tuple[tuple[bool, str, str], ...]:
         num_counters = compute_shape(question).num_counters
         return (
@@ -87,6 +110,46 @@ class QueryPolicy:
                 "use fewer bins or a smaller quantile height, or add [noise]",
             ),
         )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExposureLimits:
+    """Limits on the sizes behind a site's sums. Only ``min_records`` applies with noise.
+
+    Attributes:
+        min_records: Minimum number of records that an analysis uses.
+        min_cell_size: Minimum number of records in a group that is not empty.
+        max_parameter_ratio: Maximum number of a model's parameters per record, or None.
+    """
+
+    min_records: int = 0
+    min_cell_size: int = 0
+    max_parameter_ratio: float | None = None
+
+    def applies_to_steps(self, query: Query) -> bool:
+        """Return whether each step must be measured, because its request can change the groups and the model."""
+        return query.noise is None and (self.min_cell_size > 1 or self.max_parameter_ratio is not None)
+
+    def require(self, query: Query, index: int, exposure: Exposure) -> None:
+        """Raise ``SiteVeto`` if the query's analysis ``index`` is outside the limits. The error reveals no count."""
+        cells, ratio = exposure.cells, self.max_parameter_ratio
+        if exposure.num_records < self.min_records:
+            problem = f"fewer usable records than its min_records {self.min_records}"
+        elif query.noise is not None:
+            return  # a refusal is exact, so it would reveal what the noise hides
+        elif ((cells > 0) & (cells < self.min_cell_size)).any():
+            problem = f"a group with fewer records than its min_cell_size {self.min_cell_size}: use coarser groups"
+        elif ratio is not None and exposure.num_parameters > ratio * exposure.num_records:
+            problem = f"more parameters per record than its max_parameter_ratio {ratio:g}: use a smaller model"
+        else:
+            return
+        raise SiteVeto(f"for analysis {index + 1} ({query.analyses[index].method}), this site has {problem}")
+
+
+def measure_first_step(query: Query, index: int, records: Records) -> Exposure:
+    """Return the sizes behind the first sum of an analysis, whose request follows from the query alone."""
+    analysis, context = query.analyses[index], query.context
+    return analysis.measure_exposure(next(analysis.fit(context)), records, context)
 
 
 def fit_quantiles(query: Query, refusals: Iterable[str]) -> Query:

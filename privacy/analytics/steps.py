@@ -34,10 +34,10 @@ def run_analyses(query: Query) -> Generator[Query, Sums, tuple[Result, ...]]:
     return tuple(results)
 
 
-def encode_step(query: Query, records: Records) -> Integers:
-    """Return a site's counters for the query's step."""
+def encode_step(query: Query, records: Records, seed: bytes | None = None) -> Integers:
+    """Return a site's counters for the query's step. See ``encode_sums`` for the ``seed``."""
     step = _get_step(query)
-    return encode_sums(query.analyses[step.analysis].compute_sums(step.request, records, query.context))
+    return encode_sums(query.analyses[step.analysis].compute_sums(step.request, records, query.context), seed)
 
 
 def measure_step(query: Query, records: Records) -> Exposure:

@@ -7,6 +7,7 @@ therefore adds a large random number to each digit and subtracts it from the nex
 
 from __future__ import annotations
 
+import hashlib
 import os
 
 import numpy as np
@@ -28,8 +29,11 @@ def count_counters(num_counts: int, num_reals: int) -> int:
     return num_counts + NUM_DIGITS * num_reals + bool(num_reals)
 
 
-def encode_sums(sums: Sums) -> Integers:
-    """Return a site's counters, or raise ``InvalidUpdate`` if a count is too large."""
+def encode_sums(sums: Sums, seed: bytes | None = None) -> Integers:
+    """Return a site's counters, or raise ``InvalidUpdate`` if a count is too large.
+
+    A ``seed`` makes the result repeatable. It must be secret, and must not be used for other sums.
+    """
     counts = np.asarray(sums.counts, np.int64)
     if np.abs(counts).max(initial=0) > MAX_STEPS:
         raise InvalidUpdate("a count of this site is too large for secure aggregation")
@@ -37,7 +41,7 @@ def encode_sums(sums: Sums) -> Integers:
         return counts
     overflows = not (np.abs(sums.reals) <= MAX_REAL).all()
     reals = np.zeros(len(sums.reals)) if overflows else sums.reals
-    return np.concatenate([counts, [int(overflows)], _blind(_split_digits(reals)).ravel()])
+    return np.concatenate([counts, [int(overflows)], _blind(_split_digits(reals), seed or os.urandom(32)).ravel()])
 
 
 def decode_sums(counters: Integers, num_counts: int, deviation: float = 0.0) -> Sums:
@@ -63,8 +67,8 @@ def _split_digits(reals: Floats) -> Integers:
     return digits
 
 
-def _blind(digits: Integers) -> Integers:
-    words = np.frombuffer(os.urandom(4 * len(digits) * (NUM_DIGITS - 1)), np.uint32)
+def _blind(digits: Integers, seed: bytes) -> Integers:
+    words = np.frombuffer(hashlib.shake_256(seed).digest(4 * len(digits) * (NUM_DIGITS - 1)), np.uint32)
     shifts = (words >> (32 - BLINDING_BITS)).astype(np.int64).reshape(len(digits), NUM_DIGITS - 1)
     digits[:, 1:] += shifts
     digits[:, :-1] -= shifts << DIGIT_BITS
