@@ -6,7 +6,7 @@ Shape suffixes: R rows, D distinct cells.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -59,6 +59,7 @@ class Column:
         borrowed_mark: Whether only a column that was not requested shows it.
         unit: The unit that was removed from its numbers, or "".
         missing_as: The spellings that were read as missing.
+        labels: The value labels that were read in place of other codes, by code.
     """
 
     kind: Kind
@@ -70,6 +71,7 @@ class Column:
     borrowed_mark: bool = False
     unit: str = ""
     missing_as: tuple[str, ...] = ()
+    labels: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def is_empty(self) -> bool:

@@ -69,7 +69,12 @@ def _convert(cell: str, date_format: str | None, day_first: bool) -> str:
     first, mark, second, third, clock, half, zone = match.groups()
     if len(first) == 4:
         year, month, day = first, second, third
-    elif len(third) == 4 and date_format is None:
+    elif date_format is not None:  # one format serves all columns, of which only some have a time
+        try:
+            year, month, day = str(datetime.strptime(cell[: match.end(4)], date_format).date()).split("-")
+        except (ValueError, re.error):
+            return ""
+    elif len(third) == 4:
         year, month, day = (third, second, first) if day_first or mark == "." else (third, first, second)
     else:
         return ""

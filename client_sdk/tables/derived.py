@@ -1,4 +1,4 @@
-"""Apply the options ``derive`` and ``where`` to a table."""
+"""Apply the options ``derive`` and ``where`` to a table. Shape suffixes: R rows, D distinct values."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
+import pyarrow as pa
 
 from ...errors import ConfigError
 from .columns import Column
-from .expressions import Expression
+from .expressions import Expression, Result
+from .grid import Floats, Mask, flag
 from .options import ReadOptions, fold_name, list_inputs
 from .table import Table
 
@@ -17,21 +19,64 @@ NOT_IN_FILE = -1  # the position of a derived column
 
 
 def apply_expressions(table: Table, columns: Sequence[str] | None, options: ReadOptions) -> Table:
-    """Return the given columns, by default all, of the rows that meet every condition.
+    """Return the table with the derived columns that ``columns`` need, by default all, and the rows that are kept.
+
+    Every expression sees all rows, so the order of the conditions makes no difference.
 
     Raises:
-        ConfigError: a column has the wrong type for its expression, or no row is left.
+        ConfigError: a column has the wrong type for its expression, a condition is ambiguous, or no row is left.
     """
     needed = {*map(fold_name, list_inputs(options, [*options.derive] if columns is None else columns))}
+    notes = list(table.notes)
     for name, text in options.derive.items():
         if fold_name(name) in needed:
+            result, remarks = Expression(text).evaluate(table)
             others = {key: one for key, one in table.columns.items() if fold_name(key) != fold_name(name)}
-            derived = Column("number", NOT_IN_FILE, None, Expression(text).evaluate(table))
-            table = replace(table, columns=others | {name: derived})
+            table = replace(table, columns=others | {name: _make_column(result)})
+            notes += remarks
+            if table.people is not None and np.isnan(result.values_R).all():
+                notes.append(f"{name} has no values; if its inputs are on different rows of a person, use person_max")
+    conditions = {}
     for text in options.where:
-        keep = np.nan_to_num(Expression(text).evaluate(table)) != 0
-        if not keep.any():
-            raise ConfigError("the table is empty", hint=f"no row meets the condition {text!r}")
-        note = f"the condition {text!r} keeps {keep.sum():,} of {len(table):,} rows"
-        table = replace(table.select(keep), notes=(*table.notes, note))
-    return table if columns is None else table.select_columns(columns)
+        result, remarks = Expression(text).evaluate(table)
+        if result.is_date:
+            raise ConfigError("a row filter is not a condition", hint=f"{text!r} is a date; compare it with another")
+        conditions[text] = result.values_R
+        notes += [*remarks, _describe_condition(text, result.values_R)]
+    if conditions:
+        table = table.select(_find_kept(table, conditions))
+    return replace(table, notes=tuple(dict.fromkeys(notes)))
+
+
+def _make_column(result: Result) -> Column:
+    if not result.is_date:
+        return Column("number", NOT_IN_FILE, None, result.values_R)
+    encoded = pa.array(result.values_R, from_pandas=True).dictionary_encode(null_encoding="encode")
+    text_D = encoded.dictionary.cast(pa.int32()).cast(pa.date32()).cast(pa.string())
+    return Column("date", NOT_IN_FILE, encoded.indices.to_numpy(), text_D=text_D)
+
+
+def _describe_condition(text: str, values_R: Floats) -> str:
+    note = f"the condition {text!r} keeps {np.count_nonzero(np.nan_to_num(values_R)):,} of {len(values_R):,} rows"
+    num_unknown = np.isnan(values_R).sum()
+    return f"{note}; {num_unknown:,} are dropped because a value is missing" if num_unknown else note
+
+
+def _find_kept(table: Table, conditions: dict[str, Floats]) -> Mask:
+    keep_R = np.all([np.nan_to_num(values_R) != 0 for values_R in conditions.values()], axis=0)
+    if not keep_R.any():
+        raise ConfigError("the table is empty", hint=f"no row meets {' and '.join(map(repr, conditions))}")
+    if (person_R := table.index_people()) is None:
+        return np.asarray(keep_R)
+    # Consent or age is often on a person's first row only, and the outcome on a later one.
+    is_rejected_R = np.any([values_R == 0 for values_R in conditions.values()], axis=0)
+    is_open_R = ~is_rejected_R & (np.bincount(person_R, keep_R)[person_R] > 0)
+    for text, values_R in conditions.items():
+        if (wrong_R := is_open_R & np.isnan(values_R)).any():
+            raise ConfigError(
+                "a row filter has no value on some rows of a person",
+                hint=f"{text!r} is missing in row {table.rows[wrong_R][0]}, but keeps another row of that person; "
+                f"write {flag('where', f'person_max({text})')} to keep all rows of people who meet it once, "
+                f"or {flag('where', f'coalesce({text}, 0)')} to drop such rows",
+            )
+    return np.asarray(keep_R)

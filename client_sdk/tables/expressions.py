@@ -1,22 +1,27 @@
 """Expressions that derive a column or filter rows, such as ``weight / (height / 100) ** 2``.
 
 They have Python's syntax, but are never executed: this module interprets the few kinds of node that it knows. A row's
-result depends on that row alone, which the sensitivity of a query relies on. A condition is 1, 0 or missing, as in SQL.
+result depends only on the rows of its person, which the sensitivity of a query relies on. A condition is 1, 0 or
+missing, as in SQL.
 
-Shape suffixes: R rows.
+Shape suffixes: R rows, P people.
 """
 
 from __future__ import annotations
 
 import ast
 from collections.abc import Callable, Mapping, Sequence
-from functools import reduce
-from typing import Any, Protocol
+from dataclasses import dataclass, field
+from datetime import date
+from functools import partial, reduce
+from itertools import pairwise
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import numpy.typing as npt
 
 from ...errors import ConfigError
+from ...privacy.analytics.cells import to_key
 from ...privacy.analytics.profile import find_categories
 
 Floats = npt.NDArray[np.float64]
@@ -25,19 +30,37 @@ Floats = npt.NDArray[np.float64]
 class Source(Protocol):
     """The part of ``Table`` that an expression reads. That class depends on this module through its options."""
 
-    @property
-    def kinds(self) -> Mapping[str, str]: ...
     def __len__(self) -> int: ...
+    def get_kind(self, name: str) -> str: ...
+    def get_labels(self, name: str) -> Mapping[str, str]: ...
     def values(self, name: str) -> npt.NDArray[Any]: ...
     def numbers(self, name: str) -> Floats: ...
+    def days(self, name: str) -> Floats: ...
     def find_present(self, name: str) -> npt.NDArray[np.bool_]: ...
-    def select_columns(self, names: Sequence[str]) -> Source: ...
+    def index_people(self) -> npt.NDArray[np.integer[Any]] | None: ...
 
 
-Formula = Callable[[Source], Floats]
+class Result(NamedTuple):
+    """Each row's value, or NaN. A date is its number of days since 1970."""
+
+    values_R: Floats
+    is_date: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class _Scope:
+    """The table that is read, and the notes on it so far."""
+
+    table: Source
+    notes: list[str] = field(default_factory=list)
+
+
+Formula = Callable[[_Scope], Result]
 
 MAX_LENGTH = 300  # characters; this also bounds the depth of recursion
-_OPERATORS: dict[type[ast.AST], Callable[..., Any]] = {
+_EPOCH = date(1970, 1, 1)
+_MAX_DAYS = 44_000  # 120 years
+_ARITHMETIC: dict[type[ast.AST], Callable[..., Any]] = {
     ast.Add: np.add,
     ast.Sub: np.subtract,
     ast.Mult: np.multiply,
@@ -45,6 +68,8 @@ _OPERATORS: dict[type[ast.AST], Callable[..., Any]] = {
     ast.Pow: np.power,
     ast.USub: np.negative,
     ast.Not: np.logical_not,
+}
+_COMPARISONS: dict[type[ast.AST], Callable[..., Any]] = {
     ast.Eq: np.equal,
     ast.NotEq: np.not_equal,
     ast.Lt: np.less,
@@ -52,15 +77,20 @@ _OPERATORS: dict[type[ast.AST], Callable[..., Any]] = {
     ast.Gt: np.greater,
     ast.GtE: np.greater_equal,
 }
-_FUNCTIONS: dict[tuple[str, int], Callable[..., Any]] = {  # by name and number of arguments
-    ("abs", 1): np.abs,
-    ("exp", 1): np.exp,
-    ("floor", 1): np.floor,
-    ("log", 1): np.log,
-    ("sqrt", 1): np.sqrt,
-    ("min", 2): np.minimum,
-    ("max", 2): np.maximum,
+_FUNCTIONS: dict[str, Callable[..., Any]] = {
+    "abs": np.abs,
+    "exp": np.exp,
+    "floor": np.floor,
+    "log": np.log,
+    "sqrt": np.sqrt,
 }
+_SELECTIONS: dict[str, Callable[[Floats, Floats], Floats]] = {
+    "min": np.minimum,
+    "max": np.maximum,
+    "coalesce": lambda first_R, second_R: np.where(np.isnan(first_R), second_R, first_R),
+}
+_PER_PERSON = {"person_min": np.fmin, "person_max": np.fmax}
+_SPELLINGS: dict[type[ast.AST], str] = {ast.BitXor: "** for a power", ast.BitAnd: "and", ast.BitOr: "or"}
 
 
 class Expression:
@@ -81,82 +111,222 @@ class Expression:
         if not self.columns:
             raise ValueError(f"{text!r} uses no column; write column names without quotation marks")
 
-    def evaluate(self, table: Source) -> Floats:
-        """Return each row's value, or NaN. Raise ``ConfigError`` if a column has the wrong type."""
+    def evaluate(self, table: Source) -> tuple[Result, list[str]]:
+        """Return each row's value, and notes on likely mistakes, which stay at the site.
+
+        Raises:
+            ConfigError: a column has the wrong type.
+        """
+        scope = _Scope(table)
         with np.errstate(all="ignore"):
-            return self._formula(table)
+            return self._formula(scope), scope.notes
 
     def _compile(self, node: ast.expr) -> Formula:
         match node:
             case ast.Name(name):
                 self.columns.append(name)
-                return lambda table: table.numbers(name)
+                return partial(_read_column, name)
             case ast.Constant(int() | float() as number) if abs(number) < 1e300:
-                return lambda table: np.full(len(table), float(number))
-            case ast.Compare(ast.Name(name), [ast.Eq() | ast.NotEq() as sign], [ast.Constant(str()) as item]):
-                return self._compile_membership(name, [item], negate=isinstance(sign, ast.NotEq))
-            case ast.Compare(ast.Name(name), [ast.In() | ast.NotIn() as sign], [ast.Tuple(items) | ast.List(items)]):
-                return self._compile_membership(name, items, negate=isinstance(sign, ast.NotIn))
-            case ast.Compare(left, signs, others) if all(type(sign) in _OPERATORS for sign in signs):
-                steps = zip(signs, (left, *others), others, strict=False)
-                return _join([self._compile_call(_OPERATORS[type(sign)], a, b) for sign, a, b in steps], decisive=False)
+                return lambda scope: Result(np.full(len(scope.table), float(number)))
+            case ast.Constant(str() as text):
+                day = _parse_date(text)
+                return lambda scope: Result(np.full(len(scope.table), day), is_date=True)
+            case ast.Compare(left, signs, others):
+                pairs = zip(signs, pairwise([left, *others]), strict=True)
+                steps = [self._compile_comparison(first, sign, second) for sign, (first, second) in pairs]
+                return partial(_join, steps, False)
             case ast.BoolOp(operator, operands):
-                return _join([*map(self._compile, operands)], decisive=isinstance(operator, ast.Or))
-            case ast.BinOp(left, operator, right) if type(operator) in _OPERATORS:
-                return self._compile_call(_OPERATORS[type(operator)], left, right)
-            case ast.UnaryOp(operator, operand) if type(operator) in _OPERATORS:
-                return self._compile_call(_OPERATORS[type(operator)], operand)
+                if any(isinstance(operand, ast.Constant) for operand in operands):
+                    raise ValueError(
+                        f"{ast.unparse(node)!r} joins a value where a condition belongs; to compare a column with "
+                        "several values, write stage in (1, 2)"
+                    )
+                return partial(_join, [*map(self._compile, operands)], isinstance(operator, ast.Or))
+            case ast.BinOp(left, operator, right) if type(operator) in _ARITHMETIC:
+                return partial(_calculate, _ARITHMETIC[type(operator)], [self._compile(left), self._compile(right)])
+            case ast.BinOp(_, operator, _) if type(operator) in _SPELLINGS:
+                raise ValueError(f"{ast.unparse(node)!r} is not a valid expression; write {_SPELLINGS[type(operator)]}")
+            case ast.UnaryOp(operator, operand) if type(operator) in _ARITHMETIC:
+                return partial(_calculate, _ARITHMETIC[type(operator)], [self._compile(operand)])
             case ast.IfExp(test, body, orelse):
-                condition, then, otherwise = map(self._compile, (test, body, orelse))
-                return lambda table: _choose(condition(table), then(table), otherwise(table))
-            case ast.Call(ast.Name("missing"), [ast.Name(name)], []):
-                self.columns.append(name)
-                return lambda table: np.where(table.find_present(name), 0.0, 1.0)
-            case ast.Call(ast.Name("days"), [ast.Name(start), ast.Name(end)], []):
-                self.columns += [start, end]
-                return lambda table: (_read_dates(table, end) - _read_dates(table, start)) / np.timedelta64(1, "D")
-            case ast.Call(ast.Name(name), arguments, []) if (name, len(arguments)) in _FUNCTIONS:
-                return self._compile_call(_FUNCTIONS[name, len(arguments)], *arguments)
+                return partial(_choose, self._compile(test), [self._compile(body), self._compile(orelse)])
+            case ast.Call(ast.Name(name), arguments, []) if formula := self._compile_call(name, arguments):
+                return formula
         raise ValueError(f"{ast.unparse(node)!r} is not supported in an expression; see docs/guides/tables.md")
 
-    def _compile_call(self, function: Callable[..., Any], *operands: ast.expr) -> Formula:
-        formulas = [*map(self._compile, operands)]
+    def _compile_call(self, name: str, arguments: list[ast.expr]) -> Formula | None:
+        formulas = [*map(self._compile, arguments)]
+        match name, arguments:
+            case "missing", [ast.Name(column)]:
+                return lambda scope: Result(np.where(scope.table.find_present(column), 0.0, 1.0))
+            case "missing", [_]:
+                return lambda scope: Result(np.where(np.isnan(formulas[0](scope).values_R), 1.0, 0.0))
+            case "days", [_, _]:
+                return partial(_count_days, [*map(ast.unparse, arguments)], formulas)
+            case _, [_] if name in _FUNCTIONS:
+                return partial(_calculate, _FUNCTIONS[name], formulas)
+            case _, [_] if name in _PER_PERSON:
+                return partial(_reduce_per_person, name, formulas[0])
+            # With more arguments, a decimal comma in max(dose, 0,5) would go unnoticed.
+            case ("min" | "max", [_, _]) | ("coalesce", [_, _, *_]):
+                return partial(_select, _SELECTIONS[name], formulas)
+        return None
 
-        def call(table: Source) -> Floats:
-            inputs = [formula(table) for formula in formulas]
-            result_R = np.asarray(function(*inputs), np.float64)
-            return np.where(np.isfinite([result_R, *inputs]).all(axis=0), result_R, np.nan)
+    def _compile_comparison(self, left: ast.expr, sign: ast.cmpop, right: ast.expr) -> Formula:
+        if isinstance(left, ast.Constant) and isinstance(sign, ast.Eq | ast.NotEq):
+            left, right = right, left
+        match left, sign, right:
+            case ast.Name(name), ast.In() | ast.NotIn(), ast.Tuple(items) | ast.List(items) | ast.Set(items):
+                return self._compile_membership(name, items, negate=isinstance(sign, ast.NotIn))
+            case (ast.Name(name), ast.In() | ast.NotIn(), ast.Constant()) | (
+                ast.Name(name),
+                ast.Eq() | ast.NotEq(),
+                ast.Constant(str()),
+            ):
+                return self._compile_membership(name, [right], negate=isinstance(sign, ast.NotEq | ast.NotIn))
+        if type(sign) not in _COMPARISONS:
+            shown = ast.unparse(ast.Compare(left, [sign], [right]))
+            raise ValueError(f"{shown!r} is not supported in an expression; see docs/guides/tables.md")
+        compare = partial(_compare, _COMPARISONS[type(sign)], [self._compile(left), self._compile(right)])
+        match left, right:
+            case (ast.Name(name), ast.Constant(value)) | (ast.Constant(value), ast.Name(name)):
 
-        return call
+                def compare_with_constant(scope: _Scope) -> Result:
+                    _refuse_codes(scope.table, name, [str(value)])
+                    result = compare(scope)
+                    is_equality = isinstance(sign, ast.Eq | ast.NotEq)
+                    if is_equality and not (result.values_R == isinstance(sign, ast.Eq)).any():
+                        scope.notes.append(f"no row has {value!r} in {name}")
+                    return result
+
+                return compare_with_constant
+        return compare
 
     def _compile_membership(self, name: str, items: list[ast.expr], *, negate: bool) -> Formula:
         values = [str(item.value) if isinstance(item, ast.Constant) else ast.unparse(item) for item in items]
         if any(isinstance(node, ast.Name) for item in items for node in ast.walk(item)):
             raise ValueError(f"the values that {name} is compared with need quotation marks")
         self.columns.append(name)
-        return lambda table: np.where(
-            table.find_present(name), (find_categories(table.values(name), values) >= 0) != negate, np.nan
+        return partial(_find_members, name, values, negate)
+
+
+def _parse_date(text: str) -> float:
+    try:
+        return float((date.fromisoformat(text) - _EPOCH).days)
+    except ValueError:
+        raise ValueError(
+            f"{text!r} is not a date such as '2024-12-31'; other text can only be compared with a column, by == or in"
+        ) from None
+
+
+def _refuse(hint: str) -> ConfigError:
+    """Return an error whose message, which the server may see, shows nothing of the expression."""
+    return ConfigError("an expression does not suit the table's columns", hint=hint)
+
+
+def _refuse_codes(table: Source, name: str, values: Sequence[str]) -> None:
+    """Refuse a value that may be meant as a stored code, because the column holds its labels instead."""
+    for code, label in table.get_labels(name).items():
+        if to_key(code) in map(to_key, values) and to_key(code) != to_key(label):
+            raise _refuse(
+                f"{name} is read as its labels, so {code} is ambiguous; write {label!r} for the code {code}, "
+                f"or give each code a number with --replace '{name}:CODE=NUMBER'"
+            )
+
+
+def _read_column(name: str, scope: _Scope) -> Result:
+    if scope.table.get_kind(name) == "date":
+        return Result(scope.table.days(name), is_date=True)
+    return Result(scope.table.numbers(name))
+
+
+def _read_numbers(formula: Formula, scope: _Scope) -> Floats:
+    values_R, is_date = formula(scope)
+    if is_date:
+        raise _refuse("a date is used as a number; compute a duration with days(start, end)")
+    return values_R
+
+
+def _read_alike(formulas: Sequence[Formula], scope: _Scope) -> tuple[list[Floats], bool]:
+    """Return values that are all numbers or all dates, and whether they are dates. An empty column can be either."""
+    results = [formula(scope) for formula in formulas]
+    is_date = any(result.is_date for result in results)
+    if is_date and any(not result.is_date and not np.isnan(result.values_R).all() for result in results):
+        raise _refuse("it mixes dates and numbers; write a date as '2024-12-31', or add --type COLUMN:date")
+    return [result.values_R for result in results], is_date
+
+
+def _apply(function: Callable[..., Any], inputs: list[Floats]) -> Result:
+    result_R = np.asarray(function(*inputs), np.float64)
+    return Result(np.where(np.isfinite([result_R, *inputs]).all(axis=0), result_R, np.nan))
+
+
+def _calculate(function: Callable[..., Any], formulas: list[Formula], scope: _Scope) -> Result:
+    return _apply(function, [_read_numbers(formula, scope) for formula in formulas])
+
+
+def _compare(function: Callable[..., Any], formulas: list[Formula], scope: _Scope) -> Result:
+    return _apply(function, _read_alike(formulas, scope)[0])
+
+
+def _select(function: Callable[[Floats, Floats], Floats], formulas: list[Formula], scope: _Scope) -> Result:
+    inputs, is_date = _read_alike(formulas, scope)
+    return Result(reduce(function, inputs), is_date)
+
+
+def _choose(condition: Formula, branches: list[Formula], scope: _Scope) -> Result:
+    condition_R = _read_numbers(condition, scope)
+    (then_R, otherwise_R), is_date = _read_alike(branches, scope)
+    return Result(np.where(np.isnan(condition_R), np.nan, np.where(condition_R != 0, then_R, otherwise_R)), is_date)
+
+
+def _join(conditions: list[Formula], decisive: bool, scope: _Scope) -> Result:
+    """Compute "or" if one true condition is decisive, and "and" if a false one is."""
+    inputs = np.stack([_read_numbers(condition, scope) for condition in conditions])
+    is_decided_R = (~np.isnan(inputs) & ((inputs != 0) == decisive)).any(axis=0)
+    return Result(np.where(is_decided_R, decisive, np.where(np.isnan(inputs).any(axis=0), np.nan, not decisive)))
+
+
+def _find_members(name: str, values: list[str], negate: bool, scope: _Scope) -> Result:
+    table = scope.table
+    _refuse_codes(table, name, values)
+    if table.get_kind(name) == "date":
+        try:
+            is_member_R = np.isin(table.days(name), [*map(_parse_date, values)])
+        except ValueError:
+            raise _refuse(f"{name} holds dates; write a date as '2024-12-31', and test for none with missing") from None
+    else:
+        indices_R = find_categories(table.values(name), values)
+        is_member_R, found = indices_R >= 0, {to_key(values[index]) for index in np.unique(indices_R) if index >= 0}
+        scope.notes.extend(f"no row has {value!r} in {name}" for value in values if to_key(value) not in found)
+    return Result(np.where(table.find_present(name), is_member_R != negate, np.nan))
+
+
+def _count_days(texts: list[str], formulas: list[Formula], scope: _Scope) -> Result:
+    ends = []
+    for text, formula in zip(texts, formulas, strict=True):
+        is_text = text.isidentifier() and scope.table.get_kind(text) == "text" and scope.table.find_present(text).any()
+        result = None if is_text else formula(scope)
+        if result is None or not (result.is_date or np.isnan(result.values_R).all()):
+            column = text if text.isidentifier() else "COLUMN"
+            raise _refuse(f"{text} does not hold dates; add --type {column}:date and --date-format")
+        ends.append(result.values_R)
+    days_R, call = ends[1] - ends[0], f"days({', '.join(texts)})"
+    if num_negative := int((days_R < 0).sum()):
+        scope.notes.append(
+            f"{call} is negative in {num_negative:,} rows; check the order of day and month, and two-digit years"
         )
+    if num_long := int((days_R > _MAX_DAYS).sum()):
+        scope.notes.append(
+            f"{call} is over 120 years in {num_long:,} rows; leave out a date such as 9999-12-31 with --missing"
+        )
+    return Result(days_R)
 
 
-def _join(conditions: list[Formula], *, decisive: bool) -> Formula:
-    """Return "or" if one true condition is decisive, and "and" if a false one is."""
-
-    def join(first_R: Floats, second_R: Floats) -> Floats:
-        both = np.stack([first_R, second_R])
-        is_decided_R = (~np.isnan(both) & ((both != 0) == decisive)).any(axis=0)
-        return np.where(is_decided_R, decisive, np.where(np.isnan(both).any(axis=0), np.nan, not decisive))
-
-    return lambda table: reduce(join, (condition(table) for condition in conditions))
-
-
-def _choose(condition_R: Floats, then_R: Floats, otherwise_R: Floats) -> Floats:
-    return np.where(np.isnan(condition_R), np.nan, np.where(condition_R != 0, then_R, otherwise_R))
-
-
-def _read_dates(table: Source, name: str) -> npt.NDArray[np.datetime64]:
-    if not table.find_present(name).any():
-        return np.full(len(table), np.datetime64("NaT", "D"))
-    if table.select_columns([name]).kinds[name] != "date":
-        raise ConfigError(f"column {name!r} does not hold dates", hint=f"add --type {name}:date and --date-format")
-    return np.array([cell and cell[:10] for cell in table.values(name)], "datetime64[D]")
+def _reduce_per_person(name: str, formula: Formula, scope: _Scope) -> Result:
+    if (person_R := scope.table.index_people()) is None:
+        raise _refuse(f"{name} needs the column with the person ID; add --person COLUMN")
+    values_R, is_date = formula(scope)
+    values_P = np.full(person_R.max() + 1, np.nan)
+    _PER_PERSON[name].at(values_P, person_R, values_R)
+    return Result(values_P[person_R], is_date)

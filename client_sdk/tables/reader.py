@@ -83,6 +83,7 @@ def read_table(
     original: bool = False,
     spellings: bool = False,
     isolated: bool = False,
+    person: str | None = None,
 ) -> Table:
     """Read the records of a CSV, Excel, Parquet, SPSS, Stata or SAS file.
 
@@ -94,11 +95,14 @@ def read_table(
         original: Also return every column's text in ``Table.original``.
         spellings: Keep the text of numbers for ``Table.spell_as``.
         isolated: Do not let other columns settle the decimal mark.
+        person: The column from which ``Table.people`` is read.
 
     Raises:
         ConfigError: the file is unreadable, too large or ambiguous. Only the hint names a path, a row or a value.
     """
-    sources = None if columns is None else list_sources(options, columns)
+    if person is not None:
+        options = options.model_copy(update={"types": options.types | {person: "text"}})
+    sources = None if columns is None else list_sources(options, [*columns, *filter(None, [person])])
     wanted = None if sources is None else {name: get_setting(options.rename, name) or name for name in sources}
     request = _Request(wanted, options, original, spellings, isolated)
     table = None
@@ -109,7 +113,10 @@ def read_table(
     if not len(table):
         raise ConfigError("the table is empty", hint="it has a header, but no records")
     _refuse_unlabelled_total(table)
-    return apply_expressions(table, columns, options) if options.derive or options.where else table
+    if person is not None:
+        table = replace(table, people=table.identify_people(person))
+    table = apply_expressions(table, columns, options)
+    return table if columns is None else table.select_columns(columns)
 
 
 def list_columns(path: str | os.PathLike[str], options: ReadOptions = _DEFAULT_OPTIONS) -> list[str]:
@@ -287,7 +294,8 @@ def _read_statistical(file: StatisticalFile, request: _Request) -> Table:
         for name, at in named.items()
     }
     notes = tuple(one.note for one in readings.values() if one.note)
-    return replace(table, notes=notes, options=options, original=original)
+    columns = {name: replace(column, labels=readings[name].labels) for name, column in table.columns.items()}
+    return replace(table, columns=columns, notes=notes, options=options, original=original)
 
 
 def _convert_stored(

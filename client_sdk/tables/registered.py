@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-import numpy as np
 from pydantic import Field, model_validator
 
 from ...core.configuration import Settings, read_toml, validate
@@ -54,8 +53,9 @@ class TableEntry(Settings):
             raise ValueError("a column is listed twice")
         if self.person is not None and fold_name(self.person) in names:
             raise ValueError("the person ID cannot also be a column that may be used")
-        if self.person and fold_name(self.person) in map(fold_name, list_inputs(self.options, self.columns)):
-            raise ValueError("the person ID cannot be used in an expression")
+        inputs = list_inputs(self.options.model_copy(update={"where": ()}), self.columns)
+        if self.person and fold_name(self.person) in map(fold_name, inputs):
+            raise ValueError("a column that may be used cannot be derived from the person ID")
         return self
 
 
@@ -115,11 +115,7 @@ def find_table(home: Path, columns: Collection[str]) -> TableEntry:
 
 def keep_first_records(table: Table) -> Table:
     """Return each person's first record, so that a guarantee per example holds per person."""
-    if table.people is None:
-        return table
-    first = np.zeros(len(table), np.bool_)
-    first[np.unique(table.people.astype(str), return_index=True)[1]] = True
-    return table.select(first)
+    return table if table.people is None else table.select(table.find_first_records())
 
 
 def read_entry(
@@ -141,7 +137,14 @@ def read_entry(
             "the table's file has changed and must be registered again",
             hint=f"the rows given with --skip-row may have moved in {path}; run 'foedus site data add' again",
         )
-    table = _read_columns(entry, path, spellings=spellings, isolated=True)
+    try:
+        table = _read_columns(entry, path, spellings=spellings, isolated=True)
+    except ConfigError as error:
+        # The name of a column that only an expression reads, such as hiv_status, is not for the server.
+        hidden = [name for name in list_inputs(entry.options, entry.columns) if not entry.has_columns([name])]
+        if not any(repr(name) in str(error) for name in hidden):
+            raise
+        raise ConfigError("a column that an expression uses cannot be read", hint=f"{error}; {error.hint}") from None
     registered = {fold_name(name): table.columns[name] for name in entry.columns}
     chosen = {name: registered[fold_name(name)] for name in (entry.columns if columns is None else columns)}
     return replace(table, columns=chosen)
@@ -199,8 +202,4 @@ def _read_columns(entry: TableEntry, path: Path, *, spellings: bool, isolated: b
     except ModuleNotFoundError as error:
         raise diagnose_import(error) or error from None
 
-    if entry.person is None:
-        return read_table(path, entry.columns, entry.options, spellings=spellings, isolated=isolated)
-    options = entry.options.model_copy(update={"types": entry.options.types | {entry.person: "text"}})
-    table = read_table(path, [*entry.columns, entry.person], options, spellings=spellings, isolated=isolated)
-    return replace(table, people=table.identify_people(entry.person))
+    return read_table(path, entry.columns, entry.options, spellings=spellings, isolated=isolated, person=entry.person)

@@ -60,6 +60,14 @@ class Table:
         """The type of each column."""
         return {name: column.kind for name, column in self.columns.items()}
 
+    def get_kind(self, name: str) -> Kind:
+        """Return the type of a column."""
+        return self._find(name).kind
+
+    def get_labels(self, name: str) -> Mapping[str, str]:
+        """Return the value labels that were read in place of a column's codes."""
+        return self._find(name).labels
+
     def values(self, name: str) -> npt.NDArray[Any]:
         """Return numbers and booleans as float64 with NaN for missing values, and other types as objects with None."""
         column = self._find(name)
@@ -83,6 +91,12 @@ class Table:
             column = convert_columns([prepare], options, self.delimiter)[name]
         assert column.numbers_D is not None  # noqa: S101
         return _expand(column, column.numbers_D)
+
+    def days(self, name: str) -> Floats:
+        """Return a date column as days since 1970, without the time of day and with NaN for missing values."""
+        column = self._find(name)
+        dates_D = pc.utf8_slice_codeunits(column.text_D, 0, len("2024-12-31")).cast(pa.date32())
+        return _expand(column, dates_D.cast(pa.int32()).cast(pa.float64()).to_numpy(zero_copy_only=False))
 
     def find_present(self, name: str) -> Mask:
         """Mark the records that have a value in a column."""
@@ -129,6 +143,18 @@ class Table:
                 raise ConfigError(problem, hint=hint)
         ids_D = pc.replace_substring_regex(pc.utf8_lower(text_D), r"^0*(\d+)([.,]0{1,2})?$", r"\1")
         return _expand(column, _to_objects(ids_D))
+
+    def index_people(self) -> Indices | None:
+        """Number each record's person from 0, in the order of their first records. Return None without person IDs."""
+        if self.people is None:
+            return None
+        return np.asarray(pa.array(self.people, pa.large_string()).dictionary_encode().indices.to_numpy())
+
+    def find_first_records(self) -> Mask:
+        """Mark the first record of each person."""
+        if (person_R := self.index_people()) is None:
+            return np.ones(len(self), np.bool_)
+        return np.asarray(np.diff(np.maximum.accumulate(person_R), prepend=-1) > 0)
 
     def select(self, keep: Mask) -> Table:
         """Return the marked records."""

@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -129,11 +129,7 @@ def _read_file(
     names = preprocessing.feature_names
 
     def read(options: ReadOptions) -> Table:
-        if person is None:
-            return read_table(file, names, options, original=True, spellings=True)
-        options = options.model_copy(update={"types": options.types | {person: "text"}})
-        table = read_table(file, [*names, person], options, original=True, spellings=True)
-        return replace(table.select_columns(names), people=table.identify_people(person))
+        return read_table(file, names, options, original=True, spellings=True, person=person)
 
     tables = load_data_settings(Path(home)).tables if home is not None else {}
     entries = [entry for entry in tables.values() if entry.has_columns([preprocessing.target.column, *names])]

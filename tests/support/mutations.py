@@ -296,6 +296,12 @@ MUTATIONS = {
     "no-dpsgd-clipping": Mutation("clip_factors", "test_one_bound_holds_over_all_tensors", "max=1", "min=1, max=1"),
     "no-tabular-noise": Mutation("training._add_noise", "test_noise_and_reported_figures_are_those_of_the_plan"),
     "no-definition-limit": Mutation("_record_definitions", "test_a_server_can_try_only_a_few_definitions"),
+    "refusal-names-hidden-column": Mutation(
+        "registered.read_entry",
+        "test_refusal_does_not_name_a_column_that_is_not_registered",
+        "repr(name) in str(error)",
+        "False",
+    ),
     "no-central-noise": Mutation("gaussian.add_noise", "test_noise_does_not_hang_on_how_many_answer"),
     "no-central-clipping": Mutation(
         "clipped_weights",

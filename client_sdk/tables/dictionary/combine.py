@@ -25,16 +25,13 @@ def combine_rows(table: Table, dictionary: Mapping[str, Variable]) -> Table:
 
     A column that the dictionary does not define takes each person's first value.
     """
-    if table.people is None:
+    if (person_R := table.index_people()) is None:
         return table
-    _, first_P, person_R = np.unique(table.people.astype(str), return_index=True, return_inverse=True)
-    first_P, person_R = np.sort(first_P), np.argsort(np.argsort(first_P))[person_R]
-    columns = {}
+    is_first_R = table.find_first_records()
+    first_P, columns = np.flatnonzero(is_first_R), {}
     for name in table.columns:
         variable = find_variable(dictionary, name)
         columns[name] = _combine_column(table, name, variable.combine if variable else "first", first_P, person_R)
-    is_first_R = np.zeros(len(table), np.bool_)
-    is_first_R[first_P] = True
     return replace(table.select(is_first_R), columns=columns)
 
 
@@ -43,9 +40,8 @@ def _combine_column(table: Table, name: str, rule: Combine, first_P: Indices, pe
     if rule in ("first", "last", "first-row"):
         chosen_P = first_P.copy()
         if rule != "first-row":
-            rows_V = rows_V if rule == "first" else rows_V[::-1]
-            people, earliest = np.unique(person_R[rows_V], return_index=True)
-            chosen_P[people] = rows_V[earliest]
+            chosen_P[person_R[rows_V]] = rows_V  # any of the person's rows that has a value
+            (np.minimum if rule == "first" else np.maximum).at(chosen_P, person_R[rows_V], rows_V)
         return replace(column, codes_R=chosen_P if column.codes_R is None else column.codes_R[chosen_P])
     values_V, person_V = table.numbers(name)[rows_V], person_R[rows_V]
     counts_P, values_P = np.bincount(person_V, minlength=len(first_P)), np.full(len(first_P), np.nan)

@@ -6,8 +6,8 @@ one row cannot change the value of another, which the sensitivity of a query rel
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -31,11 +31,12 @@ _NO_ANSWER = (MISSING | MISSING_UNLESS_TEXT | {"refused", "don't know", "no answ
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """A column's values, the type that they must get, if any, and a note for the site."""
+    """A column's values, the type that they must get, if any, a note for the site, and ``Column.labels``."""
 
     values: Strings
     kind: Kind | None = None
     note: str = ""
+    labels: Mapping[str, str] = field(default_factory=dict)
 
 
 def interpret(variable: Variable, program: str, name: str, options: ReadOptions) -> Reading:
@@ -78,7 +79,8 @@ def interpret(variable: Variable, program: str, name: str, options: ReadOptions)
         note = f"{name} is read as its labels, {_describe(labels)}" if labels else ""
         # Labels and unlabelled codes must not become numbers, because the type "number" means the codes.
         may_be_boolean = is_boolean and _count(codes, ["", *settled, *labels]) == len(codes)
-        return Reading(_substitute(codes, labels, cells), kind or (None if may_be_boolean else "text"), note)
+        kind = kind or (None if may_be_boolean else "text")
+        return Reading(_substitute(codes, labels, cells), kind, note, labels if contradicts or not is_literal else {})
     absent = {code: label for code, label in labels.items() if code not in answers}
     parts = [f"{_describe(absent)} as missing"] if absent else []
     parts += [f"{_describe(answers)} as codes; if one means missing, add --missing '{name}:CODE'"] if answers else []
