@@ -7,8 +7,13 @@ from typing import Annotated
 from pydantic import Field
 
 from .cox import Cox
+from .crosstab import Crosstab
+from .kaplan_meier import KaplanMeier
 from .linear import Linear
 from .logistic import Logistic
 from .poisson import Poisson
+from .summary import Summary
 
-Analysis = Annotated[Linear | Logistic | Poisson | Cox, Field(discriminator="method")]
+Analysis = Annotated[
+    Summary | Crosstab | KaplanMeier | Linear | Logistic | Poisson | Cox, Field(discriminator="method")
+]

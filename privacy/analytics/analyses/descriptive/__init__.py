@@ -1,0 +1,1 @@
+"""Shared parts of the descriptive methods: summaries, cross tables and Kaplan-Meier curves."""
