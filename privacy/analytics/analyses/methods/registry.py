@@ -6,6 +6,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from .boosted_trees import BoostedTrees
 from .cox import Cox
 from .crosstab import Crosstab
 from .kaplan_meier import KaplanMeier
@@ -15,5 +16,5 @@ from .poisson import Poisson
 from .summary import Summary
 
 Analysis = Annotated[
-    Summary | Crosstab | KaplanMeier | Linear | Logistic | Poisson | Cox, Field(discriminator="method")
+    Summary | Crosstab | KaplanMeier | Linear | Logistic | Poisson | Cox | BoostedTrees, Field(discriminator="method")
 ]

@@ -1,0 +1,1 @@
+"""The parts of gradient-boosted trees. ``methods.boosted_trees`` combines them."""
