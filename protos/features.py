@@ -5,6 +5,7 @@ from __future__ import annotations
 from ..plan import Plan
 from .messages import SHARED_NOISE, SPLIT_LEARNING, Assignment, Hello
 
+ANALYSES = "analyses"  # the feature of a site that answers the steps of statistical analyses
 COLLUDING_ALL_BUT = "colluding-all-but:"  # followed by that key's value in the site's policy
 OPTIMIZER_STATE = "optimizer-state"  # the feature of a site that follows training.keep_optimizer_state
 STATED_DEFAULTS = "stated-defaults"  # the feature of a site whose digests cover training.stated_defaults

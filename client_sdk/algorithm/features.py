@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...algorithms.compression.registry import list_codecs
 from ...algorithms.registry import list_algorithms
-from ...protos.features import COLLUDING_ALL_BUT, OPTIMIZER_STATE, STATED_DEFAULTS
+from ...protos.features import ANALYSES, COLLUDING_ALL_BUT, OPTIMIZER_STATE, STATED_DEFAULTS
 from ...protos.messages import BATCHES, INLINE_MODELS, SHARED_NOISE, SPLIT_LEARNING
 
 
@@ -16,5 +16,5 @@ def list_features(colluding_all_but: int | None = None) -> frozenset[str]:
     codecs = (f"compression:{name}" for name in list_codecs())
     algorithms = (f"algorithm:{name}" for name in list_algorithms())
     limits = [f"{COLLUDING_ALL_BUT}{colluding_all_but}"] if colluding_all_but else []
-    fixed = (OPTIMIZER_STATE, STATED_DEFAULTS, SHARED_NOISE, SPLIT_LEARNING, BATCHES, INLINE_MODELS)
+    fixed = (ANALYSES, OPTIMIZER_STATE, STATED_DEFAULTS, SHARED_NOISE, SPLIT_LEARNING, BATCHES, INLINE_MODELS)
     return frozenset({*algorithms, *codecs, *limits, *fixed})

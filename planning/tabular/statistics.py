@@ -16,11 +16,11 @@ import numpy as np
 
 from ...errors import ConfigError
 from ...privacy.analytics.answer import TWO_SIDED_95_PERCENT, Answer, Answers
-from ...privacy.analytics.policy import MIN_QUERY_NOISE
 from ...privacy.analytics.profile import find_buckets, find_categories
 from ...privacy.analytics.query import (
     MAX_COUNTERS,
     MAX_ESTIMATES,
+    MIN_QUERY_NOISE,
     Noise,
     Profile,
     Query,

@@ -9,14 +9,13 @@ from typing import Literal, get_args
 
 from ...errors import SiteVeto
 from .analyses.method import Exposure, Records
-from .query import KINDS, Quantile, Query, Question, compute_shape
+from .query import KINDS, MIN_QUERY_NOISE, Quantile, Query, Question, compute_shape
 
 NoisyMethod = Literal["summary", "crosstab", "kaplan-meier"]
 MethodName = Literal[NoisyMethod, "linear", "logistic", "poisson", "cox", "boosted-trees"]
 NOISY_METHODS: tuple[NoisyMethod, ...] = get_args(NoisyMethod)
 METHODS: tuple[MethodName, ...] = get_args(MethodName)
 
-MIN_QUERY_NOISE = 1.0  # otherwise negligible noise would bypass the limits on exact queries
 # The server parses this refusal, also from older sites, so its wording must not change.
 _COUNTER_LIMIT = re.compile(r"without noise there are \d+ counters of .*, this site expects at most (\d{1,9})$")
 

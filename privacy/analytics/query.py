@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Annotated, Any, Literal, Self, get_args
 
@@ -13,6 +13,7 @@ from pydantic import BeforeValidator, Field, SerializerFunctionWrapHandler, mode
 
 from ...core.configuration import Settings
 from ...plan import ApprovalReference, Purpose
+from ..events import SkellamSum
 from ..mechanisms.discrete import MAX_DEVIATION
 from ..secagg.parameters.colluders import MIN_HONEST
 from .analyses.encoding import count_counters
@@ -21,6 +22,8 @@ from .analyses.methods.registry import Analysis
 from .dictionary import Dictionary, Variable
 from .shape import MAX_COUNTERS, MAX_STEPS, Shape
 
+DELTA = 1e-6  # δ at which a result's ε is stated
+MIN_QUERY_NOISE = 1.0  # otherwise negligible noise would bypass the sites' limits on exact queries
 MAX_QUESTIONS = 1000  # statistics per query
 MAX_ANALYSES = 20
 MAX_ESTIMATES = 2000  # numbers in a query's result
@@ -258,11 +261,21 @@ class Noise(Settings):
 
     Attributes:
         multiplier: Standard deviation of the noise divided by the L2 sensitivity to one person's records.
+            Set either this or ``epsilon``.
+        epsilon: For analyses with Skellam noise, the per-person ε of all results together, at δ = 1e-6. It is replaced
+            by the smallest multiplier of at least 1 that meets it.
         kind: Noise distribution.
     """
 
-    multiplier: float = Field(gt=0)
+    multiplier: float = Field(default=MIN_QUERY_NOISE, gt=0)
+    epsilon: float | None = Field(default=None, ge=0.01, exclude=True)
     kind: Literal["skellam", "discrete-gaussian"] = "skellam"
+
+    @model_validator(mode="after")
+    def _check_size(self) -> Noise:
+        if ("multiplier" in self.model_fields_set) == (self.epsilon is not None):
+            raise ValueError("set either multiplier or epsilon")
+        return self
 
 
 @dataclass(frozen=True, slots=True)
@@ -305,8 +318,9 @@ class Query(Settings):
         analyses: In place of ``questions``, statistical analyses such as regressions, one ``[[analyses]]`` table each.
             A single one may be written as ``[analysis]``.
         step: The sum of an analysis that the sites are asked for. Only the server sets it.
-        min_sites: Minimum number of sites in the result.
-        colluders: Number of sites that may collude with the server. Defaults to a fifth of the sites asked.
+        min_sites: Minimum number of sites in the result. For analyses it defaults to all the sites that are asked.
+        colluders: Number of sites that may collude with the server. Defaults to a fifth of the sites asked, and to 0
+            for analyses of three sites.
         deadline_seconds: Time that a site has to answer each protocol message before it is dropped.
         withhold_below: Results based on fewer records are suppressed. This hides them from the analyst but not from the
             server, which sees the sum.
@@ -375,6 +389,36 @@ class Query(Settings):
         ):
             raise ValueError("the step is not part of the query's analyses")
         return self
+
+    @model_validator(mode="after")
+    def _resolve_epsilon(self) -> Query:
+        if self.noise is None or self.noise.epsilon is None:
+            return self
+        if not self.analyses or self.noise.kind != "skellam":
+            raise ValueError("noise.epsilon is for analyses with Skellam noise: set noise.multiplier instead")
+        self.__dict__["noise"] = Noise(multiplier=self._find_multiplier(self.noise.epsilon))
+        return self
+
+    def _find_multiplier(self, target: float) -> float:
+        """Return, within 0.1%, the smallest allowed multiplier at which the analyses together meet a target ε."""
+        from ..accounting.renyi import epsilon  # slow to import
+
+        def meets(multiplier: float) -> bool:
+            context = replace(self.context, noise_multiplier=multiplier)
+            shapes = filter(None, (analysis.compute_sensitivity(context) for analysis in self.analyses))
+            events = [
+                SkellamSum(l2_sensitivity=one.l2, l1_sensitivity=one.l1, variance=(multiplier * one.l2) ** 2)
+                for one in shapes
+            ]
+            return epsilon(events, DELTA) <= target * (1 - 1e-6)  # a margin for rounding
+
+        low, high = MIN_QUERY_NOISE, 1e5
+        if not meets(high):
+            raise ValueError(f"no noise is enough for noise.epsilon = {target:g}; raise it")
+        while high > 1.001 * low:
+            middle = math.sqrt(low * high)
+            low, high = (low, middle) if meets(middle) else (middle, high)
+        return math.ceil(high * 1000) / 1000
 
     @model_validator(mode="after")
     def _check_limits(self) -> Query:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
+from dataclasses import dataclass, field
 from typing import Any
 
 from ..accounting.renyi import epsilon
@@ -17,14 +18,28 @@ from ..secagg.crypto.prg import Ring
 from ..secagg.parameters.descriptor import INTEGER_SUM, Mode, Noise, SessionDescriptor
 from ..secagg.parameters.noise import site_variance
 from ..secagg.server.unmasking import UnmaskedSum
-from .answer import Answers
+from .answer import Answers, Integers
 from .counters import decode
 from .differencing import Cohort, find_differencing_risk
-from .query import Query
+from .query import DELTA, Query
 
-DELTA = 1e-6  # δ at which a result's ε is stated
 MIN_RESERVE = 1e-3  # less noise counts as none
 _KINDS = {"skellam": Noise.SKELLAM, "discrete-gaussian": Noise.DISCRETE_GAUSSIAN}
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Total:
+    """The sum of the sites' counters.
+
+    Attributes:
+        counters_K: The summed counters.
+        deviation: The standard deviation of the noise in each, or 0.
+        event: The privacy event of releasing them, for one person.
+    """
+
+    counters_K: Integers = field(repr=False)
+    deviation: float
+    event: Event
 
 
 def session_fields(query: Query) -> dict[str, Any]:
@@ -92,14 +107,19 @@ def build_reserve_event(noise_multiplier: float) -> Event:
     return SkellamSum(l2_sensitivity=steps, l1_sensitivity=steps, variance=(noise_multiplier * steps) ** 2)
 
 
+def read_total(query: Query, session: SessionDescriptor, opened: UnmaskedSum) -> Total:
+    """Return an unmasked sum with the size of its noise and its privacy loss."""
+    deviation = math.sqrt(site_variance(session) * len(opened.survivors)) if query.noise else 0.0
+    return Total(opened.sum_D, deviation, build_query_event(query, session))
+
+
 def decode_answers(query: Query, session: SessionDescriptor, opened: UnmaskedSum) -> Answers:
     """Decode the unmasked sum, and attach the per-person ε if the query has noise."""
-    num_sites = len(opened.survivors)
+    total, num_sites = read_total(query, session, opened), len(opened.survivors)
     if query.noise is None:
-        return Answers(decode(query, opened.sum_D), num_sites)
-    deviation = math.sqrt(site_variance(session) * num_sites)
-    value = decode(query, opened.sum_D, deviation=deviation)
-    return Answers(value, num_sites, epsilon([build_query_event(query, session)], DELTA), DELTA)
+        return Answers(decode(query, total.counters_K), num_sites)
+    value = decode(query, total.counters_K, deviation=total.deviation)
+    return Answers(value, num_sites, epsilon([total.event], DELTA), DELTA)
 
 
 def guard_against_differencing(step: Step, answered: Collection[Cohort], fewest: int = 3) -> Step:

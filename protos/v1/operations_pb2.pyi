@@ -552,7 +552,7 @@ class QueryRequest(_message.Message):
     def __init__(self, query: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., with_unmatched: bool = ...) -> None: ...
 
 class Query(_message.Message):
-    __slots__ = ("id", "name", "state", "reason", "query_json", "created_unix_seconds", "finished_unix_seconds", "answer_json", "sites", "submitter")
+    __slots__ = ("id", "name", "state", "reason", "query_json", "created_unix_seconds", "finished_unix_seconds", "answer_json", "sites", "results_json", "progress", "submitter")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -562,6 +562,8 @@ class Query(_message.Message):
     FINISHED_UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
     ANSWER_JSON_FIELD_NUMBER: _ClassVar[int]
     SITES_FIELD_NUMBER: _ClassVar[int]
+    RESULTS_JSON_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
     SUBMITTER_FIELD_NUMBER: _ClassVar[int]
     id: str
     name: str
@@ -572,8 +574,10 @@ class Query(_message.Message):
     finished_unix_seconds: float
     answer_json: str
     sites: _containers.RepeatedCompositeFieldContainer[AskedSite]
+    results_json: _containers.RepeatedScalarFieldContainer[str]
+    progress: str
     submitter: str
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., query_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., finished_unix_seconds: _Optional[float] = ..., answer_json: _Optional[str] = ..., sites: _Optional[_Iterable[_Union[AskedSite, _Mapping]]] = ..., submitter: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., query_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., finished_unix_seconds: _Optional[float] = ..., answer_json: _Optional[str] = ..., sites: _Optional[_Iterable[_Union[AskedSite, _Mapping]]] = ..., results_json: _Optional[_Iterable[str]] = ..., progress: _Optional[str] = ..., submitter: _Optional[str] = ...) -> None: ...
 
 class AskedSite(_message.Message):
     __slots__ = ("site", "verdict", "code", "reason")

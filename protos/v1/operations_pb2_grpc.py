@@ -116,6 +116,11 @@ class OperationsStub(object):
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListQueriesRequest.SerializeToString,
                 response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListQueriesReply.FromString,
                 )
+        self.CancelQuery = channel.unary_unary(
+                '/foedus.v1.Operations/CancelQuery',
+                request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.QueryRequest.SerializeToString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Query.FromString,
+                )
         self.Invite = channel.unary_unary(
                 '/foedus.v1.Operations/Invite',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.InviteRequest.SerializeToString,
@@ -282,7 +287,7 @@ class OperationsServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ShowQuery(self, request, context):
-        """Streams the query with its answer. Further messages continue the list of sites, which the client merges.
+        """Streams the query with its answer. Further messages continue the sites and the results, which the client merges.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -290,6 +295,13 @@ class OperationsServicer(object):
 
     def ListQueries(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CancelQuery(self, request, context):
+        """Ends a queued or running query without results. A researcher can cancel only their own.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -439,6 +451,11 @@ def add_OperationsServicer_to_server(servicer, server):
                     servicer.ListQueries,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListQueriesRequest.FromString,
                     response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ListQueriesReply.SerializeToString,
+            ),
+            'CancelQuery': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelQuery,
+                    request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.QueryRequest.FromString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Query.SerializeToString,
             ),
             'Invite': grpc.unary_unary_rpc_method_handler(
                     servicer.Invite,
@@ -823,6 +840,23 @@ class Operations(object):
         return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/ListQueries',
             foedus_dot_protos_dot_v1_dot_operations__pb2.ListQueriesRequest.SerializeToString,
             foedus_dot_protos_dot_v1_dot_operations__pb2.ListQueriesReply.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def CancelQuery(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/foedus.v1.Operations/CancelQuery',
+            foedus_dot_protos_dot_v1_dot_operations__pb2.QueryRequest.SerializeToString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.Query.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

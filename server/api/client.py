@@ -17,6 +17,7 @@ from ...errors import ConfigError, ConnectionFailed, FoedusError, PeerUntrusted,
 from ...models.modelfile import Model, write_model
 from ...planning.tabular import TASK_NAME as TABULAR_TASK
 from ...planning.tabular.plan import TabularPlan
+from ...privacy.analytics.analyses.results import Results
 from ...privacy.analytics.answer import Answers
 from ...privacy.analytics.policy import fit_quantiles
 from ...protos.v1 import operations_pb2
@@ -415,11 +416,49 @@ class Client:
             PolicyRefused: The query failed and a site's policy refused it.
             RoundFailed: The query failed for another reason.
         """
-        return operator.read_answers(self._run_query(query, warn))
+        with _show_hints():
+            requested = load_query(query)
+            operator.require_questions(requested)
+        return operator.read_answers(self._run_query(requested, warn))
 
-    def run_query(self, query: QuerySource, *, warn: Callable[[str], None] = log.warning) -> QueryResult:
-        """Run a query as ``query`` does, and return its results together with its id and participants."""
-        return read_query(self._run_query(query, warn))
+    def analyse(
+        self,
+        query: QuerySource,
+        *,
+        warn: Callable[[str], None] = log.warning,
+        progress: Callable[[str], None] = log.info,
+    ) -> Results:
+        """Run a query's statistical analyses and return their results.
+
+        An analysis that fails, for example because of separation, has a result with a ``problem`` and no tables.
+
+        Args:
+            query: A ``Query`` with analyses, a dictionary of its keys, or the path of a TOML file.
+            warn: Receives a line while the query waits for approvals.
+            progress: Receives a line about the current sum every few seconds.
+
+        Raises:
+            PolicyRefused: No analysis finished, and a site's policy refused the query.
+            RoundFailed: No analysis finished, for another reason such as a missing site.
+        """
+        with _show_hints():
+            requested = load_query(query)
+            return self.call(lambda stub: operator.analyse_query(stub, requested, note=warn, progress=progress))
+
+    def run_query(
+        self,
+        query: QuerySource,
+        *,
+        warn: Callable[[str], None] = log.warning,
+        progress: Callable[[str], None] = log.info,
+    ) -> QueryResult:
+        """Run a query as ``query`` or ``analyse`` does, and return its results with its id and participants."""
+        return read_query(self._run_query(query, warn, progress))
+
+    def cancel_query(self, query: QuerySummary | str) -> QuerySummary:
+        """End a queued or running query without results. A researcher can cancel only their own."""
+        request = operations_pb2.QueryRequest(query=_get_id(query))
+        return read_query_summary(self.call(lambda stub: stub.CancelQuery(request)))
 
     def queries(self) -> list[QuerySummary]:
         """List the latest queries, oldest first."""
@@ -434,10 +473,12 @@ class Client:
         request = operations_pb2.ChangeRunRequest(run=_get_id(run), action=action)
         return read_summary(self.call(lambda stub: stub.ChangeRun(request)))
 
-    def _run_query(self, query: QuerySource, warn: Callable[[str], None]) -> operations_pb2.Query:
+    def _run_query(
+        self, query: QuerySource, warn: Callable[[str], None], progress: Callable[[str], None] = log.info
+    ) -> operations_pb2.Query:
         with _show_hints():
             requested = load_query(query)
-            message = self.call(lambda stub: operator.run_query(stub, requested, note=warn))
+            message = self.call(lambda stub: operator.run_query(stub, requested, note=warn, progress=progress))
             coarser = fit_quantiles(requested, (site.reason for site in message.sites))
             if message.state == "failed" and coarser.digest != requested.digest:
                 warn(
@@ -445,7 +486,7 @@ class Client:
                     "retrying the query at a lower resolution"
                 )
                 message = self.call(lambda stub: operator.run_query(stub, coarser, note=warn))
-            operator.read_answers(message)
+            operator.require_answered(message)
         return message
 
     async def _follow(

@@ -147,6 +147,7 @@ def read_query_summary(message: operations_pb2.Query) -> QuerySummary:
 
 def read_query(message: operations_pb2.Query) -> QueryResult:
     """Convert a query from ``operator.show_query``."""
+    from ...privacy.analytics.analyses.results import Results
     from ...privacy.analytics.answer import Answers
 
     return QueryResult(
@@ -154,6 +155,8 @@ def read_query(message: operations_pb2.Query) -> QueryResult:
         query=json.loads(message.query_json),
         answers=Answers.from_json(message.answer_json) if message.answer_json else None,
         sites=tuple(QuerySite(site=s.site, verdict=s.verdict, code=s.code, reason=s.reason) for s in message.sites),
+        results=Results.model_validate_json("".join(message.results_json)) if message.results_json else None,
+        progress=message.progress,
     )
 
 

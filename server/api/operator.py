@@ -34,8 +34,10 @@ from ...errors import (
 )
 from ...models.modelfile import ModelFile
 from ...plan import Plan
+from ...privacy.analytics.analyses.results import Results
 from ...privacy.analytics.answer import Answers
 from ...privacy.analytics.query import Query
+from ...privacy.analytics.steps import fit_to_sites
 from ...privacy.pki.certificates import new_request, renew_at
 from ...privacy.submitters.statements import AmendRequest, ExtendRequest
 from ...protos.invitation import Invitation
@@ -306,29 +308,48 @@ async def run_query(
     *,
     tabular_json: str = "",
     note: Callable[[str], None] = log.warning,
+    progress: Callable[[str], None] = log.info,
 ) -> operations_pb2.Query:
     """Submit a query and wait until it is answered or has failed.
 
     Raises:
         ConnectionFailed: The server stopped. It resumes the query after a restart.
     """
+    if query.analyses:  # the sites check min_sites, so it is set before signing
+        query = fit_to_sites(query, await _count_asked_sites(stub, query))
     request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json(), tabular_json=tabular_json)
     if signer := find_signer(stub):
         request.signature = signer.sign_query(query, tabular_json)
     result: operations_pb2.Query = await stub.SubmitQuery(request)
-    return await wait_for_query(stub, result, note)
+    return await wait_for_query(stub, result, note, progress)
+
+
+async def _count_asked_sites(stub: operations_pb2_grpc.OperationsStub, query: Query) -> int:
+    if query.sites is not None:
+        return len(set(query.sites))
+    members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
+    return sum((one.role, one.state) == ("site", "active") and not one.without_data for one in members)
 
 
 async def wait_for_query(
-    stub: operations_pb2_grpc.OperationsStub, result: operations_pb2.Query, note: Callable[[str], None]
+    stub: operations_pb2_grpc.OperationsStub,
+    result: operations_pb2.Query,
+    note: Callable[[str], None],
+    progress: Callable[[str], None] = log.info,
 ) -> operations_pb2.Query:
-    """Wait until a query has ended, and pass ``note`` a line whenever it waits for other approvals than before."""
-    noted = ""
+    """Wait until a query has ended.
+
+    ``note`` receives a line whenever it waits for other approvals than before, and ``progress`` whenever a poll finds
+    its analyses further on.
+    """
+    noted = reached = ""
     try:
         while result.state not in ("answered", "failed"):
             if result.reason not in ("", noted):
                 note(f"query {result.id} is {result.reason}")
-            noted = result.reason
+            elif not result.reason and result.progress not in ("", reached):
+                progress(f"query {result.id} is at {result.progress}")
+            noted, reached = result.reason, result.progress
             result = await show_query(stub, result.id, WAIT_SECONDS)
     except grpc.aio.AioRpcError as error:
         typed = from_rpc_error(error)
@@ -340,18 +361,39 @@ async def wait_for_query(
 
 
 def read_answers(shown: operations_pb2.Query) -> Answers:
-    """Return the results of a query.
+    """Return the results of a query's questions.
+
+    Raises:
+        PolicyRefused: The query failed and a site's policy refused it.
+        RoundFailed: The query failed for another reason, or has not ended.
+        ConfigError: The query has analyses.
+    """
+    require_answered(shown)
+    if shown.results_json:
+        raise ConfigError(f"query {shown.id} has analyses, not questions", hint="read it with show_query(id).results")
+    return Answers.from_json(shown.answer_json)
+
+
+def read_results(shown: operations_pb2.Query) -> Results:
+    """Return the results of a query's analyses. Raises the errors of ``require_answered``."""
+    require_answered(shown)
+    return Results.model_validate_json("".join(shown.results_json))
+
+
+def require_answered(shown: operations_pb2.Query) -> None:
+    """Check that a query has results.
 
     Raises:
         PolicyRefused: The query failed and a site's policy refused it.
         RoundFailed: The query failed for another reason, or has not ended.
     """
     if shown.state == "answered":
-        return Answers.from_json(shown.answer_json)
+        return
     refused = [site for site in shown.sites if site.verdict == "refused"]
-    refusals = "".join(f"; {site.site}: {site.reason} ({site.code})" for site in refused[:MAX_LISTED_REFUSALS])
-    if len(refused) > MAX_LISTED_REFUSALS:
-        refusals += f"; and {len(refused) - MAX_LISTED_REFUSALS} more: 'foedus analytics show {shown.id}'"
+    unnamed = [site for site in refused if f"{site.code}: {site.reason}" not in shown.reason]
+    refusals = "".join(f"; {site.site}: {site.reason} ({site.code})" for site in unnamed[:MAX_LISTED_REFUSALS])
+    if len(unnamed) > MAX_LISTED_REFUSALS:
+        refusals += f"; and {len(unnamed) - MAX_LISTED_REFUSALS} more: 'foedus analytics show {shown.id}'"
     message = f"query {shown.id} {shown.state}: {shown.reason}{refusals}"
     if any(issubclass(error_classes().get(site.code, FoedusError), PolicyRefused) for site in refused):
         raise PolicyRefused(message)
@@ -370,7 +412,27 @@ async def ask_query(stub: operations_pb2_grpc.OperationsStub, query: Query) -> A
         RoundFailed: The query failed for another reason.
         ConnectionFailed: The server stopped. It resumes the query after a restart.
     """
+    require_questions(query)
     return read_answers(await run_query(stub, query))
+
+
+async def analyse_query(
+    stub: operations_pb2_grpc.OperationsStub,
+    query: Query,
+    *,
+    note: Callable[[str], None] = log.warning,
+    progress: Callable[[str], None] = log.info,
+) -> Results:
+    """Run a query's analyses and return their results. Raises the errors of ``ask_query``."""
+    if not query.analyses:
+        raise ConfigError(f"the query {query.name!r} has questions, not analyses", hint="call query() instead")
+    return read_results(await run_query(stub, query, note=note, progress=progress))
+
+
+def require_questions(query: Query) -> None:
+    """Raise ``ConfigError`` if a query has analyses, before it spends any privacy budget."""
+    if query.analyses:
+        raise ConfigError(f"the query {query.name!r} has analyses, not questions", hint="call analyse() instead")
 
 
 async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, path: Path) -> str:

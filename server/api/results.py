@@ -13,6 +13,7 @@ from ...core.frames import add_metrics, make_frame
 if TYPE_CHECKING:
     import pandas as pd
 
+    from ...privacy.analytics.analyses.results import Results
     from ...privacy.analytics.answer import Answers
     from ...privacy.guarantee import Guarantee
 
@@ -466,15 +467,22 @@ class QueryResult(QuerySummary):
 
     Attributes:
         query: The query with all defaults filled in.
-        answers: The results, once the query is answered.
+        answers: The results of its questions, once the query is answered.
         sites: The sites that were asked.
+        results: The results of its analyses, once the query is answered.
+        progress: The sum that its analyses have reached, while they run.
     """
 
     query: Mapping[str, Any] = field(repr=False)
     answers: Answers | None = field(repr=False)
     sites: tuple[QuerySite, ...] = field(repr=False)
+    results: Results | None = field(default=None, repr=False)
+    progress: str = field(default="", repr=False)
 
     def to_json(self) -> dict[str, Any]:
         """Return the object that ``foedus analytics show --json`` prints."""
         answer = json.loads(self.answers.to_json()) if self.answers else None
-        return self.summarise() | {"query": self.query, "answer": answer, "sites": [dict(vars(s)) for s in self.sites]}
+        data = self.summarise() | {"query": self.query, "answer": answer, "sites": [dict(vars(s)) for s in self.sites]}
+        if "analyses" in self.query:
+            data |= {"results": self.results and self.results.model_dump(mode="json"), "progress": self.progress}
+        return data

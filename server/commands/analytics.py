@@ -2,27 +2,37 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Any
 
 import click
 
-from ...core.output import emit, escape, format_time, json_option, print_warning, table
+from ...core.output import echo, emit, escape, format_time, json_option, print_warning, table
+from ...errors import EXIT_FAILED, ConfigError, RunStateError
 from ..api.results import QueryResult
 from ..monitoring.refusals import group_sites
 from .server import open_client, operator_option
 
 DIGITS = 8  # significant digits of a printed value
 
+report_option = click.option(
+    "--report",
+    metavar="FOLDER",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Write the results of analyses to this folder, as an HTML report and CSV files.",
+)
+
 
 @click.group()
 def analytics() -> None:
-    """Run federated analytics queries (operators).
+    """Run federated analytics queries and statistical analyses (operators).
 
     Statistics are computed with secure aggregation, so the server sees only totals over the sites.
 
     \b
     foedus analytics run ages.toml
+    foedus analytics run study.toml --report study
     foedus analytics ls
     foedus analytics show 3fa9
     """
@@ -30,11 +40,20 @@ def analytics() -> None:
 
 @analytics.command()
 @click.argument("query", type=click.Path(path_type=Path, dir_okay=False))
+@report_option
 @operator_option
 @json_option
-def run(query: Path, operator: Path, as_json: bool) -> None:
-    """Run the QUERY file and print each result with its error bounds."""
-    _emit(open_client(operator).run_query(query, warn=print_warning), as_json)
+def run(query: Path, report: Path | None, operator: Path, as_json: bool) -> None:
+    """Run the QUERY file and print its results. The exit status is 1 if one of its analyses has failed."""
+    from ..api.inputs import load_query
+    from ..api.reports import check_report_folder
+
+    requested = load_query(query)
+    if report is not None:  # before the query spends any privacy budget
+        _require_analyses(bool(requested.analyses))
+        check_report_folder(report)
+    result = open_client(operator).run_query(requested, warn=print_warning, progress=_print_progress)
+    _emit(result, report, as_json)
 
 
 @analytics.command("ls")
@@ -50,14 +69,39 @@ def ls(operator: Path, as_json: bool) -> None:
 
 @analytics.command()
 @click.argument("id")
+@report_option
 @operator_option
 @json_option
-def show(id: str, operator: Path, as_json: bool) -> None:
-    """Show a query's results and the sites that did not contribute."""
-    _emit(open_client(operator).show_query(id), as_json)
+def show(id: str, report: Path | None, operator: Path, as_json: bool) -> None:
+    """Show a query's results or progress, and the sites that did not contribute."""
+    result = open_client(operator).show_query(id)
+    if report is not None:
+        _require_analyses("analyses" in result.query)
+        if result.results is None:
+            raise RunStateError(f"query {result.id} has no results for a report: its state is {result.state!r}")
+    _emit(result, report, as_json)
 
 
-def _emit(message: QueryResult, as_json: bool) -> None:
+@analytics.command()
+@click.argument("id")
+@operator_option
+@json_option
+def cancel(id: str, operator: Path, as_json: bool) -> None:
+    """End a waiting or running query without results. Privacy budget that it has spent stays spent."""
+    query = open_client(operator).cancel_query(id)
+    emit(query.summarise(), f"query {query.id} is cancelled", as_json=as_json)
+
+
+def _require_analyses(has_analyses: bool) -> None:
+    if not has_analyses:
+        raise ConfigError("--report is for a query with [[analyses]]", hint="use --json for the results of questions")
+
+
+def _print_progress(text: str) -> None:
+    echo(escape(text), err=True)
+
+
+def _emit(message: QueryResult, report: Path | None, as_json: bool) -> None:
     data = message.to_json()
     answer = data["answer"]
     lines = [
@@ -67,12 +111,23 @@ def _emit(message: QueryResult, as_json: bool) -> None:
         lines.append(f"submitted by {escape(message.submitter)}")
     if answer is not None:
         lines += ["", _format_results(answer), "", _describe_accuracy(answer), *_list_caveats(answer)]
+    if message.progress:
+        lines.append(f"at {escape(message.progress)}")
+    if (results := message.results) is not None:
+        from ..api.reports import format_results, write_report
+
+        lines += ["", format_results(results)]
+        if report is not None:
+            data["report"] = str(write_report(results, report))
+            lines += ["", f"wrote {escape(data['report'])}"]
     groups = group_sites(
         (s.site, (s.verdict, s.code, s.reason)) for s in message.sites if s.verdict != "accepted" or s.reason
     )
     if others := [(names, *reason) for names, reason in groups]:
         lines += ["", table(("SITE", "STATUS", "CODE", "REASON"), others)]
     emit(data, "\n".join([escape(lines[0]), *lines[1:]]), as_json=as_json)
+    if results is not None and any(result.problem for result in results.results):
+        sys.exit(EXIT_FAILED)
 
 
 def _format_results(answer: dict[str, Any]) -> str:

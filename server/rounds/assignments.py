@@ -261,8 +261,3 @@ def _list_pending_mixes(fed: Federation, run: Run, site: str) -> set[Work]:
 def get_model(round: Round, phase: Phase) -> str | None:
     """Return the digest of the model that a phase trains from or evaluates."""
     return round.model_sha256 if phase is Phase.EVALUATE else round.base_sha256
-
-
-def make_query_work(id: str) -> Work:
-    """Return the ``Work`` of a query, which is treated as a run with one round."""
-    return Work(id, 1, Phase.QUERY)

@@ -6,7 +6,7 @@ from ...errors import NotApproved
 from ..federation import Federation
 from ..storage.members import Member
 from ..storage.records import Verdict
-from .assignments import list_unanswered, make_query_work
+from .assignments import list_unanswered
 
 
 def disconnect_site(fed: Federation, member: Member) -> None:
@@ -21,7 +21,7 @@ def disconnect_site(fed: Federation, member: Member) -> None:
         fed.collector.settle(member.name, work, accepted=False)
     for stored in fed.queries.unanswered(member.name):
         fed.queries.settle(stored.id, member.name, Verdict.REJECTED, code=NotApproved.__name__, reason=reason)
-        fed.collector.settle(member.name, make_query_work(stored.id), accepted=False)
+        fed.collector.settle(member.name, stored.work, accepted=False)
 
 
 def suspend_distrusted(fed: Federation) -> None:

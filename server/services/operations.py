@@ -8,12 +8,13 @@ from contextlib import aclosing
 
 from ... import __version__
 from ...aggregators.compute.kernel_compiled import best_kernel
-from ...errors import ConfigError, Draining, NotFound, RunStateError
+from ...errors import AccessDenied, ConfigError, Draining, NotFound, RunStateError
 from ...planning.amendment import Amendment
 from ...privacy.pki.identity import Identity
 from ...protos.invitation import Invitation
 from ...protos.messages import PublishedRoster
 from ...protos.v1 import common_pb2, operations_pb2
+from ..coordinators.analytics.analyses import describe_progress
 from ..coordinators.analytics.runner import QueryRunner
 from ..federation import Federation
 from ..hosting.backup.rollback import require_watermarks
@@ -26,6 +27,7 @@ from ..storage.bases import fetch_model, list_portable_parts
 from ..storage.deletion import delete_run, measure_files
 from ..storage.members import MemberState, OperatorRole
 from ..storage.privacy_reports import load_lineage, load_reports
+from ..storage.queries import StoredQuery
 from ..storage.records import Run, RunState
 from ..studies.proposals import repeat_proposals
 from . import views
@@ -34,7 +36,7 @@ from .amendment import amend_run
 from .authority import Authority
 from .extension import Extension, extend_run
 from .history import HistoryMethods
-from .permissions import PAUSED_BY_ADMINISTRATOR, require_resumable
+from .permissions import PAUSED_BY_ADMINISTRATOR, owns_query, require_resumable
 from .resumption import require_noise_seeds
 from .schemas import collect_schemas
 from .signatures import read_signature
@@ -248,9 +250,27 @@ class OperationsService(HistoryMethods):
     ) -> AsyncIterator[operations_pb2.Query]:
         """Stream a query and its participants, after waiting up to ``wait_seconds`` for it to end."""
         stored = await self._queries.wait(request.query, request.wait_seconds)
-        asked = self._fed.queries.asked(stored.id)
-        for message in views.query_to_pb(stored, asked, with_unmatched=request.with_unmatched):
+        asked, results = self._fed.queries.asked(stored.id), self._fed.queries.find_results(stored.id)
+        progress = describe_progress(self._fed, stored)
+        messages = [*views.query_to_pb(stored, asked, with_unmatched=request.with_unmatched, progress=progress)]
+        if results is not None:
+            messages += views.results_to_pb(results, with_models=self._is_owner(stored))
+        for message in messages:
             yield message
+
+    async def CancelQuery(self, request: operations_pb2.QueryRequest, context: Context) -> operations_pb2.Query:
+        """End a queued or running query without results."""
+        stored = self._fed.queries.find(request.query)
+        if not self._is_owner(stored):
+            raise AccessDenied(
+                f"query {stored.id} is not your own, so cancelling it needs the role administrator",
+                hint="ask its submitter or an administrator",
+            )
+        return views.query_summary_to_pb(self._queries.cancel(stored.id, caller.get().name))
+
+    def _is_owner(self, stored: StoredQuery) -> bool:
+        name = caller.get().name
+        return owns_query(stored, self._fed.registry.member("operator", name).operator_role, name)
 
     async def ListQueries(
         self, request: operations_pb2.ListQueriesRequest, context: Context

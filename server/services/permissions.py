@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ...errors import AccessDenied
 from ..storage.members import OperatorRole
+from ..storage.queries import StoredQuery
 from ..storage.records import Run, RunState
 
 SUBMITTER = "submitter"  # the researcher who submitted the run that the request's ``run`` field names
@@ -49,6 +50,7 @@ _SERVICES: dict[str, dict[str, frozenset[str]]] = {
         "SubmitRun": RESEARCHER,
         "DescribeTask": RESEARCHER,
         "SubmitQuery": RESEARCHER,
+        "CancelQuery": RESEARCHER,  # see ``owns_query``
         "ChangeRun": OWNER,
         "ExtendRun": OWNER,
         "AmendRun": OWNER,
@@ -96,6 +98,11 @@ def require_submitter(method: str, run: Run, name: str) -> None:
             "not your own",
             hint=f"ask {f'{run.submitter} or ' if run.submitter else ''}an administrator",
         )
+
+
+def owns_query(stored: StoredQuery, role: str, name: str) -> bool:
+    """Return whether an operator may cancel a query and read its models, which needs the same roles as for a run."""
+    return role in ADMINISTRATOR or (role in RESEARCHER and stored.submitter == name)
 
 
 def require_resumable(run: Run, role: str) -> None:

@@ -18,7 +18,17 @@ from ...errors import (
     VersionMismatch,
 )
 from ...protos.features import describe_missing_features
-from ...protos.messages import Assignment, Evaluation, Hello, InlineUpdate, Refusal, ServerMessage
+from ...protos.messages import (
+    Assignment,
+    Evaluation,
+    Hello,
+    InlineUpdate,
+    Phase,
+    Refusal,
+    SecureMessage,
+    ServerMessage,
+    SiteMessage,
+)
 from ...protos.v1 import session_pb2, session_pb2_grpc
 from ...protos.wire import site_message_from_pb
 from ..rounds.uploads import UploadReceiver
@@ -105,11 +115,20 @@ class SessionService(session_pb2_grpc.SessionServicer):
                 if isinstance(decoded, InlineUpdate) and not session.closing:
                     session.send(await receive_update(self._fed, self._intake, session.site, decoded))
                 elif not session.closing:
-                    self._handler.handle(session, decoded)
+                    self._handle(session, who, decoded)
         except TimeoutError:
             session.closing = f"the site sent no message for {silence:g} s"
         finally:
             session.end(session.closing)
+
+    def _handle(self, session: LiveSession, who: Caller, message: SiteMessage) -> None:
+        secagg, site = self._fed.secagg, session.site
+        work = message.work if isinstance(message, SecureMessage) and message.work.phase is Phase.QUERY else None
+        was_awaited = work is not None and secagg.is_awaited(site, work)
+        self._handler.handle(session, message)
+        # The sums of an analysis follow each other faster than the rate limit allows.
+        if work is not None and was_awaited and not secagg.is_awaited(site, work):
+            self._access.grant(who, 1)
 
 
 async def _receive_hello(requests: AsyncIterator[session_pb2.SiteMessage]) -> Hello:

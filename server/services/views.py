@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict
 
 from ...core.notice import Notice
+from ...privacy.analytics.analyses.results import Result, Results
 from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...protos.assignments import PHASES
@@ -24,6 +25,7 @@ from ..storage.run_sites import SiteStatus
 MAX_PARTICIPATIONS = 100  # per round message
 MAX_PARTICIPATION_BYTES = 2 << 20  # per round message; half of the message size limit
 MAX_SITES = 500  # per query message; at most a quarter of the limit
+MAX_RESULT_CHARACTERS = 1 << 19  # per query message; at most half of the limit in UTF-8
 MAX_LISTED = 500  # queries per listing
 
 
@@ -180,15 +182,31 @@ def _participation_to_pb(part: Participation, counted_in: int) -> operations_pb2
 
 
 def query_to_pb(
-    stored: StoredQuery, asked: Sequence[AskedSite], *, with_unmatched: bool = False
+    stored: StoredQuery, asked: Sequence[AskedSite], *, with_unmatched: bool = False, progress: str = ""
 ) -> Iterator[operations_pb2.Query]:
     """Yield a query with its results, followed by its participants in batches."""
     first = query_summary_to_pb(stored)
-    first.query_json = stored.query.model_dump_json()
+    first.query_json, first.progress = stored.query.model_dump_json(), progress
     first.answer_json = stored.answers.to_json(with_unmatched=with_unmatched) if stored.answers else ""
     yield first
     for start in range(0, len(asked), MAX_SITES):
         yield operations_pb2.Query(sites=map(_asked_site_to_pb, asked[start : start + MAX_SITES]))
+
+
+def results_to_pb(results: Results, *, with_models: bool) -> Iterator[operations_pb2.Query]:
+    """Yield the results of a query's analyses in parts."""
+    if not with_models:
+        results = results.model_copy(update={"results": tuple(map(_withhold_model, results.results))})
+    text = results.model_dump_json()
+    for start in range(0, len(text), MAX_RESULT_CHARACTERS):
+        yield operations_pb2.Query(results_json=[text[start : start + MAX_RESULT_CHARACTERS]])
+
+
+def _withhold_model(result: Result) -> Result:
+    if not result.model_json:
+        return result
+    warning = "the model is not included: only the query's submitter and administrators can fetch it"
+    return result.model_copy(update={"model_json": "", "warnings": (*result.warnings, warning)})
 
 
 def query_summary_to_pb(stored: StoredQuery) -> operations_pb2.Query:

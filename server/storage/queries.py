@@ -5,14 +5,20 @@ from __future__ import annotations
 import hashlib
 import json
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
+import numpy as np
+
 from ...core.clock import Clock
 from ...errors import RunStateError
+from ...privacy.analytics.analyses.results import Results
 from ...privacy.analytics.answer import Answers
 from ...privacy.analytics.query import Query
+from ...privacy.analytics.sessions import Total
+from ...privacy.events import event_from_json, event_to_json
+from ...protos.messages import Phase, Work
 from .audit_log import append_event
 from .database import Connection, Row, Store
 from .records import Verdict, name_responder
@@ -37,9 +43,14 @@ UNFINISHED = (QueryState.QUEUED, QueryState.RUNNING)
 
 @dataclass(frozen=True, slots=True)
 class StoredQuery:
-    """A stored query. ``attempt`` is the number of the latest attempt, or 0 before the first.
+    """A stored query.
 
-    ``submitter`` is the operator's name, or empty if an earlier release stored the query.
+    Attributes:
+        attempt: The number of the latest attempt at the current sum, or 0 before the first.
+        submitter: The operator's name, or empty if an earlier release stored the query.
+        number: The number of the current sum. Only a query with analyses has more than one.
+        step_json: For unfinished analyses, the text with which the current sum is requested.
+        cohort: For analyses, the sites of the first sum, once there is one.
     """
 
     id: str
@@ -51,6 +62,14 @@ class StoredQuery:
     attempt: int
     answers: Answers | None
     submitter: str = ""
+    number: int = 1
+    step_json: str = ""
+    cohort: tuple[str, ...] = ()
+
+    @property
+    def work(self) -> Work:
+        """The identifier of the current sum."""
+        return Work(self.id, self.number, Phase.QUERY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +84,9 @@ class AskedSite:
 
 @dataclass(frozen=True, slots=True)
 class QueryRecords:
-    """Database access for analytics queries. Each change is written to the audit log.
+    """Database access for analytics queries. Each change is written to the audit log, except the steps of analyses.
 
-    ``open_attempt``, ``answer`` and ``fail`` raise RunStateError and change nothing if the query has ended.
+    The methods that advance or end a query raise RunStateError and change nothing if it has ended.
     """
 
     store: Store
@@ -78,7 +97,7 @@ class QueryRecords:
         id = id or secrets.token_hex(6)
         with self.store.transaction("creating a query") as db:
             db.execute(
-                "INSERT INTO queries VALUES (?, ?, 'queued', '', ?, ?, NULL, 0, '', ?)",
+                "INSERT INTO queries VALUES (?, ?, 'queued', '', ?, ?, NULL, 0, '', ?, 1, '', '[]')",
                 (id, query.name, query.model_dump_json(), self.clock.now(), submitter),
             )
             self._event(db, "query_created", query=id, name=query.name, sha256=query.digest.hex())
@@ -131,6 +150,63 @@ class QueryRecords:
             self._event(db, "query_asked", query=id, sites=sites)
         return self.find(id)
 
+    def begin_steps(self, id: str, step_json: str) -> StoredQuery:
+        """Record the first step of a query's analyses. Call it before sending anything."""
+        with self.store.transaction(f"beginning the steps of query {id}") as db:
+            self._move(db, id, "step_json = ?", (step_json,))
+        return self.find(id)
+
+    def advance(
+        self, stored: StoredQuery, outcome: Total | str, step_json: str, cohort: Collection[str]
+    ) -> StoredQuery:
+        """Record the current sum, or why there is none, together with the next step.
+
+        The next step is asked of ``cohort``. If that is empty, its sites are yet to be selected.
+        """
+        id, sites = stored.id, sorted(cohort)
+        if isinstance(outcome, str):
+            values = (b"", 0.0, "", outcome)
+        else:
+            values = (outcome.counters_K.astype("<i8").tobytes(), outcome.deviation, event_to_json(outcome.event), "")
+        with self.store.transaction(f"advancing query {id}") as db:
+            change = "number = number + 1, attempt = ?, step_json = ?, cohort = ?"
+            self._move(db, id, change, (1 if sites else 0, step_json, json.dumps(sites)))
+            db.execute("INSERT INTO query_sums VALUES (?, ?, ?, ?, ?, ?)", (id, stored.number, *values))
+            if not sites:
+                db.execute("DELETE FROM asked_sites WHERE query = ?", (id,))
+            self._reset(db, id, sites, Verdict.ASKED)
+        return self.find(id)
+
+    def ask_again(self, stored: StoredQuery) -> StoredQuery:
+        """Record a new attempt at the current sum with the same cohort. Call it before sending anything."""
+        with self.store.transaction(f"asking query {stored.id}") as db:
+            self._move(db, stored.id, "attempt = attempt + 1", ())
+            self._reset(db, stored.id, stored.cohort, Verdict.ASKED)
+            self._event(db, "query_asked", query=stored.id, sites=stored.cohort, number=stored.number)
+        return self.find(stored.id)
+
+    def clear_refusals(self, id: str, sites: Iterable[str]) -> None:
+        """Let sites that have refused take part in the next attempt."""
+        with self.store.transaction(f"clearing refusals of query {id}") as db:
+            self._reset(db, id, sites, Verdict.ASKED)
+
+    def find_sum(self, id: str, number: int) -> Total | str:
+        """Return the outcome that ``advance`` has recorded for an earlier sum of an unfinished query."""
+        (row,) = self.store.query("SELECT * FROM query_sums WHERE query = ? AND number = ?", id, number)
+        if row["problem"]:
+            return str(row["problem"])
+        return Total(np.frombuffer(row["counters"], "<i8").copy(), row["deviation"], event_from_json(row["event_json"]))
+
+    def delete_sums(self, id: str) -> None:
+        """Delete the sums of a query that has ended."""
+        with self.store.transaction(f"deleting the sums of query {id}") as db:
+            self._delete_sums(db, id)
+
+    def find_results(self, id: str) -> Results | None:
+        """Return the results of a query's analyses, if there are any."""
+        rows = self.store.query("SELECT results_json FROM query_results WHERE query = ?", id)
+        return Results.model_validate_json(rows[0]["results_json"]) if rows else None
+
     def set_reason(self, id: str, reason: str) -> None:
         """Record for whom an unfinished query waits."""
         with self.store.transaction(f"describing query {id}") as db:
@@ -161,10 +237,24 @@ class QueryRecords:
             self._event(db, "query_answered", query=id, **fields)
         return self.find(id)
 
+    def save_results(self, id: str, results: Results) -> StoredQuery:
+        """End a query with the results of its analyses."""
+        text = results.model_dump_json()
+        with self.store.transaction(f"answering query {id}") as db:
+            self._move(db, id, "state = 'answered', finished = ?", (self.clock.now(),))
+            db.execute("INSERT INTO query_results VALUES (?, ?)", (id, text))
+            self._reset(db, id, results.sites, Verdict.ACCEPTED)
+            self._delete_sums(db, id)
+            digest = hashlib.sha256(text.encode()).hexdigest()
+            fields = {"sites": len(results.sites), "epsilon": results.epsilon, "answer_sha256": digest}
+            self._event(db, "query_answered", query=id, **fields)
+        return self.find(id)
+
     def fail(self, id: str, reason: str) -> StoredQuery:
         """End a query without results."""
         with self.store.transaction(f"ending query {id}") as db:
             self._move(db, id, "state = 'failed', reason = ?, finished = ?", (reason, self.clock.now()))
+            self._delete_sums(db, id)
             self._event(db, "query_failed", query=id, reason=reason)
         return self.find(id)
 
@@ -172,6 +262,14 @@ class QueryRecords:
         sql = f"UPDATE queries SET {change} WHERE id = ? AND state IN (?, ?)"  # noqa: S608
         if not db.execute(sql, (*values, id, *UNFINISHED)).rowcount:
             raise RunStateError(f"query {id} has ended")
+
+    def _reset(self, db: Connection, id: str, sites: Iterable[str], verdict: Verdict) -> None:
+        sql = "UPDATE asked_sites SET verdict = ?, code = '', reason = '' WHERE query = ? AND site = ?"
+        db.executemany(sql, [(verdict, id, site) for site in sites])
+
+    def _delete_sums(self, db: Connection, id: str) -> None:
+        db.execute("DELETE FROM query_sums WHERE query = ?", (id,))
+        db.execute("UPDATE queries SET step_json = '' WHERE id = ?", (id,))
 
     def _event(self, db: Connection, event: str, /, **fields: object) -> None:
         append_event(db, self.clock.now(), event, fields)
@@ -188,6 +286,9 @@ def _query_from(row: Row) -> StoredQuery:
         attempt=row["attempt"],
         answers=Answers.from_json(row["answer_json"]) if row["answer_json"] else None,
         submitter=row["submitter"],
+        number=row["number"],
+        step_json=row["step_json"],
+        cohort=tuple(json.loads(row["cohort"])),
     )
 
 

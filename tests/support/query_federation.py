@@ -16,7 +16,6 @@ from foedus.client_sdk.home import SiteHome
 from foedus.privacy.analytics.query import Query
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import show_query
-from foedus.server.rounds.assignments import make_query_work
 from loopback import Loopback, loopback
 from secure_federation import enrolled, sign_roster
 
@@ -69,7 +68,7 @@ class QueryTrial:
 
     async def time_out(self, id: str, sites: set[str], attempt: int = 1) -> None:
         """Wait until only these sites are awaited, then move the server's ``ManualClock`` past the deadline."""
-        fed, work = self.local.fed, make_query_work(id)
+        fed, work = self.local.fed, self.local.fed.queries.find(id).work
         while not ((session := fed.secagg.find(work)) and (session.attempt, session.waiting) == (attempt, sites)):
             await asyncio.sleep(0.01)
         self.local.let_pass(fed.queries.find(id).query.deadline_seconds + 1, work)

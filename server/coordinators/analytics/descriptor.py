@@ -16,26 +16,40 @@ from ...protection.session.descriptor import build_integer_descriptor
 
 def count_required_sites(query: Query, num_sites: int) -> int:
     """Return how many of ``num_sites`` participants must contribute to the result."""
-    return max(query.min_sites, _resolve_colluders(query, num_sites) + MIN_HONEST, math.ceil(num_sites / 2))
+    return max(query.min_sites, resolve_query_colluders(query, num_sites) + MIN_HONEST, math.ceil(num_sites / 2))
 
 
 def build_query_descriptor(
-    query: Query, work: Work, attempt: int, roster: Roster, participants: tuple[bytes, ...], assumed: int = 0
+    query: Query,
+    work: Work,
+    attempt: int,
+    roster: Roster,
+    participants: tuple[bytes, ...],
+    assumed: int = 0,
+    *,
+    needs_all: bool = False,
 ) -> SessionDescriptor:
     """Build the descriptor of one attempt at a query. ``participants`` are site ids, in any order.
 
     ``assumed`` colluders raise the default. The query itself must not change, because sites compare its digest.
+    With ``needs_all``, no sum over fewer than all participants can be unmasked.
 
     Raises:
         ConfigError: A session parameter is out of range.
     """
-    colluders = _resolve_colluders(query, len(participants), assumed)
-    masking = choose_masking_parameters(len(participants), colluders, query.min_sites)
-    min_sites, fields = max(query.min_sites, colluders + MIN_HONEST), session_fields(query)
+    colluders = resolve_query_colluders(query, len(participants), assumed)
+    least = len(participants) if needs_all else query.min_sites
+    masking = choose_masking_parameters(len(participants), colluders, least)
+    min_sites, fields = max(least, colluders + MIN_HONEST), session_fields(query)
     return build_integer_descriptor(
         work, attempt, roster, participants, masking, colluders, min_sites, query.deadline_seconds, fields
     )
 
 
-def _resolve_colluders(query: Query, num_sites: int, assumed: int = 0) -> int:
-    return max(default_colluders(num_sites), assumed) if query.colluders is None else query.colluders
+def resolve_query_colluders(query: Query, num_sites: int, assumed: int = 0) -> int:
+    """Return the number of sites that a sum over ``num_sites`` assumes to collude with the server."""
+    if query.colluders is not None:
+        return query.colluders
+    if query.analyses and num_sites <= MIN_HONEST:  # a site's policy decides whether it accepts this
+        return 0
+    return max(default_colluders(num_sites), assumed)

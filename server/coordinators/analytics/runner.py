@@ -9,16 +9,16 @@ from contextlib import suppress
 from ....core.configuration import validate_json
 from ....core.logs import log_event
 from ....core.site_names import require_known_sites
-from ....errors import FoedusError, MessageTooLarge, RunStateError, StoreError
+from ....errors import ConfigError, FoedusError, MessageTooLarge, RunStateError, StoreError
 from ....privacy.analytics.query import Query
 from ....privacy.submitters.statements import SignedStatement
 from ....protos.bounds import MAX_QUERY_BYTES
 from ....protos.messages import Outcome, Refusal, Release
 from ...federation import Federation
-from ...rounds.assignments import make_query_work
-from ...storage.queries import StoredQuery
+from ...storage.queries import QueryState, StoredQuery
 from ...storage.records import Verdict
 from ...studies.proposals import announce_end, validate_tabular
+from .analyses import answer_analyses
 from .assignments import RECENT_QUERIES
 from .coordinator import answer_query
 
@@ -38,7 +38,9 @@ class QueryRunner:
         """Resume the queries that were unfinished when the server stopped."""
         for stored in self._fed.queries.recent(RECENT_QUERIES):
             if stored.state.terminal:  # a crash may have left its session behind
-                self._fed.secagg.forget(stored.id, 1)
+                self._fed.secagg.forget(stored.id, stored.number)
+                if stored.step_json:  # restoring a backup has ended it
+                    self._fed.queries.delete_sums(stored.id)
         for stored in self._fed.queries.list_unfinished():
             self._start(stored.id)
 
@@ -58,6 +60,8 @@ class QueryRunner:
                 f"the query has {size} bytes, at most {MAX_QUERY_BYTES} are allowed",
                 hint="use fewer bins or categories, or split the query",
             )
+        if query.step is not None:
+            raise ConfigError("the query has a step, which only the server sets", hint="remove [step]")
         known = {member.name for member in self._fed.registry.members() if member.role == "site"}
         require_known_sites("sites", query.sites or (), known)
         validate_tabular(tabular_json)
@@ -84,9 +88,21 @@ class QueryRunner:
                 await asyncio.sleep(wait)
         return self._fed.queries.find(stored.id)
 
+    def cancel(self, id: str, operator: str) -> StoredQuery:
+        """End a query without results. Raises ``RunStateError`` if it has ended."""
+        reason = f"cancelled by {operator}"
+        stored = self._fed.queries.fail(id, reason)
+        self._fed.feed.publish("query_failed", run=id, detail=reason)
+        if (task := self._tasks.get(id)) is not None:
+            task.cancel()
+        self._release(id)
+        return stored
+
     def record_refusal(self, site: str, refusal: Refusal) -> None:
         """Record that a site refused a query, so that the others can continue without it."""
         fed, work = self._fed, refusal.work
+        if work != fed.queries.find(work.run).work:  # it concerns an earlier sum
+            return
         fed.queries.settle(work.run, site, Verdict.REFUSED, code=refusal.code, reason=refusal.reason)
         fed.feed.publish("query_refused", run=work.run, site=site, detail=f"{refusal.code}: {refusal.reason}")
         fed.collector.settle(site, work, accepted=False)
@@ -107,7 +123,8 @@ class QueryRunner:
     async def _run(self, id: str) -> None:
         fed = self._fed
         try:
-            await answer_query(fed, id)
+            stored = fed.queries.find(id)
+            await (answer_analyses if stored.query.analyses else answer_query)(fed, stored)
             fed.feed.publish("query_answered", run=id)
         except RunStateError:
             return  # the query has already ended
@@ -132,8 +149,8 @@ class QueryRunner:
         stored = self._fed.queries.find(id)
         if not stored.state.terminal:
             return
-        outcome = Outcome.COUNTED if stored.answers else Outcome.CANCELLED
+        outcome = Outcome.COUNTED if stored.state is QueryState.ANSWERED else Outcome.CANCELLED
         for asked in self._fed.queries.asked(id):
-            self._fed.sessions.send(asked.site, Release(make_query_work(id), outcome, stored.reason))
+            self._fed.sessions.send(asked.site, Release(stored.work, outcome, stored.reason))
         announce_end(self._fed, id, str(stored.state))
-        self._fed.secagg.forget(id, 1)
+        self._fed.secagg.forget(id, stored.number)

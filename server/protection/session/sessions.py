@@ -181,6 +181,10 @@ class SecAggSessions:
             return list(session.names.values())
         return [] if site in waiting else [site]
 
+    def is_awaited(self, site: str, work: Work) -> bool:
+        """Return whether the current phase of an active session lacks a site's response."""
+        return work in self._live and site in self._live[work].waiting
+
     def close(self, work: Work) -> SecAggSession:
         """End the current phase and set ``outgoing`` to the messages of the next one.
 

@@ -384,4 +384,19 @@ MIGRATIONS: tuple[str, ...] = (
     ) STRICT;
     CREATE TABLE tabular_plans (study TEXT PRIMARY KEY, plan_json TEXT NOT NULL) STRICT;
     """,
+    """
+    ALTER TABLE queries ADD COLUMN number INTEGER NOT NULL DEFAULT 1;
+    ALTER TABLE queries ADD COLUMN step_json TEXT NOT NULL DEFAULT '';
+    ALTER TABLE queries ADD COLUMN cohort TEXT NOT NULL DEFAULT '[]';
+    CREATE TABLE query_sums (
+        query TEXT NOT NULL REFERENCES queries,
+        number INTEGER NOT NULL,
+        counters BLOB NOT NULL,
+        deviation REAL NOT NULL,
+        event_json TEXT NOT NULL,
+        problem TEXT NOT NULL,
+        PRIMARY KEY (query, number)
+    ) STRICT;
+    CREATE TABLE query_results (query TEXT PRIMARY KEY REFERENCES queries, results_json TEXT NOT NULL) STRICT;
+    """,
 )

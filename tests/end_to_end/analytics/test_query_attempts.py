@@ -222,7 +222,7 @@ async def test_a_query_does_not_wait_for_what_another_sum_fetches(tmp_path, monk
 
 
 async def test_result_names_an_offline_site_and_a_misspelt_one_is_refused(tmp_path, monkeypatch):
-    monkeypatch.setattr("foedus.server.coordinators.analytics.coordinator.GATHER_SECONDS", 0.0)
+    monkeypatch.setattr("foedus.server.coordinators.analytics.attempts.GATHER_SECONDS", 0.0)
     async with query_trial(tmp_path, 6) as trial, serving(trial.local, *trial.homes[:5]):
         with pytest.raises(ConfigError, match="sites names 'site5'"):
             await typed(run_query(trial.local.operator(), asked(MEAN, sites=("site-0", "site5"))))
