@@ -26,8 +26,7 @@ from ..plan import (
 )
 from ..privacy.accounting.renyi import epsilon
 from ..privacy.analytics.policy import NOISY_METHODS, ExposureLimits, MethodName, NoisyMethod, QueryPolicy
-from ..privacy.analytics.query import KINDS, Column, Kind, Query
-from ..privacy.analytics.sessions import DELTA
+from ..privacy.analytics.query import DELTA, KINDS, Column, Kind, Query
 from ..privacy.committee.roster import NUM_MEMBERS, Candidate
 from ..privacy.events import Event
 from ..privacy.peers.records import SERVER_NAME

@@ -336,7 +336,7 @@ def _summarise_queries(home: SiteHome) -> tuple[int, float | None]:
     import math
 
     from ...privacy.accounting.renyi import epsilon
-    from ...privacy.analytics.sessions import DELTA
+    from ...privacy.analytics.query import DELTA
     from ..storage.secagg_store import SecAggStore
 
     if not home.sums.exists():  # the folder of the secure aggregation state

@@ -16,7 +16,7 @@ from ...plan import Evaluation, ExamplePrivacy, LocalTraining, Protection
 from ...privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
 from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.accounting.renyi import epsilon
-from ...privacy.analytics.sessions import DELTA
+from ...privacy.analytics.query import DELTA
 from ...privacy.evaluation import calibrate
 from ...privacy.events import Event, NoiselessRelease, PoissonSampledGaussian, event_from_json, self_compose
 from ...privacy.guarantee import Coverage, Unit

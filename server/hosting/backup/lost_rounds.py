@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from ....errors import StaleRound
 from ....plan import Plan
 from ....privacy.accounting.run_account import attach_budget, compose_round, read_account
-from ....privacy.analytics.sessions import DELTA
+from ....privacy.analytics.query import DELTA
 from ....privacy.events import Event
 from ....privacy.mechanisms.central_dp import build_round_events, rounds_within_budget
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
