@@ -60,6 +60,7 @@ API = {
     ),
     "foedus.server.api.trackers.points": "Tracker",
     "foedus.privacy.analytics.answer": "Answers Answer Estimate",
+    "foedus.privacy.analytics.analyses.results": "Results Result Table Heading Figure",
     "foedus.client_sdk.task": "Task Measurement",
     "foedus.client_sdk.results": "SiteModel",
     "foedus.client_sdk.tabular.scoring": "Predictions",

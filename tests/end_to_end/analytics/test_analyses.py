@@ -92,7 +92,9 @@ async def test_large_results_arrive_and_only_owners_get_the_model(tmp_path):
         for name, role in (("rita", "researcher"), ("ralf", "researcher"), ("vera", "viewer")):
             shown = await show_query(trial.local.enrol(name, role), id)
             (found,) = read_results(shown).results
-            assert (found.model_json, bool(found.warnings)) == ((result.model_json, False) if name == "rita" else ("", True))
+            assert (found.model_json, bool(found.warnings)) == (
+                (result.model_json, False) if name == "rita" else ("", True)
+            )
             assert shown.answer_json == ""  # earlier clients parse it as Answers
 
 
