@@ -87,8 +87,8 @@ def assert_answered(shown):
 def test_the_server_is_killed(sweep, kill):
     sweep.run_until_killed(*kill)
     assert_answered(shown := sweep.resume())
-    asked = sweep.execute(f"SELECT * FROM events WHERE name = 'query_asked' AND fields LIKE '%{shown.id}%'")
-    assert len(asked) == 1  # no sum needed a second attempt
+    asked = sweep.execute("SELECT fields FROM events WHERE name = 'query_asked'")
+    assert sum(shown.id in fields for (fields,) in asked) == 1  # no sum needed a second attempt
 
 
 @pytest.mark.parametrize("number", [8, 13, 17])  # among the masked vectors, acknowledgements and unmasking shares
