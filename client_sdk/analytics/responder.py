@@ -35,6 +35,7 @@ from ...protos.messages import Question, Refusal, Release, SecureMessage, SiteMe
 from ..config import RecordsEntry
 from ..home import SiteHome
 from ..isolation.call import Call, Control
+from ..isolation.failures import SEE_LOG
 from ..isolation.pool import WorkerPool
 from ..isolation.site_tasks import SiteWorkers, is_imported
 from ..ledger.balance import NEXT_SPLIT
@@ -98,6 +99,9 @@ class QueryResponder:
         except FoedusError as error:
             self._refuse(question.work, error.code, str(error), None)
             return
+        except Exception as error:  # noqa: BLE001  (a request that breaks a method's checks must not end the session)
+            self._refuse(question.work, TaskFailed.__name__, f"{type(error).__name__}; {SEE_LOG}", error)
+            return
         self.secagg.announce(question)
         self._answering[question.work] = asyncio.create_task(self._answer(question))
 
@@ -135,7 +139,7 @@ class QueryResponder:
         except FoedusError as error:  # its hint may quote a record, so it is neither sent nor logged
             self._refuse(work, error.code, str(error), error.__cause__)
         except Exception as error:  # noqa: BLE001  (the site's own code may raise anything)
-            self._refuse(work, TaskFailed.__name__, f"{type(error).__name__}; see the site's log for details", error)
+            self._refuse(work, TaskFailed.__name__, f"{type(error).__name__}; {SEE_LOG}", error)
 
     async def _mask(self, question: Question) -> Step:
         counted = await self._count(question)

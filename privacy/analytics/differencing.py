@@ -31,7 +31,8 @@ def find_differencing_risk(cohort: Cohort, answered: Collection[Cohort], fewest:
             return (
                 f"this query's {len(cohort)} sites differ by {count} from the {len(before)} of an earlier query, "
                 "expected at "
-                f"least {fewest}: subtracting the results would expose the sites that differ"
+                f"least {fewest}: subtracting the results would expose the sites that differ; ask the same sites as "
+                "before, or add [noise]"
             )
     if can_isolate_sites([*answered, cohort]):
         return (

@@ -310,6 +310,26 @@ MUTATIONS = {
         "np.full_like(norms_N, clip_norm)",
     ),
     "no-distributed-noise": Mutation("noise.add_noise", "test_a_mean_under_masks_has_the_noise_that_the_plan_says"),
+    "step-of-another-query": Mutation("gate._admit_step", "test_only_steps_of_the_proposed_query_are_answered"),
+    "step-with-two-requests": Mutation(
+        "SecAggStore.claim_step", "test_a_step_has_one_request_also_after_a_restart", "tuple(found) == row", "True"
+    ),
+    "mixed-table-versions": Mutation(
+        "RecordsCache.answer",
+        "test_two_versions_of_a_table_are_never_mixed",
+        "call.records_sha256 not in ('', loaded.sha256)",
+        "False",
+    ),
+    "exact-without-consent": Mutation(
+        "QueryPolicy._check_methods", "test_exact_analyses_need_consent_per_method", "not denied", "True"
+    ),
+    "exact-analysis-not-recorded": Mutation(
+        "record_exact_analyses", "test_exact_analyses_keep_the_budget_and_open_nothing_else"
+    ),
+    "no-exposure-limits": Mutation("ExposureLimits.require", "test_the_limits_of_the_policy_apply_to_analyses"),
+    "analyses-exceed-budget": Mutation(
+        "require_analysis_budget", "test_noisy_analyses_are_checked_together_and_every_answer_is_charged"
+    ),
     "no-charge": Mutation("PrivacyBudgets.charge", "test_what_was_done_for_one_federation_counts_for_another"),
     "no-charge-before-training": Mutation(
         "JobExecutor._charge",
