@@ -17,10 +17,12 @@ from ..events import SkellamSum
 from ..mechanisms.discrete import MAX_DEVIATION
 from ..secagg.parameters.colluders import MIN_HONEST
 from .analyses.encoding import count_counters
-from .analyses.method import Column, Context, Request
+from .analyses.method import Column as Column
+from .analyses.method import Context, Request
 from .analyses.methods.registry import Analysis
 from .dictionary import Dictionary, Variable
-from .shape import MAX_COUNTERS, MAX_STEPS, Shape
+from .shape import MAX_COUNTERS as MAX_COUNTERS
+from .shape import MAX_STEPS, Shape
 
 DELTA = 1e-6  # δ at which a result's ε is stated
 MIN_QUERY_NOISE = 1.0  # otherwise negligible noise would bypass the sites' limits on exact queries
