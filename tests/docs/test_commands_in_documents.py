@@ -20,7 +20,8 @@ DOCUMENTS = [
     *ROOT.glob("examples/**/*.md"),
     *ROOT.glob("examples/templates/*/*.md"),
 ]
-CALL = re.compile(r"(?:^|[\s(/])foedus ((?:server|site|ledger|roster|run|analytics|demo|new)\b[^\n`|&;)<>]*)")
+ARGUMENTS = r"(?:'[^'\n]*'|[^\n`|&;)<>])*"  # a shell operator in single quotes does not end the command
+CALL = re.compile(rf"(?:^|[\s(/])foedus ((?:server|site|ledger|roster|run|analytics|demo|new)\b{ARGUMENTS})")
 IN_COMPOSE = re.compile(r"compose .*run --rm (?:-T )?\S+ ((?:server|site|run)\b[^\n`|&;)<>]*)")
 
 
