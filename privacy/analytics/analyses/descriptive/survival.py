@@ -54,7 +54,7 @@ def estimate_curve(events_K: Floats, censored_K: Floats) -> Curve:
     at_risk_K = count_at_risk(events_K, censored_K)
     length = _count_leading(at_risk_K[:-1] > 0)
     events_T, at_risk_T = events_K[:length], at_risk_K[:length]
-    survival_T = np.cumprod(1 - events_T / at_risk_T)
+    survival_T = np.cumprod(1 - events_T / at_risk_T, dtype=np.float64)
     variance_T = np.cumsum(events_T / (at_risk_T * np.maximum(at_risk_T - events_T, 1)))
     # At 0 and 1 the scale is undefined, and the interval is that point.
     log_T = np.log(np.where((survival_T > 0) & (survival_T < 1), survival_T, 0.5))
@@ -120,7 +120,8 @@ def _propagate_noise(shares_GT: Floats, hazards_T: Floats, num_slots: int) -> Fl
     by_later_GG = by_censored_GGT[:, :, -1] * np.sqrt(2 * (num_slots - length))
     derivatives = (direct_GGT + by_censored_GGT, by_censored_GGT, by_later_GG)
     jacobian = np.hstack([one.reshape(num_groups, -1) for one in derivatives])
-    return jacobian @ jacobian.T
+    covariance_GG: Floats = jacobian @ jacobian.T
+    return covariance_GG
 
 
 def estimate_rounding_bias(events_K: Floats, censored_K: Floats, rounded_K: Floats, curve: Curve) -> Floats:
@@ -138,7 +139,7 @@ def estimate_rounding_bias(events_K: Floats, censored_K: Floats, rounded_K: Floa
 
 def _count_terms(num_slots: int) -> Floats:
     """Return how many noisy counts add up to the number at risk in each slot."""
-    return 2.0 * np.arange(num_slots, 0, -1)
+    return np.arange(2 * num_slots, 0, -2, dtype=np.float64)
 
 
 def _count_leading(flags: npt.NDArray[np.bool_]) -> int:

@@ -161,11 +161,8 @@ def _estimate_cells(table_IJ: Floats, withheld_IJ: Flags, deviation: float) -> _
 
     cells: _Cells = {}
     for cell in np.ndindex(table_IJ.shape):
-        count = (
-            Value()
-            if withheld_IJ[cell]
-            else noise.estimate_count(table_IJ[cell], deviation * num_terms_IJ[cell] ** 0.5)
-        )
+        spread = deviation * float(num_terms_IJ[cell]) ** 0.5
+        count = Value() if withheld_IJ[cell] else noise.estimate_count(float(table_IJ[cell]), spread)
         cells[cell] = count, estimate_share(cell, (cell[0], -1)), estimate_share(cell, (-1, cell[1]))
     return cells
 
