@@ -326,6 +326,15 @@ MUTATIONS = {
     "exact-analysis-not-recorded": Mutation(
         "record_exact_analyses", "test_exact_analyses_keep_the_budget_and_open_nothing_else"
     ),
+    "summary-understates-sensitivity": Mutation(
+        "Summary._count_touched",
+        "test_an_extreme_record_reaches_the_sensitivity_and_no_more",
+        "len(self._list_numbers(context))",
+        "0",
+    ),
+    "noisy-curve-counts-rounded-times": Mutation(
+        "KaplanMeier._count", "test_a_rounded_time_changes_one_noisy_count", "not context.noise_multiplier", "True"
+    ),
     "no-exposure-limits": Mutation("ExposureLimits.require", "test_the_limits_of_the_policy_apply_to_analyses"),
     "analyses-exceed-budget": Mutation(
         "require_analysis_budget", "test_noisy_analyses_are_checked_together_and_every_answer_is_charged"

@@ -8,6 +8,7 @@ from ..method import Floats
 from ..results import Heading
 
 MIN_EXPECTED = 5  # below this expected count, the chi-squared distribution is a poor approximation
+MAX_NOISE_SHARE = 0.5  # above this share of the variance, the noise costs more than losing half of the records
 TEST_HEADINGS = (
     Heading(key="test", label="Test", format="text"),
     Heading(key="statistic", label="χ²"),
@@ -21,6 +22,16 @@ def compute_p_value(statistic: float, df: int) -> float:
     from scipy.special import chdtrc  # sites do not have scipy
 
     return float(chdtrc(df, max(statistic, 0.0)))
+
+
+def warn_about_power(name: str, noise_share: float, hint: str) -> list[str]:
+    """Return a warning if the noise is most of the variance of the differences that a test compares."""
+    if noise_share <= MAX_NOISE_SHARE:
+        return []
+    return [
+        f"The noise leaves the {name} test with little power, so a large p-value does not rule out a difference: "
+        f"{hint}."
+    ]
 
 
 def compute_expected(counts_IJ: Floats) -> Floats:

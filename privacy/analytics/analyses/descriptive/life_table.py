@@ -1,4 +1,4 @@
-"""Tables of Kaplan-Meier curves. Shape suffixes: K time slots, of which the last lies beyond the grid."""
+"""Tables of Kaplan-Meier curves. Shape suffixes: K time slots, of which the last is for completing the grid."""
 
 from __future__ import annotations
 
@@ -89,7 +89,11 @@ def make_life_tables(cohorts: Sequence[Cohort], grid: Floats, withhold_below: in
                 *_SURVIVAL,
             ),
             rows=tuple(periods),
-            notes=("Records are at risk at the start of a period, and survival is that at its end.", *notes),
+            notes=(
+                "Records are at risk at the start of a period, and survival is that at its end. Records followed to "
+                "the end of the grid are not shown as censored, unless they are few.",
+                *notes,
+            ),
         ),
     ]
 
@@ -124,7 +128,7 @@ def _list_periods(
     cohort: Cohort, grid: Floats, ends: list[int], withhold_below: int, *, is_hidden: bool
 ) -> Iterator[_Row]:
     at_risk_K, last = count_at_risk(cohort.events_K, cohort.censored_K), len(grid) - 1
-    # If few records outlast the grid, they count as censored in the last period.
+    # If few records complete the grid, they count as censored in the last period.
     stops = [end + 1 for end in ends] + ([] if last in ends else [last + 2])
     for start, stop in pairwise([0, *stops]):
         if start >= len(cohort.curve.survival_T):

@@ -124,6 +124,18 @@ def warn_imprecise(columns: Sequence[Described]) -> list[str]:
     ]
 
 
+def warn_clipped(columns: Sequence[Described]) -> list[str]:
+    """Return a warning for each column that noise bounds by its range, although sites check only its single rows."""
+    warnings = []
+    for one in columns:
+        if one.variable.combine == "sum" and (limits := one.variable.range):
+            warnings.append(
+                f"Each person's total of {one.column} is clipped to its range of {limits[0]:g} to {limits[1]:g}. "
+                "Unless the range covers the totals as well as single rows, the mean and the SD are biased."
+            )
+    return warnings
+
+
 def warn_missing(columns: Sequence[Described], size: Value) -> list[str]:
     """Return a warning that names the columns in which most values are missing."""
     names = []

@@ -1,7 +1,7 @@
 """The Kaplan-Meier estimator and the log-rank test, from exact or noisy counts on a time grid.
 
-The counts have one slot per grid time and a last one for the records that outlast the grid. ``deviation`` is the σ of
-the noise in each count. Its effect is added to the sampling variance by the delta method.
+The counts have one slot per grid time and a last one for the records that complete the grid. ``deviation`` is the σ
+of the noise in each count. Its effect is added to the sampling variance by the delta method.
 Shape suffixes: G groups, K time slots, T grid times at which a curve is defined.
 """
 
@@ -36,11 +36,19 @@ class Curve:
 
 @dataclass(frozen=True, slots=True)
 class LogRank:
-    """The log-rank statistic, its degrees of freedom, and the fewest events that a group is expected to have."""
+    """The result of a log-rank test.
+
+    Attributes:
+        statistic: The χ² statistic.
+        df: Its degrees of freedom.
+        min_expected: The fewest events that a group is expected to have.
+        noise_share: The noise's share of the variance of observed minus expected events, summed over the groups.
+    """
 
     statistic: float
     df: int
     min_expected: float
+    noise_share: float
 
 
 def count_at_risk(events: Floats, censored: Floats) -> Floats:
@@ -99,17 +107,20 @@ def compute_log_rank(events_GK: Floats, censored_GK: Floats, deviation: float) -
     # The square of a noisy count is too large by the noise's variance.
     weights_T = (events_T * (at_risk_T - events_T) + num_groups * deviation**2) / (at_risk_T - 1)
     covariance_GG = np.diag(shares_GT @ weights_T) - (shares_GT * weights_T) @ shares_GT.T
+    noise_GG = np.zeros((num_groups, num_groups))
     if deviation:
         variances_G, axes_GG = np.linalg.eigh(covariance_GG)
         covariance_GG = (axes_GG * np.maximum(variances_G, 0)) @ axes_GG.T
-        covariance_GG += deviation**2 * _propagate_noise(shares_GT, events_T / at_risk_T, num_slots)
+        noise_GG += deviation**2 * _propagate_noise(shares_GT, events_T / at_risk_T, num_slots)
+        covariance_GG += noise_GG
 
     variances_G, axes_GG = np.linalg.eigh(covariance_GG[:-1, :-1])
     is_informative_G = variances_G > 1e-9
     if not is_informative_G.any():
         return None
     statistic = ((excess_G[:-1] @ axes_GG)[is_informative_G] ** 2 / variances_G[is_informative_G]).sum()
-    return LogRank(float(statistic), int(is_informative_G.sum()), float(expected_G.min()))
+    noise_share = float(np.trace(noise_GG) / np.trace(covariance_GG))
+    return LogRank(float(statistic), int(is_informative_G.sum()), float(expected_G.min()), noise_share)
 
 
 def _propagate_noise(shares_GT: Floats, hazards_T: Floats, num_slots: int) -> Floats:

@@ -56,10 +56,9 @@ def make_paper_table(
     labels: Sequence[str], sizes: Sequence[Value], columns: Sequence[Described], notes: Sequence[str], *, is_noisy: bool
 ) -> Table:
     """Return a table with one column per group, of which the first is all records."""
-    keys = ["overall", *(f"group_{index}" for index in range(1, len(labels)))]
     headings = (
         Heading(key="characteristic", label="Characteristic", format="text"),
-        *(Heading(key=key, label=label, format="text") for key, label in zip(keys, labels, strict=True)),
+        *(Heading(key=label, label=label, format="text") for label in labels),
     )
     rows: list[_Row] = [("Records", *(_fill("{}", ",d", size) for size in sizes))]
     for one in columns:

@@ -118,8 +118,7 @@ class Crosstab(Method):
 
     def _lay_out_counts(self, names: _Names, cells: _Cells, notes: tuple[str, ...]) -> Table:
         labels = [*(f"{self.column}: {name}" for name in names[1]), TOTAL]
-        keys = [*(f"column_{index + 1}" for index in range(len(names[1]))), "total"]
-        headings = [Heading(key=key, label=label, format="count") for key, label in zip(keys, labels, strict=True)]
+        headings = [Heading(key=label, label=label, format="count") for label in labels]
         rows = [
             (name, *(cells[row, column][0].value for column in range(len(labels))))
             for row, name in enumerate((*names[0], TOTAL))
@@ -200,8 +199,11 @@ def _test_independence(counts_IJ: Floats, deviation: float, *, is_withheld: bool
         ("The exact statistic would give withheld counts away; withhold_below = 0 shows it.",) if is_withheld else ()
     )
     title, headings = "Chi-squared test of independence", chi_squared.TEST_HEADINGS
-    cautions = []
-    if chi_squared.compute_expected(counts_IJ).min() < chi_squared.MIN_EXPECTED:
+    expected_IJ, cautions = chi_squared.compute_expected(counts_IJ), []
+    if deviation:
+        noise_share = deviation**2 / (deviation**2 + max(float(np.median(expected_IJ)), 0.0))
+        cautions += chi_squared.warn_about_power("chi-squared", noise_share, "merge categories or lower the noise")
+    if expected_IJ.min() < chi_squared.MIN_EXPECTED:
         cautions.append(
             f"Some expected counts are below {chi_squared.MIN_EXPECTED}, so the chi-squared test may be inaccurate. "
             "Merge rare categories."

@@ -1,7 +1,8 @@
 """Kaplan-Meier curves on a time grid, with a log-rank test.
 
 Each record adds to one count: that of its group, outcome and time slot, or that of the reason for excluding it. Without
-noise, a last count says how many times were rounded. Shape suffixes: R records, G groups, K time slots.
+noise, two more counts say how many times were rounded and how many exceed the grid.
+Shape suffixes: R records, G groups, K time slots.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ from ..results import Figure, Result, Table
 MAX_POINTS = 20_000  # grid times of all groups together
 _REQUEST = Request(stage="counts")
 _TOLERANCE = 1e-9  # relative; 0.1 + 0.2 lies on a grid with steps of 0.1
-_NUM_OTHERS = 4  # counts of incomplete records, invalid events, negative times and rounded times
+_NUM_OTHERS = 5  # counts of incomplete records, invalid events, and negative, rounded and longer times
 _MAX_BIAS, _MAX_DROP = 0.01, 0.25  # in survival, before a grid is called coarse
 _MANY_BEYOND = 0.25
-_USELESS_WIDTH = 0.3
+_USELESS_WIDTH = 0.2  # of a curve's typical interval
 _NOISE_HINT = "use fewer grid times, fewer groups or less noise"
 
 
@@ -93,7 +94,7 @@ class KaplanMeier(Method):
         scope = f", for each value of {self.by}," if self.by else ""
         return (
             f"The server learns{scope} the number of events and of censored records at each of {self._count_times()} "
-            "times, and how many records were excluded or rounded."
+            "times, and how many records were excluded, rounded or followed beyond the grid."
         )
 
     def count_steps(self, context: Context) -> int:  # noqa: ARG002
@@ -117,7 +118,7 @@ class KaplanMeier(Method):
 
     def fit(self, context: Context) -> Fit:
         counts, deviation = noise.read_counts((yield _REQUEST), context)
-        num_incomplete, num_invalid, num_negative, num_rounded = counts[-_NUM_OTHERS:]
+        num_incomplete, num_invalid, num_negative, num_rounded, num_longer = counts[-_NUM_OTHERS:]
         withhold_below = 0 if deviation else context.withhold_below
         if num_invalid and not deviation:
             raise AnalysisFailed(
@@ -130,25 +131,24 @@ class KaplanMeier(Method):
 
         grid = self._make_grid()
         censored_GK, events_GK = counts[:-_NUM_OTHERS].reshape(self._get_layout(context)).copy()
-        early_GK = censored_GK.copy()
-        censored_GK[:, -2] += events_GK[:, -1]  # see _count
-        events_GK[:, -1] = 0
+        events_GK[:, -1] = 0  # no event counts beyond the grid, so this is only noise
         cohorts, omissions = _estimate_cohorts(
             list_levels(self.by, context), events_GK, censored_GK, deviation, withhold_below
         )
-        size = sum(cohort.size for cohort in cohorts.values())
+        size = sum(cohort.size for cohort in cohorts)
         # With noise, nobody knows how many times lie between grid times.
-        share_rounded = 1.0 if deviation else num_rounded / (events_GK + censored_GK).sum()
+        share_rounded = 1.0 if deviation else num_rounded / max((events_GK + censored_GK)[:, :-1].sum(), 1)
 
         warnings += omissions
-        if any(_is_coarse(cohort, early_GK[index], share_rounded) for index, cohort in cohorts.items()):
+        if any(_is_coarse(cohort, share_rounded) for cohort in cohorts):
             warnings.append(
                 f"{'Unless the times lie on it, the' if deviation else 'The'} grid is so coarse that rounding times up "
                 "overstates survival. Use a smaller step."
             )
-        warnings += _list_cautions(list(cohorts.values()), grid, deviation)
-        tests, cautions = _compare(list(cohorts.values()), deviation)
-        tables = make_life_tables(list(cohorts.values()), grid, withhold_below, _list_notes(deviation, withhold_below))
+        share_beyond = (censored_GK[:, -1].sum() if deviation else num_longer) / size
+        warnings += _warn_about_end(share_beyond, grid, deviation) + _list_cautions(cohorts, grid, deviation)
+        tests, cautions = _compare(cohorts, deviation)
+        tables = make_life_tables(cohorts, grid, withhold_below, _list_notes(deviation, withhold_below))
         roles = {"value": "survival", "at_risk": "followed"} | {key: key for key in ("group", "time", "low", "high")}
         unit = context.variables[self.time].unit
         x_label = f"{self.time} ({unit})" if unit else self.time
@@ -182,13 +182,12 @@ class KaplanMeier(Method):
         times_R, events_R = records.columns[self.time], records.columns[self.event]
         groups_R = index_levels(self.by, records, context)
         slots_R = np.searchsorted(grid * (1 + _TOLERANCE), times_R)
-        is_within_R = slots_R < len(grid)
-        is_rounded_R = is_within_R & (times_R < grid[np.minimum(slots_R, len(grid) - 1)] * (1 - _TOLERANCE))
-        is_event_R = is_within_R & (events_R == 1)
-        # No event counts beyond the grid. That place takes the records that are censored exactly at the end, as is
-        # common, so that they are not mistaken for records whose follow-up the rounding has lengthened.
-        is_completed_R = (slots_R == len(grid) - 1) & ~is_rounded_R & ~is_event_R
-        cells_R = ((is_event_R | is_completed_R) * num_groups + groups_R) * num_slots + slots_R + is_completed_R
+        is_longer_R = slots_R == len(grid)
+        is_rounded_R = times_R < grid[np.minimum(slots_R, len(grid) - 1)] * (1 - _TOLERANCE)
+        is_event_R = ~is_longer_R & (events_R == 1)
+        # A record that is censored exactly at the end has completed the grid, like one that outlasts it.
+        slots_R += (slots_R == len(grid) - 1) & ~is_rounded_R & ~is_event_R
+        cells_R = (is_event_R * num_groups + groups_R) * num_slots + slots_R
 
         num_cells = math.prod(layout)
         exclusions = [
@@ -199,7 +198,7 @@ class KaplanMeier(Method):
         cells_R = np.select(exclusions, [num_cells, num_cells + 1, num_cells + 2], cells_R)
         counts = np.bincount(cells_R, minlength=num_cells + _NUM_OTHERS).astype(np.int64)
         if not context.noise_multiplier:
-            counts[-1] = (is_rounded_R & (cells_R < num_cells)).sum()
+            counts[-2:] = [np.count_nonzero(flags_R[cells_R < num_cells]) for flags_R in (is_rounded_R, is_longer_R)]
         return counts
 
     def _describe_method(self, grid: Floats, deviation: float, context: Context, *, is_rounded: bool) -> str:
@@ -220,8 +219,8 @@ class KaplanMeier(Method):
 
 def _estimate_cohorts(
     names: Sequence[str], events_GK: Floats, censored_GK: Floats, deviation: float, withhold_below: int
-) -> tuple[dict[int, Cohort], list[str]]:
-    """Return the groups that have a curve, by index, and a warning for each of the others."""
+) -> tuple[list[Cohort], list[str]]:
+    """Return the groups that have a curve, and a warning for each of the others."""
     if not deviation:
         kept, warnings = select_groups(names, (events_GK + censored_GK).sum(axis=1).astype(np.int64), withhold_below)
         curves = {index: survival.estimate_curve(events_GK[index], censored_GK[index]) for index in kept}
@@ -234,29 +233,33 @@ def _estimate_cohorts(
             raise AnalysisFailed("the noise hides the records of every group", hint=_NOISE_HINT)
         hidden = (name for index, name in enumerate(names) if index not in curves)
         warnings = [f"The group {name!r} is left out, because it is empty or the noise hides it." for name in hidden]
-    return {
-        index: Cohort(names[index], events_GK[index], censored_GK[index], curve) for index, curve in curves.items()
-    }, warnings
+    cohorts = [Cohort(names[index], events_GK[index], censored_GK[index], curve) for index, curve in curves.items()]
+    return cohorts, warnings
 
 
-def _is_coarse(cohort: Cohort, early_K: Floats, share_rounded: float) -> bool:
-    """Return whether rounding visibly moves a curve. ``early_K`` counts the records censored before the end."""
-    curve = cohort.curve
-    bias_T = survival.estimate_rounding_bias(cohort.events_K, cohort.censored_K, early_K * share_rounded, curve)
+def _is_coarse(cohort: Cohort, share_rounded: float) -> bool:
+    """Return whether rounding visibly moves a curve."""
+    curve, rounded_K = cohort.curve, cohort.censored_K * share_rounded
+    bias_T = survival.estimate_rounding_bias(cohort.events_K, cohort.censored_K, rounded_K, curve)
     # An eighth of the interval is about half a standard error.
     is_biased = (bias_T > np.maximum(_MAX_BIAS, (curve.high_T - curve.low_T) / 8)).any()
     num_rounded = cohort.events_K[1:].max() * share_rounded
     return bool(is_biased or num_rounded > max(_MAX_DROP * cohort.size, 10))
 
 
+def _warn_about_end(share_beyond: float, grid: Floats, deviation: float) -> list[str]:
+    """Warn if the grid ends early. With noise, the share includes the records whose follow-up ends with the grid."""
+    if share_beyond <= _MANY_BEYOND:
+        return []
+    return [
+        f"About {min(round(share_beyond, 1), 1):.0%} of the records are followed {'to or ' if deviation else ''}beyond "
+        f"the grid's end at {grid[-1]:g}, and any later events are not used. If that is not intended, check the unit "
+        "of time or extend the grid."
+    ]
+
+
 def _list_cautions(cohorts: Sequence[Cohort], grid: Floats, deviation: float) -> list[str]:
     cautions = []
-    share_beyond = sum(cohort.censored_K[-1] for cohort in cohorts) / sum(cohort.size for cohort in cohorts)
-    if share_beyond > _MANY_BEYOND:
-        cautions.append(
-            f"About {min(round(share_beyond, 1), 1):.0%} of the records are followed beyond the grid's end at "
-            f"{grid[-1]:g}, and their later events are not used. Check the unit of time, or extend the grid."
-        )
     for cohort in cohorts:
         curve = cohort.curve
         if not deviation:
@@ -264,7 +267,7 @@ def _list_cautions(cohorts: Sequence[Cohort], grid: Floats, deviation: float) ->
                 cautions.append(
                     f"The group {cohort.name!r} has no events, so its interval says nothing about precision."
                 )
-        elif np.median(curve.high_T - curve.low_T) > _USELESS_WIDTH or len(curve.survival_T) < len(grid) / 4:
+        elif np.median(curve.high_T - curve.low_T) > _USELESS_WIDTH or len(curve.survival_T) <= len(grid) / 2:
             cautions.append(f"The curve of {cohort.name!r} is too uncertain or too short to use: {_NOISE_HINT}.")
     return cautions
 
@@ -280,11 +283,13 @@ def _compare(cohorts: Sequence[Cohort], deviation: float) -> tuple[list[Table], 
     name = "Log-rank, allowing for the noise" if deviation else "Log-rank"
     row = (name, test.statistic, test.df, chi_squared.compute_p_value(test.statistic, test.df))
     table = Table(name="test", title="Test of equal survival", headings=chi_squared.TEST_HEADINGS, rows=(row,))
-    if test.min_expected >= chi_squared.MIN_EXPECTED:
-        return [table], []
-    return [table], [
-        f"A group has fewer than {chi_squared.MIN_EXPECTED} expected events, so the log-rank test may be inaccurate."
-    ]
+    cautions = chi_squared.warn_about_power("log-rank", test.noise_share, _NOISE_HINT)
+    if test.min_expected < chi_squared.MIN_EXPECTED:
+        cautions.append(
+            f"A group has fewer than {chi_squared.MIN_EXPECTED} expected events, so the log-rank test may be "
+            "inaccurate."
+        )
+    return [table], cautions
 
 
 def _list_notes(deviation: float, withhold_below: int) -> list[str]:

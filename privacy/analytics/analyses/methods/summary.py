@@ -27,6 +27,7 @@ from ..descriptive.summary_statistics import (
     describe_noisy,
     get_range,
     list_notes,
+    warn_clipped,
     warn_imprecise,
     warn_missing,
 )
@@ -166,7 +167,7 @@ class Summary(Method):
             columns = [
                 describe_noisy(name, sizes_G, blocks[name], members, deviation, context) for name in self.columns
             ]
-            warnings += warn_imprecise(columns)
+            warnings += warn_imprecise(columns) + warn_clipped(columns)
         else:
             kept, omissions = select_groups(names, sizes_G.astype(np.int64), context.withhold_below)
             sizes = [Value(int(sizes_G[one].sum())) for one in self._list_members(kept)]

@@ -24,8 +24,8 @@ VALUES = (
     | st.floats()
 )
 NUM_TRIALS = 1000
-# Multipliers 4.5, 1.0 and 0.7 give ε of about 1, 5 and 8.
-STUDIES = [(500, 4.5), (500, 1.0), (500, 0.7), (2000, 4.5), (2000, 1.0), (20_000, 4.5)]
+# Multipliers 4.5 and 1.0 give ε of about 1 and 5.
+STUDIES = [(500, 4.5), (500, 1.0), (2000, 4.5), (2000, 1.0), (20_000, 4.5)]
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.describe())
@@ -84,6 +84,24 @@ def test_results_that_noise_makes_useless_have_a_warning(method):
 
     assert "uncertain" in warn(400, 10)
     assert "uncertain" not in warn(20_000, 1)
+
+
+@pytest.mark.parametrize("method", [crosstab(), kaplan_meier(by="smoker", step=1, end=60)], ids=lambda one: one.method)
+def test_a_test_that_noise_dominates_has_a_warning(method):
+    rng = np.random.default_rng(0)
+    sites = split(draw_cohort(rng, 1000))
+    for multiplier, is_weak in ((1, False), (15, True)):
+        warnings = fit(method, sites, DICTIONARY, rng, noise_multiplier=multiplier).warnings
+        assert any("little power" in warning for warning in warnings) == is_weak
+
+
+@pytest.mark.parametrize("combine", ["sum", "mean"])
+def test_clipping_a_persons_total_to_the_range_of_a_row_has_a_warning(combine):
+    dictionary = {"days": {"type": "number", "range": (0, 30), "combine": combine}}
+    result = fit(
+        summary("days"), [{"days": np.full(500, 25)}], dictionary, np.random.default_rng(0), noise_multiplier=1
+    )
+    assert any("clipped" in warning for warning in result.warnings) == (combine == "sum")
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ import pytest
 from analyses import fit, make_context
 from cohorts import ARMS, DICTIONARY, draw_cohort, kaplan_meier, read_rows, split
 from foedus.errors import AnalysisFailed
+from foedus.privacy.analytics.analyses.method import Records, Request
 
 
 def fit_times(months, died, dictionary=None, withhold_below=0, **settings):
@@ -89,7 +90,14 @@ def test_censoring_at_the_end_of_a_study_is_not_mistaken_for_a_coarse_grid():
     death = np.random.default_rng(0).exponential(100, 2000)
     result = fit_times(death.clip(max=60), death < 60, step=6, end=60)
     assert result.warnings == ()
-    assert result.table("survival").column("censored")[-1] == (death >= 60).sum()
+    assert result.table("survival").column("followed")[-1] == (death >= 60).sum()
+
+
+def test_a_record_censored_exactly_at_the_end_is_no_cell_of_its_own():
+    months, died = np.repeat([5, 5, 12, 20], [6, 7, 1, 9]), np.repeat([1, 0, 0, 1], [6, 7, 1, 9])
+    method = kaplan_meier(times=(12,))
+    request, records, context = Request(stage="counts"), Records({"months": months, "died": died}), make_context(method)
+    assert set(method.measure_exposure(request, records, context).cells) == {0, 6, 7, 10}
 
 
 @pytest.mark.parametrize(("size", "end"), [(60, 120), (300, 120), (300, 90)])

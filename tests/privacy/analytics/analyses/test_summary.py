@@ -23,6 +23,7 @@ def test_summary_equals_pandas_on_the_pooled_records():
         for index, stage in enumerate(STAGES):
             assert found["stage", stage, group, "count"] == (frame.stage == index).sum()
             assert found["stage", stage, group, "proportion"] == frame.stage.value_counts(normalize=True)[index]
+    assert list(result.table().frame()) == ["characteristic", "Overall", *(f"arm: {arm}" for arm in ARMS)]
     overall = {row[0]: row[1] for row in result.table().rows}
     assert overall["age (year), mean (SD)"] == f"{pooled.age.mean():.1f} ({pooled.age.std():.1f})"
     assert overall["smoker, n (%)"] == f"{pooled.smoker.sum():.0f} ({pooled.smoker.mean():.1%})"
