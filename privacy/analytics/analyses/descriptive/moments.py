@@ -16,13 +16,17 @@ from ..method import Floats, Request, Sums
 from .noise import MIN_SIGNAL, Value, bound
 
 _MIN_SQUARES = 1e-12  # a smaller sum of squares has lost digits to the encoding's resolution
+_MAX_CENTRE = 2.0**24  # larger numbers are summed in a larger unit, so that their squares fit the encoding
 _FINE_BITS = 20  # resolution of a record's contribution, below the counter's step
 
 
 def sum_powers(values_R: Floats, groups_R: Integers, centres_G: Floats) -> Floats:
-    """Return the sums of the deviations from each group's centre, and of their squares, in two rows."""
+    """Return the sums of the deviations from each group's centre, and of their squares, in two rows.
+
+    Deviations are in the units of ``_choose_units``.
+    """
     with np.errstate(over="ignore", invalid="ignore"):  # the encoding reports a sum that is not finite
-        deviations_R = values_R - centres_G[groups_R]
+        deviations_R = (values_R - centres_G[groups_R]) / _choose_units(centres_G)[groups_R]
         return np.array([np.bincount(groups_R, power_R, len(centres_G)) for power_R in (deviations_R, deviations_R**2)])
 
 
@@ -40,11 +44,18 @@ def find_moments(
     request = Request(stage="deviations", inputs={"centres": tuple(centres_CG.ravel().tolist())})
     all_powers = _read_reals((yield request)).reshape(len(counts), 2, -1)
     found, warnings = {}, []
-    for name, counts_G, centres_G, powers in zip(counts, counts_CG, centres_CG, all_powers, strict=True):
+    for name, counts_G, centres_G, scaled in zip(counts, counts_CG, centres_CG, all_powers, strict=True):
+        units_G = _choose_units(centres_G)
+        powers = scaled * np.array([units_G, units_G**2])
         found[name] = [_combine(counts_G[groups], centres_G[groups], powers[:, groups]) for groups in members]
         if powers[1].sum() < _MIN_SQUARES and 0 < np.abs(centres_G).max() < 1e-4:
             warnings.append(f"The values of {name} are too small for an accurate SD. Use a smaller unit.")
     return found, warnings
+
+
+def _choose_units(centres_G: Floats) -> Floats:
+    units_G: Floats = np.maximum(np.abs(centres_G) / _MAX_CENTRE, 1.0)
+    return units_G
 
 
 def _read_reals(sums: Sums) -> Floats:

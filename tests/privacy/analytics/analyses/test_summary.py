@@ -30,7 +30,7 @@ def test_summary_equals_pandas_on_the_pooled_records():
     assert result.warnings == (f"Excluded: {900 - len(pooled)} records without arm.",)
 
 
-@pytest.mark.parametrize(("centre", "spread"), [(1e9, 1), (-1e15, 100), (0, 1e-5), (0, 1e9), (0.1, 0)])
+@pytest.mark.parametrize(("centre", "spread"), [(1e9, 1), (-1e15, 100), (0, 1e-5), (0, 1e9), (2.5e11, 2e11), (0.1, 0)])
 def test_summary_is_accurate_at_any_magnitude(centre, spread):
     values = centre + spread * np.random.default_rng(0).normal(size=102)
     found = read_statistics(fit(summary("x", medians=("x",)), split({"x": values})))
