@@ -41,6 +41,10 @@ class Cohort:
         """Number of records."""
         return float(self.events_K.sum() + self.censored_K.sum())
 
+    def has_small_total(self, withhold_below: int) -> bool:
+        """Return whether there are too few events or too few censored records to show either number."""
+        return any(is_small_count(one_K.sum(), withhold_below) for one_K in (self.events_K, self.censored_K))
+
 
 def make_life_tables(cohorts: Sequence[Cohort], grid: Floats, withhold_below: int, notes: Sequence[str]) -> list[Table]:
     """Return the tables of the curves at all grid times, of the groups' medians, and of a few periods."""
@@ -48,15 +52,9 @@ def make_life_tables(cohorts: Sequence[Cohort], grid: Floats, withhold_below: in
     points: list[_Row] = []
     periods: list[_Row] = []
     for cohort in cohorts:
-        # All tables cut time at the same places, so that no difference between two of them is a small count.
-        candidates = (*reversed(ticks), *range(len(grid)))
-        ends = choose_period_ends(cohort.events_K, cohort.censored_K, candidates, withhold_below)
-        totals = cohort.events_K.sum(), cohort.censored_K.sum()
-        is_hidden = any(is_small_count(total, withhold_below) for total in totals)
-        points += _list_points(cohort, grid, set() if is_hidden else set(ends), withhold_below)
-        periods += _list_periods(
-            cohort, grid, [end for end in ends if end in ticks], withhold_below, is_hidden=is_hidden
-        )
+        ends, split_ends = _choose_ends(cohort, (*reversed(ticks), *range(len(grid))), withhold_below)
+        points += _list_points(cohort, grid, ends, split_ends, withhold_below)
+        periods += _list_periods(cohort, grid, sorted(ends & set(ticks)), split_ends, withhold_below)
 
     time = Heading(key="time", label="Time")
     followed = Heading(key="followed", label="Still followed", format="count")
@@ -108,24 +106,44 @@ def _choose_ticks(grid: Floats) -> list[int]:
     return sorted(set(np.minimum(slots, len(grid) - 1).tolist()) | {len(grid) - 1})
 
 
-def _list_points(cohort: Cohort, grid: Floats, ends: set[int], withhold_below: int) -> Iterator[_Row]:
+def _choose_ends(cohort: Cohort, candidates: Sequence[int], withhold_below: int) -> tuple[set[int], set[int]]:
+    """Return the slots between which the number at risk may be shown, and those for events and censored records.
+
+    All tables cut time at these places, so no difference between two of them is a small count. The start is slot -1.
+    """
+    ends = {-1, *choose_period_ends([cohort.events_K + cohort.censored_K], candidates, withhold_below)}
+    if cohort.has_small_total(withhold_below):
+        return ends, set()
+    allowed = (slot for slot in candidates if slot in ends)
+    return ends, {-1, *choose_period_ends([cohort.events_K, cohort.censored_K], allowed, withhold_below)}
+
+
+def _split_period(cohort: Cohort, start: int, stop: int, split_ends: set[int]) -> tuple[Cell, Cell]:
+    """Return the events and the censored records in the slots from ``start`` to before ``stop``, unless withheld."""
+    if {start - 1, stop - 1} <= split_ends:
+        return _round(cohort.events_K[start:stop].sum()), _round(cohort.censored_K[start:stop].sum())
+    return None, None
+
+
+def _list_points(
+    cohort: Cohort, grid: Floats, ends: set[int], split_ends: set[int], withhold_below: int
+) -> Iterator[_Row]:
     at_risk_K = count_at_risk(cohort.events_K, cohort.censored_K)
     for slot in range(len(cohort.curve.survival_T)):
         if is_small_count(at_risk_K[slot], withhold_below):
             return
-        is_start, is_end = slot == 0 or slot - 1 in ends, slot in ends
         yield (
             cohort.name,
             float(grid[slot]),
             *_get_survival(cohort.curve, slot),
-            _round(at_risk_K[slot]) if is_start else None,
-            *(_round(one[slot]) if is_start and is_end else None for one in (cohort.events_K, cohort.censored_K)),
-            _round(at_risk_K[slot + (slot > 0)]) if is_end or slot == 0 else None,
+            _round(at_risk_K[slot]) if slot - 1 in ends else None,
+            *_split_period(cohort, slot, slot + 1, split_ends),
+            _round(at_risk_K[slot + (slot > 0)]) if slot in ends or slot == 0 else None,
         )
 
 
 def _list_periods(
-    cohort: Cohort, grid: Floats, ends: list[int], withhold_below: int, *, is_hidden: bool
+    cohort: Cohort, grid: Floats, ends: list[int], split_ends: set[int], withhold_below: int
 ) -> Iterator[_Row]:
     at_risk_K, last = count_at_risk(cohort.events_K, cohort.censored_K), len(grid) - 1
     # If few records complete the grid, they count as censored in the last period.
@@ -140,14 +158,13 @@ def _list_periods(
             float(grid[max(start - 1, 0)]),
             float(grid[end]),
             _round(at_risk_K[start]),
-            *(None if is_hidden else _round(one[start:stop].sum()) for one in (cohort.events_K, cohort.censored_K)),
+            *_split_period(cohort, start, stop, split_ends),
             *(_get_survival(cohort.curve, end) if is_known else (None, None, None)),
         )
 
 
 def _summarise(cohort: Cohort, grid: Floats, withhold_below: int) -> _Row:
-    totals = cohort.events_K.sum(), cohort.censored_K.sum()
-    num_events = None if any(is_small_count(total, withhold_below) for total in totals) else _round(totals[0])
+    num_events = None if cohort.has_small_total(withhold_below) else _round(cohort.events_K.sum())
     times = (None if slot is None else float(grid[slot]) for slot in cohort.curve.find_median())
     return cohort.name, _round(cohort.size), num_events, *times
 

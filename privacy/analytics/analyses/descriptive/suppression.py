@@ -1,11 +1,11 @@
 """Choose the counts to withhold from the reader, so that totals do not give a small one away.
 
-Shape suffixes: I rows, J columns, K time slots.
+Shape suffixes: I rows, J columns.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 import numpy.typing as npt
@@ -55,15 +55,13 @@ def _list_signs(index: int, length: int) -> Floats:
     return signs
 
 
-def choose_period_ends(
-    events_K: Floats, censored_K: Floats, candidates: Iterable[int], withhold_below: int
-) -> list[int]:
-    """Return the time slots after which a life table can be cut without a period that has a small count.
+def choose_period_ends(series: Sequence[Floats], candidates: Iterable[int], withhold_below: int) -> list[int]:
+    """Return the time slots after which a life table can be cut, so that no series has a small count in a period.
 
     Earlier candidates take precedence. The last slot always ends a period.
     """
-    totals = np.vstack([np.zeros(2), np.column_stack([events_K, censored_K]).cumsum(axis=0)])
-    cuts: Integers = np.array([0, len(events_K)])
+    totals = np.vstack([np.zeros(len(series)), np.column_stack(series).cumsum(axis=0)])
+    cuts: Integers = np.array([0, len(totals) - 1])
     for slot in candidates:
         position = int(np.searchsorted(cuts, slot + 1))
         before, cut, after = totals[cuts[position - 1]], totals[slot + 1], totals[cuts[position]]

@@ -300,7 +300,7 @@ def _list_notes(deviation: float, withhold_below: int) -> list[str]:
         ]
     if withhold_below > 1:
         return [
-            f"Periods are merged until no count is below {withhold_below}, and a curve ends when fewer are at risk. "
-            "The curve's steps are not withheld, and counts can be worked out from them."
+            f"Counts below {withhold_below} are merged or withheld, with those that would give them away, and a curve "
+            "ends when fewer are at risk. The curve's steps are not withheld, and counts can be worked out from them."
         ]
     return []

@@ -112,7 +112,25 @@ def test_default_settings_keep_the_curve_and_withhold_small_counts(size, end):
         assert all(row.get(key) not in (1, 2, 3, 4) for row in rows for key in ("events", "censored"))
         remaining = {row.get(key) for row in rows for key in ("at_risk", "followed")} - {None}
         assert np.diff(sorted({0, size, *remaining})).min() >= 5
-    assert all(row["events"] is not None for row in read_rows(result.table("periods")) if row["group"] == "no")
+
+    for group, size, num_events, *_ in result.table("medians").rows:
+        if num_events is None:
+            continue
+        shown = [
+            row for row in read_rows(result.table("periods")) if row["group"] == group and row["events"] is not None
+        ]
+        for key, total in (("events", num_events), ("censored", size - num_events)):
+            assert total - sum(row[key] for row in shown) not in (1, 2, 3, 4)
+
+
+def test_a_few_dropouts_do_not_hide_the_numbers_at_risk():
+    months = np.repeat([1, 1, 2, 3, 3, 3], [20, 1, 15, 10, 2, 52])
+    died = np.repeat([1, 0, 1, 1, 0, 0], [20, 1, 15, 10, 2, 52])
+    result = fit_times(months, died, withhold_below=5, step=1, end=3)
+    assert result.table("survival").column("followed") == [100, 79, 64, 54]
+    assert result.table("periods").column("at_risk") == [100, 79, 64]
+    assert result.table("periods").column("censored") == [None] * 3
+    assert result.table("medians").column("events") == [45]
 
 
 def test_groups_without_records_or_events_are_reported():
