@@ -17,6 +17,7 @@ from foedus.privacy.secagg.client.member import Member
 from foedus.privacy.secagg.client.policy import SumPolicy
 from foedus.privacy.secagg.crypto.signing import Kind
 from foedus.privacy.secagg.protocol.messages import unframe
+from foedus.protos.bounds import MAX_WORDS_BYTES
 from foedus.protos.messages import Phase, Refusal, SecureMessage, Work
 from foedus.protos.v1 import session_pb2
 from foedus.protos.wire import server_message_from_pb, site_message_to_pb
@@ -182,7 +183,7 @@ async def test_a_message_too_long_ends_a_session(trial):
     eve = await eve_of(trial, trial.homes[5])
     id = await trial.submit(COUNT)
     await eve.hear(Kind.OFFER)
-    eve.say(b"x", bytes((1 << 20) + 1))
+    eve.say(b"x", bytes(MAX_WORDS_BYTES + 1))
     with pytest.raises(ProtocolError, match="masked vector"):
         await eve.raw.hear("release")
     assert honest(await trial.ended(id)) == ("absent", "")

@@ -70,7 +70,8 @@ async def test_analytics_run_ls_and_show(tmp_path):
     async with query_trial(tmp_path, 5) as trial, serving(trial.local, *trial.homes):
         shell = Shell(tmp_path, trial.local.home.operator)
         out, _ = await shell.run("analytics", "run", "ages.toml")
-        lines = out.splitlines()
+        _, *lines = out.splitlines()
+        assert lines[0] == "submitted by operator"
         assert lines[2].split() == ["STATISTIC", "COLUMN", "VALUE", "FROM", "TO", "RECORDS"]
         assert lines[3].split()[:2] == ["mean", "age"]
         assert float(lines[3].split()[2]) == pytest.approx(ages.mean(), rel=1e-6)
