@@ -9,11 +9,12 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from ..design import Mask
 from ..method import Column, Context, Fit, Floats, Request, Sums
-from ..newton import Point, count_reals, pack_point, sum_products, unpack_point
-from ..regression import Columns, Regression, Sample
-from ..regression_tables import (
+from ..regression.base import SHARED_DISCLOSURE, Columns, Regression
+from ..regression.design import Mask
+from ..regression.newton import Point, count_reals, pack_point, sum_products, unpack_point
+from ..regression.sample import Sample
+from ..regression.tables import (
     compare_with_null,
     compute_chi_square_tail,
     restore_units,
@@ -39,18 +40,12 @@ class Cox(Regression):
     time: Column
     event: Column
 
+    _label: ClassVar[str] = "Cox regression"
     _is_stratified: ClassVar[bool] = True
     _divergence: ClassVar[str] = "monotone likelihood"
 
-    def describe(self) -> str:
-        return f"Cox regression of {self.event} on {', '.join(self.predictors)}"
-
     def describe_disclosure(self, context: Context) -> str:  # noqa: ARG002
-        return (
-            "The server learns, summed over the sites, the number of records and events in each category, the terms' "
-            "means, and the partial log-likelihood and its derivatives at coefficients of its choice, also with the "
-            "events weighted by their order; it learns no event times."
-        )
+        return f"{SHARED_DISCLOSURE}, and the same derivatives with the events weighted by their order, but no times."
 
     def fit(self, context: Context) -> Fit:
         sample = yield from self._request_sample(context)
@@ -152,7 +147,8 @@ class _RiskSets:
 
     def _sum_risk_sets(self, values_N: Floats) -> Floats:
         prefixes = np.concatenate([[0.0], np.cumsum(values_N)])
-        return (1 - self._removed_E) * prefixes[self._stop_E] + self._removed_E * prefixes[self._start_E]
+        sums_E: Floats = (1 - self._removed_E) * prefixes[self._stop_E] + self._removed_E * prefixes[self._start_E]
+        return sums_E
 
 
 def _test_proportionality(sample: Sample, point: Point, reals: Floats) -> Table:

@@ -10,9 +10,9 @@ import numpy as np
 
 from .....errors import AnalysisFailed
 from ..method import Column, Context, Fit, Floats, Request
-from ..newton import SINGULAR, pack_point
-from ..regression import Columns, Regression
-from ..regression_tables import compute_f_tail, restore_units, tabulate_coefficients, tabulate_effects
+from ..regression.base import Columns, Regression
+from ..regression.newton import SINGULAR, pack_point
+from ..regression.tables import compute_f_tail, restore_units, tabulate_coefficients, tabulate_effects
 from ..results import Cell
 
 
@@ -27,17 +27,15 @@ class Linear(Regression):
     method: Literal["linear"] = "linear"
     outcome: Column
 
+    _label: ClassVar[str] = "linear regression"
     _has_events: ClassVar[bool] = False
     _num_outcome_totals: ClassVar[int] = 2
     _num_outcome_inputs: ClassVar[int] = 2  # the outcome's centre and scale
 
-    def describe(self) -> str:
-        return f"linear regression of {self.outcome} on {', '.join(self.predictors)}"
-
     def describe_disclosure(self, context: Context) -> str:  # noqa: ARG002
         return (
-            "The server learns, summed over the sites, the number of records in each category and the means, "
-            "variances and covariances of the outcome and all terms."
+            "The server learns, summed over the sites, how often each column is missing and each term is 0 or 1, and "
+            "the means, variances and covariances of the outcome and all terms."
         )
 
     def count_steps(self, context: Context) -> int:  # noqa: ARG002

@@ -7,12 +7,12 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from ..design import Mask
 from ..discrimination import NUM_COUNTS, count_risks, evaluate_risks
 from ..method import Column, Context, Fit, Floats, Request, Sums
-from ..newton import pack_point, sum_products
-from ..regression import Columns, Regression
-from ..regression_tables import compare_with_null, restore_units, tabulate_coefficients, tabulate_effects
+from ..regression.base import SHARED_DISCLOSURE, Columns, Regression
+from ..regression.design import Mask
+from ..regression.newton import pack_point, sum_products
+from ..regression.tables import compare_with_null, restore_units, tabulate_coefficients, tabulate_effects
 from ..results import Cell
 
 APPARENT = "Apparent performance: it is measured on the records that the model was fitted to, so it is optimistic."
@@ -29,16 +29,13 @@ class Logistic(Regression):
     method: Literal["logistic"] = "logistic"
     outcome: Column
 
+    _label: ClassVar[str] = "logistic regression"
     _is_binomial: ClassVar[bool] = True
-
-    def describe(self) -> str:
-        return f"logistic regression of {self.outcome} on {', '.join(self.predictors)}"
 
     def describe_disclosure(self, context: Context) -> str:  # noqa: ARG002
         return (
-            "The server learns, summed over the sites, the number of records and events in each category, the terms' "
-            "means, the log-likelihood and its derivatives at coefficients of its choice, and the number of records "
-            "and events in narrow bands of predicted risk, which can hold a single record."
+            f"{SHARED_DISCLOSURE}, and the number of records and events in narrow bands of predicted risk, which can "
+            "hold a single record."
         )
 
     def fit(self, context: Context) -> Fit:
@@ -58,7 +55,12 @@ class Logistic(Regression):
         }
         figures, diagnostics = [forest], []
         if risks := evaluate_risks(sums.counts, context.withhold_below):
-            statistics |= {"Apparent AUC": risks.auc, "Apparent Brier score": risks.brier}
+            statistics |= {
+                "Apparent AUC": risks.auc,
+                "AUC 95% CI low": risks.auc_low,
+                "AUC 95% CI high": risks.auc_high,
+                "Apparent Brier score": risks.brier,
+            }
             diagnostics = [table.model_copy(update={"notes": (*table.notes, APPARENT)}) for table in risks.tables]
             figures += [one.model_copy(update={"title": f"{one.title} (apparent)"}) for one in risks.figures]
         description = (

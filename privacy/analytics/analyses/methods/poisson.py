@@ -8,11 +8,11 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from ..design import Mask
 from ..method import Column, Context, Fit, Floats, Request, Sums
-from ..newton import pack_point, sum_products
-from ..regression import Columns, Regression
-from ..regression_tables import (
+from ..regression.base import SHARED_DISCLOSURE, Columns, Regression
+from ..regression.design import Mask
+from ..regression.newton import pack_point, sum_products
+from ..regression.tables import (
     compare_with_null,
     compute_chi_square_tail,
     restore_units,
@@ -38,17 +38,11 @@ class Poisson(Regression):
     outcome: Column
     exposure: Column | None = None
 
+    _label: ClassVar[str] = "Poisson regression"
     _num_outcome_totals: ClassVar[int] = 3
 
-    def describe(self) -> str:
-        return f"Poisson regression of {self.outcome} on {', '.join(self.predictors)}"
-
     def describe_disclosure(self, context: Context) -> str:  # noqa: ARG002
-        return (
-            "The server learns, summed over the sites, the number of records with and without events in each "
-            "category, the means of the terms, the outcome and the exposure, and the log-likelihood, its derivatives "
-            "and Pearson's χ² at coefficients of its choice."
-        )
+        return f"{SHARED_DISCLOSURE}, the totals of the outcome and the exposure, and Pearson's χ²."
 
     def fit(self, context: Context) -> Fit:
         sample = yield from self._request_sample(context)
@@ -57,7 +51,6 @@ class Poisson(Regression):
         start = yield from self._request_start(sample, math.log(num_events / exposure))
         point = yield from self._request_maximum(sample, start)
         sums = yield self._make_request("diagnostics", sample, point.coefficients)
-        self._check_range(sums.reals)
         coefficients = tabulate_coefficients(restore_units(sample.design, point.coefficients, point.invert()))
         ratios, forest = tabulate_effects(coefficients, "Rate ratio", is_ratio=True)
         gain, num_terms = point.log_likelihood - start.log_likelihood, len(sample.design.names)
@@ -68,10 +61,15 @@ class Poisson(Regression):
             **({"Total exposure": exposure} if self.exposure else {}),
             **compare_with_null(saturated + point.log_likelihood, gain, num_terms + 1, num_terms),
             "Deviance": max(-2 * point.log_likelihood, 0.0),
-            "Dispersion (Pearson χ² / df)": dispersion,
+            "Dispersion (Pearson χ² / df)": dispersion if math.isfinite(dispersion) else None,
         }
         warnings = []
-        if dispersion > OVERDISPERSED and compute_chi_square_tail(pearson, freedom) < 0.01:
+        if not math.isfinite(dispersion):
+            warnings.append(
+                "The model gives almost no chance to some observed counts, so its intervals and p-values are not "
+                "valid. Check the predictors for extreme values."
+            )
+        elif dispersion > OVERDISPERSED and compute_chi_square_tail(pearson, freedom) < 0.01:
             warnings.append(
                 f"The counts are overdispersed (dispersion {dispersion:.2f}), so the intervals are too narrow and the "
                 f"p-values too small. A quasi-Poisson model multiplies the standard errors by {dispersion**0.5:.2f}."
@@ -123,20 +121,20 @@ class Poisson(Regression):
         return counts_N.sum(), self._get_exposures(columns).sum(), saturated
 
     def _compute_derivatives(self, matrix_PN: Floats, columns: Columns, request: Request) -> Floats:
-        counts_N, means_N = columns[self.outcome], self._predict(matrix_PN, columns, request)
-        has_events = counts_N > 0
-        # Relative to the saturated model, so that large counts do not swamp the differences between iterations.
-        log_likelihood = counts_N[has_events] @ np.log(means_N[has_events] / counts_N[has_events])
+        counts_N, log_means_N = columns[self.outcome], self._predict_logarithms(matrix_PN, columns, request)
+        means_N = np.exp(log_means_N)
         residuals_N = counts_N - means_N
-        return pack_point(log_likelihood + residuals_N.sum(), matrix_PN @ residuals_N, sum_products(matrix_PN, means_N))
+        # Relative to the saturated model, so that large counts do not swamp the differences between iterations.
+        log_likelihood = counts_N @ (log_means_N - np.log(np.maximum(counts_N, 1))) + residuals_N.sum()
+        return pack_point(log_likelihood, matrix_PN @ residuals_N, sum_products(matrix_PN, means_N))
 
     def _count_diagnostics(self, num_parameters: int) -> tuple[int, int]:  # noqa: ARG002
         return 0, 1
 
     def _compute_diagnostics(self, matrix_PN: Floats, columns: Columns, request: Request) -> Sums:
-        means_N = np.maximum(self._predict(matrix_PN, columns, request), np.finfo(np.float64).tiny)
+        means_N = np.maximum(np.exp(self._predict_logarithms(matrix_PN, columns, request)), np.finfo(np.float64).tiny)
         return Sums(reals=np.array([((columns[self.outcome] - means_N) ** 2 / means_N).sum()]))
 
-    def _predict(self, matrix_PN: Floats, columns: Columns, request: Request) -> Floats:
-        means_N: Floats = np.exp(np.array(request.inputs["coefficients"]) @ matrix_PN) * self._get_exposures(columns)
-        return means_N
+    def _predict_logarithms(self, matrix_PN: Floats, columns: Columns, request: Request) -> Floats:
+        offsets_N: Floats = np.log(self._get_exposures(columns))
+        return np.array(request.inputs["coefficients"]) @ matrix_PN + offsets_N

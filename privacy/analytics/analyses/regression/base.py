@@ -8,20 +8,20 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Generator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import replace
 from functools import partial
 from typing import ClassVar
 
 import numpy as np
 from pydantic import Field
 
-from ....errors import AnalysisFailed
+from .....errors import AnalysisFailed
+from ..method import Column, Context, Exposure, Floats, Method, Records, Request, Sums
+from ..results import Cell, Figure, Result, Table
 from . import newton
 from .design import (
     MAX_TERMS,
-    Design,
     Mask,
-    Term,
     TermTotals,
     build_matrix,
     choose_design,
@@ -32,34 +32,17 @@ from .design import (
     split_predictor,
     total_terms,
 )
-from .method import Column, Context, Exposure, Floats, Method, Records, Request, Sums
 from .newton import Point
-from .regression_tables import tabulate_fit
-from .results import Cell, Figure, Result, Table
+from .sample import Sample, check_events, describe_missing, find_pure_levels, warn_about_sample
+from .tables import tabulate_fit
 
-MANY_EXCLUDED = 0.1  # the share of incomplete records that gets a warning
-FEW_PER_TERM = 10  # the number of events per term below which estimates get a warning
+SHARED_DISCLOSURE = (
+    "The server learns, summed over the sites, how often each column is missing and each term is 0 or 1, the events at "
+    "each level, the terms' means, the log-likelihood and its derivatives at coefficients of its choice (extreme ones "
+    "can single out a record)"
+)
 
 Columns = Mapping[str, Floats]
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Sample:
-    """The complete records of all sites, as the first sum describes them.
-
-    Attributes:
-        num_records: The number of complete records.
-        num_excluded: The number of other records.
-        num_events: The number of complete records that have the event.
-        outcome_totals: The sums of the method's ``_total_outcome``.
-        design: The model's terms.
-    """
-
-    num_records: int
-    num_excluded: int
-    num_events: int
-    outcome_totals: list[float]
-    design: Design
 
 
 class Regression(Method):
@@ -75,6 +58,7 @@ class Regression(Method):
     predictors: tuple[Column, ...] = Field(min_length=1, max_length=MAX_TERMS)
     reference: dict[Column, Column] = Field(default_factory=dict, max_length=MAX_TERMS)
 
+    _label: ClassVar[str]
     _is_stratified: ClassVar[bool] = False  # a model that is stratified by site has no intercept
     _has_events: ClassVar[bool] = True
     _is_binomial: ClassVar[bool] = False  # whether records without the event are as necessary as those with it
@@ -113,6 +97,9 @@ class Regression(Method):
     def _compute_diagnostics(self, matrix_PN: Floats, columns: Columns, request: Request) -> Sums:
         """Return a site's part of the stage "diagnostics", if ``_count_diagnostics`` allows it."""
         raise NotImplementedError
+
+    def describe(self) -> str:
+        return f"{self._label} of {self._list_outcome_columns()[0]} on {', '.join(self.predictors)}"
 
     def list_columns(self) -> tuple[str, ...]:
         named = [name for one in self.predictors for name in split_predictor(one, self.predictors)]
@@ -167,7 +154,8 @@ class Regression(Method):
     def count_values(self, request: Request, context: Context) -> tuple[int, int]:
         num_candidates = count_terms(self.predictors, context.variables, with_references=True)
         if request.stage == "totals" and not request.inputs:
-            return 3 + len(self._list_rules()) + 4 * num_candidates, self._num_outcome_totals + 2 * num_candidates
+            num_sizes = 3 + len(self._list_rules()) + len(self.list_columns())
+            return num_sizes + 4 * num_candidates, self._num_outcome_totals + 2 * num_candidates
         inputs = request.inputs
         expected = {"terms", "centres", "scales", "coefficients", "outcome"}
         if request.stage not in ("newton", "diagnostics") or set(inputs) != expected:
@@ -180,7 +168,7 @@ class Regression(Method):
         return 0, newton.count_reals(num_parameters)
 
     def compute_sums(self, request: Request, records: Records, context: Context) -> Sums:
-        columns, invalid = self._read(records, context)
+        columns, exclusions = self._read(records, context)
         terms = list_terms(self.predictors, context.variables)
         # The encoding reports values that overflow, and the server then takes a shorter step.
         with np.errstate(all="ignore"):
@@ -188,7 +176,7 @@ class Regression(Method):
                 has_event = self._find_events(columns)
                 counts, reals = total_terms(terms, columns, has_event)
                 num_excluded = len(records.columns[self.list_columns()[0]]) - len(has_event)
-                sizes = [len(has_event), num_excluded, np.count_nonzero(has_event), *invalid]
+                sizes = np.array([len(has_event), num_excluded, np.count_nonzero(has_event), *exclusions], np.int64)
                 return Sums(counts=np.append(sizes, counts), reals=np.append(self._total_outcome(columns), reals))
             matrix_PN = build_matrix(terms, columns, request.inputs, intercept=not self._is_stratified)
             if request.stage == "diagnostics":
@@ -198,28 +186,34 @@ class Regression(Method):
     def measure_exposure(self, request: Request, records: Records, context: Context) -> Exposure:  # noqa: ARG002
         columns, _ = self._read(records, context)
         outcome = columns[self._list_outcome_columns()[0]]
-        is_binary = np.isin(outcome, (0, 1)).all()
-        groups = [outcome == 0, outcome == 1] if is_binary else [np.ones(len(outcome), bool)]
+        groups = [np.ones(len(outcome), bool)]
+        if self._has_events or np.isin(outcome, (0, 1)).all():
+            groups = [outcome == 0, outcome > 0]
         with np.errstate(all="ignore"):
             cells = count_cells(list_terms(self.predictors, context.variables), columns, groups)
         num_terms = count_terms(self.predictors, context.variables, with_references=False)
         return Exposure(num_records=len(outcome), num_parameters=num_terms + (not self._is_stratified), cells=cells)
 
     def _read(self, records: Records, context: Context) -> tuple[Columns, list[int]]:
-        """Return the columns of a site's valid complete records, and the number of each kind of invalid value."""
+        """Return the columns of a site's valid complete records, and counts of the others.
+
+        There is one count for each kind of invalid value, and then one of the missing values in each column.
+        """
         key = self.model_dump_json()
-        if (cached := records.cache.get(key)) is None:
+        cached: tuple[Columns, list[int]] | None = records.cache.get(key)
+        if cached is None:
             columns = {name: records.columns[name] for name in self.list_columns()}
             outcome = self._list_outcome_columns()[0]
             if self._is_reversed(context):
                 columns[outcome] = 1 - columns[outcome]
-            is_complete = np.logical_and.reduce([np.isfinite(values) for values in columns.values()])
+            missing = [~np.isfinite(values) for values in columns.values()]
+            is_complete = ~np.logical_or.reduce(missing)
             invalid = [mask & is_complete for mask in self._find_invalid(columns)]
             for mask in invalid:
                 is_complete &= ~mask
             rows = self._select_rows(columns, is_complete)
             selected = {name: values[rows] for name, values in columns.items()}
-            cached = records.cache[key] = selected, [np.count_nonzero(mask) for mask in invalid]
+            cached = records.cache[key] = selected, [int(mask.sum()) for mask in (*invalid, *missing)]
         return cached
 
     def _find_events(self, columns: Columns) -> Mask:
@@ -240,8 +234,10 @@ class Regression(Method):
         """Request the first sum, and choose the terms."""
         sums = yield Request(stage="totals")
         rules, terms = self._list_rules(), list_terms(self.predictors, context.variables)
-        num_records, num_excluded, num_events, *invalid = sums.counts[: 3 + len(rules)].tolist()
-        for rule, num in zip(rules, invalid, strict=True):
+        sizes, term_counts = np.split(sums.counts, [-4 * len(terms)])
+        num_records, num_excluded, num_events, *exclusions = sizes.tolist()
+        missing = dict(zip(self.list_columns(), exclusions[len(rules) :], strict=True))
+        for rule, num in zip(rules, exclusions, strict=False):
             if num:
                 shown = num if num >= context.withhold_below else f"fewer than {context.withhold_below}"
                 raise AnalysisFailed(
@@ -250,58 +246,39 @@ class Regression(Method):
                 )
         if num_records < (least := max(context.withhold_below, 2)):
             raise AnalysisFailed(
-                f"fewer than {least} records have a value in every column of the model",
+                f"fewer than {least} records have a value in every column of the model{describe_missing(missing)}",
                 hint="remove the predictors that are often missing, or add sites",
             )
         self._check_range(sums.reals)
         if self._has_events:
-            self._check_events(num_events, num_records, context)
-        zeros, ones, zero_events, one_events = sums.counts[3 + len(rules) :].reshape(4, -1)
+            num_others = num_records - num_events if self._is_binomial else None
+            check_events(self._name_outcome(context), num_events, num_others, context.withhold_below)
+        zeros, ones, zero_events, one_events = term_counts.reshape(4, -1)
         term_sums, magnitudes = sums.reals[self._num_outcome_totals :].reshape(2, -1)
         totals = TermTotals(zeros, ones, zero_events, one_events, term_sums, magnitudes)
         design = choose_design(terms, totals, num_records, self.reference, context)
+        if context.variables[self._list_outcome_columns()[0]].categories:
+            design = replace(design, notes=(f"The event is {self._name_outcome(context)}.", *design.notes))
         if num_records <= len(design.names) + 1:
             raise AnalysisFailed(
                 f"{num_records} complete records are too few for {len(design.names)} terms",
                 hint="remove predictors, merge categories or add sites",
             )
-        if self._has_events:
-            self._check_levels(terms, totals, num_records)
+        if self._has_events and (pure := find_pure_levels(terms, totals, num_records, is_binomial=self._is_binomial)):
+            outcome = "the same outcome" if self._is_binomial else "no event"
+            raise AnalysisFailed(
+                f"{self._divergence}: there is no finite estimate for {', '.join(pure)}, because the records at one "
+                f"level all have {outcome}",
+                hint="merge that level with another in the dictionary, or remove the predictor",
+            )
         outcome_totals = sums.reals[: self._num_outcome_totals].tolist()
-        return Sample(num_records, num_excluded, num_events, outcome_totals, design)
+        return Sample(num_records, num_excluded, num_events, missing, outcome_totals, design)
 
     def _check_range(self, reals: Floats | float) -> None:
         if not np.isfinite(reals).all():
             raise AnalysisFailed(
                 f"the sums overflow, because a value in one of {', '.join(self.list_columns())} is too large",
                 hint="use a larger unit, or exclude impossible values with a range in the dictionary",
-            )
-
-    def _check_events(self, num_events: int, num_records: int, context: Context) -> None:
-        least = max(context.withhold_below, 1)
-        if num_events < least or (self._is_binomial and num_records - num_events < least):
-            subject = "no complete record has" if least == 1 else f"fewer than {least} complete records have"
-            raise AnalysisFailed(
-                f"the outcome {self._name_outcome(context)} varies too little: {subject} "
-                + ("the event" if num_events < least else "no event"),
-                hint="check how the outcome is coded, or add sites",
-            )
-
-    def _check_levels(self, terms: Sequence[Term], totals: TermTotals, num_records: int) -> None:
-        """Find the usual cause of separation, a level without events, before any iteration."""
-        is_pure = np.zeros(len(terms), bool)
-        is_binary = (totals.zeros + totals.ones == num_records) & (totals.zeros > 0) & (totals.ones > 0)
-        # The records outside a category are in other categories, which have their own terms.
-        is_plain = np.array([len(term.factors) == 1 and term.factors[0][1] is None for term in terms])
-        levels = ((totals.ones, totals.one_events, True), (totals.zeros, totals.zero_events, is_plain))
-        for sizes, events, applies in levels:
-            is_pure |= is_binary & applies & ((events == 0) | ((events == sizes) & self._is_binomial))
-        if is_pure.any():
-            names = ", ".join(term.name for term, pure in zip(terms, is_pure, strict=True) if pure)
-            outcome = "the same outcome" if self._is_binomial else "no event"
-            raise AnalysisFailed(
-                f"{self._divergence}: all records at a level have {outcome}, so no finite estimate exists for {names}",
-                hint="merge that level with another in the dictionary, or remove the predictor",
             )
 
     def _make_request(self, stage: str, sample: Sample, coefficients: Floats, outcome: Sequence[float] = ()) -> Request:
@@ -363,41 +340,20 @@ class Regression(Method):
             "Records": sample.num_records,
             "Records excluded": None if is_withheld else sample.num_excluded,
         }
-        title = self.describe()
+        title = f"{self._label} of {self._name_outcome(context)} on {', '.join(self.predictors)}"
+        cautions = warn_about_sample(
+            sample, context.withhold_below, has_events=self._has_events, is_binomial=self._is_binomial
+        )
         return Result(
             method=self.model_dump()["method"],
             title=self.title or title[0].upper() + title[1:],
             description=(
                 f"{description} Records with a missing value in any column of the model were excluded. "
-                "The model was fitted to sums over the sites, without pooling their records."
+                "The model was fitted to sums over the sites, without pooling their records"
+                + ("." if self._is_stratified else ", and has one intercept for all sites.")
             ),
             num_records=sample.num_records,
             tables=(*tables, tabulate_fit(sizes | dict(statistics)), *diagnostics),
             figures=tuple(figures),
-            warnings=(*self._warn_about_sample(sample, context), *warnings),
+            warnings=(*cautions, *warnings),
         )
-
-    def _warn_about_sample(self, sample: Sample, context: Context) -> list[str]:
-        warnings = []
-        if (share := sample.num_excluded / (sample.num_records + sample.num_excluded)) > MANY_EXCLUDED:
-            is_withheld = sample.num_excluded < context.withhold_below
-            amount = f"More than {MANY_EXCLUDED:.0%}" if is_withheld else f"{share:.0%}"
-            warnings.append(
-                f"{amount} of the records were excluded as incomplete. The estimates can be biased if these differ "
-                "from the others, for example because one site lacks a column."
-            )
-        num, unit = (
-            (sample.num_events, "records with the event") if self._has_events else (sample.num_records, "records")
-        )
-        if self._is_binomial and sample.num_records - num < num:
-            num, unit = sample.num_records - num, "records without the event"
-        if num < FEW_PER_TERM * len(sample.design.names):
-            warnings.append(
-                f"There are only {num / len(sample.design.names):.1f} {unit} per term. With fewer than {FEW_PER_TERM}, "
-                "the model may be overfitted and its intervals unreliable."
-            )
-        if withheld := [name for name in sample.design.names if name in sample.design.withheld]:
-            warnings.append(
-                f"Estimates from fewer than {context.withhold_below} records are withheld: {', '.join(withheld)}."
-            )
-        return warnings

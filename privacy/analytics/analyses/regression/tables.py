@@ -8,11 +8,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from .design import Design
-from .method import Floats
-from .results import Cell, Figure, Heading, Table
-
-INTERCEPT = "(intercept)"
+from ..method import Floats
+from ..results import Cell, Figure, Heading, Table
+from .design import INTERCEPT, Design
 
 _TERM = Heading(key="term", label="Term", format="text")
 _INTERVAL = (Heading(key="low", label="95% CI low"), Heading(key="high", label="95% CI high"))
@@ -45,8 +43,6 @@ def restore_units(design: Design, coefficients: Floats, covariance: Floats, offs
         transform = np.diag(np.concatenate([[1.0], 1 / design.scales]))
         transform[0, 1:] = -design.centres / design.scales
         names = (INTERCEPT, *names)
-        if design.withholds_intercept:
-            withheld |= {INTERCEPT}
     else:
         transform = np.diag(1 / design.scales)
     restored = transform @ coefficients

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from ....errors import AnalysisFailed
-from .method import Floats, Request, Sums
+from .....errors import AnalysisFailed
+from ..method import Floats, Request, Sums
 
 MAX_EVALUATIONS = 60
 CONVERGED = 1e-14  # the decrement of a step of 1e-7 standard errors

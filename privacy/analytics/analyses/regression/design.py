@@ -7,6 +7,7 @@ reference levels, and tells the sites which terms to use and how to centre and s
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
@@ -14,12 +15,13 @@ from itertools import product
 import numpy as np
 import numpy.typing as npt
 
-from ....errors import AnalysisFailed
-from ..answer import Integers
-from ..dictionary import Variable
-from .method import Context, Floats
+from .....errors import AnalysisFailed
+from ...answer import Integers
+from ...dictionary import Variable
+from ..method import Context, Floats
 
 MAX_TERMS = 200  # the information matrix must fit in one message
+INTERCEPT = "(intercept)"
 Mask = npt.NDArray[np.bool_]
 
 
@@ -48,8 +50,8 @@ class TermTotals:
     Attributes:
         zeros: The number of records in which the term is 0.
         ones: The number of records in which it is 1.
-        zero_events: The number of ``zeros`` that have the event.
-        one_events: The number of ``ones`` that have the event.
+        zero_events: The number of ``zeros`` that have the event, at the sites where the term has only these two values.
+        one_events: The number of ``ones`` that have the event, at the same sites.
         sums: The sum of its values.
         magnitudes: The sum of their absolute values.
     """
@@ -71,8 +73,7 @@ class Design:
         names: The name of each term.
         centres: The mean of each term, which sites subtract.
         scales: The mean absolute value of each term, by which sites then divide.
-        withheld: The names of the terms that rest on too few records to be shown.
-        withholds_intercept: Whether the intercept does.
+        withheld: The names of the terms that rest on too few records to be shown, which can include the intercept.
         notes: Footnotes on reference levels, units and omitted terms.
     """
 
@@ -81,7 +82,6 @@ class Design:
     centres: Floats
     scales: Floats
     withheld: frozenset[str]
-    withholds_intercept: bool
     notes: tuple[str, ...]
 
     def to_inputs(self) -> dict[str, tuple[float, ...]]:
@@ -119,7 +119,9 @@ def total_terms(terms: Sequence[Term], columns: Mapping[str, Floats], has_event:
     for index, term in enumerate(terms):
         values = term.evaluate(columns)
         is_zero, is_one = values == 0, values == 1
-        masks = (is_zero, is_one, is_zero & has_event, is_one & has_event)
+        # The outcome of someone whose measurement happens to be 0 or 1 is not needed, so it is not sent.
+        is_counted = has_event & (is_zero | is_one).all()
+        masks = (is_zero, is_one, is_zero & is_counted, is_one & is_counted)
         counts[:, index] = [np.count_nonzero(mask) for mask in masks]
         reals[:, index] = values.sum(), np.abs(values).sum()
     return counts, reals
@@ -141,10 +143,7 @@ def choose_design(
                 omitted.append(term.name)
         else:
             indices.append(index)
-    names = tuple(terms[index].name for index in indices)
-    # A term rests on the records in which it differs from its usual value.
-    is_rare = num_records - totals.zeros[indices] < context.withhold_below
-    is_nearly_one = num_records - totals.ones[indices] < context.withhold_below
+    rare = _find_rare(terms, indices, totals, num_records, context.withhold_below)
     notes = []
     if references:
         notes.append(f"Reference levels: {'; '.join(references.values())}.")
@@ -156,11 +155,10 @@ def choose_design(
     magnitudes = totals.magnitudes[indices] / num_records
     return Design(
         indices=tuple(indices),
-        names=names,
+        names=tuple(terms[index].name for index in indices),
         centres=totals.sums[indices] / num_records,
         scales=np.where(magnitudes > 0, magnitudes, 1.0),
-        withheld=frozenset(name for name, rare in zip(names, is_rare | is_nearly_one, strict=True) if rare),
-        withholds_intercept=bool(is_nearly_one.any()),
+        withheld=frozenset(rare),
         notes=tuple(notes),
     )
 
@@ -229,5 +227,41 @@ def _choose_references(
                 f"the reference level {terms[levels[0]].name} has too few complete records (fewer than {least})",
                 hint="choose a more common one with reference, or merge categories in the dictionary",
             )
-        references[chosen.factors[0]] = chosen.name
+        references[chosen.factors[0]] = f"{column} = {chosen.name.removeprefix(f'{column}: ')}"
     return references
+
+
+def _find_rare(
+    terms: Sequence[Term], indices: Sequence[int], totals: TermTotals, num_records: int, least: int
+) -> set[str]:
+    """Return the names of the coefficients that rest on a group of fewer than ``least`` records."""
+    rare: set[str] = set()
+    sizes = {terms[index]: num_records - int(totals.zeros[index]) for index in indices}
+    binary = set()
+    for index in indices:
+        term = terms[index]
+        if sizes[term] < least:
+            rare.add(term.name)
+        if num_records - totals.ones[index] < least:
+            rare.update((term.name, INTERCEPT))
+        if sizes[term] == totals.ones[index]:
+            binary.add(term)
+
+    # In an interaction, a main effect describes only the records at the other predictor's reference level.
+    main_effects = {term.factors[0]: term for term in sizes if len(term.factors) == 1}
+    interactions = defaultdict(list)
+    for term in sizes:
+        if len(term.factors) == 2 and term.factors[0] != term.factors[1]:
+            interactions[term.factors[0][0], term.factors[1][0]].append(term)
+    for pair, products in interactions.items():
+        sides = [[term for (column, _), term in main_effects.items() if column == name] for name in pair]
+        for side, others in (sides, sides[::-1]):
+            for main in side if binary.issuperset(others) else ():
+                own = [term for term in products if main.factors[0] in term.factors]
+                if sizes[main] - sum(sizes[term] for term in own) < least:
+                    rare.update(term.name for term in (main, *own))
+        if binary.issuperset(mains := sides[0] + sides[1]):
+            num_at_references = num_records - sum(sizes[term] for term in mains) + sum(sizes[term] for term in products)
+            if num_at_references < least:
+                rare.update((INTERCEPT, *(term.name for term in mains + products)))
+    return rare
