@@ -45,6 +45,7 @@ class Table(Settings):
         rows: Its cells, in the order of ``headings``.
         notes: Footnotes.
         is_shown: Whether the terminal and the report print it. All tables are exported.
+        p_value_rows: The indices of the rows that hold a p-value, in a table that lists different statistics.
     """
 
     name: str
@@ -53,11 +54,14 @@ class Table(Settings):
     rows: tuple[tuple[Cell, ...], ...]
     notes: tuple[str, ...] = ()
     is_shown: bool = True
+    p_value_rows: tuple[int, ...] = ()
 
     @model_validator(mode="after")
     def _check_rows(self) -> Self:
         if any(len(row) != len(self.headings) for row in self.rows):
             raise ValueError(f"table {self.name!r} needs one cell per heading in every row")
+        if not set(self.p_value_rows) <= set(range(len(self.rows))):
+            raise ValueError(f"table {self.name!r} lacks one of its p_value_rows")
         return self
 
     def column(self, key: str) -> list[Cell]:
@@ -83,6 +87,7 @@ class Figure(Settings):
         columns: The key of the column for each role.
         x_label: The label of the horizontal axis.
         is_ratio: Whether a forest plot has a logarithmic axis around 1, instead of a linear one around 0.
+        annotation: A short text inside a survival, ROC or calibration plot, such as a test's p-value.
     """
 
     kind: Literal["forest", "survival", "roc", "calibration"]
@@ -91,6 +96,7 @@ class Figure(Settings):
     columns: dict[str, str]
     x_label: str = ""
     is_ratio: bool = False
+    annotation: str = ""
 
 
 class Result(Settings):

@@ -91,6 +91,12 @@ class Canvas:
         turn = f"translate({frame.left - 52:g} {frame.top + frame.height / 2:g}) rotate(-90)"
         self.write(0, 0, label, anchor="middle", transform=turn)
 
+    def annotate(self, frame: Frame, text: str, *, is_left: bool) -> None:
+        """Write a text in a lower corner of the frame."""
+        lines = wrap(text, frame.width - 2 * MARGIN) if text else []
+        x, anchor = (frame.left + MARGIN, "start") if is_left else (frame.left + frame.width, "end")
+        self.write(x, frame.bottom - LINE_HEIGHT * len(lines), *lines, anchor=anchor)
+
     def finish(self, right: float, bottom: float) -> str:
         """Return the SVG, with a margin beyond the given edges."""
         width, height = round(right + MARGIN), round(bottom + MARGIN)

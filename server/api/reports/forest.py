@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from ....privacy.analytics.analyses.results import Figure, Table
 from ....web.axes import Axis, fit_axis
 from .canvas import GREY, LINE_HEIGHT, MARGIN, Canvas, Frame, measure, wrap
-from .cells import GAP, format_cell
+from .cells import GAP, choose_decimals, format_cell
 from .series import read_labels, read_numbers
 
 LABEL_WIDTH = 260
@@ -38,14 +38,19 @@ def draw_forest(figure: Figure, table: Table) -> str:
     canvas = Canvas(figure.title)
     canvas.write(right, MARGIN + LINE_HEIGHT / 2, *heading, font_weight="bold")
     canvas.draw_line((frame.to_x(0), frame.top), (frame.to_x(0), frame.bottom), stroke=GREY, stroke_dasharray="4 3")
-    top = frame.top
+    top, middles = frame.top, []
     for lines, estimate, text, height in zip(labels, estimates, texts, heights, strict=True):
         canvas.write(MARGIN, top + 11, *lines)
         canvas.write(right, top + height / 2, text)
         _draw_estimate(canvas, frame, top + height / 2, estimate)
+        middles.append(top + height / 2)
         top += height
     bottom = canvas.draw_x_axis(frame, figure.x_label + (" (log scale)" if figure.is_ratio else ""))
-    return canvas.finish(right + 1.06 * max(map(measure, [*heading, *texts])), bottom)
+    edge = _draw_p_values(canvas, table, right + 1.06 * max(map(measure, [*heading, *texts])), middles)
+    # The notes name the reference levels and the units, without which the exported plot cannot be read.
+    notes = [line for note in table.notes for line in wrap(note, edge - MARGIN)]
+    canvas.write(MARGIN, bottom + LINE_HEIGHT, *notes)
+    return canvas.finish(edge, bottom + LINE_HEIGHT * (len(notes) + 0.5 * bool(notes)))
 
 
 def _describe(value: float | None, low: float | None, high: float | None) -> str:
@@ -53,7 +58,20 @@ def _describe(value: float | None, low: float | None, high: float | None) -> str
         return GAP
     if low is None and high is None:
         return f"{value:.4g}"
-    return f"{format_cell(value)} ({format_cell(low)} to {format_cell(high)})"
+    texts = [format_cell(number, decimals=choose_decimals(low, high)) for number in (value, low, high)]
+    return "{} ({} to {})".format(*texts)
+
+
+def _draw_p_values(canvas: Canvas, table: Table, left: float, middles: Sequence[float]) -> float:
+    """Write the table's p-values, if it has any, and return the right edge of the figure."""
+    key = next((heading.key for heading in table.headings if heading.format == "p-value"), None)
+    if key is None:
+        return left
+    right = left + GUTTER + measure("<0.001")
+    canvas.write(right, MARGIN + LINE_HEIGHT / 2, "p", anchor="end", font_weight="bold")
+    for cell, y in zip(table.column(key), middles, strict=True):
+        canvas.write(right, y, format_cell(cell, "p-value"), anchor="end")
+    return right
 
 
 def _draw_estimate(canvas: Canvas, frame: Frame, y: float, estimate: Estimate) -> None:

@@ -7,7 +7,7 @@ from ....web.axes import Axis, fit_axis
 from .canvas import GREY, MARGIN, Canvas, Frame
 from .series import read_numbers
 
-SIZE = 320
+SIZE = 300
 COLOUR = "#0072b2"
 
 
@@ -24,7 +24,7 @@ def draw_calibration(figure: Figure, table: Table) -> str:
     """Return a plot of observed against predicted risk as SVG. The axes cover only the risks that occur."""
     rows = read_numbers(figure, table, "x", "y", "low", "high")
     largest = max((number for row in rows for number in row if number is not None), default=0)
-    canvas, frame = _draw_square(figure, fit_axis(0, min(largest, 1) if largest > 0 else 1), "Observed (95% CI)")
+    canvas, frame = _draw_square(figure, fit_axis(0, min(largest, 1) if largest > 0 else 1), "Observed risk (95% CI)")
     for x, y, low, high in rows:
         if x is None or y is None:
             continue
@@ -38,6 +38,7 @@ def _draw_square(figure: Figure, axis: Axis, y_label: str) -> tuple[Canvas, Fram
     canvas, frame = Canvas(figure.title), Frame(MARGIN + 60, MARGIN, SIZE, SIZE, axis, axis)
     canvas.draw_line(*frame.place([(0, 0), (axis.high, axis.high)]), stroke=GREY, stroke_dasharray="4 3")
     canvas.draw_y_axis(frame, y_label)
+    canvas.annotate(frame, figure.annotation, is_left=False)
     return canvas, frame
 
 

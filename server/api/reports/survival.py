@@ -41,20 +41,21 @@ def draw_survival(figure: Figure, table: Table) -> str:
     across = _fit_time_axis(sorted({step.time for step in steps}), count_width)
     labels = [wrap(group, LABEL_WIDTH) for group in groups]
     label_width = max((measure(line) for lines in labels for line in lines), default=0)
-    left = MARGIN + max(SWATCH_WIDTH + 6 + label_width, 90) + count_width / 2 + 12
+    left = MARGIN + max(SWATCH_WIDTH + 6 + label_width, 100) + count_width / 2 + 12
     frame = Frame(left, MARGIN, WIDTH, HEIGHT, across, fit_axis(0, 1))
 
     canvas = Canvas(figure.title)
     for index, curve in enumerate(groups.values()):
         _draw_band(canvas, frame, curve, COLOURS[index % len(COLOURS)])
     canvas.draw_y_axis(frame, "Survival probability (95% CI)")
+    canvas.annotate(frame, figure.annotation, is_left=True)
     y = canvas.draw_x_axis(frame, figure.x_label or "Time") + 8
     canvas.write(MARGIN, y, "Number at risk", font_weight="bold")
     y += LINE_HEIGHT + 4
     for index, (lines, curve) in enumerate(zip(labels, groups.values(), strict=True)):
         colour, dashes = COLOURS[index % len(COLOURS)], DASHES[index % len(DASHES)]
         start = [_Step(0, 1, 1, 1, None)] if curve[0].time > 0 else []
-        swatch = [(MARGIN, y), (MARGIN + SWATCH_WIDTH, y)]
+        swatch: list[Point] = [(MARGIN, y), (MARGIN + SWATCH_WIDTH, y)]
         for points in [swatch, *map(frame.place, _trace([(step.time, step.value) for step in start + curve]))]:
             canvas.draw_line(*points, stroke=colour, stroke_width=1.8, stroke_dasharray=dashes)
         canvas.write(MARGIN + SWATCH_WIDTH + 6, y, *lines)

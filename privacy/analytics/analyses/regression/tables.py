@@ -121,7 +121,9 @@ def tabulate_effects(coefficients: Table, label: str, *, is_ratio: bool) -> tupl
 def tabulate_fit(statistics: Mapping[str, Cell]) -> Table:
     """Return the table "fit"."""
     headings = (Heading(key="statistic", label="Statistic", format="text"), Heading(key="value", label="Value"))
-    return Table(name="fit", title="Model fit", headings=headings, rows=tuple(statistics.items()))
+    p_value_rows = tuple(index for index, name in enumerate(statistics) if name.endswith(" p"))
+    rows = tuple(statistics.items())
+    return Table(name="fit", title="Model fit", headings=headings, rows=rows, p_value_rows=p_value_rows)
 
 
 def compare_with_null(log_likelihood: float, gain: float, num_parameters: int, num_terms: int) -> dict[str, Cell]:

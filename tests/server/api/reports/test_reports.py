@@ -9,9 +9,10 @@ from xml.etree import ElementTree
 import pytest
 from analysis_results import CURVES, POINTS, TERMS, make_result, make_results
 from foedus.errors import ConfigError, StoreError
+from foedus.privacy.analytics.analyses.regression_tables import tabulate_fit
 from foedus.privacy.analytics.analyses.results import Heading, Result, Table
 from foedus.server.api.reports import check_report_folder, format_results, write_report
-from foedus.server.api.reports.cells import format_cell
+from foedus.server.api.reports.cells import format_cell, format_rows
 
 HOSTILE = '=1+1</text></title><script>alert("x")</script>\x1b[2J\u202e\n/../../up'
 
@@ -128,7 +129,7 @@ def test_forest_plot_places_ratios_on_a_logarithmic_axis(tmp_path):
     assert float(marker.get("x")) + 3 == pytest.approx(two, abs=0.02)
     interval = [one + (two - one) * math.log2(ratio) for ratio in (0.5, 5)]
     assert [x for x, _ in read_points(svg.findall("{*}polyline")[1])] == pytest.approx(interval, abs=0.05)
-    assert "2.000 (0.5000 to 5.000)" in texts
+    assert "2.00 (0.50 to 5.00)" in texts
 
 
 def test_survival_curves_are_steps_that_end_where_values_are_suppressed(tmp_path):
@@ -163,8 +164,8 @@ def test_any_value_is_drawn_inside_its_figure(tmp_path, value):
     ("cell", "kind", "text"),
     [
         (1.0, "number", "1.000"),
-        (-12345.6, "number", "-12,346"),
-        (999.96, "number", "1,000"),
+        (-12345.6, "number", "-12,345.6"),
+        (999.96, "number", "1,000.0"),
         (0.0004, "p-value", "<0.001"),
         (0.0496, "p-value", "0.050"),
         (0.0001, "proportion", "<0.1%"),
@@ -174,6 +175,37 @@ def test_any_value_is_drawn_inside_its_figure(tmp_path, value):
 )
 def test_cells_are_rounded_for_a_reader(cell, kind, text):
     assert format_cell(cell, kind) == text
+
+
+@pytest.mark.parametrize(
+    ("estimate", "texts"),
+    [
+        ((0.57582, 0.46582, 0.71179), ("0.58", "0.47", "0.71")),
+        ((1.00042, 1.00011, 1.00073), ("1.00042", "1.00011", "1.00073")),
+        ((0.04, 0.0013, 1.2), ("0.0400", "0.0013", "1.2000")),
+        ((-0.001, -0.5, 0.5), ("0.00", "-0.50", "0.50")),
+        ((2e-9, 1e-9, 3e-9), ("2.000e-09", "1.000e-09", "3.000e-09")),
+    ],
+)
+def test_an_estimate_is_rounded_to_suit_its_interval(estimate, texts):
+    assert format_rows(make_result("forest", [("a", *estimate)]).table()) == [("a", *texts)]
+
+
+def test_a_p_value_among_other_statistics_is_never_shown_as_zero():
+    assert format_rows(tabulate_fit({"AIC": 0.5, "F-test p": 0.0})) == [("AIC", "0.5000"), ("F-test p", "<0.001")]
+
+
+def test_exported_figures_can_be_read_without_the_page(tmp_path):
+    result = make_result("forest", TERMS[:1])
+    headings = [*result.table().headings, Heading(key="p", label="p", format="p-value")]
+    table = Table(name="Text", title="T", headings=headings, rows=[[*TERMS[0], 0.0421]], notes=["Reference: male"])
+    write_report(make_results(result.model_copy(update={"tables": (table,)})), tmp_path)
+    assert {"0.042", "Reference: male"} <= find_texts(ElementTree.parse(tmp_path / "1-text-forest.svg")).keys()  # noqa: S314
+    for kind, rows in ("survival", CURVES), ("roc", POINTS):
+        result = make_result(kind, rows)
+        figure = result.figures[0].model_copy(update={"annotation": "p < 0.001"})
+        write_report(make_results(result.model_copy(update={"figures": (figure,)})), tmp_path)
+        assert "p &lt; 0.001" in (tmp_path / f"1-text-{kind}.svg").read_text()
 
 
 def test_malformed_results_are_refused():
