@@ -32,6 +32,7 @@ __all__ = [
     "current_parameters",
     "export_model",
     "fetch_site_model",
+    "format_results",
     "from_flower",
     "from_lightning",
     "from_trainer",
@@ -42,9 +43,11 @@ __all__ = [
     "predict",
     "show_dashboard",
     "simulate",
+    "simulate_analysis",
     "simulate_tabular",
     "sklearn_task",
     "split_seed",
+    "write_report",
 ]
 
 if TYPE_CHECKING:
@@ -67,7 +70,9 @@ if TYPE_CHECKING:
     from .core.parameters import current_parameters
     from .errors import FoedusError
     from .server.api.client import connect
+    from .server.api.reports import format_results, write_report
     from .server.api.trackers import CsvTracker, MlflowTracker, TensorBoardTracker
+    from .simulations.analytics import simulate_analysis
     from .simulations.dashboard import show_dashboard
     from .simulations.launch import local_federation
     from .simulations.simulation import simulate
@@ -88,6 +93,7 @@ _HOMES = {
     "current_parameters": ".core.parameters",
     "export_model": ".client_sdk.interchange.export",
     "fetch_site_model": ".client_sdk.results",
+    "format_results": ".server.api.reports",
     "from_flower": ".client_sdk.tasks.adapters.flower.task",
     "from_lightning": ".client_sdk.tasks.adapters.lightning",
     "from_trainer": ".client_sdk.tasks.adapters.trainer",
@@ -98,9 +104,11 @@ _HOMES = {
     "predict": ".client_sdk.tabular.scoring",
     "show_dashboard": ".simulations.dashboard",
     "simulate": ".simulations.simulation",
+    "simulate_analysis": ".simulations.analytics",
     "simulate_tabular": ".simulations.tabular",
     "sklearn_task": ".client_sdk.tasks.sklearn_task",
     "split_seed": ".client_sdk.held_out.seed",
+    "write_report": ".server.api.reports",
 }
 
 

@@ -25,6 +25,7 @@ from ..core.files import private_folder
 from ..errors import ConfigError, ConnectionFailed
 from .local import LocalFederation
 from .partitions.partitioners import Indices
+from .site_files import SiteFile, SiteFiles, resolve_files
 from .site_tasks import assign_tasks
 
 CONNECT_SECONDS = 600.0  # a site may load a large model before it connects
@@ -99,19 +100,15 @@ class RunningFederation(LocalFederation):
             self.start_site(name)
 
     def _start_with_tables(
-        self,
-        tables: Mapping[str, str | os.PathLike[str]],
-        columns: Sequence[str],
-        person: str | None,
-        policy: Mapping[str, Any] | None,
+        self, files: Mapping[str, SiteFile], columns: Sequence[str], policy: Mapping[str, Any] | None, allow_exact: bool
     ) -> None:
         from ..client_sdk.analytics.consent import Consent, register_table
-        from ..client_sdk.tables.options import ReadOptions
         from ..client_sdk.tables.registered import describe_file
 
-        for name, file in tables.items():
-            entry, _ = describe_file(Path(file).expanduser(), list(columns), person, ReadOptions())
-            register_table(self.add_host(name, policy=policy), "table", entry, Consent(), ())
+        consent = Consent(allow_exact=allow_exact or None)
+        for name, file in files.items():
+            entry, _ = describe_file(file.path, list(columns), file.person, file.options)
+            register_table(self.add_host(name, policy=policy), "table", entry, consent, ())
             self.start_site(name)
 
     def _wait_for_sites(self) -> None:
@@ -131,9 +128,10 @@ def local_federation(
     *,
     sites: int | Sequence[Indices] | Mapping[str, Indices] | Mapping[str, Mapping[str, Any]] | None = None,
     seed: int = 0,
-    tables: Mapping[str, str | os.PathLike[str]] | None = None,
+    tables: SiteFiles | None = None,
     columns: Sequence[str] = (),
     person: str | None = None,
+    allow_exact: bool = False,
     folder: str | os.PathLike[str] | None = None,
     policy: Mapping[str, Any] | None = None,
     split_worker: str | None = None,
@@ -152,10 +150,12 @@ def local_federation(
         sites: For a task, the number of sites or their example indices, as for ``simulate``. For an entry point, a
             mapping from site names to its keyword arguments, such as ``{"north": {"path": "/data/north.csv"}}``.
         seed: The seed for splitting examples among a number of sites. ``simulate`` uses the plan's seed.
-        tables: Instead of a task, each site's table, for tabular plans and queries. It is registered as by
-            ``foedus site data add``, with that command's default privacy budget. Each site runs in its own process.
+        tables: Instead of a task, each site's table, for tabular plans and queries, in any form that
+            ``simulate_analysis`` takes. It is registered as by ``foedus site data add``, with that command's default
+            privacy budget. Each site runs in its own process.
         columns: The columns of ``tables`` that may be used.
         person: The column of ``tables`` with the person ID.
+        allow_exact: Whether the sites allow exact analyses of ``tables``, such as regressions.
         folder: A new or empty folder in which to keep the homes and logs. By default they are deleted on closing.
         policy: Top-level keys for each site's ``policy.toml``, such as ``{"protections": ["masks"]}``.
         split_worker: For an entry point: also start a split worker with this name and the first site's arguments. The
@@ -169,7 +169,7 @@ def local_federation(
     if tables or task is None:
         if not (tables and columns) or task is not None or sites is not None:
             raise ConfigError("pass either a task, or tables together with their columns")
-        given = tables
+        given = resolve_files(tables, person)
     elif isinstance(task, str):
         if not (isinstance(sites, Mapping) and sites and all(isinstance(one, Mapping) for one in sites.values())):
             raise ConfigError(
@@ -195,7 +195,7 @@ def local_federation(
         LocalFederation.__enter__(federation)
         federation.start_server()
         if task is None:
-            federation._start_with_tables(given, columns, person, policy)
+            federation._start_with_tables(given, columns, policy, allow_exact)
         elif isinstance(task, str):
             federation._start_in_processes(task, given, policy, split_worker)
         else:

@@ -7,7 +7,6 @@ import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 
@@ -28,16 +27,18 @@ from ..server.api.inputs import PlanSource, load_tabular_plan
 from ..server.api.privacy import PrivacyLoss
 from ..server.api.tabular import check_tabular_plan
 from ..server.storage.records import Notice
+from .analytics import draw_noise
 from .history import History
 from .resolution import select_sites
 from .simulation import run
+from .site_files import SiteFiles, resolve_files
 
 log = logging.getLogger(__name__)
 
 
 def simulate_tabular(
     plan: PlanSource | TabularPlan,
-    files: Sequence[str | os.PathLike[str]],
+    files: SiteFiles,
     *,
     person: str | None = None,
     options: ReadOptions | None = None,
@@ -50,7 +51,7 @@ def simulate_tabular(
 
     Args:
         plan: A plan with a ``[tabular]`` table: the path of its file, or a dictionary.
-        files: Three or more CSV, Excel, Parquet, SPSS, Stata or SAS files.
+        files: Three or more CSV, Excel, Parquet, SPSS, Stata or SAS files, given as for ``simulate_analysis``.
         person: The column of person IDs. The plan's dictionary combines a person's rows, or else the first is used.
         options: How to read the files, where they are ambiguous.
 
@@ -59,11 +60,9 @@ def simulate_tabular(
     """
     if (checked := load_tabular_plan(plan)) is None:
         raise ConfigError("the plan has no [tabular] table", hint="simulate other plans with foedus.simulate")
-    if isinstance(files, str | os.PathLike):
-        raise ConfigError("files is a single path, expected a list with one file per site")
-    columns = (checked.tabular.target, *checked.tabular.features)
-    tables = (read_file(Path(file), columns, person, options or ReadOptions()) for file in files)
-    return simulate_rows(checked, {f"site-{number}": rows for number, rows in enumerate(tables, 1)})
+    columns, sites = (checked.tabular.target, *checked.tabular.features), resolve_files(files, person, options)
+    rows = {name: read_file(file.path, columns, file.person, file.options) for name, file in sites.items()}
+    return simulate_rows(checked, rows)
 
 
 def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
@@ -106,5 +105,5 @@ def _answer_query(query: Query, sites: Sequence[Columns], rng: np.random.Generat
     """Sum the sites' counters, and add as much Skellam noise as all of them would."""
     sum_K = np.sum([encode(query, columns) for columns in sites], axis=0)
     variance = build_event(query).variance * len(sites) / (len(sites) - (query.colluders or 0))
-    sum_K += rng.poisson(variance / 2, len(sum_K)) - rng.poisson(variance / 2, len(sum_K))
+    sum_K += draw_noise(rng, variance, len(sum_K))
     return Answers(decode(query, sum_K, deviation=math.sqrt(variance)), len(sites))

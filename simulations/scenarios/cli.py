@@ -21,6 +21,7 @@ from ...core.notice import Notice
 from ...core.output import echo, emit, escape, json_option, table
 from ...errors import EXIT_FAILED, ConfigError, FoedusError
 from ..history import History
+from ..site_files import SiteFiles, resolve_files
 from .figures import compute_figures, compute_site_figures
 from .outcome import CaseResult, Engine, run_case
 from .settings import Scenario, list_bundled, read_scenario
@@ -48,10 +49,11 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 )
 @click.option("--partition", is_flag=True, help="Show each site's label distribution instead of training.")
 @click.option("--by-site", is_flag=True, help="Also show each site's own result.")
-@click.option("--report", type=click.Path(path_type=Path, dir_okay=False), help="Write an HTML report with curves.")
+@click.option("--report", type=click.Path(path_type=Path), help="Write an HTML report. For analyses, name a folder.")
 @click.option("--dashboard", is_flag=True, help="Then show the results in a browser, until Ctrl-C.")
-@click.option("--table", "tables", multiple=True, type=_FILE, help="For a tabular plan: one site's file. Repeatable.")
-@click.option("--person", metavar="COLUMN", help="For a tabular plan: the column of person IDs.")
+@click.option("--table", "tables", multiple=True, type=_FILE, help="One site's table. Repeatable.")
+@click.option("--tables", "listing", type=_FILE, help="A TOML file with each site's table and how to read it.")
+@click.option("--person", metavar="COLUMN", help="The tables' column of person IDs.")
 @click.option("--out", type=_FILE, help="For a tabular plan: write the trained model to this file.")
 @read_options
 @json_option
@@ -66,27 +68,41 @@ def simulate(
     report: Path | None,
     dashboard: bool,
     tables: Sequence[Path],
+    listing: Path | None,
     person: str | None,
     out: Path | None,
     options: ReadOptions,
     as_json: bool,
 ) -> None:
-    """Simulate a federation described by a scenario file or a tabular plan.
+    """Simulate a federation described by a scenario, a tabular plan or a query with analyses.
 
     SCENARIO is a TOML file or the name of a bundled scenario. Without one, list the bundled scenarios. Results are
-    shown next to the published ones. Exits with status 1 if a case could not be simulated. The options from --sheet on
-    say how to read the files of a tabular plan.
+    shown next to the published ones. Exits with status 1 if a case could not be simulated or an analysis failed. A
+    tabular plan or a query needs the sites' tables, and the options from --sheet on say how to read them.
 
     \b
     foedus simulate fed-heart
     foedus simulate mine.toml --set plan.rounds=3 --report mine.html
     foedus simulate plan.toml --table a.csv --table b.xlsx --table c.parquet
+    foedus simulate analysis.toml --tables tables.toml --report report
     """
+    if tables and listing:
+        raise click.UsageError("use either --table or --tables")
+    files = listing or tables
+    keys = {key for name in scenarios if Path(name).is_file() for key in read_toml(Path(name))}
+    is_misused = len(scenarios) != 1 or not files or all_of_them or cases or changes or partition or by_site
+    if keys & {"analyses", "analysis", "questions", "question"}:
+        if is_misused or out or dashboard:
+            raise click.UsageError(
+                "a query takes one --table per site or --tables, and optionally --person and --report"
+            )
+        _simulate_analyses(Path(scenarios[0]), files, person, report, options, as_json=as_json)
+        return
     show = _load_dashboard() if dashboard else None  # a missing extra must not cost a whole simulation
-    if tables or person or out or any(map(_is_tabular_plan, scenarios)):
-        if len(scenarios) != 1 or not tables or all_of_them or cases or changes or partition or by_site or report:
+    if files or person or out or "tabular" in keys:
+        if is_misused or report:
             raise click.UsageError("a tabular plan takes one --table per site, and optionally --person and --out")
-        history = _simulate_tables(Path(scenarios[0]), tables, person, out, options, as_json=as_json)
+        history = _simulate_tables(Path(scenarios[0]), files, person, out, options, as_json=as_json)
         if show:
             show(history)
         return
@@ -94,6 +110,8 @@ def simulate(
         titles = {name: read_scenario(name).title for name in list_bundled()}
         emit(titles, table(("SCENARIO", "TITLE"), titles.items()), as_json=as_json)
         return
+    if report and report.is_dir():
+        raise ConfigError(f"{report} is a folder", hint="a scenario's report is one file, such as report.html")
     if report and not report.absolute().parent.is_dir():
         raise ConfigError(f"there is no folder {report.parent} for the report")
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # faster for small models; must be set before torch is imported
@@ -155,22 +173,34 @@ def _print_notes(notices: Iterable[Notice]) -> None:
         echo(f"note: {text}", err=True)
 
 
-def _is_tabular_plan(name: str) -> bool:
-    return Path(name).is_file() and "tabular" in read_toml(Path(name))
+def _simulate_analyses(
+    query: Path, files: SiteFiles, person: str | None, report: Path | None, options: ReadOptions, *, as_json: bool
+) -> None:
+    from ...server.api.reports import check_report_folder, format_results, write_report
+    from ..analytics import simulate_analysis
+
+    if report:
+        check_report_folder(report)
+    results = simulate_analysis(query, files, person=person, options=options)
+    written = f"\nwrote {escape(str(write_report(results, report)))}" if report else ""
+    emit({"results": results.model_dump(mode="json")}, format_results(results) + written, as_json=as_json)
+    if any(result.problem for result in results.results):
+        raise SystemExit(EXIT_FAILED)
 
 
 def _simulate_tables(
-    plan: Path, tables: Sequence[Path], person: str | None, out: Path | None, options: ReadOptions, *, as_json: bool
+    plan: Path, files: SiteFiles, person: str | None, out: Path | None, options: ReadOptions, *, as_json: bool
 ) -> History:
     from ...models.modelfile import write_model
     from ..tabular import simulate_tabular
 
-    history = simulate_tabular(plan, tables, person=person, options=options)
+    history = simulate_tabular(plan, files, person=person, options=options)
     if out:
         write_model(out, history.model)
     metrics, notices = history.rounds[-1].metrics, [asdict(notice) for notice in history.notices]
     scores = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
-    lines = [f"{len(history.rounds)} rounds at {len(tables)} sites; on held-out rows: {scores or 'no metrics'}"]
+    num_sites = len(resolve_files(files))
+    lines = [f"{len(history.rounds)} rounds at {num_sites} sites; on held-out rows: {scores or 'no metrics'}"]
     lines += [history.privacy] if history.privacy else []
     _print_notes(notice for notice in history.notices if notice.code != "tabular_privacy")
     emit({"metrics": dict(metrics), "notices": notices, "privacy": history.privacy}, "\n".join(lines), as_json=as_json)

@@ -1,0 +1,111 @@
+"""Statistical analyses, simulated on files."""
+
+import json
+
+import foedus
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from foedus.client_sdk.tables.options import ReadOptions
+from foedus.errors import ConfigError, TooFewSites
+from foedus.privacy.analytics.analyses.method import Records
+from foedus.privacy.analytics.query import Query
+from foedus.simulations.analytics import simulate_records
+from foedus.simulations.scenarios.cli import simulate
+
+DICTIONARY = {"weight": {"type": "number", "unit": "kg"}, "pressure": {"type": "number"}}
+LINEAR = {"method": "linear", "outcome": "pressure", "predictors": ["weight"]}
+QUERY = {"name": "q", "analysis": LINEAR, "dictionary": DICTIONARY}
+NOISY = {
+    "name": "noisy",
+    "analyses": [{"method": "crosstab", "row": "a", "column": "b"}] * 2,
+    "dictionary": {"a": {"type": "boolean"}, "b": {"type": "boolean"}},
+    "noise": {"multiplier": 4},
+}
+WEIGHTS, PRESSURES = np.random.default_rng(0).normal([[78], [130]], 12, (2, 90)).round(1)
+
+
+@pytest.fixture
+def files(tmp_path):
+    """Three sites' files. The last is in pounds, under another header."""
+    headers, factors = ["weight", "weight", "Mass (lb)"], [1, 1, 0.45359237]
+    for index, (header, factor) in enumerate(zip(headers, factors, strict=True)):
+        rows = zip(WEIGHTS[index::3] / factor, PRESSURES[index::3], strict=True)
+        (tmp_path / f"{index}.csv").write_text("\n".join([f"{header},pressure", *(f"{x},{y}" for x, y in rows)]))
+    return {"a": tmp_path / "0.csv", "b": tmp_path / "1.csv"} | {
+        "c": {"path": tmp_path / "2.csv", "rename": {"weight": "Mass (lb)"}}
+    }
+
+
+def test_each_file_is_read_with_its_own_options(files):
+    results = foedus.simulate_analysis(QUERY, files)
+    assert (results.sites, results.epsilon, results.warnings) == (("a", "b", "c"), None, ())
+    estimates = results.results[0].table("coefficients").column("coefficient")
+    assert sorted(estimates) == pytest.approx(sorted(np.polyfit(WEIGHTS, PRESSURES, 1)), rel=1e-9)
+
+
+def test_only_the_named_sites_are_read(files):
+    results = foedus.simulate_analysis(QUERY | {"sites": ["a", "b", "c"]}, files | {"d": "absent.csv"})
+    assert results.results[0].num_records == 90
+
+
+@pytest.mark.parametrize(
+    ("change", "error", "message"),
+    [
+        ({"min_sites": 4}, TooFewSites, "needs 4 sites and has 3"),
+        ({"colluders": 1}, TooFewSites, "needs 4 sites and has 3"),
+        ({"sites": ["a", "b", "x"]}, ConfigError, "'x'"),
+        ({"analysis": [], "question": {"kind": "count", "column": "weight"}}, ConfigError, "no ..analyses"),
+        ({"dictionary": {"weight": {"type": "boolean"}}}, ConfigError, r"0\.csv: .*'weight'"),
+    ],
+)
+def test_a_query_that_cannot_run_is_refused(files, change, error, message):
+    with pytest.raises(error, match=message):
+        foedus.simulate_analysis(QUERY | change, files)
+
+
+def test_a_misspelt_option_is_refused(files):
+    with pytest.raises(ConfigError, match="'wieght'"):
+        foedus.simulate_analysis(QUERY, files, options=ReadOptions(missing={"wieght": ["999"]}))
+    with pytest.raises(ConfigError, match=r"site 'a'.*renme"):
+        foedus.simulate_analysis(QUERY, files | {"a": {"path": "0.csv", "renme": {}}})
+
+
+def test_the_noise_allows_for_a_colluder():
+    records = Records({"a": np.tile([0.0, 0, 1, 1], 500), "b": np.tile([0.0, 1, 0, 1], 500)})
+    query = Query(**NOISY | {"analyses": NOISY["analyses"][:1] * 20, "noise": {"multiplier": 20}})
+    rng, errors = np.random.default_rng(0), []
+    for _ in range(5):
+        for result in simulate_records(query, dict.fromkeys("abcd", records), rng).results:
+            errors += [count - 2000 for count in result.table("cells").column("count") if count < 3000]
+    assert len(errors) == 400
+    assert np.std(errors) == pytest.approx(20 * np.sqrt(4 / 3), rel=0.08)
+
+
+@pytest.mark.slow
+@pytest.mark.parity
+@pytest.mark.parametrize("kind", ["skellam", "discrete-gaussian"])
+def test_epsilon_and_the_size_of_the_noise_are_those_of_a_real_run(tmp_path, kind):
+    (path := tmp_path / "table.csv").write_text("a,b\n" + "0,0\n0,1\n1,0\n1,1\n" * 100)
+    query, files = NOISY | {"noise": {"multiplier": 4, "kind": kind}, "min_sites": 4}, dict.fromkeys("abcde", path)
+    with foedus.local_federation(tables=files, columns=["a", "b"]) as federation:
+        real = federation.client.analyse(query)
+    simulated = foedus.simulate_analysis(query, files)
+    assert (simulated.epsilon, simulated.delta) == (real.epsilon, real.delta)
+    notes = [[result.table().notes for result in one.results] for one in (simulated, real)]
+    assert notes[0] == notes[1]
+    assert "standard deviation" in " ".join(notes[0][0])
+
+
+def test_the_command_writes_a_report_and_fails_if_an_analysis_does(files, tmp_path):
+    (tmp_path / "tables.toml").write_text(
+        'a = "0.csv"\nb = "1.csv"\n[c]\npath = "2.csv"\nrename = { weight = "Mass (lb)" }'
+    )
+    analysis = '[[analyses]]\nmethod = "{}"\noutcome = "pressure"\npredictors = ["weight"]\n'
+    (query := tmp_path / "q.toml").write_text('name = "q"\n' + analysis.format("linear") + analysis.format("logistic"))
+    arguments = [str(query), "--tables", str(tmp_path / "tables.toml"), "--report", str(tmp_path / "out"), "--json"]
+    ran = CliRunner().invoke(simulate, arguments)
+    linear, logistic = json.loads(ran.stdout)["data"]["results"]["results"]
+    assert (ran.exit_code, linear["num_records"], logistic["tables"]) == (1, 90, [])
+    assert "This analysis failed" in (tmp_path / "out" / "report.html").read_text()
+    assert "--table" in CliRunner().invoke(simulate, [str(query)]).output
