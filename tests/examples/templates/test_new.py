@@ -1,7 +1,6 @@
 """``foedus new``: projects are created without overwriting anything, and run as their READMEs say."""
 
 import csv
-import os
 import re
 import subprocess
 import sys
@@ -13,6 +12,7 @@ from click.testing import CliRunner
 from foedus.errors import ConfigError, StoreError
 from foedus.examples.templates.cli import TEMPLATES, create_project, derive_name, new
 from foedus.planning.tabular.plan import TabularPlan
+from readme_commands import run_readme
 
 
 def list_contents(folder):
@@ -24,9 +24,9 @@ def test_project_is_named_after_its_folder_and_uses_secure_aggregation(tmp_path,
     folder = tmp_path / "studies" / "Sepsis Study"
     result = CliRunner().invoke(new, [str(folder), "--template", template])
     assert result.exit_code == 0, result.output
-    plan = tomllib.loads((folder / "plan.toml").read_text())
+    plan = tomllib.loads((folder / ("analysis.toml" if template == "statistics" else "plan.toml")).read_text())
     assert plan["name"] == "sepsis-study"
-    assert plan["protection"] in ("auto", "masks")
+    assert "analyses" in plan or plan["protection"] in ("auto", "masks")
     assert not [name for name, content in list_contents(folder).items() if b"{{name}}" in content]
 
 
@@ -52,19 +52,6 @@ def test_unrelated_files_are_kept_and_a_failure_leaves_no_files(tmp_path):
     assert list_contents(tmp_path) == {"data": b"mine"}
     create_project(tmp_path, "torch")
     assert {"data", ".gitignore", "task.py"} <= list_contents(tmp_path).keys()
-
-
-def run_readme(folder):
-    """Run the README's ``sh`` blocks, and return the output of each."""
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-    environment = {**os.environ, "PATH": path, "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
-    outputs = []
-    for block in re.findall(r"^```sh\n(.*?)^```", (folder / "README.md").read_text(), re.DOTALL | re.MULTILINE):
-        script = f'foedus() {{ python -m foedus "$@"; }}\n{block}'
-        ran = subprocess.run(["bash", "-ec", script], cwd=folder, env=environment, capture_output=True, text=True)
-        assert ran.returncode == 0, ran.stdout + ran.stderr
-        outputs.append(ran.stdout)
-    return outputs
 
 
 def use_small_model(folder, model):
