@@ -335,6 +335,12 @@ MUTATIONS = {
     "noisy-curve-counts-rounded-times": Mutation(
         "KaplanMeier._count", "test_a_rounded_time_changes_one_noisy_count", "not context.noise_multiplier", "True"
     ),
+    "trees-pass-min-cell-size": Mutation(
+        "BoostedTrees.measure_exposure",
+        "test_a_site_with_a_smallest_cell_size_refuses_trees_from_the_first_sum",
+        "np.ones(",
+        "np.zeros(",
+    ),
     "no-exposure-limits": Mutation("ExposureLimits.require", "test_the_limits_of_the_policy_apply_to_analyses"),
     "analyses-exceed-budget": Mutation(
         "require_analysis_budget", "test_noisy_analyses_are_checked_together_and_every_answer_is_charged"

@@ -16,7 +16,7 @@ from .quantiles import KEY_BITS, choose_cuts, to_keys
 
 Bins = npt.NDArray[np.uint16]
 MAX_CATEGORY_BINS = 32  # a split names its categories' bins by one bit each
-PRIOR_RECORDS = 10  # shrinks the mean outcome of a rare category
+NUM_OWN_BINS = 21  # with more categories than bins, this many keep a bin of their own
 BOOLEAN_EDGES = to_keys(np.array([0.5]))
 
 
@@ -27,13 +27,22 @@ def count_max_bins(variable: Variable, max_bins: int) -> int:
     ]
 
 
-def group_categories(counts: Integers, residuals: Floats, min_records: int) -> Integers:
-    """Return each category's bin, so that categories of similar mean outcome share one."""
-    scores = np.where(counts >= min_records, residuals / (counts + PRIOR_RECORDS), 0.0)
-    order = np.argsort(scores, kind="stable")
-    bins = np.searchsorted(choose_cuts(counts[order], MAX_CATEGORY_BINS), np.arange(len(order)), side="right")
-    # Equal scores share a bin, so a category with too few records is treated like one with none.
-    return bins[np.searchsorted(scores[order], scores)]
+def group_categories(counts: Integers, residuals: Floats, variance: float, min_records: int) -> Integers:
+    """Return each category's bin, from its number of records, the sum of their residuals and a residual's variance.
+
+    The most frequent categories have a bin each. The others share bins by their mean outcome, but only if that is more
+    signal than noise: the trees would take a grouping by chance differences for a real effect. The rest share bin 0.
+    """
+    bins = np.zeros(len(counts), np.int64)
+    frequent, others = np.split(np.argsort(-counts, kind="stable"), [NUM_OWN_BINS])
+    bins[frequent] = 1 + np.arange(NUM_OWN_BINS)
+    # The variance of the categories' true means, by the method of moments.
+    between = np.sum((residuals**2 / np.maximum(counts, 1) - variance)[counts > 0]) / max(counts.sum(), 1)
+    others = others[(counts[others] * between > variance) & (counts[others] >= min_records)]
+    others = others[np.argsort(residuals[others] / (counts[others] * between + variance), kind="stable")]
+    cuts = choose_cuts(counts[others], MAX_CATEGORY_BINS - NUM_OWN_BINS - 1)
+    bins[others] = 1 + NUM_OWN_BINS + np.searchsorted(cuts, np.arange(len(others)), side="right")
+    return bins
 
 
 @dataclass(frozen=True, slots=True, eq=False)

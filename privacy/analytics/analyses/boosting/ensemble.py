@@ -60,7 +60,7 @@ class Objective:
 
     def predict(self, outputs: Integers) -> Floats:
         """Return the risks or the predicted values, from the sums of the records' leaves."""
-        margins = self.centre + outputs * (self.scale / LEAF_SCALE)
+        margins = self.centre + outputs.astype(np.float64) * (self.scale / LEAF_SCALE)
         return 1 / (1 + np.exp(-np.clip(margins, -50, 50))) if self.is_binary else margins
 
     def differentiate(self, outputs: Integers, outcomes: Floats) -> Floats:
@@ -127,6 +127,11 @@ class Ensemble:
             leaves=self.leaves.ravel().tolist(),
             **others,
         )
+
+
+def sum_squares(gradients: Floats) -> int:
+    """Return the sum of the squared gradients, in the unit of a gradient."""
+    return int(min(np.rint(np.square(gradients) / GRADIENT_SCALE).sum(), MAX_STEPS))
 
 
 def encode_split(feature: int, rule: int, is_missing_left: bool) -> int:

@@ -11,18 +11,31 @@ import numpy as np
 
 from ...dictionary import Variable
 from .ensemble import LEAF_SCALE, Ensemble, decode_splits
-from .growing import Tree
+from .growing import Growth, Tree
 from .quantiles import MAX_FLOAT32, from_keys
 
 FORMAT_VERSION = (2, 1, 0)
 NO_PARENT = 2**31 - 1
 
 
-def export_model(ensemble: Ensemble, trees: Sequence[Tree], variables: Mapping[str, Variable]) -> str:
-    """Return the model. Its attributes "categories" and "units" hold the predictors' definitions, as JSON."""
+def export_model(
+    ensemble: Ensemble, trees: Sequence[Tree], variables: Mapping[str, Variable], growth: Growth, max_bins: int
+) -> str:
+    """Return the model.
+
+    It has three attributes in JSON: the predictors' "categories" and "units", and the training "parameters" under
+    XGBoost's names.
+    """
     objective = ensemble.objective
     categories = {name: list(one.categories) for name, one in variables.items() if one.categories}
     units = {name: one.unit for name, one in variables.items() if one.unit}
+    parameters = {
+        "max_depth": ensemble.depth,
+        "learning_rate": growth.learning_rate,
+        "reg_lambda": growth.reg_lambda,
+        "min_child_weight": growth.min_child_weight,
+        "max_bin": max_bins,
+    }
     model = {
         "gbtree_model_param": {"num_parallel_tree": "1", "num_trees": str(len(trees))},
         "iteration_indptr": list(range(len(trees) + 1)),
@@ -33,7 +46,11 @@ def export_model(ensemble: Ensemble, trees: Sequence[Tree], variables: Mapping[s
     if categories and all(name.isascii() for names in categories.values() for name in names):
         model["cats"] = _export_categories([categories.get(name, []) for name in variables])
     learner = {
-        "attributes": {"categories": json.dumps(categories), "units": json.dumps(units)},
+        "attributes": {
+            "categories": json.dumps(categories),
+            "units": json.dumps(units),
+            "parameters": json.dumps(parameters),
+        },
         "feature_names": list(variables),
         "feature_types": ["c" if one.categories else "float" for one in variables.values()],
         "gradient_booster": {"name": "gbtree", "model": model},

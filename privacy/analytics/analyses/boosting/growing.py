@@ -14,6 +14,7 @@ from .binning import Binning
 from .ensemble import GRADIENT_SCALE, LEAF_SCALE, MAX_LEAF, Ensemble, encode_split
 
 MIN_GAIN = 1e-6
+CHANCE_GAIN = 2 / np.pi  # the expected gain per category of the best partition of noise with variance 1
 RECORDS, GRADIENT, HESSIAN = range(3)
 
 
@@ -28,7 +29,8 @@ class Growth:
 
     def compute_weights(self, totals: Integers) -> Floats:
         """Return the Newton step of each node. The first axis of ``totals`` has records, gradient and Hessian."""
-        return -totals[GRADIENT] / np.maximum(totals[HESSIAN] + self.reg_lambda * GRADIENT_SCALE, 1)
+        weights: Floats = -totals[GRADIENT] / np.maximum(totals[HESSIAN] + self.reg_lambda * GRADIENT_SCALE, 1)
+        return weights
 
     def compute_scores(self, totals: Integers) -> Floats:
         """Return twice the reduction of the loss by each node's Newton step, or -inf if the node is too small."""
@@ -66,17 +68,20 @@ def grow_tree(ensemble: Ensemble, growth: Growth, num_records: int) -> Generator
     totals = np.zeros((3, 2 * num_inner + 1), np.int64)
     totals[RECORDS, 0] = num_records
     histograms: dict[int, Integers] = {}
-    requested = [0]
+    requested, dispersion = [0], 1.0
     for level in range(ensemble.depth):
         first = 2**level - 1
         if requested:
             nodes = [node - first for node in requested]
             sums = yield ensemble.to_request("histograms", level=[level], growing=splits[:first].tolist(), nodes=nodes)
-            histograms = _complete_level(_unpack(sums.counts, ensemble, len(nodes)), requested, histograms, totals)
+            histograms = _complete_level(_unpack(sums.counts[:-1], ensemble, len(nodes)), requested, histograms, totals)
+            if level == 0:
+                dispersion = sums.counts[-1] / max(totals[HESSIAN, 0], 1)
         requested = []
         for node in range(first, 2 * first + 1):
             left, right = 2 * node + 1, 2 * node + 2
-            if node not in histograms or not (found := _find_split(histograms[node], ensemble.binning, growth)):
+            found = _find_split(histograms[node], ensemble.binning, growth, dispersion) if node in histograms else None
+            if found is None:
                 totals[:, left] = totals[:, node]
                 continue
             splits[node], gains[node], totals[:, left] = found
@@ -118,8 +123,13 @@ def _complete_level(
     return histograms
 
 
-def _find_split(histogram: Integers, binning: Binning, growth: Growth) -> tuple[int, float, Integers] | None:
-    """Return the best split's code, its gain and the totals of its left child, or None if no split gains."""
+def _find_split(
+    histogram: Integers, binning: Binning, growth: Growth, dispersion: float
+) -> tuple[int, float, Integers] | None:
+    """Return the best split's code, its gain and the totals of its left child, or None if no split gains.
+
+    ``dispersion`` is the ratio of the squared gradients to the Hessians, which scales the gains that arise by chance.
+    """
     known, missing = histogram[:, :, :-1], histogram[:, :, -1:]
     total = histogram[:, 0].sum(axis=1)
     # The best partition of categories is a cut in the order of their Newton steps.
@@ -130,7 +140,10 @@ def _find_split(histogram: Integers, binning: Binning, growth: Growth) -> tuple[
     scores = growth.compute_scores(lefts) + growth.compute_scores(total[:, None, None, None] - lefts)
     # A cut after the last value has no edge. It equals the cut before the first, with missing values on the left.
     scores[:, np.cumsum(ordered[RECORDS, :, ::-1], axis=1)[:, ::-1] == 0] = -np.inf
-    direction, feature, cut = map(int, np.unravel_index(scores.argmax(), scores.shape))
+    # Among the many partitions of categories, some gain by chance. Compare the predictors without that advantage.
+    num_occupied = np.count_nonzero(known[RECORDS], axis=1)
+    handicaps = CHANCE_GAIN * dispersion * np.maximum(num_occupied - 2, 0) * binning.is_category
+    direction, feature, cut = map(int, np.unravel_index((scores - handicaps[:, None]).argmax(), scores.shape))
     if (best := scores[direction, feature, cut]) == -np.inf:
         return None
     if (gain := float(best - growth.compute_scores(total))) <= MIN_GAIN:

@@ -10,7 +10,7 @@ import numpy.typing as npt
 from ...answer import Integers
 from ..method import Floats, Request
 from .binning import Binning
-from .ensemble import Ensemble, descend, read_splits
+from .ensemble import Ensemble, descend, read_splits, sum_squares
 from .inputs import read_integers
 
 
@@ -61,7 +61,7 @@ class BinnedRecords:
         return outputs
 
     def sum_histograms(self, ensemble: Ensemble, growing: Integers, nodes: Integers) -> Integers:
-        """Return the counts and the derivatives' sums, by channel, node and bin. All predictors' bins are in a row."""
+        """Return the counts and the derivatives' sums by channel, node and bin, and then the nodes' ``sum_squares``."""
         outputs = self.apply(ensemble)
         if self._derivatives is None:
             self._derivatives = ensemble.objective.differentiate(outputs, self.outcomes)
@@ -69,14 +69,14 @@ class BinnedRecords:
         slot_of_node[nodes] = np.arange(len(nodes))
         slots = slot_of_node.take(self.locate(growing))
         rows = np.flatnonzero(slots >= 0)
-        slots, channels = slots.take(rows), (None, *self._derivatives.take(rows, axis=1))
-        parts = []
+        slots, derivatives = slots.take(rows), self._derivatives.take(rows, axis=1)
+        channels, parts = (None, *derivatives), []
         for bins, num_bins in zip(self._bins_FR, self._binning.num_bins + 1, strict=True):
             cells = slots * num_bins + bins.take(rows)
             # The float64 sums are exact, because they are integers below 2^53.
             sums = [np.bincount(cells, weights, len(nodes) * num_bins) for weights in channels]
             parts.append(np.array(sums, np.int64).reshape(len(channels), len(nodes), num_bins))
-        return np.concatenate(parts, axis=2).ravel()
+        return np.append(np.concatenate(parts, axis=2), sum_squares(derivatives[0]))
 
 
 def _starts_with(array: Integers, prefix: Integers) -> bool:

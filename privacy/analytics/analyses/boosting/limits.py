@@ -46,7 +46,7 @@ def _count_counters(variables: Sequence[Variable], depth: int, max_bins: int) ->
     quantiles = NUM_PARTS * max_bins * sum(one.type == "number" for one in variables)
     categories = 2 * sum(len(one.categories) for one in variables)
     num_nodes = 1 << max(depth - 2, 0)  # half of the last level that is split
-    return max(quantiles, categories, 3 * num_nodes * sum(count_max_bins(one, max_bins) + 1 for one in variables))
+    return 1 + max(quantiles, categories, 3 * num_nodes * sum(count_max_bins(one, max_bins) + 1 for one in variables))
 
 
 def _count_bytes(variables: Sequence[Variable], num_trees: int, depth: int, max_bins: int) -> int:

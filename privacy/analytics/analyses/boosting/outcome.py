@@ -41,10 +41,18 @@ class Sample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Performance:
-    """The evaluation of a model: statistics by name, tables and figures, and whether it is shown to beat chance."""
+    """The evaluation of a model.
+
+    Attributes:
+        statistics: Its scores by name.
+        beats_chance: Whether it is significantly better than chance.
+        beats_constant: Whether its squared error is below that of the best constant prediction.
+        tables, figures: Its ROC and calibration curves.
+    """
 
     statistics: dict[str, Cell]
     beats_chance: bool
+    beats_constant: bool
     tables: tuple[Table, ...] = ()
     figures: tuple[Figure, ...] = ()
 
@@ -113,8 +121,8 @@ def sum_errors(predicted: Floats, outcomes: Floats, objective: Objective) -> Sum
     return Sums(counts=np.array([len(outcomes)]), reals=np.array([term.sum() for term in terms]))
 
 
-def evaluate_errors(sums: Sums, objective: Objective, withhold_below: int) -> Performance | None:
-    """Return the performance, or None if the records are too few or too uniform to measure it."""
+def evaluate_errors(sums: Sums, objective: Objective, withhold_below: int, subject: str) -> Performance | None:
+    """Return the performance on the records that ``subject`` names, or None if they are too few or too uniform."""
     if not objective.is_binary:
         return _evaluate_numbers(sums, objective.scale, withhold_below)
     if not (risks := evaluate_risks(sums.counts, withhold_below)):
@@ -126,8 +134,13 @@ def evaluate_errors(sums: Sums, objective: Objective, withhold_below: int) -> Pe
         "Brier score": risks.brier,
         "Events evaluated": risks.num_events,
     }
+    prevalence = risks.num_events / risks.num_records
     return Performance(
-        statistics=statistics, beats_chance=risks.auc_low > 0.5, tables=risks.tables, figures=risks.figures
+        statistics=statistics,
+        beats_chance=risks.auc_low > 0.5,
+        beats_constant=risks.brier < prevalence * (1 - prevalence),
+        tables=tuple(one.model_copy(update={"title": f"{one.title}, on {subject}"}) for one in risks.tables),
+        figures=tuple(one.model_copy(update={"title": f"{one.title}, on {subject}"}) for one in risks.figures),
     )
 
 
@@ -145,7 +158,9 @@ def _evaluate_numbers(sums: Sums, scale: float, withhold_below: int) -> Performa
         "Root mean squared error": scale * math.sqrt(squared_error),
         "Mean absolute error": scale * absolute_error,
     }
-    return Performance(statistics=statistics, beats_chance=gain > Z_95 * standard_error)
+    return Performance(
+        statistics=statistics, beats_chance=gain > Z_95 * standard_error, beats_constant=squared_error < variance
+    )
 
 
 def _check_range(sums: Sums, name: str) -> None:

@@ -95,4 +95,4 @@ def _place_edges(intervals: Integers, max_bins: int) -> Integers:
     lows, highs, counts = intervals[np.argsort(intervals[:, 0])].T
     cuts = choose_cuts(counts, max_bins)
     middles = to_keys((from_keys(highs[cuts - 1]) + from_keys(lows[cuts])) / 2)
-    return np.maximum(middles, highs[cuts - 1] + 1)
+    return np.asarray(np.maximum(middles, highs[cuts - 1] + 1), np.int64)

@@ -26,6 +26,7 @@ def tabulate_importance(trees: Sequence[Tree], predictors: Sequence[str]) -> Tab
     features = decode_splits(codes[codes > 0])[0]
     shares = np.bincount(features, gains[codes > 0], len(predictors)) / gains.sum()
     rows = zip(predictors, shares.tolist(), np.bincount(features, minlength=len(predictors)).tolist(), strict=True)
+    ranked = sorted(rows, key=lambda row: -row[1])
     return Table(
         name="importance",
         title="Feature importance",
@@ -34,8 +35,12 @@ def tabulate_importance(trees: Sequence[Tree], predictors: Sequence[str]) -> Tab
             Heading(key="gain", label="Share of gain", format="proportion"),
             Heading(key="splits", label="Splits", format="count"),
         ),
-        rows=tuple(sorted(rows, key=lambda row: -row[1])),
-        notes=("Gain is measured on the training records, and favours predictors with many distinct values.",),
+        rows=tuple(ranked),
+        notes=(
+            "Gain is measured on the training records, and favours predictors with many distinct values.",
+            "The exported XGBoost model takes these predictors in the dictionary's units, with booleans as 0 or 1. "
+            'Its attribute "categories" lists the levels of each category, in the order of their codes.',
+        ),
     )
 
 
@@ -51,6 +56,11 @@ def list_warnings(
         )
     elif not performance.beats_chance:
         warnings.append("The model is not significantly better than chance. Do not use it for predictions.")
+    elif not performance.beats_constant:
+        warnings.append(
+            "The predictions have a larger squared error than predicting the mean outcome for everyone. Use them "
+            "only to rank records, or lower num_trees or learning_rate."
+        )
     if not is_held_out:
         warnings.append(
             "With test_share = 0 the performance is measured on the training records, so it is far too optimistic."

@@ -17,7 +17,7 @@ from ...answer import Integers
 from ...dictionary import Variable
 from ..boosting import quantiles
 from ..boosting.binning import BOOLEAN_EDGES, MAX_CATEGORY_BINS, Binning, group_categories
-from ..boosting.ensemble import GRADIENT_SCALE, Ensemble, Objective
+from ..boosting.ensemble import GRADIENT_SCALE, Ensemble, Objective, sum_squares
 from ..boosting.export import export_model
 from ..boosting.growing import Growth, Tree, grow_tree
 from ..boosting.histograms import BinnedRecords, read_level
@@ -110,14 +110,14 @@ class BoostedTrees(Method):
         if request.stage == "outcome":
             return OUTCOME_VALUES
         if request.stage == "categories" and (sizes := self._find_large_categories(context)):
-            return 2 * sum(sizes.values()), 0
+            return 2 * sum(sizes.values()) + 1, 0
         if request.stage not in ("histograms", "evaluation"):
             raise ValueError("the request is not a stage of boosted trees")
         ensemble = self._read_ensemble(request, context)
         if request.stage == "evaluation":
             return count_error_values(objective)
         _, nodes = read_level(request, ensemble)
-        return objective.num_channels * len(nodes) * int((ensemble.binning.num_bins + 1).sum()), 0
+        return objective.num_channels * len(nodes) * int((ensemble.binning.num_bins + 1).sum()) + 1, 0
 
     def compute_sums(self, request: Request, records: Records, context: Context) -> Sums:
         outcomes, (train, test) = records.columns[self.outcome], self._split_rows(records)
@@ -137,21 +137,18 @@ class BoostedTrees(Method):
 
     def measure_exposure(self, request: Request, records: Records, context: Context) -> Exposure:
         train, test = self._split_rows(records)
-        depth, cells = self.max_depth or MIN_DEFAULT_DEPTH, np.array([len(train), len(test)])
+        depth = self.max_depth or MIN_DEFAULT_DEPTH
         if request.stage in ("histograms", "evaluation"):
-            ensemble = self._read_ensemble(request, context)
-            depth = ensemble.depth
-            if request.stage == "histograms":
-                binned = self._bin(records, ensemble.binning, request.stage)
-                binned.apply(ensemble)  # first, while the nodes of the last tree are still cached
-                cells = np.bincount(binned.locate(read_level(request, ensemble)[0]))
+            depth = self._read_ensemble(request, context).depth
+        # The server chooses the bins and can subtract histograms, so it can make any record a cell of its own.
+        cells = np.ones(len(train), np.int64)
         # The leaves of all planned trees count, so that a site refuses early.
         return Exposure(num_records=len(train) + len(test), num_parameters=self.num_trees << depth, cells=cells)
 
     def fit(self, context: Context) -> Fit:
         min_records = max(context.withhold_below, 1)
         sample = yield from request_sample(self._name_outcome(context), min_records)
-        binning = yield from self._request_binning(sample.objective, context)
+        binning = yield from self._request_binning(sample, context)
         depth = self.max_depth or MIN_DEFAULT_DEPTH + sum(sample.effective_size >= size for size in DEEPER_FROM)
         ensemble = Ensemble.start(sample.objective, binning, min(depth, self._choose_size(context)[0]))
         growth = Growth(
@@ -173,7 +170,7 @@ class BoostedTrees(Method):
                 hint="check that the predictors have values, lower min_child_weight, or add sites",
             )
         sums = yield ensemble.to_request("evaluation")
-        performance = evaluate_errors(sums, sample.objective, context.withhold_below)
+        performance = evaluate_errors(sums, sample.objective, context.withhold_below, self._name_evaluated_records())
         return self._make_result(sample, ensemble, trees, growth, performance, context)
 
     def _list_variables(self, context: Context) -> list[Variable]:
@@ -187,6 +184,9 @@ class BoostedTrees(Method):
     def _name_outcome(self, context: Context) -> str:
         categories = list(context.variables[self.outcome].categories)
         return f"{self.outcome} = {categories[1]}" if categories else self.outcome
+
+    def _name_evaluated_records(self) -> str:
+        return "held-out test records" if self.test_share else "the training records"
 
     def _choose_size(self, context: Context) -> tuple[int, int]:
         variables = self._list_variables(context)
@@ -237,19 +237,20 @@ class BoostedTrees(Method):
         for index, size in self._find_large_categories(context).items():
             codes = np.nan_to_num(records.columns[self.predictors[index]][train], nan=size).astype(np.intp)
             parts.append([np.bincount(codes, weights, size)[:size] for weights in (None, gradients)])
-        return Sums(counts=np.concatenate(parts, axis=1).astype(np.int64).ravel())
+        return Sums(counts=np.append(np.concatenate(parts, axis=1).astype(np.int64), sum_squares(gradients)))
 
-    def _request_binning(self, objective: Objective, context: Context) -> Generator[Request, Sums, Binning]:
+    def _request_binning(self, sample: Sample, context: Context) -> Generator[Request, Sums, Binning]:
         variables, (_, max_bins) = self._list_variables(context), self._choose_size(context)
         numbers = {index: max_bins for index, one in enumerate(variables) if one.type == "number"}
         edges = yield from quantiles.search_edges(numbers, len(variables), context.withhold_below)
         tables = [np.arange(len(one.categories)) if one.categories else BOOLEAN_EDGES for one in variables]
         tables = [edges.get(index, table) for index, table in enumerate(tables)]
         if sizes := self._find_large_categories(context):
-            sums = yield objective.to_request("categories")
-            parts = np.split(sums.counts.reshape(2, -1), np.cumsum(list(sizes.values()))[:-1], axis=1)
+            sums = yield sample.objective.to_request("categories")
+            variance = sums.counts[-1] / GRADIENT_SCALE / sample.num_train
+            parts = np.split(sums.counts[:-1].reshape(2, -1), np.cumsum(list(sizes.values()))[:-1], axis=1)
             for index, (counts, gradients) in zip(sizes, parts, strict=True):
-                tables[index] = group_categories(counts, gradients / GRADIENT_SCALE, context.withhold_below)
+                tables[index] = group_categories(counts, gradients / GRADIENT_SCALE, variance, context.withhold_below)
         return Binning.build(tables, variables)
 
     def _make_result(
@@ -268,12 +269,12 @@ class BoostedTrees(Method):
         }
         statistics: dict[str, Cell] = dict(performance.statistics) if performance else {}
         statistics |= {name: None if 0 < size < context.withhold_below else size for name, size in sizes.items()}
-        subject = "held-out test records" if self.test_share else "the training records"
+        subject, (_, max_bins) = self._name_evaluated_records(), self._choose_size(context)
         description = (
             f"Gradient-boosted trees were fitted to predict {self._name_outcome(context)} from "
             f"{', '.join(self.predictors)}, with the {'logistic' if sample.objective.is_binary else 'squared-error'} "
             f"loss: {len(trees)} trees of depth up to {ensemble.depth}, a learning rate of {growth.learning_rate:g}, "
-            f"an L2 penalty of {self.reg_lambda:g} and up to {self._choose_size(context)[1]} bins per number. Missing "
+            f"an L2 penalty of {self.reg_lambda:g} and up to {max_bins} bins per number. Missing "
             f"values follow a direction learned at each split. Performance was measured on {subject}."
         )
         if self.test_share:
@@ -293,5 +294,5 @@ class BoostedTrees(Method):
             ),
             figures=performance.figures if performance else (),
             warnings=list_warnings(sample, performance, constants, is_held_out=self.test_share > 0),
-            model_json=export_model(ensemble, trees, variables),
+            model_json=export_model(ensemble, trees, variables, growth, max_bins),
         )

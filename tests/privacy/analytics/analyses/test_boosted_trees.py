@@ -5,12 +5,14 @@ import json
 import numpy as np
 import pytest
 from analyses import fit, make_context
-from foedus.errors import AnalysisFailed
+from foedus.errors import AnalysisFailed, SiteVeto
+from foedus.privacy.analytics.analyses.boosting.binning import NUM_OWN_BINS, group_categories
 from foedus.privacy.analytics.analyses.boosting.ensemble import MAX_LEAF, MAX_SPLIT_CODE, encode_split
 from foedus.privacy.analytics.analyses.boosting.outcome import split_rows
 from foedus.privacy.analytics.analyses.boosting.quantiles import count_parts, from_keys, read_intervals, search_edges
 from foedus.privacy.analytics.analyses.method import Records, Request, Sums
 from foedus.privacy.analytics.analyses.methods.boosted_trees import BoostedTrees
+from foedus.privacy.analytics.policy import ExposureLimits
 from foedus.privacy.analytics.query import Query, Step
 from foedus.privacy.analytics.shape import MAX_COUNTERS
 from foedus.protos.bounds import MAX_QUERY_BYTES
@@ -67,6 +69,7 @@ def test_the_model_finds_the_predictors_that_matter():
     assert statistics["AUC"] > 0.8
     assert statistics["Test records"] == pytest.approx(400, abs=4)
     assert [figure.kind for figure in result.figures] == ["roc", "calibration"]
+    assert all("held-out" in one.title for one in (*result.figures, result.table("roc"), result.table("calibration")))
     assert (result.num_records, result.warnings) == (2000, ())
 
 
@@ -77,6 +80,7 @@ def test_the_model_does_not_depend_on_how_sites_share_the_records(factor):
     pooled = fit(method, [table], DICTIONARY)
     assert fit(method, split(table), DICTIONARY).model_json == pooled.model_json
     assert "training records" in pooled.warnings[0]
+    assert all("training records" in one.title for one in (pooled.table(), *pooled.figures))
 
 
 def test_test_records_have_no_part_in_the_model():
@@ -156,13 +160,14 @@ def test_malformed_searches_are_refused(requests):
             method.count_values(request, make_context(method, DICTIONARY))
 
 
-def test_exposure_has_the_sizes_of_the_nodes(requests):
-    table, method = draw(), make_method()
-    request = change(requests[-2], level=(1,), nodes=(0,), growing=(encode_split(2, 1, True),))
-    exposure = method.measure_exposure(request, Records(table), make_context(method, DICTIONARY))
-    smokers = table["smoker"][split_rows(table["y"], 0.2)[0]] == 1
-    assert exposure.cells.tolist() == [np.sum(~smokers), np.sum(smokers)]
-    assert (exposure.num_records, exposure.num_parameters) == (900, 3 * 8)
+def test_a_site_with_a_smallest_cell_size_refuses_trees_from_the_first_sum(requests):
+    query = Query(name="q", analyses=[make_method()], dictionary=DICTIONARY)
+    for request in requests:
+        exposure = make_method().measure_exposure(request, Records(draw()), query.context)
+        assert (exposure.num_records, exposure.num_parameters) == (900, 3 * 8)
+        ExposureLimits(min_records=5, min_cell_size=1).require(query, 0, exposure)
+        with pytest.raises(SiteVeto, match="min_cell_size"):
+            ExposureLimits(min_cell_size=2).require(query, 0, exposure)
 
 
 def find_edges(values):
@@ -204,6 +209,23 @@ def test_a_model_of_noise_gets_a_warning(factor):
     assert "chance" in chance
     assert "no outcome" in excluded
     assert "crp" in empty
+
+
+def test_overconfident_risks_get_a_warning():
+    table, rng = draw(2000), np.random.default_rng(1)
+    table["y"] = np.where(rng.random(2000) < 0.7, table["y"], rng.permutation(table["y"]))
+    result = fit(make_method(num_trees=8, max_depth=6, learning_rate=1, reg_lambda=0), [table], DICTIONARY)
+    (warning,) = result.warnings
+    assert "only to rank" in warning
+
+
+def test_categories_are_grouped_by_real_effects_only():
+    rng, counts = np.random.default_rng(0), np.arange(240, 40, -1)
+    noise, effects = rng.normal(size=200) * np.sqrt(counts), rng.normal(size=200)
+    assert not group_categories(counts, noise, 1.0, 5)[NUM_OWN_BINS:].any()
+    bins = group_categories(counts, noise + counts * effects, 1.0, 5)
+    assert len(set(bins[:NUM_OWN_BINS])) == NUM_OWN_BINS
+    assert np.corrcoef(bins[NUM_OWN_BINS:], effects[NUM_OWN_BINS:])[0, 1] > 0.9
 
 
 def test_a_tiny_test_set_is_not_reported():
