@@ -62,8 +62,11 @@ def count_risks(risks: Floats, outcomes: Floats) -> Integers:
     return np.append(np.bincount(bins + NUM_BINS * is_event, minlength=2 * NUM_BINS), squared_errors.sum())
 
 
-def evaluate_risks(counts: Integers, withhold_below: int) -> Discrimination | None:
-    """Evaluate the sum of the sites' counts. Return None if there are too few events or non-events to report."""
+def evaluate_risks(counts: Integers, withhold_below: int, *, is_held_out: bool = False) -> Discrimination | None:
+    """Evaluate the sum of the sites' counts. Return None if there are too few events or non-events to report.
+
+    The plots state whether the records were held out, since an exported plot has no caption.
+    """
     non_events, events = counts[:NUM_BINS], counts[NUM_BINS:-1]
     if counts.min() < 0 or min(events.sum(), non_events.sum()) < max(withhold_below, 2):
         return None
@@ -74,6 +77,7 @@ def evaluate_risks(counts: Integers, withhold_below: int) -> Discrimination | No
     # Calibration groups are unions of ROC segments, so subtracting the two tables gives no smaller group.
     segments = _group(sizes, MAX_ROC_SEGMENTS, withhold_below)
     groups = segments[_group(np.add.reduceat(sizes, segments), NUM_CALIBRATION_GROUPS, withhold_below)]
+    label = "Held-out" if is_held_out else "Apparent"
     roc_columns = {"x": "false_positive_rate", "y": "sensitivity"}
     calibration_columns = {"x": "predicted", "y": "observed", "low": "low", "high": "high"}
     return Discrimination(
@@ -87,7 +91,8 @@ def evaluate_risks(counts: Integers, withhold_below: int) -> Discrimination | No
         figures=(
             Figure(
                 kind="roc",
-                title=f"ROC curve: AUC {auc:.3f} (95% CI {low:.3f} to {high:.3f})",
+                title="ROC curve",
+                annotation=f"{label} AUC {auc:.3f} (95% CI {low:.3f} to {high:.3f})",
                 table="roc",
                 columns=roc_columns,
                 x_label="1 - specificity",
@@ -95,6 +100,7 @@ def evaluate_risks(counts: Integers, withhold_below: int) -> Discrimination | No
             Figure(
                 kind="calibration",
                 title="Calibration",
+                annotation=f"{label} calibration",
                 table="calibration",
                 columns=calibration_columns,
                 x_label="Predicted risk",

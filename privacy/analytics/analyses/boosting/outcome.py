@@ -121,11 +121,16 @@ def sum_errors(predicted: Floats, outcomes: Floats, objective: Objective) -> Sum
     return Sums(counts=np.array([len(outcomes)]), reals=np.array([term.sum() for term in terms]))
 
 
-def evaluate_errors(sums: Sums, objective: Objective, withhold_below: int, subject: str) -> Performance | None:
-    """Return the performance on the records that ``subject`` names, or None if they are too few or too uniform."""
+def name_records(*, is_held_out: bool) -> str:
+    """Return the name of the evaluated records, for titles."""
+    return "held-out test records" if is_held_out else "the training records"
+
+
+def evaluate_errors(sums: Sums, objective: Objective, withhold_below: int, *, is_held_out: bool) -> Performance | None:
+    """Return the performance, or None if the records are too few or too uniform to measure it."""
     if not objective.is_binary:
         return _evaluate_numbers(sums, objective.scale, withhold_below)
-    if not (risks := evaluate_risks(sums.counts, withhold_below)):
+    if not (risks := evaluate_risks(sums.counts, withhold_below, is_held_out=is_held_out)):
         return None
     statistics: dict[str, Cell] = {
         "AUC": risks.auc,
@@ -134,7 +139,7 @@ def evaluate_errors(sums: Sums, objective: Objective, withhold_below: int, subje
         "Brier score": risks.brier,
         "Events evaluated": risks.num_events,
     }
-    prevalence = risks.num_events / risks.num_records
+    prevalence, subject = risks.num_events / risks.num_records, name_records(is_held_out=is_held_out)
     return Performance(
         statistics=statistics,
         beats_chance=risks.auc_low > 0.5,

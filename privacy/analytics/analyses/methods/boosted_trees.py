@@ -29,6 +29,7 @@ from ..boosting.outcome import (
     Sample,
     count_error_values,
     evaluate_errors,
+    name_records,
     request_sample,
     split_rows,
     sum_errors,
@@ -170,7 +171,7 @@ class BoostedTrees(Method):
                 hint="check that the predictors have values, lower min_child_weight, or add sites",
             )
         sums = yield ensemble.to_request("evaluation")
-        performance = evaluate_errors(sums, sample.objective, context.withhold_below, self._name_evaluated_records())
+        performance = evaluate_errors(sums, sample.objective, context.withhold_below, is_held_out=self.test_share > 0)
         return self._make_result(sample, ensemble, trees, growth, performance, context)
 
     def _list_variables(self, context: Context) -> list[Variable]:
@@ -184,9 +185,6 @@ class BoostedTrees(Method):
     def _name_outcome(self, context: Context) -> str:
         categories = list(context.variables[self.outcome].categories)
         return f"{self.outcome} = {categories[1]}" if categories else self.outcome
-
-    def _name_evaluated_records(self) -> str:
-        return "held-out test records" if self.test_share else "the training records"
 
     def _choose_size(self, context: Context) -> tuple[int, int]:
         variables = self._list_variables(context)
@@ -269,7 +267,7 @@ class BoostedTrees(Method):
         }
         statistics: dict[str, Cell] = dict(performance.statistics) if performance else {}
         statistics |= {name: None if 0 < size < context.withhold_below else size for name, size in sizes.items()}
-        subject, (_, max_bins) = self._name_evaluated_records(), self._choose_size(context)
+        subject, (_, max_bins) = name_records(is_held_out=self.test_share > 0), self._choose_size(context)
         description = (
             f"Gradient-boosted trees were fitted to predict {self._name_outcome(context)} from "
             f"{', '.join(self.predictors)}, with the {'logistic' if sample.objective.is_binary else 'squared-error'} "

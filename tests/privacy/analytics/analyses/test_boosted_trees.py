@@ -70,6 +70,7 @@ def test_the_model_finds_the_predictors_that_matter():
     assert statistics["Test records"] == pytest.approx(400, abs=4)
     assert [figure.kind for figure in result.figures] == ["roc", "calibration"]
     assert all("held-out" in one.title for one in (*result.figures, result.table("roc"), result.table("calibration")))
+    assert all(figure.annotation.startswith("Held-out") for figure in result.figures)
     assert (result.num_records, result.warnings) == (2000, ())
 
 
@@ -81,6 +82,7 @@ def test_the_model_does_not_depend_on_how_sites_share_the_records(factor):
     assert fit(method, split(table), DICTIONARY).model_json == pooled.model_json
     assert "training records" in pooled.warnings[0]
     assert all("training records" in one.title for one in (pooled.table(), *pooled.figures))
+    assert all(figure.annotation.startswith("Apparent") for figure in pooled.figures)
 
 
 def test_test_records_have_no_part_in_the_model():
