@@ -187,11 +187,12 @@ def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
     from .roster_signing import fetch_published, is_signed_by, parse_claims, public_roster_key
     from .roster_submitters import format_submitters
 
-    echo(f"your key as a submitter: {key_sha256(OperatorHome(operator).read_key())}", err=True)
+    own_key = f"your key as a submitter: {key_sha256(OperatorHome(operator).read_key())}"
     published = ask_server(operator, fetch_published)
     current = published.roster
     if current is None:
-        raise NotFound("no roster has been published", hint="create one with 'foedus roster sign'")
+        raise NotFound("no roster has been published", hint=f"create one with 'foedus roster sign'; {own_key}")
+    echo(own_key, err=True)
     sites = ask_server(operator, lambda stub: stub.ListSites(operations_pb2.ListSitesRequest())).sites
     federation = read_identity(OperatorHome(operator).read_certificate()).federation
     claims = parse_claims(federation, sites)
