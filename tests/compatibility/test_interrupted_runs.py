@@ -24,6 +24,7 @@ from release import V0_2
 from release_federation import INTERRUPTED, Federation, invoke, reference_committee, reference_model, reference_scaffold
 
 SITES = range(5)
+FIGURE = r"[εδ] = [\d.e-]+"
 NAMES = [f"site-{index}" for index in SITES]
 REFERENCES = {"committee": reference_committee, "scaffold": reference_scaffold}
 each_state = pytest.mark.parametrize("source", ["sqlite", "backup", "postgres"])
@@ -77,7 +78,11 @@ def assert_includes(current, released, path="$"):
     if isinstance(released, dict):
         for key, value in released.items():
             # This notice follows from the plan, and its text is rewritten when more is known about a mode.
-            if (released.get("code"), key) != ("secagg_not_protected", "text"):
+            if (released.get("code"), key) == ("secagg_not_protected", "text"):
+                continue
+            if key == "privacy" and isinstance(value, str):  # a sentence for people, which must keep its figures
+                assert re.findall(FIGURE, current[key]) == re.findall(FIGURE, value), path
+            else:
                 assert_includes(current[key], value, f"{path}.{key}")
     elif isinstance(released, list):
         assert len(current) == len(released), path

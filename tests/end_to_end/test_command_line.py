@@ -247,7 +247,7 @@ async def test_members(tmp_path):
         (folder / "authority.pem").write_bytes(paris.authority_pem)
         (folder / "address").write_text(local.address)
         error = await Shell(tmp_path, folder).refused(5, "AccessDenied", "server", "status")
-        assert error["message"] == "Status is not allowed for site callers"
+        assert error["message"].startswith("Status is not allowed for site callers: it needs the role viewer")
 
         drained = asyncio.create_task(local.server.wait_for_drain())
         assert await shell.json("server", "drain") == {}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import foedus
 import numpy as np
-from foedus.models.layout import Role
+from foedus.layout import Role  # the name in 0.1.0
 
 NUM_TRAINED = 1000
 NUM_LAYERS = 500

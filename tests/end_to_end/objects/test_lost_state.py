@@ -115,9 +115,10 @@ async def test_committee_uploads_and_the_servers_locks_survive(tmp_path, databas
         np.testing.assert_allclose((await deployed.fetch(run)).trainable_D, 0.06 * RAMP, atol=1e-3)
         await deployed.replace_server()
         locks = StageLocks(deployed.home.committee_locks)
-        assert all(locks.read(run, round, stage) for round in (1, 2, 3) for stage in Stage)
+        slots = (Stage.UPDATE, 3, 4)  # 3 and 4 hold the uploads and the result of the first attempt at the ranges
+        assert all(locks.read(run, round, slot) for round in (1, 2, 3) for slot in slots)
         with pytest.raises(StaleRound, match="other uploads"):
-            locks.lock(run, 2, Stage(1), b"other inputs")
+            locks.lock(run, 2, Stage.UPDATE, b"other inputs")
 
 
 async def test_relayed_gossip_messages_survive(tmp_path, database_url, storage_url, monkeypatch):

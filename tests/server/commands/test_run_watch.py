@@ -10,7 +10,8 @@ import struct
 import subprocess
 import sys
 import termios
-from contextlib import contextmanager
+import time
+from contextlib import ExitStack, contextmanager
 
 import foedus
 import pytest
@@ -90,7 +91,9 @@ def watch_on_terminal(client, run):
     output = bytearray()
 
     def read_until(pattern):
+        deadline = time.monotonic() + 120  # the display redraws itself, so output alone is no progress
         while not re.search(pattern, re.sub(r"\x1b\[[\d;]*m", "", output.decode(errors="replace"))):
+            assert time.monotonic() < deadline, output[-2000:].decode(errors="replace")
             assert select.select([ours], [], [], 120)[0], output.decode()
             output.extend(os.read(ours, 65536))
         return output.decode(errors="replace")
@@ -107,11 +110,14 @@ def watch_on_terminal(client, run):
 @pytest.mark.slow
 def test_terminal_shows_progress_and_a_pipe_gets_lines(tmp_path):
     gate = tmp_path / "gate"
-    with serve(tmp_path, source=f"GATE = {str(gate)!r}\n{GATED}") as home:
+    with serve(tmp_path, source=f"GATE = {str(gate)!r}\n{GATED}") as home, ExitStack() as stack:
+        stack.callback(gate.touch)  # after a failure, the sites would train for ever
         client = foedus.connect(home)
         run = client.submit(PLAN, load_toy())
         with watch_on_terminal(client, run) as (process, read_until):
-            read_until(r"━.* 2/4 rounds, about \d+ s left\s+evaluation: auc=2\s+round 3, train: 0 of 2 sites done")
+            read_until(
+                r"━.* 2/4 rounds, about \d+ s left\s+evaluation: auc=2 .*\s+round 3, train: 0 of 2 sites done"
+            )
             read_until(r"a +training +\d+ s\s+b +training")
             process.send_signal(signal.SIGINT)
             assert read_until("stopped").count("\x1b[?25h") == 1  # the cursor is visible again
@@ -136,7 +142,7 @@ def test_terminal_shows_progress_and_a_pipe_gets_lines(tmp_path):
     assert sorted(lines[-7:]) == [
         "round closed  round 4",
         "round committed  round 4  training: loss=0.5",
-        "round evaluated  round 4  evaluation: auc=4",
+        "round evaluated  round 4  evaluation: auc=4  averaged over sites",
         "round opened  round 4  a, b",
         "run finished",
         "update accepted  round 4  a  training: loss=0.5",
