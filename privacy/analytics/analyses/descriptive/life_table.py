@@ -46,7 +46,9 @@ class Cohort:
         return any(is_small_count(one_K.sum(), withhold_below) for one_K in (self.events_K, self.censored_K))
 
 
-def make_life_tables(cohorts: Sequence[Cohort], grid: Floats, withhold_below: int, notes: Sequence[str]) -> list[Table]:
+def make_life_tables(
+    cohorts: Sequence[Cohort], grid: Floats, withhold_below: int, notes: Sequence[str], *, is_rounded: bool
+) -> list[Table]:
     """Return the tables of the curves at all grid times, of the groups' medians, and of a few periods."""
     ticks = _choose_ticks(grid)
     points: list[_Row] = []
@@ -55,6 +57,12 @@ def make_life_tables(cohorts: Sequence[Cohort], grid: Floats, withhold_below: in
         ends, split_ends = _choose_ends(cohort, (*reversed(ticks), *range(len(grid))), withhold_below)
         points += _list_points(cohort, grid, ends, split_ends, withhold_below)
         periods += _list_periods(cohort, grid, sorted(ends & set(ticks)), split_ends, withhold_below)
+
+    median_notes = ["A median or an end of its interval is empty if the curve does not reach it."]
+    if is_rounded:
+        median_notes.append("Times are rounded up to the grid, so a median can be up to one step too long.")
+    if any(cohort.has_small_total(withhold_below) for cohort in cohorts):
+        median_notes.append(f"Events are withheld if they or the other records are fewer than {withhold_below}.")
 
     time = Heading(key="time", label="Time")
     followed = Heading(key="followed", label="Still followed", format="count")
@@ -72,7 +80,7 @@ def make_life_tables(cohorts: Sequence[Cohort], grid: Floats, withhold_below: in
             title="Median survival",
             headings=(_GROUP, Heading(key="records", label="Records", format="count"), _EVENTS, *median),
             rows=tuple(_summarise(cohort, grid, withhold_below) for cohort in cohorts),
-            notes=("A median or an end of its interval is empty if the curve does not reach it.",),
+            notes=tuple(median_notes),
         ),
         Table(
             name="periods",

@@ -91,13 +91,29 @@ def list_notes(columns: Sequence[Described], deviation: float, context: Context)
             "Brackets are 95% intervals for the value of the pooled records, not of the population."
         )
         return notes
-    counts = (values for one in columns for (_, name), values in one.values.items() if name in ("n", "count"))
-    if any(value.value is None for values in counts for value in values):
+    if withheld := [one.column for one in columns if _has_withheld_counts(one)]:
         notes.append(
             f"Results from fewer than {context.withhold_below} records are withheld, as are results that would give "
-            "them away. Numbers of missing values are not withheld for being small."
+            f"them away, even large ones. To see them for {', '.join(withheld)}, merge rare categories or groups, or "
+            "lower withhold_below. Numbers of missing values are not withheld for being small."
+        )
+    if skewed := [one.column for one in columns if _needs_median(one)]:
+        notes.append(
+            f"The SD of {', '.join(skewed)} exceeds the mean. If the values are skewed, list the column in medians."
         )
     return notes
+
+
+def _has_withheld_counts(one: Described) -> bool:
+    counts = (values for (_, name), values in one.values.items() if name in ("n", "count"))
+    return any(value.value is None for values in counts for value in values)
+
+
+def _needs_median(one: Described) -> bool:
+    if one.variable.type != "number" or (None, "median") in one.values:
+        return False
+    mean, spread = (one.values[None, name][0].value for name in ("mean", "sd"))
+    return mean is not None and spread is not None and 0 < mean < spread
 
 
 def warn_imprecise(columns: Sequence[Described]) -> list[str]:

@@ -99,10 +99,13 @@ class Crosstab(Method):
             )
         tests, cautions = _test_independence(counts_IJ, deviation, is_withheld=bool(withheld_IJ.any()))
         num_records = cells[counts_IJ.shape][0].value
+        description = f"Records with a value for both {self.row} and {self.column} were counted over all sites."
+        if tests:
+            description += " Independence was assessed by Pearson's chi-squared test, not stratified by site."
         return Result(
             method=self.method,
             title=self.title or f"Cross table of {self.row} by {self.column}",
-            description=f"Records with a value for both {self.row} and {self.column} were counted over all sites.",
+            description=description,
             num_records=None if num_records is None else int(num_records),
             tables=(self._lay_out_counts(names, cells, notes), self._list_cells(names, cells, deviation), *tests),
             warnings=(*warnings, *cautions),
@@ -173,7 +176,10 @@ def _list_notes(is_withheld: bool | np.bool_, deviation: float, context: Context
             "cover the value of the pooled records, not of the population.",
         )
     if is_withheld:
-        return (f"Counts below {context.withhold_below} are withheld, as are counts that would give them away.",)
+        return (
+            f"Counts below {context.withhold_below} are withheld, as are counts that would give them away. "
+            "Merge rare categories, or lower withhold_below, to see them.",
+        )
     return ()
 
 

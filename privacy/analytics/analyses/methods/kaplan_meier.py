@@ -88,7 +88,7 @@ class KaplanMeier(Method):
             )
 
     def describe(self) -> str:
-        return f"Kaplan-Meier estimate of {self.event} over {self.time}" + (f" by {self.by}" if self.by else "")
+        return self._name(self.event)
 
     def describe_disclosure(self, context: Context) -> str:  # noqa: ARG002
         scope = f", for each value of {self.by}," if self.by else ""
@@ -148,19 +148,40 @@ class KaplanMeier(Method):
         share_beyond = (censored_GK[:, -1].sum() if deviation else num_longer) / size
         warnings += _warn_about_end(share_beyond, grid, deviation) + _list_cautions(cohorts, grid, deviation)
         tests, cautions = _compare(cohorts, deviation)
-        tables = make_life_tables(cohorts, grid, withhold_below, _list_notes(deviation, withhold_below))
+        tables = make_life_tables(
+            cohorts, grid, withhold_below, _list_notes(deviation, withhold_below), is_rounded=share_rounded > 0
+        )
         roles = {"value": "survival", "at_risk": "followed"} | {key: key for key in ("group", "time", "low", "high")}
         unit = context.variables[self.time].unit
         x_label = f"{self.time} ({unit})" if unit else self.time
+        figure = Figure(
+            kind="survival",
+            title="Survival",
+            table="survival",
+            columns=roles,
+            x_label=x_label,
+            annotation=_annotate(tests),
+        )
+        description = self._describe_method(grid, deviation, context, is_rounded=share_rounded > 0)
+        if tests:
+            description += " Groups were compared by the log-rank test, not stratified by site."
         return Result(
             method=self.method,
-            title=self.title or self.describe(),
-            description=self._describe_method(grid, deviation, context, is_rounded=share_rounded > 0),
+            title=self.title or self._name(self._name_event(context)),
+            description=description,
             num_records=round(size),
             tables=(*tables, *tests),
-            figures=(Figure(kind="survival", title="Survival", table="survival", columns=roles, x_label=x_label),),
+            figures=(figure,),
             warnings=(*warnings, *cautions),
         )
+
+    def _name(self, event: str) -> str:
+        return f"Kaplan-Meier estimate of {event} over {self.time}" + (f" by {self.by}" if self.by else "")
+
+    def _name_event(self, context: Context) -> str:
+        """Return the event's column, with the category that is the event if it has categories."""
+        is_named = context.variables[self.event].type == "category"
+        return f"{self.event} = {list_levels(self.event, context)[1]}" if is_named else self.event
 
     def _count_times(self) -> int:
         if self.step is None or self.end is None:
@@ -202,8 +223,7 @@ class KaplanMeier(Method):
         return counts
 
     def _describe_method(self, grid: Floats, deviation: float, context: Context, *, is_rounded: bool) -> str:
-        is_named = context.variables[self.event].type == "category"
-        event = f"{self.event} = {list_levels(self.event, context)[1]}" if is_named else self.event
+        event = self._name_event(context)
         rounding = "Times were rounded up to" if is_rounded else "Up to its end, all times lay on"
         intervals = (
             "are on the log scale and include both the sampling error and the noise"
@@ -290,6 +310,14 @@ def _compare(cohorts: Sequence[Cohort], deviation: float) -> tuple[list[Table], 
             "inaccurate."
         )
     return [table], cautions
+
+
+def _annotate(tests: Sequence[Table]) -> str:
+    """Return the log-rank test's p-value for the plot, or "" without a test."""
+    p_value = tests[0].column("p_value")[0] if tests else None
+    if not isinstance(p_value, float):
+        return ""
+    return "Log-rank p < 0.001" if p_value < 0.001 else f"Log-rank p = {p_value:.3f}"
 
 
 def _list_notes(deviation: float, withhold_below: int) -> list[str]:

@@ -46,6 +46,8 @@ def test_kaplan_meier_equals_lifelines(data_step, step, end):
         assert list(result.table("medians").rows[index]) == [arm, len(group), group.died.sum(), *medians]
     test = multivariate_logrank_test(pooled.months, pooled.arm, pooled.died)
     assert result.table("test").rows[0][1:] == pytest.approx((test.test_statistic, 2, test.p_value), rel=1e-9)
+    assert result.figures[0].annotation == f"Log-rank p = {test.p_value:.3f}"
+    assert ("one step too long" in result.table("medians").notes[-1]) == (data_step is None)
 
 
 def test_events_at_time_zero_and_a_curve_that_reaches_zero():
@@ -72,6 +74,7 @@ def test_the_category_that_is_the_event_is_named():
     dictionary = {"died": {"type": "category", "categories": ["alive", "dead"]}}
     result = fit_times([1, 2], [1, 0], dictionary, step=1, end=2)
     assert "died = dead" in result.description
+    assert "died = dead" in result.title
     assert result.table("survival").column("survival") == [1, 0.5, 0.5]
 
 

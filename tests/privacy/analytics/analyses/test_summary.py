@@ -73,8 +73,15 @@ def test_a_mean_of_few_values_cannot_be_recovered_from_the_other_groups():
 
 def test_a_rare_category_is_withheld_with_its_percentage():
     columns = {"stage": np.repeat([0, 1, 2, 3], [50, 30, 10, 2])}
-    rows = fit(summary("stage"), [columns], DICTIONARY).table().rows
-    assert [row[1] for row in rows] == ["92", "", "50 (54.3%)", "30 (32.6%)", None, None]
+    table = fit(summary("stage"), [columns], DICTIONARY).table()
+    assert "for stage, merge rare categories" in table.notes[-1]
+    assert [row[1] for row in table.rows] == ["92", "", "50 (54.3%)", "30 (32.6%)", None, None]
+
+
+def test_a_skewed_column_without_a_median_has_a_note():
+    sites = [draw_cohort(np.random.default_rng(0), 900)]
+    assert "The SD of crp exceeds" in fit(summary("age", "crp"), sites, DICTIONARY).table().notes[-1]
+    assert len(fit(summary("age", "crp", medians=("crp",)), sites, DICTIONARY).table().notes) == 1
 
 
 def test_an_empty_column_is_reported():
