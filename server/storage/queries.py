@@ -197,10 +197,11 @@ class QueryRecords:
             return str(row["problem"])
         return Total(np.frombuffer(row["counters"], "<i8").copy(), row["deviation"], event_from_json(row["event_json"]))
 
-    def delete_sums(self, id: str) -> None:
-        """Delete the sums of a query that has ended."""
-        with self.store.transaction(f"deleting the sums of query {id}") as db:
-            self._delete_sums(db, id)
+    def delete_leftover_sums(self) -> None:
+        """Delete the sums of the queries that were ended by restoring a backup."""
+        for (id,) in self.store.query("SELECT id FROM queries WHERE state = 'failed' AND step_json <> ''"):
+            with self.store.transaction(f"deleting the sums of query {id}") as db:
+                self._delete_sums(db, id)
 
     def find_results(self, id: str) -> Results | None:
         """Return the results of a query's analyses, if there are any."""

@@ -39,8 +39,7 @@ class QueryRunner:
         for stored in self._fed.queries.recent(RECENT_QUERIES):
             if stored.state.terminal:  # a crash may have left its session behind
                 self._fed.secagg.forget(stored.id, stored.number)
-                if stored.step_json:  # restoring a backup has ended it
-                    self._fed.queries.delete_sums(stored.id)
+        self._fed.queries.delete_leftover_sums()
         for stored in self._fed.queries.list_unfinished():
             self._start(stored.id)
 
