@@ -137,7 +137,8 @@ class ExposureLimits:
         elif query.noise is not None:
             return  # a refusal is exact, so it would reveal what the noise hides
         elif ((cells > 0) & (cells < self.min_cell_size)).any():
-            problem = f"a group with fewer records than its min_cell_size {self.min_cell_size}: use coarser groups"
+            problem = f"a group with fewer records than its min_cell_size {self.min_cell_size}"
+            problem += ": use coarser groups, and no medians or trees"
         elif ratio is not None and exposure.num_parameters > ratio * exposure.num_records:
             problem = f"more parameters per record than its max_parameter_ratio {ratio:g}: use a smaller model"
         else:

@@ -274,6 +274,41 @@ async def test_the_limits_of_the_policy_apply_to_analyses(make_site, key, analys
     assert not (reason and "43" in answer)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "analysis",
+    [
+        LOGISTIC,
+        {"method": "summary", "columns": ["age"], "medians": ["age"]},
+        {"method": "boosted-trees", "outcome": "sbp", "predictors": ["age"], "num_trees": 1, "max_depth": 1},
+    ],
+    ids=lambda analysis: analysis["method"],
+)
+async def test_no_step_evades_the_policy_by_coming_first(site, analysis):
+    await site.analyse(query := make_query(analysis))
+    steps, allowed = list(site.asked), site.home.policy.read_text()
+    assert len(steps) >= 3
+    limits = {"min_cell_size = 8": "min_cell_size"}  # 7 people have died
+    if analysis["method"] != "summary":
+        limits["max_parameter_ratio = 0.04"] = "max_parameter_ratio"  # 2 / 43 = 0.0465
+    policies = {allowed.replace("[analytics]", f"[analytics]\n{line}"): reason for line, reason in limits.items()}
+    policies[allowed.replace(f'"{analysis["method"]}"', '"cox"')] = "allow-exact"
+    for index, (policy, reason) in enumerate(policies.items()):
+        site.home.policy.write_text(policy)
+        for step in steps:
+            site.propose(query, run := f"q{index}-{step.step.number}")
+            assert reason in await site.ask(step, run=run)
+
+
+async def test_a_query_with_noise_has_no_exact_stage(make_site, reads):
+    site = make_site()
+    dictionary = {"age": {"type": "number", "range": [0, 120]}}
+    query = site.propose(make_query({"method": "summary", "columns": ["age"]}, dictionary=dictionary, **NOISE))
+    assert "not a stage" in await site.ask(at_step(query, stage="totals"))
+    assert "not a step" in await site.ask(at_step(query.model_copy(update={"noise": None})))
+    assert not reads
+
+
 def test_limits_are_weakened_only_on_purpose(site):
     site.run("site", "data", "allow-exact", "--min-cell-size", 5, "--max-parameter-ratio", 0.1)
     for options in (("--min-cell-size", 4), ("--max-parameter-ratio", 0.2)):
