@@ -41,9 +41,9 @@ class Sweep:
     def start_server(self):
         self.fed.start_server([sys.executable, str(HERE / "query_server.py"), str(self.orders)])
 
-    def run_until_killed(self, *kill):
+    def run_until_killed(self, *kill, query=QUERY):
         (self.orders / "kill").write_text(json.dumps(kill))
-        request = operations_pb2.SubmitQueryRequest(query_json=QUERY.model_dump_json())
+        request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json())
         with suppress(FoedusError):  # it may die before it answers
             ask(self.fed.operator, lambda stub: stub.SubmitQuery(request))
         assert self.fed.processes["server"].wait(120) < 0
@@ -108,6 +108,29 @@ def test_a_site_is_killed_while_the_server_runs(sweep):
     sweep.trial.start(SITES[2])
     sweep.trial.until(lambda: client.show_query(id).finished, "the query ends")
     assert_answered(client.show_query(id))
+
+
+def test_boosted_trees_resume_with_the_same_model(sweep):
+    trees = {"method": "boosted-trees", "outcome": "stroke", "predictors": ["age", "sex", "pressure"], "num_trees": 5}
+    query = make_query(trees, min_sites=len(SITES))
+    (expected,) = sweep.fed.client.analyse(query).results
+    sweep.run_until_killed("advancing query", 14, "after", query=query)
+    ((step_json,),) = sweep.execute("SELECT step_json FROM queries WHERE state = 'running'")
+    assert json.loads(step_json)["step"]["request"]["stage"] == "histograms"
+    sweep.fed.kill(SITES[0])
+    sweep.trial.start(SITES[0])
+    assert expected.model_json
+    assert sweep.resume().results.results == (expected,)
+
+
+def test_noisy_analyses_resume_with_their_composed_epsilon(sweep):
+    crosstab = {"method": "crosstab", "row": "sex", "column": "stroke"}
+    query = make_query(crosstab, crosstab, crosstab, noise={"epsilon": 1.0}, min_sites=len(SITES))
+    sweep.run_until_killed("advancing query", 1, "after", query=query)
+    results = sweep.resume().results
+    assert not any(result.problem for result in results.results)
+    assert 0.99 < results.epsilon <= 1.0
+    assert "assumes that no site colludes" in results.warnings[-1]
 
 
 def test_a_replay_that_leads_to_another_step_gives_no_result(sweep):
