@@ -542,14 +542,16 @@ class SubmitQueryRequest(_message.Message):
     def __init__(self, query_json: _Optional[str] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class QueryRequest(_message.Message):
-    __slots__ = ("query", "wait_seconds", "with_unmatched")
+    __slots__ = ("query", "wait_seconds", "with_unmatched", "with_results")
     QUERY_FIELD_NUMBER: _ClassVar[int]
     WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     WITH_UNMATCHED_FIELD_NUMBER: _ClassVar[int]
+    WITH_RESULTS_FIELD_NUMBER: _ClassVar[int]
     query: str
     wait_seconds: float
     with_unmatched: bool
-    def __init__(self, query: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., with_unmatched: bool = ...) -> None: ...
+    with_results: bool
+    def __init__(self, query: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., with_unmatched: bool = ..., with_results: bool = ...) -> None: ...
 
 class Query(_message.Message):
     __slots__ = ("id", "name", "state", "reason", "query_json", "created_unix_seconds", "finished_unix_seconds", "answer_json", "sites", "results_json", "progress", "submitter")

@@ -53,6 +53,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 WAIT_SECONDS = 2.0  # timeout of one long poll for a query, and so the delay with which a wait for approval is reported
+PROGRESS_SECONDS = 10.0
 MAX_LISTED_REFUSALS = 3  # per error message
 REFRESH_SECONDS = 60.0  # between a process's requests for the servers' addresses, which count against the rate limit
 
@@ -296,7 +297,7 @@ async def show_query(
 ) -> operations_pb2.Query:
     """Return a query with its results and participants, waiting up to ``wait_seconds`` for it to end."""
     result = operations_pb2.Query()
-    request = operations_pb2.QueryRequest(query=id, wait_seconds=wait_seconds, with_unmatched=True)
+    request = operations_pb2.QueryRequest(query=id, wait_seconds=wait_seconds, with_unmatched=True, with_results=True)
     async for message in stub.ShowQuery(request):
         result.MergeFrom(message)
     return result
@@ -320,7 +321,15 @@ async def run_query(
     request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json(), tabular_json=tabular_json)
     if signer := find_signer(stub):
         request.signature = signer.sign_query(query, tabular_json)
-    result: operations_pb2.Query = await stub.SubmitQuery(request)
+    try:
+        result: operations_pb2.Query = await stub.SubmitQuery(request)
+    except grpc.aio.AioRpcError as error:
+        # An earlier server requires questions, and does not know analyses.
+        if query.analyses and str(from_rpc_error(error)).startswith("the query: questions"):
+            raise VersionMismatch(
+                "the server cannot run analyses", hint="upgrade it to foedus 0.3.0 or later"
+            ) from error
+        raise
     return await wait_for_query(stub, result, note, progress)
 
 
@@ -339,17 +348,19 @@ async def wait_for_query(
 ) -> operations_pb2.Query:
     """Wait until a query has ended.
 
-    ``note`` receives a line whenever it waits for other approvals than before, and ``progress`` whenever a poll finds
-    its analyses further on.
+    ``note`` receives a line whenever it waits for other approvals than before, and ``progress`` a line about its
+    analyses at most every ``PROGRESS_SECONDS``.
     """
     noted = reached = ""
+    due = time.monotonic()
     try:
         while result.state not in ("answered", "failed"):
             if result.reason not in ("", noted):
                 note(f"query {result.id} is {result.reason}")
-            elif not result.reason and result.progress not in ("", reached):
+            elif not result.reason and result.progress not in ("", reached) and time.monotonic() >= due:
                 progress(f"query {result.id} is at {result.progress}")
-            noted, reached = result.reason, result.progress
+                reached, due = result.progress, time.monotonic() + PROGRESS_SECONDS
+            noted = result.reason
             result = await show_query(stub, result.id, WAIT_SECONDS)
     except grpc.aio.AioRpcError as error:
         typed = from_rpc_error(error)

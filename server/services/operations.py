@@ -253,8 +253,10 @@ class OperationsService(HistoryMethods):
         asked, results = self._fed.queries.asked(stored.id), self._fed.queries.find_results(stored.id)
         progress = describe_progress(self._fed, stored)
         messages = [*views.query_to_pb(stored, asked, with_unmatched=request.with_unmatched, progress=progress)]
-        if results is not None:
+        if results is not None and request.with_results:
             messages += views.results_to_pb(results, with_models=self._is_owner(stored))
+        elif results is not None:
+            messages[0].reason = "reading the results of analyses needs foedus 0.3.0 or later"
         for message in messages:
             yield message
 

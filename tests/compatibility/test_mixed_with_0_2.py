@@ -1,11 +1,18 @@
 """Sites and the operator of release 0.2.0 work with the current server, and current sites with a 0.2.0 server."""
 
+from contextlib import closing
+
 import foedus
 import numpy as np
 import pytest
-from foedus.errors import RoundFailed
+from foedus.core.clock import SystemClock
+from foedus.errors import RoundFailed, VersionMismatch
+from foedus.privacy.analytics.analyses.results import Results
+from foedus.privacy.analytics.query import Query
 from foedus.protos.v1.common_pb2 import PHASE_TRAIN
 from foedus.server.config import ServerHome
+from foedus.server.storage.database import Store
+from foedus.server.storage.queries import QueryRecords
 from release import CURRENT, V0_2
 from release_federation import (
     COMMITTEE,
@@ -27,6 +34,7 @@ RUNS = {
     "committee": ({"settings": COMMITTEE, "seed": 3}, reference_committee(rounds=3, seed=3)),
     "scaffold": (SCAFFOLD | {"seed": 4}, reference_scaffold(rounds=3, seed=4)),
 }
+ANALYSIS = {"name": "costs", "analysis": {"method": "linear", "outcome": "cost", "predictors": ["days"]}}
 NEW_KEYS = 'cohort = { sites = ["site-0", "site-1", "site-2"], minimum = 3, reconnect_seconds = 30 }'
 
 
@@ -127,6 +135,24 @@ def test_released_sites_refuse_a_data_dictionary(federation, monkeypatch):
     plan.write_text(f'name = "defined"\nprivacy = {{ target_epsilon = 1.0 }}\n{tabular}\n{dictionary}\n')
     with pytest.raises(RoundFailed, match=r"site-[023]: the query: dictionary is not a known key"):
         federation.json("run", "submit", plan)
+
+
+def test_analyses_name_the_released_sites_and_ask_a_released_operator_to_upgrade(federation):
+    with pytest.raises(RoundFailed, match=r"site-0, site-2, site-3 \(needs foedus 0\.3\.0"):
+        federation.client.analyse(ANALYSIS)
+    with closing(Store(ServerHome(federation.folder / "server").database)) as store:
+        queries = QueryRecords(store, SystemClock())
+        id = queries.create(Query.model_validate(ANALYSIS)).id
+        queries.save_results(id, Results(name="costs", results=(), sites=()))
+    assert "is answered: reading the results of analyses needs foedus 0.3.0" in federation.invoke(
+        "analytics", "show", id
+    )
+
+
+def test_analyses_ask_to_upgrade_a_released_server(released_server):
+    with pytest.raises(VersionMismatch, match="the server cannot run analyses"):
+        released_server.client.analyse(ANALYSIS)
+    assert released_server.run_query()["state"] == "answered"
 
 
 def test_released_sites_accept_a_roster_with_submitters_and_a_signed_plan(federation, monkeypatch):
