@@ -171,19 +171,22 @@ def test_a_replaced_table_is_read_again_and_replay_keeps_its_rows(tmp_path):
     patients, test = make_patients(1500), make_patients(500, seed=1)
     test[test.ward == "Oncology"].to_csv(tmp_path / "test.csv", index=False)
     later = make_patients(900, seed=2).query("ward != 'Oncology'").assign(cost=lambda rows: rows.cost - 3000)
-    errors, shares = {}, (0.3, 0.3, 0.4)
+    # Sites without a budget have the strict limits. These need five sites, consent to each algorithm that keeps state,
+    # and consent to several runs from one initial model.
+    policy = {"algorithms": ["*", "replay", "ewc"], "secure": {"repeat_starts": ["same-participants"]}}
+    errors, sites, shares = {}, "abcde", (0.1, 0.2, 0.2, 0.2, 0.3)
     files = write_sites(tmp_path, patients, shares)
     with LocalFederation(tmp_path / "federation") as federation:
         federation.start_server()
-        for site, file in zip("abc", files, strict=True):
-            home = federation.add_host(site, policy={"algorithms": ["*", "replay"]})
+        for site, file in zip(sites, files, strict=True):
+            home = federation.add_host(site, policy=policy)
             options = ["--columns", ",".join([*FEATURES, "cost"]), "--max-epsilon", "none", "--home", str(home.path)]
             added = CliRunner().invoke(root, ["site", "data", "add", str(file), *options])
             assert added.exit_code == 0, added.output
         federation.sign_roster()
-        for site in "abc":
+        for site in sites:
             federation.start_site(site)
-        while sum(site.connected for site in federation.client.sites()) < 3:
+        while sum(site.connected for site in federation.client.sites()) < len(sites):
             time.sleep(0.1)
         for name in ("", "replay", "ewc"):
             write_sites(tmp_path, patients, shares)
