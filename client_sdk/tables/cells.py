@@ -91,6 +91,7 @@ def prepare_cells(name: str, position: int, column: RawColumn, rows_R: Indices, 
         text, stored = _tidy(text)
     for replacements in list_settings(options.replace, name):
         new = {_tidy_cell(old): _tidy_cell(value) for old, value in replacements.items()}
+        new = {spelling: value for old, value in new.items() for spelling in _spell_as_decimal(old)} | new
         replaced = find_among(text, new)
         text, stored = rewrite(text, replaced, new.__getitem__), stored | replaced
     if text is not column.text_D:
@@ -107,7 +108,7 @@ def prepare_cells(name: str, position: int, column: RawColumn, rows_R: Indices, 
         is_value = find_among(text, kept) & find_filled(text)
         missing, unknown = missing & ~is_value, unknown & ~is_value
     if declared := collect_spellings(options.missing, name):
-        whole = [f"{one}{mark}{'0' * n}" for one in declared if one[-1:].isdigit() for mark in ".," for n in (1, 2)]
+        whole = [spelling for one in declared for spelling in _spell_as_decimal(one)]
         missing |= find_among(pc.utf8_lower(text), [one.lower() for one in (*declared, *whole)])
     return Cells(name, position, rows_R, column.codes_R, text, stored, wordy, missing, unknown & ~missing)
 
@@ -115,6 +116,11 @@ def prepare_cells(name: str, position: int, column: RawColumn, rows_R: Indices, 
 def collect_spellings(by_column: dict[str, tuple[str, ...]], name: str) -> Collection[str]:
     """Return the spellings that the option ``missing`` or ``keep`` lists for a column."""
     return {_tidy_cell(one) for spellings in list_settings(by_column, name) for one in spellings}
+
+
+def _spell_as_decimal(cell: str) -> list[str]:
+    """Return spellings of an integer such as 2.0 and 2,00. With three zeros, it could be thousands."""
+    return [f"{cell}{mark}{zeros}" for mark in ".," for zeros in ("0", "00")] if cell[-1:].isdigit() else []
 
 
 def _tidy(text: Strings) -> tuple[Strings, Mask]:

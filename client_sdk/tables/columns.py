@@ -60,6 +60,7 @@ class Column:
         unit: The unit that was removed from its numbers, or "".
         missing_as: The spellings that were read as missing.
         labels: The value labels that were read in place of other codes, by code.
+        captions: Its header, and its cell in a row of units or its variable label. They may state a unit.
     """
 
     kind: Kind
@@ -72,6 +73,7 @@ class Column:
     unit: str = ""
     missing_as: tuple[str, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
+    captions: tuple[str, ...] = ()
 
     @property
     def is_empty(self) -> bool:

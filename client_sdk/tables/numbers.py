@@ -8,19 +8,21 @@ query relies on this.
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from ...errors import ConfigError
-from .cells import Cells
+from .cells import Cells, collect_spellings
 from .grid import MEMORY_POOL, Floats, Mask, Strings, flag
 from .options import ReadOptions, get_setting
 from .strings import find_matches, find_substrings, get_bytes, get_edge_bytes, get_offsets, list_slices, rewrite, select
-from .vocabulary import UNITS
+from .units.conversion import are_same, convert_unit, is_known
+from .vocabulary import BOOLEANS, UNITS
 
 MARKS = {".": "decimal point", ",": "decimal comma"}
 OTHER_MARK = {".": ",", ",": "."}
@@ -33,6 +35,7 @@ _AFFIXED = re.compile(r"(?s)([-+]?)([€$£¥]|CHF|EUR|USD|GBP)? ?([-+]?[.,]?\d(
 _PLAIN = re.compile(r"-?\d+([.,]\d+)?")
 _EXPONENT = r"^[-+]?[\d.,]+[eE][-+]?\d+$"
 _PROBE_CELLS = 200
+_MAX_UNITS = 200  # different texts after a column's numbers that are examined
 
 
 def _make_pattern(mark: str) -> str:
@@ -54,6 +57,7 @@ class NumberCells:
         percent_D: The cells that had a percent sign.
         unit: The unit that was removed, or "".
         mark: The decimal mark that an option gives or a cell proves, or "".
+        other_units: The cells that had another unit, by that unit. They are converted to ``unit``.
     """
 
     cells: Cells
@@ -62,6 +66,7 @@ class NumberCells:
     percent_D: Mask
     unit: str
     mark: str
+    other_units: Mapping[str, Mask] = field(default_factory=dict)
 
     def find_ambiguous(self) -> Mask:
         """Mark the cells that are numbers with either decimal mark, but different ones."""
@@ -131,11 +136,22 @@ def convert_numbers(numbers: NumberCells, mark: str, options: ReadOptions) -> Fl
                 values[part][slice(None) if chosen.all() else chosen] = parsed
     if (wrong := present & ~np.isfinite(values)).any():
         raise explain_non_number(cells, wrong, mark)
+    values[np.isin(values, _list_missing_codes(cells.name, options))] = np.nan
+    for unit, mask in numbers.other_units.items():
+        values[mask] = convert_unit(values[mask], unit, numbers.unit)
     if options.percent == "fraction" and numbers.percent_D.any():
         # Dividing by 100 would give 12.3% and 0.123 different last digits.
         shifted = (float(f"{value / 100:.15g}") for value in values[numbers.percent_D].tolist())
         values[numbers.percent_D] = list(shifted)
     return values
+
+
+def _list_missing_codes(name: str, options: ReadOptions) -> list[float]:
+    """Return the numbers that mean missing, so that 999 also covers cells such as "999.000" and "999 kg"."""
+    spellings = collect_spellings(options.missing, name)
+    return [
+        float(one.replace(",", ".")) for one in spellings if _PLAIN.fullmatch(one) and not re.match(_AMBIGUOUS, one)
+    ]
 
 
 def explain_ambiguous(numbers: NumberCells, ambiguous: Mask) -> ConfigError:
@@ -161,7 +177,9 @@ def explain_non_number(cells: Cells, wrong: Mask, mark: str) -> ConfigError:
     if re.match(_PATTERNS[OTHER_MARK[mark]], text) and not re.match(_PATTERNS[mark], text):
         same = text.replace(mark, "").replace(",", ".")
         fix = f"the column is read with a {MARKS[mark]}; add {flag('replace', f'{cells.name}:{text}={same}')}"
-    elif (unit := split_unit(text)[1]) and re.fullmatch(r"[^\W\d_][\w/]+", unit):
+    elif text.lower() in BOOLEANS:
+        fix = f"if the column holds 0, 1 and such words, add {flag('type', f'{cells.name}:boolean')}; otherwise {fix}"
+    elif (unit := split_unit(text)[1]) and (is_known(unit) or re.fullmatch(r"[^\W\d_][\w/]+", unit)):
         fix += f"; if {unit} is the column's unit, add {flag('unit', f'{cells.name}:{unit}')}"
     return cells.refuse(wrong, "has a value that is not a number", fix)
 
@@ -192,9 +210,20 @@ def _remove_units(numbers: NumberCells, present: Mask, wordy: Mask, options: Rea
     units = rewrite(cells.text_D, wordy, lambda cell: split_unit(cell)[1].lower())
     percent = wordy & find_matches(units, "^%$")
     given = get_setting(options.units, cells.name)
-    found = (one for one in pc.unique(units.filter(wordy)).to_pylist() if one in UNITS)
-    unit = next(found, "") if given is None else split_unit(f"1 {given}".replace("µ", "μ"))[1].lower()
+    found = pc.unique(units.filter(wordy))[:_MAX_UNITS].to_pylist()
+    if given is None:
+        unit = next((one for one in found if one in UNITS), "")
+    else:
+        unit = split_unit(f"1 {given}".replace("µ", "μ"))[1].lower()
     with_unit = wordy & np.asarray(pc.equal(units, unit)) & bool(unit)
+    convertible = (one for one in found if one and one != unit and convert_unit(np.ones(1), one, unit) is not None)
+    others = {one: wordy & np.asarray(pc.equal(units, one)) for one in convertible}
+    for other, mask in others.items():
+        # Without the option, the first cell would decide the unit of all others.
+        if given is None and not are_same(other, unit):
+            fix = f"add {flag('unit', f'{cells.name}:{unit}')} to convert them all to {unit}"
+            raise cells.refuse(mask, "has numbers in several units", fix)
+        with_unit |= mask
     if percent.any() and options.percent is None:
         raise cells.refuse(
             percent, "has percentages", "add --percent fraction to read 12% as 0.12, or --percent number for 12"
@@ -206,4 +235,4 @@ def _remove_units(numbers: NumberCells, present: Mask, wordy: Mask, options: Rea
             f"add {flag('unit', f'{cells.name}:{unit}')} if all its numbers are in this unit",
         )
     bare = rewrite(cells.text_D, with_unit | percent, lambda cell: split_unit(cell)[0])
-    return replace(numbers, bare_D=bare, percent_D=percent, unit=unit if with_unit.any() else "")
+    return replace(numbers, bare_D=bare, percent_D=percent, unit=unit if with_unit.any() else "", other_units=others)

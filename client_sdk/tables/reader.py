@@ -23,7 +23,7 @@ import pyarrow.compute as pc
 from ...errors import ConfigError
 from .buffer import ColumnBuffer, RawColumn, collect_column
 from .cells import Cells, prepare_cells
-from .columns import convert_columns
+from .columns import Column, convert_columns
 from .derived import apply_expressions
 from .formats.delimited import DelimitedFile
 from .formats.encoding import NOT_A_TABLE, is_garbled, suggest_encoding
@@ -119,12 +119,17 @@ def read_table(
     return table if columns is None else table.select_columns(columns)
 
 
-def list_columns(path: str | os.PathLike[str], options: ReadOptions = _DEFAULT_OPTIONS) -> list[str]:
-    """Return the names of a file's columns, without interpreting its records. Raises as ``read_table``."""
-    with _open(path, _Request(None, options, False, False, False)) as source:
+def list_columns(
+    path: str | os.PathLike[str], options: ReadOptions = _DEFAULT_OPTIONS, expected: Sequence[str] = ()
+) -> list[str]:
+    """Return the names of a file's columns, without interpreting its records. Raises as ``read_table``.
+
+    The ``expected`` headers help to find the sheet and the header row.
+    """
+    with _open(path, _Request({header: header for header in expected}, options, False, False, False)) as source:
         if isinstance(source, ParquetTable | StatisticalFile):
             return list(list_names(source.header))
-        return list(list_names(source.head[require_header_row(source.head, (), options.header_row) - 1]))
+        return list(list_names(source.head[require_header_row(source.head, expected, options.header_row) - 1]))
 
 
 def _read(path: str | os.PathLike[str], request: _Request) -> Table:
@@ -226,6 +231,7 @@ def _read_grid(grid: Grid, request: _Request) -> Table:
             raise TextNeeded from None
         raise
     columns = complete_columns(columns, reduced)
+    columns = _add_captions(columns, header, {at: f"({unit})" for at, unit in scanner.units.items()})
     description = f"{grid.describe()}, header in row {header_row}"
     return Table(columns, rows, description, tuple(scanner.notes), options, grid.delimiter, original=original)
 
@@ -272,6 +278,7 @@ def _read_parquet(file: ParquetTable, request: _Request) -> Table:
     keep = ~np.isin(np.arange(1, file.num_rows + 1), request.options.skip_rows)
     stored = ((name, position, file.read(position)) for name, position in request.locate(file.header, 0).items())
     table = _convert_stored(stored, keep, request, "Parquet")
+    table = replace(table, columns=_add_captions(table.columns, file.header, {}))
     if not request.original:
         return table
     flat = {name: index for name, index in list_names(file.header).items() if file.is_plain(index)}
@@ -295,6 +302,7 @@ def _read_statistical(file: StatisticalFile, request: _Request) -> Table:
     }
     notes = tuple(one.note for one in readings.values() if one.note)
     columns = {name: replace(column, labels=readings[name].labels) for name, column in table.columns.items()}
+    columns = _add_captions(columns, file.header, {at: variable.label for at, variable in variables.items()})
     return replace(table, columns=columns, notes=notes, options=options, original=original)
 
 
@@ -315,6 +323,13 @@ def _convert_stored(
         cells.append(partial(prepare_cells, name, position, raw, rows, options))
     columns |= convert_columns(cells, options, "", spellings=request.spellings)
     return Table({name: columns[name] for name in names}, rows, format, options=options)
+
+
+def _add_captions(columns: Mapping[str, Column], header: Sequence[str], others: Mapping[int, str]) -> dict[str, Column]:
+    return {
+        name: replace(column, captions=(header[column.position], others.get(column.position, "")))
+        for name, column in columns.items()
+    }
 
 
 def _spell(values: Strings, keep: Mask) -> Strings:

@@ -168,10 +168,12 @@ def describe_file(
     inputs = list_inputs(options, columns)
     table = _read_columns(entry.model_copy(update={"columns": inputs}), path, spellings=False, isolated=False)
     read = {name: table.columns[name] for name in inputs}
+    units = {name: table.find_unit(name) for name, one in read.items() if one.kind == "number"}
     fixed = {
         # Nothing shows the type of an empty column yet.
         "types": {name: one.kind for name, one in read.items() if not one.is_empty},
-        "units": {name: one.unit for name, one in read.items() if one.unit},
+        # A header's % is no proof, because Excel may store fractions below it.
+        "units": {name: unit for name, unit in units.items() if unit not in ("", "%")},
         "decimal": {name: one.mark for name, one in read.items() if one.borrowed_mark},
     }
     options = options.model_copy(update={key: value | getattr(options, key) for key, value in fixed.items()})

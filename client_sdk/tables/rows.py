@@ -18,6 +18,7 @@ from .grid import MAX_CELLS, MAX_ROWS, STORED_NUMBER, Block, Indices, Mask, Stri
 from .options import ReadOptions, fold_name
 from .parallel import map_in_threads
 from .strings import find_filled, find_matches, find_other_bytes, find_substrings, get_edge_bytes, list_cells
+from .units.conversion import is_known
 from .vocabulary import NOTE_START, TOTAL_LABEL, TOTAL_PHRASE, UNITS
 
 _NUMBER_BYTES = b"0123456789.,-+" + STORED_NUMBER.encode()
@@ -51,6 +52,7 @@ class RecordScanner:
         used: The indices of the columns that will be interpreted.
         kept: An empty buffer for the index of each column to return, which include ``used``. The scan removes them.
         bounded: Whether the header's length limits the rows, as in a text file. A worksheet may have unnamed columns.
+        units: Receives the cells of a row of units, by column index.
     """
 
     header: Sequence[str]
@@ -59,6 +61,7 @@ class RecordScanner:
     options: ReadOptions
     bounded: bool
     notes: list[str] = field(default_factory=list)
+    units: dict[int, str] = field(default_factory=dict)
     _rows: list[Indices] = field(default_factory=list)
     _doubtful: list[_OddRow] = field(default_factory=list)
     _skipped: dict[str, list[int]] = field(default_factory=dict)
@@ -134,11 +137,12 @@ class RecordScanner:
         first = {index: normalise(column[0].as_py()).lower() for index, column in enumerate(block.columns)}
         units = {index: cell for index, cell in first.items() if cell}
         if units and all(
-            cell == "-" or (index in self._numeric and (cell in UNITS or _UNIT.fullmatch(cell)))
+            cell == "-" or (index in self._numeric and (cell in UNITS or is_known(cell) or _UNIT.fullmatch(cell)))
             for index, cell in units.items()
         ):
             keep[0] = odd[0] = False
             self._skipped["units"] = [block.first_row]
+            self.units |= units
 
     def _screen(self, block: Block) -> tuple[Mask, Mask]:
         """Mark the rows that are not blank, and those that need a closer look."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pyarrow as pa
@@ -11,6 +11,7 @@ import pyarrow.compute as pc
 
 from .columns import describe_column
 from .derived import NOT_IN_FILE
+from .dictionary.combine import count_varying
 from .grid import name_column
 from .numbers import looks_numeric
 from .table import Table
@@ -56,6 +57,7 @@ def summarise_column(table: Table, name: str) -> ColumnSummary:
         shown = " to ".join(end if isinstance(end, str) else f"{end:.10g}" for end in ends)
     missing = len(values) - len(present)
     position = "-" if column.position == NOT_IN_FILE else name_column(column.position)
+    column = replace(column, unit=table.find_unit(name)) if column.kind == "number" else column
     return ColumnSummary(name, position, column.kind, missing, shown, describe_column(column))
 
 
@@ -63,6 +65,8 @@ def list_warnings(table: Table) -> list[str]:
     """Point out values that were read as written, but may not be meant so."""
     warnings = []
     for name, column in table.columns.items():
+        if num_varying := count_varying(table, name):
+            warnings.append(f"{name} differs between the rows of a person (people affected: {num_varying:,})")
         if column.kind == "text" and column.text_D is not None:
             distinct = pc.unique(pc.drop_null(column.text_D))
             if len(pc.unique(pc.utf8_lower(distinct))) < len(distinct):

@@ -20,9 +20,10 @@ from .buffer import collect_column
 from .cells import prepare_cells
 from .columns import Column, convert_columns
 from .grid import Floats, Indices, Mask, Strings, name_column
-from .options import EVERY_COLUMN, Kind, ReadOptions, fold_name
+from .options import EVERY_COLUMN, Kind, ReadOptions, fold_name, get_setting
 from .parallel import map_in_threads, use_threads
 from .strings import find_among, find_filled, find_matches, list_slices, to_mask
+from .units.captions import find_stated_unit
 from .vocabulary import BOOLEANS, MISSING_UNLESS_TEXT
 
 if TYPE_CHECKING:
@@ -79,18 +80,28 @@ class Table:
         Raises:
             ConfigError: a cell is not a number.
         """
-        column = self._find(name)
-        if column.numbers_D is None:
-            assert column.text_D is not None  # noqa: S101
-            text = column.text_D.fill_null("")
-            raw = collect_column(pa.chunked_array([text if column.codes_R is None else text.take(column.codes_R)]))
-            words = find_among(pc.utf8_lower(text), [*BOOLEANS, *MISSING_UNLESS_TEXT])
-            kind = "boolean" if words.all() else "number"
-            options = self.options.model_copy(update={"types": {EVERY_COLUMN: kind}, "replace": {}})
-            prepare = partial(prepare_cells, name, column.position, raw, self.rows, options)
-            column = convert_columns([prepare], options, self.delimiter)[name]
+        column = self.parse_column(name)
         assert column.numbers_D is not None  # noqa: S101
         return _expand(column, column.numbers_D)
+
+    def parse_column(self, name: str) -> Column:
+        """Return a column as numbers or booleans, with the unit of its cells. Raises as ``numbers``."""
+        column = self._find(name)
+        if column.numbers_D is not None:
+            return column
+        assert column.text_D is not None  # noqa: S101
+        text = column.text_D.fill_null("")
+        raw = collect_column(pa.chunked_array([text if column.codes_R is None else text.take(column.codes_R)]))
+        words = find_among(pc.utf8_lower(raw.text_D), [*BOOLEANS, *MISSING_UNLESS_TEXT, "0", "1"])
+        kind = "boolean" if words.all() else "number"
+        options = self.options.model_copy(update={"types": {EVERY_COLUMN: kind}, "replace": {}})
+        prepare = partial(prepare_cells, name, column.position, raw, self.rows, options)
+        return replace(convert_columns([prepare], options, self.delimiter)[name], captions=column.captions)
+
+    def find_unit(self, name: str) -> str:
+        """Return the unit that an option, the cells or a caption such as "Weight (lb)" states, or ""."""
+        column = self._find(name)
+        return get_setting(self.options.units, name) or column.unit or find_stated_unit(column.captions)
 
     def days(self, name: str) -> Floats:
         """Return a date column as days since 1970, without the time of day and with NaN for missing values."""

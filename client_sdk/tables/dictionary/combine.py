@@ -35,6 +35,17 @@ def combine_rows(table: Table, dictionary: Mapping[str, Variable]) -> Table:
     return replace(table.select(is_first_R), columns=columns)
 
 
+def count_varying(table: Table, name: str) -> int:
+    """Return the number of people whose rows have different values in a column."""
+    if (person_R := table.index_people()) is None:
+        return 0
+    rows_V = np.flatnonzero(table.find_present(name))
+    values_V, person_V = table.values(name)[rows_V], person_R[rows_V]
+    example_P = np.zeros(person_R.max() + 1, values_V.dtype)
+    example_P[person_V] = values_V
+    return int(np.count_nonzero(np.bincount(person_V[values_V != example_P[person_V]])))
+
+
 def _combine_column(table: Table, name: str, rule: Combine, first_P: Indices, person_R: Indices) -> Column:
     column, rows_V = table.columns[name], np.flatnonzero(table.find_present(name))
     if rule in ("first", "last", "first-row"):

@@ -7,7 +7,6 @@ Shape suffixes: R rows, D distinct cells.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -17,16 +16,18 @@ import pyarrow as pa
 from ....errors import ConfigError
 from ....privacy.analytics.cells import to_key
 from ....privacy.analytics.dictionary import Variable
+from ..cells import collect_spellings
 from ..columns import Column
-from ..grid import Mask, flag
+from ..grid import Floats, Mask, flag
 from ..options import fold_name, get_setting
 from ..table import Table
+from ..units.captions import find_stated_unit, find_suggested_unit
+from ..units.conversion import are_convertible, are_same, convert_unit
 from ..vocabulary import BOOLEANS
-from .units import convert_unit, is_known
 
-_UNIT_IN_HEADER = re.compile(r"[(\[]([^()\[\]]{1,40})[)\]]\s*$")
 _ROUNDING = 1e-12  # relative; a converted value at the end of its range is valid
 _MAX_SHOWN = 5
+_MIN_FRACTIONS = 20  # fewer percentages may all be under 1 by chance
 
 
 def conform_table(table: Table, dictionary: Mapping[str, Variable]) -> Table:
@@ -63,16 +64,19 @@ def conform_column(table: Table, name: str, variable: Variable) -> Column:
         raise ConfigError("it has no values", hint="check the export, or ask for optional = true in the dictionary")
     if variable.type == "category":
         return _conform_categories(table, name, variable)
-    values_R, unit = table.numbers(name), find_unit(table, name)
+    table = _parse_numbers(table, name)
+    values_R, unit = table.numbers(name), table.find_unit(name)
     if variable.type == "boolean":
         wrong_R = ~np.isnan(values_R) & (values_R != 0) & (values_R != 1)
         _refuse(table, name, wrong_R, "neither true nor false", f"map codes with {flag('replace', f'{name}:OLD=NEW')}")
-    if unit and variable.unit:
-        converted_R = convert_unit(values_R, unit, variable.unit, variable.molar_mass)
+    if variable.unit and not np.isnan(values_R).all():
+        _refuse_doubtful_unit(table, name, values_R, variable.unit)
+        converted_R = convert_unit(values_R, unit or variable.unit, variable.unit, variable.molar_mass)
         if converted_R is None:
             raise ConfigError(
                 f"its unit {unit!r} cannot be converted to {variable.unit!r}",
-                hint="convert it in the file, or for mass and moles, ask for molar_mass in the dictionary",
+                hint=f"for mass and moles, ask for molar_mass in the dictionary; if the two mean the same, add "
+                f"{flag('unit', f'{name}:{variable.unit}')}; otherwise convert it with --derive",
             )
         values_R = converted_R
     low, high = variable.range or (-np.inf, np.inf)
@@ -84,34 +88,86 @@ def conform_column(table: Table, name: str, variable: Variable) -> Column:
     return Column(variable.type, position, None, np.clip(values_R, low, high), unit=variable.unit or unit)
 
 
-def find_unit(table: Table, name: str) -> str:
-    """Return the unit that an option, the cells or a renamed header such as "Weight (lb)" states, or ""."""
-    match = _UNIT_IN_HEADER.search(get_setting(table.options.rename, name) or "")
-    in_header = match[1] if match and is_known(match[1]) else ""
-    return get_setting(table.options.units, name) or table.columns[name].unit or in_header
+def _parse_numbers(table: Table, name: str) -> Table:
+    try:
+        return replace(table, columns={name: table.parse_column(name)})
+    except ConfigError:
+        if not table.get_labels(name):
+            raise
+        raise ConfigError("it is read as its value labels", hint=_suggest_codes(name)) from None
+
+
+def _suggest_codes(name: str) -> str:
+    return f"if its codes are those of the dictionary, read them with {flag('type', f'{name}:number')}"
+
+
+def _refuse_doubtful_unit(table: Table, name: str, values_R: Floats, target: str) -> None:
+    """Refuse numbers without a unit in their cells if the file suggests another unit than they would get."""
+    column, given = table.columns[name], get_setting(table.options.units, name)
+    if column.unit:
+        return
+    stated = find_stated_unit(column.captions)
+    if given and stated and not are_same(given, stated) and are_convertible(given, stated):
+        raise ConfigError(
+            f"the file states {stated}, but the options state {given}",
+            hint=f"add {flag('unit', f'{name}:{stated}')}, or correct the file",
+        )
+    if given:
+        return
+    suggested = ""
+    if are_same(target, "%"):  # Excel stores a cell that it shows as 97% as 0.97
+        present = values_R[~np.isnan(values_R)]
+        suggested = "fraction" if len(present) >= _MIN_FRACTIONS and 0 < np.abs(present).max() <= 1 else ""
+    elif not stated:
+        # A header that is the agreed name says nothing about this site's unit.
+        suggested = find_suggested_unit([one for one in column.captions if fold_name(one) != fold_name(name)], target)
+    if suggested and not are_same(suggested, target):
+        raise ConfigError(
+            f"its unit seems to be {suggested!r}, not {target!r}",
+            hint=f"add {flag('unit', f'{name}:{suggested}')} to convert it, or else {flag('unit', f'{name}:{target}')}",
+        )
 
 
 def _conform_categories(table: Table, name: str, variable: Variable) -> Column:
     column, index = table.columns[name], variable.index_spellings()
+    _refuse_lost_categories(table, name, index)
     has_text = column.text_D is not None and column.kind != "number"
     cells_R = pa.array(table.values(name), from_pandas=True)
     if has_text:  # also the words of a boolean column, in which "F" may stand for female
         assert column.text_D is not None  # noqa: S101
         cells_R = column.text_D if column.codes_R is None else column.text_D.take(column.codes_R)
-    encoded = cells_R.dictionary_encode(null_encoding="encode")
-    if column.kind == "boolean":
-        index = _index_truths(index) | index
-    names_D = [None if cell is None else index.get(to_key(cell)) for cell in encoded.dictionary.to_pylist()]
+    encoded, truths = cells_R.dictionary_encode(null_encoding="encode"), _index_truths(variable)
+
+    def find_category(cell: object) -> str | None:
+        # The key of TRUE is that of 1, which the dictionary may list as a code for "no".
+        is_truth = column.kind == "boolean" or str(cell).lower() in ("true", "false")
+        return (is_truth and truths.get(to_key(cell))) or index.get(to_key(cell))
+
+    names_D = [None if cell is None else find_category(cell) for cell in encoded.dictionary.to_pylist()]
     codes_R = encoded.indices.to_numpy()
     wrong_R = np.array([one is None for one in names_D])[codes_R] & table.find_present(name)
     fix = f"map them with {flag('replace', f'{name}:OLD=NEW')} or leave them out with {flag('missing', f'{name}:OLD')}"
+    fix += f"; {_suggest_codes(name)}" if column.labels else ""
     _refuse(table, name, wrong_R, f"not among {', '.join(map(repr, variable.categories))}", fix)
     return Column("text", column.position, codes_R, text_D=pa.array(names_D, pa.string()))
 
 
-def _index_truths(index: Mapping[str, str]) -> dict[str, str]:
+def _refuse_lost_categories(table: Table, name: str, index: Mapping[str, str]) -> None:
+    """Refuse a spelling such as "none" that the dictionary lists, but that the reader took for a missing value."""
+    declared = set(map(to_key, collect_spellings(table.options.missing, name)))
+    for spelling in table.columns[name].missing_as:
+        if to_key(spelling) in index and to_key(spelling) not in declared:
+            choice = f"{name}:{spelling}"
+            raise ConfigError(
+                f"{spelling!r} was read as missing, but is a category",
+                hint=f"add {flag('type', f'{name}:text')} {flag('keep', choice)}, or else {flag('missing', choice)}",
+            )
+
+
+def _index_truths(variable: Variable) -> dict[str, str]:
     """Let every word for true or false match, if the dictionary has one category for each, such as yes and no."""
-    pairs = {(BOOLEANS[key], name) for key, name in index.items() if key in BOOLEANS and len(key) > 1}
+    words = ((one.casefold(), name) for name, others in variable.categories.items() for one in (name, *others))
+    pairs = {(BOOLEANS[word], name) for word, name in words if word in BOOLEANS and len(word) > 1}
     if len(pairs) != 2 or len(names := dict(pairs)) != 2:
         return {}
     return {to_key(word): names[truth] for word, truth in BOOLEANS.items()}

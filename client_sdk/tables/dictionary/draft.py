@@ -15,7 +15,7 @@ import tomlkit
 
 from ....privacy.analytics.cells import to_key
 from ..table import Table
-from .conform import find_unit
+from .combine import count_varying
 
 MIN_PEOPLE = 10  # a category is named only if this many people have it
 MAX_CATEGORIES = 50
@@ -38,9 +38,14 @@ def draft_dictionary(table: Table) -> tuple[dict[str, dict[str, Any]], list[str]
         elif kind == "boolean":
             dictionary[name] = {"type": "boolean"}
         elif kind == "number":
-            dictionary[name] = _draft_number(table.numbers(name)[present], find_unit(table, name))
+            dictionary[name] = _draft_number(table.numbers(name)[present], table.find_unit(name))
         elif definition := _draft_category(name, table.values(name)[present].tolist(), people, warnings):
             dictionary[name] = definition
+        if name in dictionary and count_varying(table, name):
+            dictionary[name]["combine"] = "first"
+            warnings.append(
+                f'{name!r} differs between the rows of a person: choose its combine, such as "max" for ever'
+            )
     return dictionary, [*warnings, _REVIEW]
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from pydantic import ConfigDict
@@ -13,9 +13,10 @@ from ....privacy.analytics.dictionary import Dictionary, Variable
 from ..options import fold_name
 from ..registered import load_data_settings, read_entry
 from ..table import Table
-from .conform import conform_column, find_unit, find_variable
+from ..units.conversion import are_same
+from .combine import count_varying
+from .conform import conform_column, find_variable
 from .requests import list_definitions
-from .units import fold_unit
 
 
 class _DictionaryFile(Settings):
@@ -28,7 +29,7 @@ class _DictionaryFile(Settings):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result for one column. ``detail`` gives the problem and its fix, or how the unit is treated."""
+    """The result for one column. ``detail`` gives the problem and its fix, or how units and rows are treated."""
 
     table: str | None
     column: str
@@ -65,12 +66,15 @@ def check_tables(home: Path, file: Path | None) -> list[Finding]:
 
 def _check_column(table_name: str, table: Table, name: str, variable: Variable) -> Finding:
     try:
-        conform_column(table, name, variable)
+        converted = replace(table, columns={name: conform_column(table, name, variable)})
     except ConfigError as error:
         return Finding(table_name, name, variable.describe(), False, f"{error}; {error.hint}")
-    unit, detail = find_unit(table, name), ""
+    unit = replace(table, columns={name: table.parse_column(name)}).find_unit(name) if variable.unit else ""
+    details = []
     if variable.unit and not unit:
-        detail = f"the table states no unit, so its numbers are taken as {variable.unit}"
-    elif variable.unit and fold_unit(unit) != fold_unit(variable.unit):
-        detail = f"converted from {unit}"
-    return Finding(table_name, name, variable.describe(), True, detail)
+        details.append(f"the table states no unit, so its numbers are taken as {variable.unit}")
+    elif variable.unit and not are_same(unit, variable.unit):
+        details.append(f"converted from {unit}")
+    if variable.combine == "first" and (num_varying := count_varying(converted, name)):
+        details.append(f"the first value is used where a person's rows differ (people affected: {num_varying:,})")
+    return Finding(table_name, name, variable.describe(), True, "; ".join(details))

@@ -44,6 +44,7 @@ def read(request: dict[str, Any], content: bytes) -> tuple[dict[str, Any], dict[
         "num_rows": meta.number_rows,
         "row_bytes": sum(meta.variable_storage_width.values()),
         "formats": meta.original_variable_types,
+        "variable_labels": meta.column_names_to_labels,
         "labels": {name: list(labels.items()) for name, labels in meta.variable_value_labels.items()},
     }
 

@@ -74,11 +74,13 @@ class Variable:
         values: A chunked array of strings or floats, with nulls for every kind of missing value.
         display: Its display format, which is all that marks a date.
         labels: Its value labels, by code.
+        label: Its variable label, or "".
     """
 
     values: Strings
     display: str
     labels: dict[float | str, str]
+    label: str = ""
 
 
 class StatisticalFile:
@@ -129,7 +131,8 @@ class StatisticalFile:
                 if isinstance(code, str) == is_text  # a letter among numbers is a tagged missing value
             }
             values = self._decode_cells(values) if is_text else values
-            variables[position] = Variable(values, answer["formats"][name] or "", labels)
+            label = self._decode(answer["variable_labels"].get(name) or "")
+            variables[position] = Variable(values, answer["formats"][name] or "", labels, label)
         return variables
 
     def _check_end(self, row_bytes: int) -> None:

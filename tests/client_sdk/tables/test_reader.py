@@ -128,7 +128,7 @@ AMBIGUOUS = {
     "infinity": ("x\n1\n1e999\n", "row 3, column A", "--missing x:1e999", [1, None]),
     "percent": ("x\n12.3%\n5 %\n", "row 2, column A", "--percent fraction", [0.123, 0.05]),
     "a unit in some cells": ("x\n70\n80 kg\n", "row 3, column A", "--unit x:kg", [70, 80]),
-    "two units": ("x\n70 kg\n180 lb\n", "row 3, column A", "--missing 'x:180 lb'", [70, None]),
+    "two units": ("x\n70 kg\n180 lb\n", "row 3, column A", "--unit x:kg", pytest.approx([70, 180 * 0.45359237])),
     "sodium": ("x,y\nK,4\nNA,140\nCL,100\n", "row 3, column A", "--keep x:NA", ["K", "NA", "CL"]),
     "negative": ("x,y\n+,4\n-,1\n", "row 3, column A", "--keep x:-", ["+", "-"]),
     "day or month": ("x\n01/02/2024\n", "row 2, column A", "--date-format %d/%m/%Y", ["2024-02-01"]),

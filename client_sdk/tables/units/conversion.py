@@ -26,6 +26,7 @@ _SPELLINGS = {
     "picogram": "pg",
     "pound": "lb lbs",
     "ounce": "oz",
+    "stone": "",
     "kilometer": "km",
     "meter": "m metre",
     "centimeter": "cm",
@@ -49,8 +50,9 @@ _SPELLINGS = {
     "minute": "min",
     "second": "s sec",
     "millisecond": "ms",
-    "degC": "°c celsius",
-    "degF": "°f fahrenheit",
+    # Normalisation turns the ordinal sign, which is often typed for the degree sign, into "o".
+    "degC": "°c oc c celsius",
+    "degF": "°f of f fahrenheit",
     "kelvin": "",
     "mmHg": "",
     "cmH2O": "",
@@ -62,6 +64,7 @@ _NAMES = {
     for spelling in (name.lower(), f"{name.lower()}s", *others.split())
 }
 _SYNONYMS = {"bpm": "/min", "1/min": "/min", "iu/l": "u/l", "€": "eur", "£": "gbp", "percent": "%"}
+_MAX_LENGTH = 40
 _POWER = re.compile(r"(.+?)\^?([23]?)")
 
 
@@ -76,11 +79,23 @@ def is_known(unit: str) -> bool:
     return _translate(unit) is not None
 
 
+def are_same(first: str, second: str) -> bool:
+    """Return whether two texts name one unit."""
+    return fold_unit(first) == fold_unit(second) or (is_known(first) and _translate(first) == _translate(second))
+
+
+def are_convertible(first: str, second: str) -> bool:
+    """Return whether two units measure the same quantity, if need be through a molar mass."""
+    return convert_unit(np.ones(1), first, second, molar_mass=1.0) is not None
+
+
 def convert_unit(values: Floats, source: str, target: str, molar_mass: float | None = None) -> Floats | None:
     """Return the values in the unit ``target``, or None if there is no conversion. ``molar_mass`` is in g/mol."""
-    old, new = _translate(source), _translate(target)
-    if fold_unit(source) == fold_unit(target) or (old is not None and old == new):
+    if are_same(source, target):
         return values
+    if (fold_unit(source), fold_unit(target)) == ("fraction", "%"):
+        return 100 * values
+    old, new = _translate(source), _translate(target)
     if old is None or new is None:
         return None
     registry = _load_registry()
@@ -99,6 +114,8 @@ def convert_unit(values: Floats, source: str, target: str, molar_mass: float | N
 
 def _translate(unit: str) -> str | None:
     """Return a unit such as "kg/m2" as an expression for Pint, or None if a part of it is unknown."""
+    if len(unit) > _MAX_LENGTH:
+        return None
     factors = []
     for index, part in enumerate(fold_unit(unit).split("/")):
         match = _POWER.fullmatch(part)

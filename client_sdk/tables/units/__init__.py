@@ -1,0 +1,1 @@
+"""Find and convert the units of measurement of a column."""
