@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,16 +17,17 @@ from ...core.spreadsheet import write_csv
 from ...errors import ConfigError
 from ...models.modelfile import Model, ModelFile
 from ...planning.tabular.model import TabularModel
-from ...planning.tabular.preprocessing import MAX_DEVIATIONS, Categorical, Numeric, Preprocessing
+from ...planning.tabular.preprocessing import MAX_DEVIATIONS, Categorical, Numeric
 from ...privacy.analytics.dictionary import Variable
 from ..home import SiteHome
 from ..tables.dictionary.requests import apply_dictionary
-from ..tables.options import EVERY_COLUMN, ReadOptions, fold_name, get_setting, list_inputs
-from ..tables.registered import keep_first_records, load_data_settings
+from ..tables.options import ReadOptions, get_setting
+from ..tables.registered import keep_first_records
 
 with explain_imports():
     from ..tables.reader import read_table
     from ..tables.table import Table
+    from .inherited import inherit_options
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -105,55 +105,21 @@ def predict(
         raise ConfigError(f"{home} is not a site's home", hint="name the folder that you joined in, or no home")
     tabular = TabularModel.from_model(model if isinstance(model, Model) else ModelFile.open(Path(model)).read())
     features = tabular.preprocessing.features
-    table = _read_file(file, tabular.preprocessing, options or ReadOptions(), home, person)
+    names, options, changes = tabular.preprocessing.feature_names, options or ReadOptions(), list[str]()
+    if home is not None:
+        options, changes = inherit_options(Path(home), tabular.preprocessing, file, options)
+    table = read_table(file, names, options, original=True, spellings=True, person=person)
     dictionary = tabular.preprocessing.dictionary or {}
     doubts = [_describe_doubt(table, feature, dictionary.get(feature.column)) for feature in features]
     table = _apply_dictionary(table, dictionary)
     columns = {feature.column: _read_feature(table, feature) for feature in features}
     unusual = (_describe_unusual(table, feature, columns[feature.column]) for feature in features)
-    warnings = tuple(filter(None, (*doubts, *unusual)))
+    warnings = tuple(filter(None, (*changes, *doubts, *unusual)))
     for warning in warnings:
         warn(warning)
     predicted = tabular.predict(columns)
     original = {name: cells.to_pylist() for name, cells in table.original.items() if name not in (ROW, *predicted)}
     return Predictions(predicted, table.rows, original, warnings)
-
-
-def _read_file(
-    file: str | os.PathLike[str],
-    preprocessing: Preprocessing,
-    options: ReadOptions,
-    home: str | os.PathLike[str] | None,
-    person: str | None,
-) -> Table:
-    names = preprocessing.feature_names
-
-    def read(options: ReadOptions) -> Table:
-        return read_table(file, names, options, original=True, spellings=True, person=person)
-
-    tables = load_data_settings(Path(home)).tables if home is not None else {}
-    entries = [entry for entry in tables.values() if entry.has_columns([preprocessing.target.column, *names])]
-    if len(entries) != 1:
-        return read(options)
-    registered = entries[0].options
-    used = {EVERY_COLUMN, *map(fold_name, list_inputs(registered, names))}
-    inherited: dict[str, Any] = {
-        key: getattr(options, key) or getattr(registered, key) for key in ("percent", "date_format")
-    }
-    for key in ("rename", "types", "units", "missing", "keep", "replace", "derive"):
-        own = getattr(options, key)
-        wanted = used - set(map(fold_name, own))
-        inherited[key] = {
-            name: one for name, one in getattr(registered, key).items() if fold_name(name) in wanted
-        } | own
-    try:
-        return read(options.model_copy(update=inherited))
-    except ConfigError:
-        own_columns = {"rename": options.rename, "derive": options.derive}  # the file may have the model's columns
-        with suppress(ConfigError):
-            if inherited != inherited | own_columns:
-                return read(options.model_copy(update=inherited | own_columns))
-        raise
 
 
 def _apply_dictionary(table: Table, dictionary: Mapping[str, Variable]) -> Table:

@@ -124,7 +124,33 @@ def test_predict_derives_columns_as_the_registered_table_does(model, tmp_path):
     (tmp_path / "policy.toml").write_text(f"[data.tables.t]\n{entry}\n")
     expected = foedus.predict(model, plain).columns["probability_1"]
     for file in (plain, grams):
-        np.testing.assert_allclose(foedus.predict(model, file, home=tmp_path).columns["probability_1"], expected)
+        found = foedus.predict(model, file, home=tmp_path)
+        np.testing.assert_allclose(found.columns["probability_1"], expected)
+        assert ["not derived as in training" in one for one in found.warnings] == [True] * (file == plain)
+
+
+def test_predict_replaces_only_the_registered_headers_that_the_file_lacks(model, tmp_path):
+    frame = SITES[0]
+    plain, doubled, damaged = save(tmp_path, frame, frame.assign(weight=frame.weight * 2), frame.assign(raw="heavy"))
+    expected = foedus.predict(model, plain).columns["probability_1"]
+
+    def predict(file, registered, **own):
+        entry = f'path = "1.csv"\ncolumns = ["event", "weight", "sex"]\noptions = {{ {registered} }}'
+        (tmp_path / "policy.toml").write_text(f"[data.tables.t]\n{entry}\n")
+        return foedus.predict(model, file, ReadOptions(**own), home=tmp_path)
+
+    found = predict(doubled, 'rename = { raw = "weight", sex = "gender" }, derive = { weight = "raw / 2" }')
+    np.testing.assert_allclose(found.columns["probability_1"], expected)
+    with pytest.raises(ConfigError, match="'weight' does not fit"):  # the file's own weight column is no fallback
+        predict(damaged, 'rename = { weight = "raw" }')
+    titled = tmp_path / "titled.csv"
+    titled.write_text("Export,of,the,ward\n" + plain.read_text())
+    np.testing.assert_allclose(predict(titled, 'rename = { sex = "gender" }').columns["probability_1"], expected)
+    (warning,) = predict(doubled, 'rename = { weight = "raw" }, units = { weight = "lb" }').warnings
+    assert "is taken to be in lb" in warning
+    found = predict(plain, 'units = { weight = "lb" }', rename={"weight": "@B"})
+    np.testing.assert_allclose(found.columns["probability_1"], expected)
+    assert "lb, does not apply" in found.warnings[0]
 
 
 @pytest.mark.parametrize(
