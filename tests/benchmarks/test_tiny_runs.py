@@ -51,6 +51,12 @@ def test_pooled_auc_is_measured() -> None:
     assert "| 2 | 0.000" in made.stdout
 
 
+def test_boosted_trees_are_compared_with_xgboost() -> None:
+    federated, *_, pooled = rows("boosted_trees", "--data", "heart", "--folds", "3")["heart"]["aucs"]
+    assert federated == pytest.approx(pooled, abs=0.01)
+    assert federated > 0.8
+
+
 def test_the_encoder_cache_is_measured(tmp_path: Path) -> None:
     huggingface.build_base("bert", 3, hidden_size=128, intermediate_size=256).bert.save_pretrained(tmp_path)
     measured = rows("encoder_cache", "--model", str(tmp_path), "--examples", "4", "--tokens", "16", "--rounds", "2")
