@@ -124,6 +124,13 @@ def test_table_readers_agree_and_are_measured() -> None:
     assert all(row["peak_mb"] > 0 and row["ratio_to_limit"] > 0 for row in measured.values())
 
 
+def test_every_statistical_method_is_measured() -> None:
+    measured = rows("analyses", "--rows", "500", "1000", "--repeats", "1")
+    assert len(measured) == 16
+    assert measured["cox, 1000"]["limit_seconds"] == measured["cox, 500"]["seconds"]
+    assert measured["cox, 1000"]["sums"] > measured["crosstab, 1000"]["sums"] == 1
+
+
 def test_the_next_model_is_measured() -> None:
     assert len(rows("next_model", "--updates", "3", "--parameters", "2000")) == 3
 
