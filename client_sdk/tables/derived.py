@@ -14,6 +14,7 @@ from .expressions import Expression, Result
 from .grid import Floats, Mask, flag
 from .options import ReadOptions, fold_name, list_inputs
 from .table import Table
+from .units.conversion import are_same
 
 NOT_IN_FILE = -1  # the position of a derived column
 
@@ -30,9 +31,11 @@ def apply_expressions(table: Table, columns: Sequence[str] | None, options: Read
     notes = list(table.notes)
     for name, text in options.derive.items():
         if fold_name(name) in needed:
-            result, remarks = Expression(text).evaluate(table)
+            expression = Expression(text)
+            result, remarks = expression.evaluate(table)
+            column = replace(_make_column(result), captions=_state_unit(name, expression, table))
             others = {key: one for key, one in table.columns.items() if fold_name(key) != fold_name(name)}
-            table = replace(table, columns=others | {name: _make_column(result)})
+            table = replace(table, columns=others | {name: column})
             notes += remarks
             if table.people is not None and np.isnan(result.values_R).all():
                 notes.append(f"{name} has no values; if its inputs are on different rows of a person, use person_max")
@@ -54,6 +57,18 @@ def _make_column(result: Result) -> Column:
     encoded = pa.array(result.values_R, from_pandas=True).dictionary_encode(null_encoding="encode")
     text_D = encoded.dictionary.cast(pa.int32()).cast(pa.date32()).cast(pa.string())
     return Column("date", NOT_IN_FILE, encoded.indices.to_numpy(), text_D=text_D)
+
+
+def _state_unit(name: str, expression: Expression, table: Table) -> tuple[str, ...]:
+    """Return a caption with the unit of a derived column, if its inputs determine one."""
+    units = expression.list_units(table.find_unit)
+    known = [unit for unit in units if unit]
+    if other := next((unit for unit in known if not are_same(unit, known[0])), None):
+        raise ConfigError(
+            f"the expression for {name!r} chooses between values in different units",
+            hint=f"convert {other} to {known[0]} in the expression by multiplying with the factor",
+        )
+    return (f"({known[0]})",) if known and all(units) else ()
 
 
 def _describe_condition(text: str, values_R: Floats) -> str:

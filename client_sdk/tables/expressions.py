@@ -105,7 +105,8 @@ class Expression:
             raise ValueError(f"an expression has {len(text)} characters, expected at most {MAX_LENGTH}")
         self.columns: list[str] = []
         try:
-            self._formula = self._compile(ast.parse(text.strip(), mode="eval").body)
+            self._tree = ast.parse(text.strip(), mode="eval").body
+            self._formula = self._compile(self._tree)
         except (SyntaxError, RecursionError):
             raise ValueError(f"{text!r} is not an expression such as \"age >= 18 and ward == 'ICU'\"") from None
         if not self.columns:
@@ -120,6 +121,10 @@ class Expression:
         scope = _Scope(table)
         with np.errstate(all="ignore"):
             return self._formula(scope), scope.notes
+
+    def list_units(self, find_unit: Callable[[str], str]) -> list[str]:
+        """Return the unit of each value that can become the result, or "" where it is unknown."""
+        return _list_units(self._tree, find_unit)
 
     def _compile(self, node: ast.expr) -> Formula:
         match node:
@@ -330,3 +335,24 @@ def _reduce_per_person(name: str, formula: Formula, scope: _Scope) -> Result:
     values_P = np.full(person_R.max() + 1, np.nan)
     _PER_PERSON[name].at(values_P, person_R, values_R)
     return Result(values_P[person_R], is_date)
+
+
+def _list_units(node: ast.expr, find_unit: Callable[[str], str]) -> list[str]:
+    def list_all(nodes: Sequence[ast.expr]) -> list[str]:
+        return [unit for one in nodes for unit in _list_units(one, find_unit)]
+
+    match node:
+        case ast.Constant():
+            return []
+        case ast.Name(name):
+            return [find_unit(name)]
+        case ast.Call(ast.Name("days")):
+            return ["days"]
+        case ast.Call(ast.Name(function), arguments) if function in _SELECTIONS or function in _PER_PERSON:
+            return list_all(arguments)
+        case ast.IfExp(_, first, second):
+            return list_all([first, second])
+        # Other sums may not convert like their terms: a difference of temperatures has no offset.
+        case ast.BinOp(left, ast.Add() | ast.Sub(), right) if set(list_all([left, right])) == {"days"}:
+            return ["days"]
+    return [""]

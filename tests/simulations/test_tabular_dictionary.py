@@ -173,3 +173,12 @@ def test_noise_does_not_hide_grams_among_kilograms():
     noise = [Bin(4.0**power, 4.0 ** (power + 1), 2) for power in (4, 5, 6)]
     assert find_gap([Bin(64, 256, 1500, True), *noise, Bin(4**7, 4**8, 500, True)]) == (256, 4**7)
     assert find_gap([Bin(64, 256, 1500, True), noise[0], Bin(4**5, 4**6, 20, True)]) is None
+
+
+def test_predict_converts_to_the_registered_unit_without_a_dictionary(tmp_path):
+    files = save(tmp_path, *SITES, in_pounds(SITES[0]))
+    model = foedus.simulate_tabular({"name": "t", "rounds": 3, "tabular": TABULAR}, files[:-1]).model
+    entry = 'path = "0.csv"\ncolumns = ["event", "weight", "sex"]\noptions = { units = { weight = "kg" } }'
+    (tmp_path / "policy.toml").write_text(f"[data.tables.t]\n{entry}\n")
+    expected, found = (foedus.predict(model, file, home=tmp_path) for file in (files[0], files[-1]))
+    np.testing.assert_allclose(found.columns["probability_1"], expected.columns["probability_1"], atol=1e-3)

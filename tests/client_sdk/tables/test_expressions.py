@@ -212,3 +212,24 @@ def test_draft_fits_its_table_and_copies_no_value_of_few_people(tmp_path):
         "ICU",
         'a "b"',
     }
+
+
+@pytest.mark.parametrize(
+    ("text", "unit", "expected"),
+    [
+        ("days(admitted, discharged)", "hours", [72, NAN, 24]),
+        ("days(admitted, discharged) + 1", "hours", [96, NAN, 48]),
+        ("days(admitted, discharged) / 7", "weeks", [3 / 7, NAN, 1 / 7]),
+        ("min(body_weight, 70) if height > 0 else body_weight", "g", [70_000, 64_000, 50_000]),
+        ("body_weight * 1000", "g", [81_000, 64_000, 50_000]),
+    ],
+)
+def test_derived_column_keeps_the_unit_of_its_inputs(file, text, unit, expected):
+    rows = read_file(file, ["x"], None, ReadOptions(derive={"x": text}))
+    np.testing.assert_allclose(rows.select_columns({"x": Variable(type="number", unit=unit)})["x"], expected)
+
+
+def test_choice_between_different_units_is_refused(file):
+    options = ReadOptions(derive={"x": "coalesce(body_weight, height)"}, units={"height": "lb"})
+    with pytest.raises(ConfigError, match="different units"):
+        read_table(file, ["x"], options)
