@@ -91,7 +91,9 @@ def locate_columns(header: Sequence[str], wanted: Mapping[str, str], row: int) -
             )
         if not matches:
             listed = ", ".join([show(one) for one in names if one][:_MAX_LISTED])
-            near = [one for one in folded if one.startswith(key)] or difflib.get_close_matches(key, folded, 1)
+            taken = set(map(fold_name, wanted.values()))
+            free = [one for one in folded if one not in taken]
+            near = [one for one in free if one.startswith(key)] or difflib.get_close_matches(key, free, 1)
             example = names[folded.index(near[0])] if near else "HEADER"
             raise ConfigError(
                 f"there is no column {name!r}",

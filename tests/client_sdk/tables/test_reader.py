@@ -296,3 +296,10 @@ def test_damaged_files_never_crash_the_reader(read):
         except ConfigError:
             refused += 1
     assert 200 < refused < 1800
+
+
+def test_missing_column_is_not_matched_with_another_requested_column(tmp_path):
+    (tmp_path / "t.csv").write_text("Alter,stage\n61,2\n")
+    with pytest.raises(ConfigError, match="no column 'age'") as refused:
+        read_table(tmp_path / "t.csv", ["age", "stage"])
+    assert "--rename age=HEADER" in refused.value.hint
