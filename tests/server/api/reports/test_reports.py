@@ -9,7 +9,7 @@ from xml.etree import ElementTree
 import pytest
 from analysis_results import CURVES, POINTS, TERMS, make_result, make_results
 from foedus.errors import ConfigError, StoreError
-from foedus.privacy.analytics.analyses.regression_tables import tabulate_fit
+from foedus.privacy.analytics.analyses.regression.tables import tabulate_fit
 from foedus.privacy.analytics.analyses.results import Heading, Result, Table
 from foedus.server.api.reports import check_report_folder, format_results, write_report
 from foedus.server.api.reports.cells import format_cell, format_rows
