@@ -49,6 +49,15 @@ MUTATIONS = {
     "report-overwrites-foreign-file": Mutation(
         "folder._claim", "test_a_report_does_not_overwrite_a_foreign_file", "name not in earlier", "False"
     ),
+    "regression-shows-rare-terms": Mutation(
+        "design.choose_design", "test_estimates_from_very_few_records_are_withheld", "frozenset(rare)", "frozenset()"
+    ),
+    "regression-counts-events-at-measurements": Mutation(
+        "design.total_terms",
+        "test_the_first_sum_hides_the_outcome_at_single_measurements",
+        "has_event & (is_zero | is_one).all()",
+        "has_event",
+    ),
     "unmasked-vote": Mutation(
         "ranges.encode_vote",
         "test_the_server_learns_the_largest_exponents_and_not_how_many_sites_reach_them",

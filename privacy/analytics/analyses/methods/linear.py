@@ -34,8 +34,9 @@ class Linear(Regression):
 
     def describe_disclosure(self, context: Context) -> str:  # noqa: ARG002
         return (
-            "The server learns, summed over the sites, how often each column is missing and each term is 0 or 1, and "
-            "the means, variances and covariances of the outcome and all terms."
+            "The server learns, summed over the sites, how often each column is missing and each term is 0 or 1, how "
+            "many sites have outliers or no complete record, and the means, variances and covariances of the outcome "
+            "and all terms."
         )
 
     def count_steps(self, context: Context) -> int:  # noqa: ARG002
@@ -50,7 +51,8 @@ class Linear(Regression):
         total_squares = -2 * start.log_likelihood
         if total_squares < SINGULAR * num_records:
             raise AnalysisFailed(
-                f"the outcome {self.outcome} is the same in all complete records", hint="check how it is coded"
+                f"the outcome {self.outcome} is the same in all complete records",
+                hint="check how it is coded; if it varies only after its seventh digit, subtract a typical value",
             )
         # One step solves the problem. The next sum gives the residual sum of squares without cancellation.
         point = yield from self._request_point(sample, start.compute_step(), (centre, scale))

@@ -14,7 +14,6 @@ from ..regression.design import Mask
 from ..regression.newton import pack_point, sum_products
 from ..regression.tables import (
     compare_with_null,
-    compute_chi_square_tail,
     restore_units,
     tabulate_coefficients,
     tabulate_effects,
@@ -22,6 +21,7 @@ from ..regression.tables import (
 from ..results import Cell
 
 OVERDISPERSED = 1.2  # at this dispersion, standard errors are about 10% too small
+_Z_99 = 2.326  # the one-sided normal quantile
 
 
 class Poisson(Regression):
@@ -42,7 +42,9 @@ class Poisson(Regression):
     _num_outcome_totals: ClassVar[int] = 3
 
     def describe_disclosure(self, context: Context) -> str:  # noqa: ARG002
-        return f"{SHARED_DISCLOSURE}, the totals of the outcome and the exposure, and Pearson's χ²."
+        return (
+            f"{SHARED_DISCLOSURE}, the totals of the outcome and the exposure, and sums of squared residuals and means."
+        )
 
     def fit(self, context: Context) -> Fit:
         sample = yield from self._request_sample(context)
@@ -54,8 +56,7 @@ class Poisson(Regression):
         coefficients = tabulate_coefficients(restore_units(sample.design, point.coefficients, point.invert()))
         ratios, forest = tabulate_effects(coefficients, "Rate ratio", is_ratio=True)
         gain, num_terms = point.log_likelihood - start.log_likelihood, len(sample.design.names)
-        pearson, freedom = float(sums.reals[0]), sample.num_records - num_terms - 1
-        dispersion = pearson / freedom
+        dispersion = float(sums.reals[0]) / (sample.num_records - num_terms - 1)
         statistics: dict[str, Cell] = {
             "Events": round(num_events),
             **({"Total exposure": exposure} if self.exposure else {}),
@@ -63,17 +64,7 @@ class Poisson(Regression):
             "Deviance": max(-2 * point.log_likelihood, 0.0),
             "Dispersion (Pearson χ² / df)": dispersion if math.isfinite(dispersion) else None,
         }
-        warnings = []
-        if not math.isfinite(dispersion):
-            warnings.append(
-                "The model gives almost no chance to some observed counts, so its intervals and p-values are not "
-                "valid. Check the predictors for extreme values."
-            )
-        elif dispersion > OVERDISPERSED and compute_chi_square_tail(pearson, freedom) < 0.01:
-            warnings.append(
-                f"The counts are overdispersed (dispersion {dispersion:.2f}), so the intervals are too narrow and the "
-                f"p-values too small. A quasi-Poisson model multiplies the standard errors by {dispersion**0.5:.2f}."
-            )
+        warnings = self._warn_about_variance(sums.reals, num_events, is_binary=num_events == sample.num_events)
         offset = f", with the logarithm of {self.exposure} as offset" if self.exposure else ""
         description = (
             f"Poisson regression of {self._name_outcome(context)} on {', '.join(self.predictors)} by maximum "
@@ -89,6 +80,29 @@ class Poisson(Regression):
             figures=[forest],
             warnings=warnings,
         )
+
+    def _warn_about_variance(self, diagnostics: Floats, num_events: float, *, is_binary: bool) -> list[str]:
+        """Return a warning if the outcome's variance is not that of a Poisson distribution."""
+        if not np.isfinite(diagnostics).all():
+            return [
+                "The model gives almost no chance to some observed counts, so its intervals and p-values are not "
+                "valid. Check the columns for extreme values."
+            ]
+        if is_binary and not self.exposure:
+            return [
+                "The outcome is only 0 or 1, so the ratios are risk ratios. Their intervals are too wide unless the "
+                "event is rare, because there are no robust standard errors."
+            ]
+        # The score test for extra-Poisson variance. Pearson's χ² divides by each mean, so an event after a short
+        # exposure inflates it even if the model is right.
+        _, squared_residuals, squared_means = diagnostics.tolist()
+        ratio = squared_residuals / num_events
+        if ratio > OVERDISPERSED and squared_residuals - num_events > _Z_99 * math.sqrt(2 * squared_means):
+            return [
+                f"The counts are overdispersed: their residual variance is {ratio:.2f} times their mean. The "
+                f"intervals are too narrow, by a factor of roughly {math.sqrt(ratio):.2f}, and the p-values too small."
+            ]
+        return []
 
     def _list_outcome_columns(self) -> tuple[str, ...]:
         return (self.outcome, self.exposure) if self.exposure else (self.outcome,)
@@ -129,11 +143,12 @@ class Poisson(Regression):
         return pack_point(log_likelihood, matrix_PN @ residuals_N, sum_products(matrix_PN, means_N))
 
     def _count_diagnostics(self, num_parameters: int) -> tuple[int, int]:  # noqa: ARG002
-        return 0, 1
+        return 0, 3
 
     def _compute_diagnostics(self, matrix_PN: Floats, columns: Columns, request: Request) -> Sums:
         means_N = np.maximum(np.exp(self._predict_logarithms(matrix_PN, columns, request)), np.finfo(np.float64).tiny)
-        return Sums(reals=np.array([((columns[self.outcome] - means_N) ** 2 / means_N).sum()]))
+        squares_N = (columns[self.outcome] - means_N) ** 2
+        return Sums(reals=np.array([(squares_N / means_N).sum(), squares_N.sum(), means_N @ means_N]))
 
     def _predict_logarithms(self, matrix_PN: Floats, columns: Columns, request: Request) -> Floats:
         offsets_N: Floats = np.log(self._get_exposures(columns))

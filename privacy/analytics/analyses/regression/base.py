@@ -21,6 +21,7 @@ from ..results import Cell, Figure, Result, Table
 from . import newton
 from .design import (
     MAX_TERMS,
+    NUM_TERM_COUNTS,
     Mask,
     TermTotals,
     build_matrix,
@@ -33,14 +34,15 @@ from .design import (
     total_terms,
 )
 from .newton import Point
-from .sample import Sample, check_events, describe_missing, find_pure_levels, warn_about_sample
+from .sample import Sample, check_events, describe_missing, find_sparse_levels, warn_about_sample, warn_about_terms
 from .tables import tabulate_fit
 
 SHARED_DISCLOSURE = (
     "The server learns, summed over the sites, how often each column is missing and each term is 0 or 1, the events at "
-    "each level, the terms' means, the log-likelihood and its derivatives at coefficients of its choice (extreme ones "
-    "can single out a record)"
+    "each level, the terms' means, how many sites have outliers or no complete record, the log-likelihood and its "
+    "derivatives at coefficients of its choice (extreme ones can single out a record)"
 )
+UNADJUSTED = "Differences between sites can confound these estimates, unless a predictor names the site."
 
 Columns = Mapping[str, Floats]
 
@@ -154,8 +156,8 @@ class Regression(Method):
     def count_values(self, request: Request, context: Context) -> tuple[int, int]:
         num_candidates = count_terms(self.predictors, context.variables, with_references=True)
         if request.stage == "totals" and not request.inputs:
-            num_sizes = 3 + len(self._list_rules()) + len(self.list_columns())
-            return num_sizes + 4 * num_candidates, self._num_outcome_totals + 2 * num_candidates
+            num_sizes = 4 + len(self._list_rules()) + len(self.list_columns())
+            return num_sizes + NUM_TERM_COUNTS * num_candidates, self._num_outcome_totals + 2 * num_candidates
         inputs = request.inputs
         expected = {"terms", "centres", "scales", "coefficients", "outcome"}
         if request.stage not in ("newton", "diagnostics") or set(inputs) != expected:
@@ -176,7 +178,8 @@ class Regression(Method):
                 has_event = self._find_events(columns)
                 counts, reals = total_terms(terms, columns, has_event)
                 num_excluded = len(records.columns[self.list_columns()[0]]) - len(has_event)
-                sizes = np.array([len(has_event), num_excluded, np.count_nonzero(has_event), *exclusions], np.int64)
+                is_lost = num_excluded > 0 and len(has_event) == 0
+                sizes = np.array([len(has_event), num_excluded, has_event.sum(), is_lost, *exclusions], np.int64)
                 return Sums(counts=np.append(sizes, counts), reals=np.append(self._total_outcome(columns), reals))
             matrix_PN = build_matrix(terms, columns, request.inputs, intercept=not self._is_stratified)
             if request.stage == "diagnostics":
@@ -234,8 +237,8 @@ class Regression(Method):
         """Request the first sum, and choose the terms."""
         sums = yield Request(stage="totals")
         rules, terms = self._list_rules(), list_terms(self.predictors, context.variables)
-        sizes, term_counts = np.split(sums.counts, [-4 * len(terms)])
-        num_records, num_excluded, num_events, *exclusions = sizes.tolist()
+        sizes, term_counts = np.split(sums.counts, [-NUM_TERM_COUNTS * len(terms)])
+        num_records, num_excluded, num_events, num_lost_sites, *exclusions = sizes.tolist()
         missing = dict(zip(self.list_columns(), exclusions[len(rules) :], strict=True))
         for rule, num in zip(rules, exclusions, strict=False):
             if num:
@@ -253,26 +256,37 @@ class Regression(Method):
         if self._has_events:
             num_others = num_records - num_events if self._is_binomial else None
             check_events(self._name_outcome(context), num_events, num_others, context.withhold_below)
-        zeros, ones, zero_events, one_events = term_counts.reshape(4, -1)
+        zeros, ones, zero_events, one_events, outlying_sites = term_counts.reshape(NUM_TERM_COUNTS, -1)
         term_sums, magnitudes = sums.reals[self._num_outcome_totals :].reshape(2, -1)
-        totals = TermTotals(zeros, ones, zero_events, one_events, term_sums, magnitudes)
+        totals = TermTotals(zeros, ones, zero_events, one_events, outlying_sites, term_sums, magnitudes)
         design = choose_design(terms, totals, num_records, self.reference, context)
         if context.variables[self._list_outcome_columns()[0]].categories:
             design = replace(design, notes=(f"The event is {self._name_outcome(context)}.", *design.notes))
+        if not self._is_stratified:
+            design = replace(design, notes=(*design.notes, UNADJUSTED))
         if num_records <= len(design.names) + 1:
             raise AnalysisFailed(
                 f"{num_records} complete records are too few for {len(design.names)} terms",
                 hint="remove predictors, merge categories or add sites",
             )
-        if self._has_events and (pure := find_pure_levels(terms, totals, num_records, is_binomial=self._is_binomial)):
+        pure = find_sparse_levels(terms, totals, num_records, 1, is_binomial=self._is_binomial)
+        if self._has_events and pure:
             outcome = "the same outcome" if self._is_binomial else "no event"
             raise AnalysisFailed(
                 f"{self._divergence}: there is no finite estimate for {', '.join(pure)}, because the records at one "
                 f"level all have {outcome}",
-                hint="merge that level with another in the dictionary, or remove the predictor",
+                hint="merge that level with another in the dictionary, exclude its records, or remove the predictor",
             )
         outcome_totals = sums.reals[: self._num_outcome_totals].tolist()
-        return Sample(num_records, num_excluded, num_events, missing, outcome_totals, design)
+        warnings = warn_about_terms(
+            terms, totals, num_records, has_events=self._has_events, is_binomial=self._is_binomial
+        )
+        if num_lost_sites:
+            warnings.append(
+                f"The model leaves out {num_lost_sites} of the sites, where no record is complete"
+                f"{describe_missing(missing)}."
+            )
+        return Sample(num_records, num_excluded, num_events, missing, outcome_totals, design, tuple(warnings))
 
     def _check_range(self, reals: Floats | float) -> None:
         if not np.isfinite(reals).all():
@@ -318,7 +332,7 @@ class Regression(Method):
                 problem = f"{self._divergence}: the outcome of some or all records is predicted perfectly by {moving}"
                 problem += ", so there is no finite estimate"
             else:
-                problem = f"the fit did not converge in {newton.MAX_EVALUATIONS} iterations, mainly for {moving}"
+                problem = f"the fit did not converge within {newton.MAX_EVALUATIONS} iterations, mainly for {moving}"
             hint = "remove such a predictor or merge its categories, and exclude impossible values with a range"
             raise AnalysisFailed(problem, hint=hint) from None
 

@@ -22,6 +22,9 @@ from ..method import Context, Floats
 
 MAX_TERMS = 200  # the information matrix must fit in one message
 INTERCEPT = "(intercept)"
+NUM_TERM_COUNTS = 5  # the integer fields of TermTotals
+OUTLYING = 5  # in standard deviations from the mean
+OUTLYING_SHARE = 2 / 3  # of the variance
 Mask = npt.NDArray[np.bool_]
 
 
@@ -36,6 +39,11 @@ class Term:
 
     name: str
     factors: tuple[tuple[str, int | None], ...]
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the term is the value of one number or boolean."""
+        return len(self.factors) == 1 and self.factors[0][1] is None
 
     def evaluate(self, columns: Mapping[str, Floats]) -> Floats:
         """Return the term's value for each record."""
@@ -52,6 +60,7 @@ class TermTotals:
         ones: The number of records in which it is 1.
         zero_events: The number of ``zeros`` that have the event, at the sites where the term has only these two values.
         one_events: The number of ``ones`` that have the event, at the same sites.
+        outlying_sites: The number of sites at which a few extreme values account for most of a number's variance.
         sums: The sum of its values.
         magnitudes: The sum of their absolute values.
     """
@@ -60,6 +69,7 @@ class TermTotals:
     ones: Integers
     zero_events: Integers
     one_events: Integers
+    outlying_sites: Integers
     sums: Floats
     magnitudes: Floats
 
@@ -115,14 +125,15 @@ def list_terms(predictors: Sequence[str], variables: Mapping[str, Variable]) -> 
 
 def total_terms(terms: Sequence[Term], columns: Mapping[str, Floats], has_event: Mask) -> tuple[Integers, Floats]:
     """Return a site's counts and reals for ``TermTotals``, with one row per field."""
-    counts, reals = np.zeros((4, len(terms)), np.int64), np.zeros((2, len(terms)))
+    counts, reals = np.zeros((NUM_TERM_COUNTS, len(terms)), np.int64), np.zeros((2, len(terms)))
     for index, term in enumerate(terms):
         values = term.evaluate(columns)
         is_zero, is_one = values == 0, values == 1
         # The outcome of someone whose measurement happens to be 0 or 1 is not needed, so it is not sent.
         is_counted = has_event & (is_zero | is_one).all()
         masks = (is_zero, is_one, is_zero & is_counted, is_one & is_counted)
-        counts[:, index] = [np.count_nonzero(mask) for mask in masks]
+        counts[:-1, index] = [np.count_nonzero(mask) for mask in masks]
+        counts[-1, index] = term.is_plain and _has_outliers(values)
         reals[:, index] = values.sum(), np.abs(values).sum()
     return counts, reals
 
@@ -150,6 +161,11 @@ def choose_design(
     used = dict.fromkeys(name for term in terms for name, _ in term.factors)
     if units := [f"{name} in {unit}" for name in used if (unit := context.variables[name].unit)]:
         notes.append(f"Effects are per unit, with {', '.join(units)}.")
+    if any(len(term.factors) > 1 for term in terms):
+        notes.append(
+            "For a predictor in an interaction or a square, the main effect holds where the other factor is 0 or at "
+            "its reference level. If 0 is unrealistic, as for an age or a year, subtract a typical value."
+        )
     if omitted:
         notes.append(f"Omitted because no complete record has them: {'; '.join(omitted)}.")
     magnitudes = totals.magnitudes[indices] / num_records
@@ -195,6 +211,14 @@ def count_cells(terms: Sequence[Term], columns: Mapping[str, Floats], groups: Se
         if (is_lowest | (values == values.max(initial=-np.inf))).all():
             cells += [np.count_nonzero(level & group) for level in (is_lowest, ~is_lowest) for group in groups]
     return np.array(cells, np.int64)
+
+
+def _has_outliers(values: Floats) -> bool:
+    """Return whether extreme values dominate the variance. The rarer of only two values does not count as extreme."""
+    if ((values == values.min(initial=np.inf)) | (values == values.max(initial=-np.inf))).all():
+        return False
+    squares = (values - values.mean()) ** 2
+    return bool(squares[squares > OUTLYING**2 * squares.mean()].sum() > OUTLYING_SHARE * squares.sum())
 
 
 def _list_factors(name: str, variable: Variable) -> list[tuple[str, tuple[str, int | None]]]:

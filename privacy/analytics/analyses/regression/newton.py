@@ -116,7 +116,8 @@ def check_rank(covariance: Floats, names: Sequence[str], *, is_stratified: bool)
         raise AnalysisFailed(
             f"these terms are collinear {where}, so their effects cannot be told apart: "
             + name_largest(names, involved, 1e-4),
-            hint="remove a predictor that the others determine, or merge categories in the dictionary",
+            hint="remove a predictor that the others determine, or merge categories in the dictionary; in an "
+            "interaction or a square, subtract a typical value from a number that is far from 0",
         )
 
 

@@ -11,6 +11,7 @@ from .....errors import AnalysisFailed
 from .design import Design, Term, TermTotals
 
 MANY_EXCLUDED = 0.1  # the share of incomplete records that gets a warning
+FEW_AT_LEVEL = 5  # the number of events at a level below which its Wald interval gets a warning
 FEW_PER_TERM = 10  # the number of events per term below which estimates get a warning
 
 
@@ -25,6 +26,7 @@ class Sample:
         missing: The number of records without a value, by column.
         outcome_totals: The sums of the method's ``_total_outcome``.
         design: The model's terms.
+        warnings: Reasons for caution about single sites and terms.
     """
 
     num_records: int
@@ -33,6 +35,7 @@ class Sample:
     missing: Mapping[str, int]
     outcome_totals: list[float]
     design: Design
+    warnings: tuple[str, ...]
 
 
 def describe_missing(missing: Mapping[str, int]) -> str:
@@ -55,22 +58,43 @@ def check_events(outcome: str, num_events: int, num_others: int | None, withhold
             )
 
 
-def find_pure_levels(terms: Sequence[Term], totals: TermTotals, num_records: int, *, is_binomial: bool) -> list[str]:
-    """Return the binary terms with a level at which no record has the event or, if binomial, every record has it.
+def find_sparse_levels(
+    terms: Sequence[Term], totals: TermTotals, num_records: int, least: int, *, is_binomial: bool
+) -> list[str]:
+    """Return the binary terms with a level that has fewer than ``least`` events or, if binomial, non-events.
 
-    This is the usual cause of separation, and needs no iteration to find.
+    A level without any such record is the usual cause of separation, and needs no iteration to find.
     """
     is_binary = (totals.zeros + totals.ones == num_records) & (totals.zeros > 0) & (totals.ones > 0)
-    is_pure = (totals.one_events == 0) | ((totals.one_events == totals.ones) & is_binomial)
+    is_sparse = (totals.one_events < least) | ((totals.ones - totals.one_events < least) & is_binomial)
     # The records outside a category are in other categories, which have their own terms.
-    is_plain = np.array([len(term.factors) == 1 and term.factors[0][1] is None for term in terms])
-    is_pure |= is_plain & ((totals.zero_events == 0) | ((totals.zero_events == totals.zeros) & is_binomial))
-    return [term.name for term, found in zip(terms, is_binary & is_pure, strict=True) if found]
+    is_plain = np.array([term.is_plain for term in terms])
+    is_sparse |= is_plain & ((totals.zero_events < least) | ((totals.zeros - totals.zero_events < least) & is_binomial))
+    return [term.name for term, found in zip(terms, is_binary & is_sparse, strict=True) if found]
+
+
+def warn_about_terms(
+    terms: Sequence[Term], totals: TermTotals, num_records: int, *, has_events: bool, is_binomial: bool
+) -> list[str]:
+    """Return warnings about extreme values, and about levels with few events."""
+    warnings = []
+    if outlying := [term.name for term, num in zip(terms, totals.outlying_sites, strict=True) if num]:
+        warnings.append(
+            f"At one or more sites, a few extreme values of {', '.join(outlying)} account for most of the variance, "
+            "and can dominate the estimates. If they are errors or codes such as 999, a range in the dictionary makes "
+            "sites find them. If the column is skewed, consider its logarithm."
+        )
+    if has_events and (sparse := find_sparse_levels(terms, totals, num_records, FEW_AT_LEVEL, is_binomial=is_binomial)):
+        warnings.append(
+            f"Fewer than {FEW_AT_LEVEL} records {'have or lack' if is_binomial else 'have'} the event at a level of "
+            f"{', '.join(sparse)}, so Wald intervals that involve it are unreliable. Consider merging categories."
+        )
+    return warnings
 
 
 def warn_about_sample(sample: Sample, withhold_below: int, *, has_events: bool, is_binomial: bool) -> list[str]:
-    """Return warnings about many excluded records, few events per term and withheld terms."""
-    warnings, names = [], sample.design.names
+    """Return the sample's warnings, and those about many excluded records, few events and withheld terms."""
+    warnings, names = list(sample.warnings), sample.design.names
     if (share := sample.num_excluded / (sample.num_records + sample.num_excluded)) > MANY_EXCLUDED:
         amount = f"More than {MANY_EXCLUDED:.0%}" if sample.num_excluded < withhold_below else f"{share:.0%}"
         warnings.append(

@@ -12,6 +12,7 @@ from ..method import Floats
 from ..results import Cell, Figure, Heading, Table
 from .design import INTERCEPT, Design
 
+_NEAR_ONE = 0.005  # a ratio with a smaller logarithm is 1.00 to two decimals
 _TERM = Heading(key="term", label="Term", format="text")
 _INTERVAL = (Heading(key="low", label="95% CI low"), Heading(key="high", label="95% CI high"))
 _P_VALUE = Heading(key="p_value", label="p", format="p-value")
@@ -91,6 +92,7 @@ def tabulate_effects(coefficients: Table, label: str, *, is_ratio: bool) -> tupl
     """
     key, notes = label.lower().replace(" ", "_"), coefficients.notes
     rows: list[tuple[Cell, ...]] = []
+    near_one = []
     for term, value, _, low, high, _, p_value in coefficients.rows:
         if term == INTERCEPT:
             continue
@@ -102,7 +104,11 @@ def tabulate_effects(coefficients: Table, label: str, *, is_ratio: bool) -> tupl
             else:
                 effect = [None] * 3
                 notes += (f"The ratio per unit of {term} is too extreme to show. Use a smaller unit.",)
+            if np.abs(logarithms).max() < _NEAR_ONE:
+                near_one.append(str(term))
         rows.append((term, *effect, p_value))
+    if near_one:
+        notes += (f"The ratio per unit of {', '.join(near_one)} rounds to 1. A larger unit is easier to interpret.",)
     headings = (_TERM, Heading(key=key, label=label), *_INTERVAL, _P_VALUE)
     table = Table(
         name=f"{key}s", title=f"{label}s", headings=headings, rows=tuple(rows), notes=notes, is_shown=is_ratio

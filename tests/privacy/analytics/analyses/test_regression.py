@@ -12,6 +12,7 @@ from foedus.privacy.analytics.analyses.methods.cox import Cox
 from foedus.privacy.analytics.analyses.methods.linear import Linear
 from foedus.privacy.analytics.analyses.methods.logistic import Logistic
 from foedus.privacy.analytics.analyses.methods.poisson import Poisson
+from foedus.privacy.analytics.analyses.regression import newton
 from foedus.privacy.analytics.query import Query
 from pydantic import ValidationError
 
@@ -70,10 +71,11 @@ def test_linear_regression_equals_least_squares():
     ]
     assert result.table().column("coefficient") == pytest.approx(expected, rel=1e-9)
     assert result.table().column("standard_error") == pytest.approx(errors, rel=1e-9)
-    assert result.table().notes == (
-        "Reference levels: stage = I.",
-        "Omitted because no complete record has them: stage: IV.",
-    )
+    references, interaction, omitted, confounding = result.table().notes
+    assert references == "Reference levels: stage = I."
+    assert omitted == "Omitted because no complete record has them: stage: IV."
+    assert "main effect holds where the other factor is 0" in interaction
+    assert "sites can confound" in confounding
 
 
 @pytest.mark.parametrize("cells", [(120, 60, 90, 130), (1, 2000, 300, 1), (4, 20_000, 3, 300)])
@@ -101,6 +103,56 @@ def test_a_rate_ratio_equals_the_ratio_of_rates(effect):
 def test_overdispersed_counts_get_a_warning():
     data = draw(y=np.random.default_rng(1).negative_binomial(1, 0.2, SIZE), t=np.ones(SIZE))
     assert "overdispersed" in run(make("poisson", "age"), data).warnings[0]
+
+
+def test_deaths_per_person_time_are_not_called_overdispersed():
+    rng = np.random.default_rng(1)
+    deaths, censoring = rng.exponential(20, SIZE), rng.uniform(0, 60, SIZE)
+    result = run(make("poisson", "age"), draw(y=deaths < censoring, t=np.minimum(deaths, censoring)))
+    assert read(result, "fit", "value")["Dispersion (Pearson χ² / df)"] > 2
+    assert not result.warnings
+
+
+def test_risk_ratios_get_a_warning_about_their_intervals():
+    [warning] = run(Poisson(outcome="y", predictors=["smokes"]), draw()).warnings
+    assert "risk ratios" in warning
+
+
+@pytest.mark.parametrize("name", METHODS)
+@pytest.mark.parametrize("rows", [[200], [50, 200, 201, 202]])
+def test_a_code_among_measurements_gets_a_warning(name, rows):
+    data = draw(smokes=np.arange(SIZE) % 100 == 0)
+    data["y"][[0, 100]] = 0, 1
+    method = make(name, "age", "smokes")
+    assert "extreme" not in " ".join(run(method, data).warnings)
+    data["age"][rows] = 999
+    assert "extreme values of age account" in run(method, data).warnings[0]
+
+
+def test_a_level_with_one_event_gets_a_warning():
+    data = draw()
+    data["stage"][:9], data["y"][:9] = 3, np.arange(9) == 0
+    [warning] = run(make("logistic", "stage"), data).warnings
+    assert "at a level of stage: IV," in warning
+
+
+def test_a_small_site_without_a_predictor_gets_a_warning():
+    data = draw()
+    data["age"][:30] = np.nan
+    [warning] = run(make("linear", "age"), data).warnings
+    assert warning == "The model leaves out 1 of the sites, where no record is complete (most often missing: age)."
+
+
+def test_a_ratio_that_rounds_to_one_gets_a_note():
+    result = run(make("logistic", "age", "smokes"), draw(age=draw()["age"] * 365))
+    assert result.table().notes[-1].startswith("The ratio per unit of age rounds to 1.")
+
+
+@pytest.mark.parametrize("name", METHODS[1:])
+def test_an_unfinished_fit_gives_no_estimate(name, monkeypatch):
+    monkeypatch.setattr(newton, "MAX_EVALUATIONS", 2)
+    with pytest.raises(AnalysisFailed, match="did not converge within 2 iterations"):
+        run(make(name, "age", "smokes"), draw())
 
 
 def sum_risk_sets(sites, coefficients):
@@ -168,7 +220,7 @@ def test_incomplete_records_are_excluded_with_a_warning():
     complete = run(make("logistic", "age", "smokes"), {name: values[130:] for name, values in data.items()})
     assert read(result) == pytest.approx(read(complete))
     assert (result.num_records, read(result, "fit", "value")["Records excluded"]) == (270, 130)
-    assert result.warnings[0].startswith("32% of the records were excluded (most often missing: age)")
+    assert result.warnings[-1].startswith("32% of the records were excluded (most often missing: age)")
     assert [figure.kind for figure in result.figures] == ["forest", "roc", "calibration"]
 
 
