@@ -348,8 +348,8 @@ async def wait_for_query(
 ) -> operations_pb2.Query:
     """Wait until a query has ended.
 
-    ``note`` receives a line whenever it waits for other approvals than before, and ``progress`` a line about its
-    analyses at most every ``PROGRESS_SECONDS``.
+    ``note`` receives a line whenever it waits for other approvals than before, and if the wait is interrupted.
+    ``progress`` receives a line about its analyses at most every ``PROGRESS_SECONDS``.
     """
     noted = reached = ""
     due = time.monotonic()
@@ -368,6 +368,12 @@ async def wait_for_query(
             hint = f"the query resumes when the server restarts: 'foedus analytics show {result.id}'"
             raise ConnectionFailed(str(typed), hint=hint) from None
         raise typed from None
+    except asyncio.CancelledError:
+        note(
+            f"query {result.id} continues on the server: get its results with 'foedus analytics show {result.id}', "
+            f"or end it with 'foedus analytics cancel {result.id}'"
+        )
+        raise
     return result
 
 
