@@ -96,7 +96,7 @@ class DataSettings(Settings):
         for column in columns:
             if not any(entry.has_columns([column]) for entry in self.tables.values()):
                 raise SiteVeto(
-                    f"this site does not allow the column {column!r}",
+                    f"this site does not allow the column {column!r}: check its spelling, or ask the site to add it",
                     hint="the site can list it in 'foedus site data add FILE --columns …'",
                 )
         raise SiteVeto("this site has these columns in different tables", hint="use the columns of one table")

@@ -85,14 +85,16 @@ class QueryPolicy:
         """Check the step's analysis, or all of them. The reason has the fix, because the analyst gets no hint."""
         allowed = self.kinds if query.noise else self.exact_methods
         asked = query.analyses if query.step is None else [query.analyses[query.step.analysis]]
-        denied = list(dict.fromkeys(one.method for one in asked if one.method not in allowed))
+        is_allowed = all(one.method in allowed for one in asked)
+        # Naming all of the query's denied methods lets one command allow them.
+        denied = list(dict.fromkeys(one.method for one in query.analyses if one.method not in allowed))
         names = ", ".join(denied)
         if query.noise:
-            return not denied, f"this site does not allow {names}: it can add that to analytics.kinds", ""
+            return is_allowed, f"this site does not allow {names}: it can add that to analytics.kinds", ""
         fix = f"its administrator can run 'foedus site data allow-exact {' '.join(denied)}'"
         if {*denied} <= self.kinds:
             fix += ", or the query can add [noise]"
-        return not denied, f"this site does not allow exact analyses by {names}, which no ε covers: {fix}", ""
+        return is_allowed, f"this site does not allow exact analyses by {names}, which no ε covers: {fix}", ""
 
     def _check_statistic(self, question: Question, noisy: bool) -> tuple[tuple[bool, str, str], ...]:
         num_counters = compute_shape(question).num_counters
@@ -134,6 +136,7 @@ class ExposureLimits:
         cells, ratio = exposure.cells, self.max_parameter_ratio
         if exposure.num_records < self.min_records:
             problem = f"fewer usable records than its min_records {self.min_records}"
+            problem += ": leave out the columns that it rarely records, or ask it to lower analytics.min_records"
         elif query.noise is not None:
             return  # a refusal is exact, so it would reveal what the noise hides
         elif ((cells > 0) & (cells < self.min_cell_size)).any():

@@ -330,7 +330,10 @@ MUTATIONS = {
         "False",
     ),
     "exact-without-consent": Mutation(
-        "QueryPolicy._check_methods", "test_exact_analyses_need_consent_per_method", "not denied", "True"
+        "QueryPolicy._check_methods",
+        "test_exact_analyses_need_consent_per_method",
+        "all(one.method in allowed for one in asked)",
+        "True",
     ),
     "exact-analysis-not-recorded": Mutation(
         "record_exact_analyses", "test_exact_analyses_keep_the_budget_and_open_nothing_else"

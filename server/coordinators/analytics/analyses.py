@@ -186,6 +186,8 @@ def _describe_failure(
         problem += "; every sum needs the sites of the first"
     elif (num_left := len(wanted - missing.keys() - refusals.keys())) >= MIN_HONEST:
         problem += f"; to use only the other sites, name them in 'sites' or set min_sites = {num_left}"
+        if not stored.query.noise:
+            problem += ", but later exact analyses must then keep those sites"
     if session is not None and session.waiting - refusals.keys():
         problem += "; a slow site needs a larger deadline_seconds"
     return _Failure(problem, is_refusal=missing.keys() <= refusals.keys())

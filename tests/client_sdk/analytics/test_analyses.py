@@ -201,7 +201,7 @@ async def test_exact_analyses_need_consent_per_method(make_site, policy, reads):
     site = make_site(policy=policy)
     query = site.propose(make_query(LINEAR, LOGISTIC))
     assert "no exact analyses" in site.added
-    assert "run 'foedus site data allow-exact linear'" in await site.ask(at_step(query))
+    assert "run 'foedus site data allow-exact linear logistic'" in await site.ask(at_step(query))
     assert not reads
     assert "EXACT analyses by linear:" in site.run("site", "data", "allow-exact", "linear")
     assert isinstance(await site.ask(at_step(query)), list)

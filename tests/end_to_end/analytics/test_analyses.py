@@ -115,10 +115,34 @@ async def test_the_submitter_cancels_a_waiting_query(tmp_path):
 
 
 @pytest.mark.slow
+async def test_an_interrupted_wait_says_that_the_query_continues(tmp_path):
+    async with analysis_trial(tmp_path) as trial:
+        lines = []
+        query = make_query(LINEAR)
+        waiting = asyncio.create_task(
+            analyse_query(trial.local.operator(), query, note=lines.append, progress=lambda _: waiting.cancel())
+        )
+        with pytest.raises(asyncio.CancelledError):
+            await waiting
+        (stored,) = trial.local.fed.queries.recent(1)
+    assert not stored.state.terminal
+    assert f"'foedus analytics cancel {stored.id}'" in lines[-1]
+
+
+@pytest.mark.slow
+async def test_a_site_without_consent_is_named_once(tmp_path):
+    policies = {1: "[analytics]\nexact_methods = []\n"}
+    async with analysis_trial(tmp_path, policies=policies) as trial, serving(trial.local, *trial.homes):
+        with pytest.raises(PolicyRefused, match="allow-exact logistic linear'") as caught:
+            await analyse_query(trial.local.operator(), make_query(LOGISTIC, LINEAR))
+    assert str(caught.value).count("site-1") == 1
+
+
+@pytest.mark.slow
 async def test_a_refusing_site_is_never_dropped_silently(tmp_path):
     async with analysis_trial(tmp_path, 4, policies={1: ONLY_LINEAR}) as trial, serving(trial.local, *trial.homes):
         stub = trial.local.operator()
-        with pytest.raises(PolicyRefused, match=r"lacks site-1 \(SiteVeto: .*set min_sites = 3"):
+        with pytest.raises(PolicyRefused, match=r"lacks site-1 \(SiteVeto: .*set min_sites = 3, but later exact"):
             await analyse_query(stub, make_query(LOGISTIC))
         results = await analyse_query(stub, make_query(LOGISTIC, min_sites=3))
     assert_pooled(results.results[0], (0, 2, 3))
