@@ -93,7 +93,7 @@ def add(
     entry, table = describe_file(file, columns, person, options)
     name = name or _make_name(file.stem if options.sheet is None else f"{file.stem}-{options.sheet}")
     policy, replaced = register_table(site_home, name, entry, Consent(**limits), replaces)
-    report, lines = _describe(name, entry, table, policy)
+    report, lines = _describe(name, entry, table, policy, home)
     if replaced:
         lines.append(f"This replaces {', '.join(replaced)}. Privacy budget that has been spent stays spent.")
     emit(report | {"replaced": replaced}, "\n".join(lines), as_json=as_json)
@@ -183,7 +183,7 @@ def show(name: str | None, home: Path, as_json: bool) -> None:
         raise ConfigError("name a table", hint=f"registered: {', '.join(policy.data.tables) or 'none'}")
     name = name or next(iter(policy.data.tables))
     entry = get_entry(policy, name)
-    report, lines = _describe(name, entry, read_entry(entry, home), policy)
+    report, lines = _describe(name, entry, read_entry(entry, home), policy, home)
     emit(report, "\n".join(lines), as_json=as_json)
 
 
@@ -300,16 +300,20 @@ def _make_name(text: str) -> str:
     return re.sub(r"[^a-z0-9._]+", "-", text.lower()).strip("-._")[:63] or "table"
 
 
-def _describe(name: str, entry: TableEntry, table: Table, policy: Policy) -> tuple[dict[str, Any], list[str]]:
+def _describe(
+    name: str, entry: TableEntry, table: Table, policy: Policy, home: Path
+) -> tuple[dict[str, Any], list[str]]:
     from ..analytics.consent import describe_consent
     from ..profiles import describe_profile, find_profile
     from ..tables.registered import TABULAR_TASK
-    from ..tables.summary import list_warnings, summarise_column
+    from ..tables.summary import describe_repeated_ids, list_warnings, summarise_column
 
     columns, allows = [summarise_column(table, one) for one in entry.columns], describe_consent(policy, entry)
     num_people = len(table) if table.people is None else len(set(table.people))
     notes = [*table.notes, *list_warnings(table)]
-    if entry.person is None:
+    if repeated := describe_repeated_ids(entry, home):
+        notes.append(f"{repeated}; if it identifies people, add the table again with it as --person")
+    elif entry.person is None:
         notes.append("each row counts as one person; if people have several rows, add --person COLUMN")
     elif num_people < len(table):
         use = "training uses the first row of each, unless a data dictionary combines their rows"

@@ -72,6 +72,13 @@ def count(column="age", **fields):
     return Query.model_validate({"name": "q", "question": {"kind": "count", "column": column}} | fields)
 
 
+def test_adding_points_out_repeated_person_ids(site):
+    assert "different values" not in site.add()
+    site.file.write_text(TABLE + "7;Miller;58,5;M\n")
+    assert "the column 'ID' has only 8 different values in 9 rows" in site.add()
+    assert "different values" not in site.add("--person", "id")
+
+
 def test_adding_reports_and_allows_exactly_the_listed_columns(site):
     before = site.home.policy.read_text()
     with pytest.raises(SiteVeto):
