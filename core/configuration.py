@@ -115,12 +115,16 @@ def _explain(model: type[BaseModel], error: ValidationError, source: str, values
     written = location[location.index("") + 1 :] if "" in location[:-1] else location  # skip an unnamed entry
     key = ".".join(part if re.fullmatch(r"[\w-]{1,80}", part) else repr(part[:80]) for part in written)
     if fault["type"] == "extra_forbidden":
-        return ConfigError(f"{source}: {key} is not a known key", hint=_suggest_key(model, location))
+        tag = fault["loc"][-2] if len(fault["loc"]) > 1 else ""  # in a tagged union, pydantic puts it before the key
+        return ConfigError(f"{source}: {key} is not a known key", hint=_suggest_key(model, location, str(tag)))
     if fault["type"] == "missing":
-        return ConfigError(f"{source}: {key} is missing", hint=f"add {key} = …")
+        return ConfigError(f"{source}: {key} is missing", hint=_suggest_quotes(fault) or f"add {key} = …")
     context = fault.get("ctx", {})
     if fault["type"] == "union_tag_not_found":
         return ConfigError(f"{source}: {key}: the key {context['discriminator']} is missing")
+    if fault["type"] == "union_tag_invalid":
+        name, seen_tag = context["discriminator"].strip("'"), context["tag"]
+        return ConfigError(f"{source}: {key}.{name}: expected one of {context['expected_tags']} (got {seen_tag!r:.80})")
     rule = _PATTERN_RULES.get(context.get("pattern", "")) or _TYPE_RULES.get(fault["type"])
     reason = f"expected {rule}" if rule else fault["msg"].removeprefix("Value error, ")[:1000].replace("\n", r"\n")
     for other in faults[1:]:  # the other member of a union, such as "any"
@@ -167,11 +171,22 @@ def _suggest_table(model: type[BaseModel], location: Sequence[str], key: str, va
     return f"write {header} on a line of its own, with {entry} below it"
 
 
-def _suggest_key(model: type[BaseModel], location: Sequence[str]) -> str:
+def _suggest_quotes(fault: Mapping[str, Any]) -> str:
+    """Explain a missing key that is one table too deep because a name has a dot, as in ``ph.ecog = { type = … }``."""
+    *parents, key = fault["loc"]
+    if parents and isinstance(table := fault["input"], Mapping):
+        for name, inner in table.items():
+            if isinstance(inner, Mapping) and key in inner:
+                dotted = f"{parents[-1]}.{name}"
+                return f"if {dotted!r:.80} is one name, put it in quotation marks"
+    return ""
+
+
+def _suggest_key(model: type[BaseModel], location: Sequence[str], tag: str) -> str:
     """Suggest the table that an unknown key belongs in, or the key that was meant, or list the valid keys."""
     *parents, key = location
     tables: dict[tuple[str, ...], set[str]] = {}
-    for path, name in _list_keys(model):
+    for path, name in _list_keys(model, tag=tag):
         tables.setdefault(path, set()).add(name)
     enclosing = [
         path
@@ -192,16 +207,24 @@ def _suggest_key(model: type[BaseModel], location: Sequence[str]) -> str:
     return f"remove it, or use one of: {', '.join(known)}" if known else "remove it"
 
 
-def _list_keys(annotation: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield every key that a type allows, with the path of its table."""
+def _list_keys(annotation: Any, path: tuple[str, ...] = (), tag: str = "") -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield every key that a type allows, with the path of its table. ``tag`` selects a member of a union."""
     if get_origin(annotation) is not None:
-        for inner in get_args(annotation):
-            yield from _list_keys(inner, (*path, _ANY_NAME) if get_origin(annotation) is dict else path)
+        members = get_args(annotation)
+        for inner in [one for one in members if _has_tag(one, tag)] or members:
+            yield from _list_keys(inner, (*path, _ANY_NAME) if get_origin(annotation) is dict else path, tag)
     elif isinstance(annotation, type) and issubclass(annotation, BaseModel):
         for name, field in annotation.model_fields.items():
             yield path, name
             if name not in path:  # a model may contain itself
-                yield from _list_keys(field.annotation, (*path, name))
+                yield from _list_keys(field.annotation, (*path, name), tag)
+
+
+def _has_tag(member: Any, tag: str) -> bool:
+    """Return whether a model has a literal field with this value, such as ``method = "cox"``."""
+    if get_origin(member) is not None or not (isinstance(member, type) and issubclass(member, BaseModel)):
+        return False
+    return any(tag in get_args(field.annotation) for field in member.model_fields.values())
 
 
 def _list_types(annotation: Any) -> list[Any]:

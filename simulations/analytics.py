@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 import numpy as np
 
+from ..client_sdk.policy import QuerySettings
 from ..client_sdk.tables.options import ReadOptions
 from ..core.extras import explain_imports
 from ..core.site_names import require_known_sites
@@ -18,6 +20,7 @@ from ..errors import ConfigError, FoedusError, TooFewSites
 from ..privacy.analytics.analyses.method import Records
 from ..privacy.analytics.analyses.results import Results
 from ..privacy.analytics.answer import Integers
+from ..privacy.analytics.policy import measure_first_step
 from ..privacy.analytics.query import Query
 from ..privacy.analytics.sessions import build_query_event
 from ..privacy.analytics.steps import build_results, decode_step, encode_step, fit_to_sites, run_analyses
@@ -58,7 +61,10 @@ def simulate_analysis(
     if checked.sites is not None:
         require_known_sites("sites", checked.sites, sites, hint="name each site's file in a mapping or a TOML file")
         sites = {name: file for name, file in sites.items() if name in checked.sites}
-    return simulate_records(checked, {name: _read_records(checked, file) for name, file in sites.items()})
+    records = {name: _read_records(checked, file) for name, file in sites.items()}
+    results = simulate_records(checked, records)
+    warnings = [f"{name}: {one}" for name in sites for one in _list_warnings(checked, sites[name], records[name])]
+    return results.model_copy(update={"warnings": (*results.warnings, *warnings)})
 
 
 def simulate_records(query: Query, sites: Mapping[str, Records], rng: np.random.Generator | None = None) -> Results:
@@ -106,3 +112,18 @@ def _read_records(query: Query, file: SiteFile) -> Records:
         return prepare_records(file.read(query.columns), query)
     except FoedusError as error:
         raise ConfigError(f"{file.path}: {error}", hint=error.hint) from None
+
+
+def _list_warnings(query: Query, file: SiteFile, records: Records) -> Iterator[str]:
+    """Yield the problems that a real site would notice in its file."""
+    from ..client_sdk.tables.summary import describe_repeated_ids
+
+    if repeated := describe_repeated_ids(file.make_entry(query.columns), Path()):
+        yield f"{repeated}; if it identifies people, set it as the site's person column"
+    least = QuerySettings().min_records
+    for index, analysis in enumerate(query.analyses):
+        if measure_first_step(query, index, records).num_records < least:
+            yield (
+                f"analysis {index + 1} ({analysis.method}) can use fewer than {least} of its records, so a real site "
+                "refuses it by default; leave out the columns that the site rarely records"
+            )

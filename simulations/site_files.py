@@ -33,10 +33,14 @@ class SiteFile:
     person: str | None
     options: ReadOptions
 
+    def make_entry(self, columns: Sequence[str]) -> TableEntry:
+        """Return the entry of a site that has registered these columns of the file."""
+        values = {"path": str(self.path), "columns": columns, "person": self.person, "options": self.options}
+        return validate(TableEntry, values, "the table")
+
     def read(self, columns: Sequence[str]) -> Table:
         """Return these columns, as a site that has registered the file reads them."""
-        values = {"path": str(self.path), "columns": columns, "person": self.person, "options": self.options}
-        table = read_entry(validate(TableEntry, values, "the table"), Path())
+        table = read_entry(self.make_entry(columns), Path())
         try:
             check_option_columns(self.options, columns)
         except ConfigError:  # an option may concern a column that is not needed now, but not a misspelt one

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping
+import re
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Annotated, Any, Literal, Self, get_args
@@ -383,6 +384,7 @@ class Query(Settings):
         if self.analyses and (self.records_per_person > 1 or self.reserve is not None):
             raise ValueError("an analysis uses one record per person: remove records_per_person and reserve")
         for analysis in self.analyses:
+            _check_undefined_columns(analysis.list_columns(), self.dictionary or {})
             analysis.check(self.context)
             if self.noise and analysis.compute_sensitivity(self.context) is None:
                 raise ValueError(f"the {analysis.describe()} is always exact: move it to a query without [noise]")
@@ -541,6 +543,24 @@ class Query(Settings):
     def digest(self) -> bytes:
         """SHA-256 of "fl-sa/v1/query" and the query's JSON with all defaults, so equal queries have equal digests."""
         return hashlib.sha256(b"fl-sa/v1/query" + self.model_dump_json().encode()).digest()
+
+
+def _check_undefined_columns(columns: Iterable[str], dictionary: Mapping[str, Variable]) -> None:
+    """Raise ``ValueError`` for a column that is another spelling of a defined one, or a formula of defined ones."""
+
+    def fold(name: str) -> str:
+        return re.sub(r"[\s_-]", "", name.casefold())
+
+    defined = {fold(name): name for name in dictionary}
+    for column in columns:
+        if column in dictionary:
+            continue
+        if fold(column) in defined:
+            raise ValueError(f"the dictionary spells the column {column!r} as {defined[fold(column)]!r}: use one name")
+        if all(fold(part) in defined for part in re.split(r"[*+]", column)):
+            raise ValueError(
+                f'{column!r} is a formula: list each column by itself, and an interaction as in ["a", "b", "a:b"]'
+            )
 
 
 def compute_shape(question: Question) -> Shape:

@@ -1,6 +1,8 @@
 """Statistical analyses, simulated on files."""
 
 import json
+import re
+import tomllib
 
 import foedus
 import numpy as np
@@ -69,6 +71,55 @@ def test_a_misspelt_option_is_refused(files):
         foedus.simulate_analysis(QUERY, files, options=ReadOptions(missing={"wieght": ["999"]}))
     with pytest.raises(ConfigError, match=r"site 'a'.*renme"):
         foedus.simulate_analysis(QUERY, files | {"a": {"path": "0.csv", "renme": {}}})
+
+
+def test_repeated_person_ids_get_a_warning(files):
+    rows = (f"{row // 2},{WEIGHTS[row]},{PRESSURES[row]}" for row in range(20))
+    files["a"].write_text("\n".join(["Patient ID,weight,pressure", *rows]))
+    (warning,) = foedus.simulate_analysis(QUERY, files).warnings
+    assert warning.startswith("a: the column 'Patient ID' has only 10 different values in 20 rows")
+    assert not foedus.simulate_analysis(QUERY, files | {"a": {"path": files["a"], "person": "patient_id"}}).warnings
+
+
+def test_a_site_that_a_real_run_would_lack_gets_a_warning(files):
+    files["b"].write_text("weight,pressure\n" + "70,120\n" * 4 + "NA,130\n" * 2)
+    (warning,) = foedus.simulate_analysis(QUERY, files).warnings
+    assert warning.startswith("b: analysis 1 (linear) can use fewer than 5 of its records")
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"analysis": LINEAR | {"predictors": ["Weight"]}}, "spells the column 'Weight' as 'weight'"),
+        ({"analysis": LINEAR | {"predictors": ["weight * weight"]}}, "is a formula"),
+        ({"analysis": LINEAR | {"method": "ols"}}, r"analyses\.0\.method: expected one of 'summary'.*got 'ols'"),
+        ({"analysis": LINEAR | {"strata": "a"}}, "use one of: method, outcome, predictors, reference, title$"),
+        ({"dictionary": {"ph": {"ecog": {"type": "number"}}}}, r"if 'ph\.ecog' is one name, put it in quotation marks"),
+    ],
+)
+def test_a_mistake_in_a_query_is_explained(change, message):
+    with pytest.raises(ConfigError) as caught:
+        foedus.simulate_analysis(QUERY | change, [])
+    assert re.search(message, f"{caught.value} {caught.value.hint}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["logistic", "cox", "kaplan-meier"])
+def test_events_that_are_coded_1_and_2_can_be_defined_as_the_error_says(tmp_path, method):
+    events = np.arange(90) % 3 > 0
+    rows = (f"{weight},{time},{1 + event}" for weight, time, event in zip(WEIGHTS, PRESSURES, events, strict=True))
+    (path := tmp_path / "table.csv").write_text("\n".join(["weight,time,status", *rows]))
+    analysis = {
+        "logistic": {"outcome": "status", "predictors": ["weight"]},
+        "cox": {"time": "time", "event": "status", "predictors": ["weight"]},
+        "kaplan-meier": {"time": "time", "event": "status", "times": [100, 200]},
+    }[method]
+    query = {"name": "q", "analysis": {"method": method, **analysis}}
+    problem = foedus.simulate_analysis(query, [path] * 3).results[0].problem
+    status = {"type": "category", **tomllib.loads(re.search(r"categories = \{.*\}", problem)[0])}
+    (result,) = foedus.simulate_analysis(query | {"dictionary": {"status": status}}, [path] * 3).results
+    assert (result.problem, result.num_records) == ("", 270)
+    assert "status = yes" in result.title
 
 
 def test_the_noise_allows_for_a_colluder():

@@ -22,6 +22,10 @@ from .results import Result
 
 Floats = npt.NDArray[np.float64]
 Column = Annotated[str, Field(min_length=1, max_length=200)]
+EVENT_CODES_HINT = (
+    'if all sites use other codes, define them in the dictionary, such as type = "category" with categories = '
+    '{ no = ["1"], yes = ["2"] }; otherwise type = "boolean" shows which sites must map theirs with --replace'
+)
 
 
 class Request(Settings):

@@ -9,8 +9,8 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from ..method import Column, Context, Fit, Floats, Request, Sums
-from ..regression.base import SHARED_DISCLOSURE, Columns, Regression
+from ..method import EVENT_CODES_HINT, Column, Context, Fit, Floats, Request, Sums
+from ..regression.base import SHARED_DISCLOSURE, Columns, Regression, Rule
 from ..regression.design import Mask
 from ..regression.newton import Point, count_reals, pack_point, sum_products, unpack_point
 from ..regression.sample import Sample
@@ -80,8 +80,11 @@ class Cox(Regression):
     def _list_outcome_columns(self) -> tuple[str, ...]:
         return self.event, self.time
 
-    def _list_rules(self) -> tuple[str, ...]:
-        return f"the event {self.event} has values other than 0 and 1", f"the time {self.time} has negative values"
+    def _list_rules(self) -> tuple[Rule, ...]:
+        return (
+            Rule(f"the event {self.event} has values other than 0 and 1", EVENT_CODES_HINT),
+            Rule(f"the time {self.time} has negative values"),
+        )
 
     def _find_invalid(self, columns: Columns) -> tuple[Mask, ...]:
         return ~np.isin(columns[self.event], (0, 1)), columns[self.time] < 0

@@ -22,7 +22,7 @@ from ..descriptive import chi_squared, noise, survival
 from ..descriptive.groups import check_grouping, index_levels, list_levels, select_groups
 from ..descriptive.life_table import Cohort, make_life_tables
 from ..descriptive.suppression import spell_records
-from ..method import Column, Context, Exposure, Fit, Floats, Method, Records, Request, Sums
+from ..method import EVENT_CODES_HINT, Column, Context, Exposure, Fit, Floats, Method, Records, Request, Sums
 from ..results import Figure, Result, Table
 
 MAX_POINTS = 20_000  # grid times of all groups together
@@ -123,7 +123,7 @@ class KaplanMeier(Method):
         if num_invalid and not deviation:
             raise AnalysisFailed(
                 f"{self.event} is neither 0 nor 1 in {spell_records(num_invalid, withhold_below)}",
-                hint='code an event as 1 and censoring as 0; type = "boolean" in [dictionary] makes sites check it',
+                hint=EVENT_CODES_HINT,
             )
         reason = f"with a missing value in {' or '.join(self.list_columns())}"
         warnings = noise.warn_excluded(num_incomplete, deviation, reason, withhold_below)

@@ -8,8 +8,8 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from ..discrimination import NUM_COUNTS, count_risks, evaluate_risks
-from ..method import Column, Context, Fit, Floats, Request, Sums
-from ..regression.base import SHARED_DISCLOSURE, Columns, Regression
+from ..method import EVENT_CODES_HINT, Column, Context, Fit, Floats, Request, Sums
+from ..regression.base import SHARED_DISCLOSURE, Columns, Regression, Rule
 from ..regression.design import Mask
 from ..regression.newton import pack_point, sum_products
 from ..regression.tables import compare_with_null, restore_units, tabulate_coefficients, tabulate_effects
@@ -81,8 +81,8 @@ class Logistic(Regression):
     def _list_outcome_columns(self) -> tuple[str, ...]:
         return (self.outcome,)
 
-    def _list_rules(self) -> tuple[str, ...]:
-        return (f"the outcome {self.outcome} has values other than 0 and 1",)
+    def _list_rules(self) -> tuple[Rule, ...]:
+        return (Rule(f"the outcome {self.outcome} has values other than 0 and 1", EVENT_CODES_HINT),)
 
     def _find_invalid(self, columns: Columns) -> tuple[Mask, ...]:
         return (~np.isin(columns[self.outcome], (0, 1)),)

@@ -9,7 +9,7 @@ from typing import ClassVar, Literal
 import numpy as np
 
 from ..method import Column, Context, Fit, Floats, Request, Sums
-from ..regression.base import SHARED_DISCLOSURE, Columns, Regression
+from ..regression.base import SHARED_DISCLOSURE, Columns, Regression, Rule
 from ..regression.design import Mask
 from ..regression.newton import pack_point, sum_products
 from ..regression.tables import (
@@ -107,9 +107,13 @@ class Poisson(Regression):
     def _list_outcome_columns(self) -> tuple[str, ...]:
         return (self.outcome, self.exposure) if self.exposure else (self.outcome,)
 
-    def _list_rules(self) -> tuple[str, ...]:
-        counts = f"the outcome {self.outcome} has values that are negative or not whole numbers"
-        exposures = f"the exposure {self.exposure} is negative, or 0 in a record with events"
+    def _list_rules(self) -> tuple[Rule, ...]:
+        counts = Rule(f"the outcome {self.outcome} has values that are negative or not whole numbers")
+        exposures = Rule(
+            f"the exposure {self.exposure} is negative, or 0 in a record with events",
+            "sites must correct negative values, and can give an event on the first day a short exposure, such as "
+            f"with --replace '{self.exposure}:0=0.5'",
+        )
         return (counts, exposures) if self.exposure else (counts,)
 
     def _find_invalid(self, columns: Columns) -> tuple[Mask, ...]:

@@ -10,7 +10,7 @@ from abc import abstractmethod
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 import numpy as np
 from pydantic import Field
@@ -47,6 +47,13 @@ UNADJUSTED = "Differences between sites can confound these estimates, unless a p
 Columns = Mapping[str, Floats]
 
 
+class Rule(NamedTuple):
+    """A kind of invalid value, and how to correct it."""
+
+    problem: str
+    hint: str = "correct the data; a range in the dictionary shows which sites have such values"
+
+
 class Regression(Method):
     """Base class of the regression methods.
 
@@ -76,8 +83,8 @@ class Regression(Method):
     def _compute_derivatives(self, matrix_PN: Floats, columns: Columns, request: Request) -> Floats:
         """Return a site's ``pack_point`` at the request's coefficients."""
 
-    def _list_rules(self) -> tuple[str, ...]:
-        """Return the description of each kind of invalid value."""
+    def _list_rules(self) -> tuple[Rule, ...]:
+        """Return each kind of invalid value."""
         return ()
 
     def _find_invalid(self, columns: Columns) -> tuple[Mask, ...]:  # noqa: ARG002
@@ -243,10 +250,7 @@ class Regression(Method):
         for rule, num in zip(rules, exclusions, strict=False):
             if num:
                 shown = num if num >= context.withhold_below else f"fewer than {context.withhold_below}"
-                raise AnalysisFailed(
-                    f"{rule} (records affected: {shown})",
-                    hint="correct the data, or define the column's type and valid range in the dictionary",
-                )
+                raise AnalysisFailed(f"{rule.problem} (records affected: {shown})", hint=rule.hint)
         if num_records < (least := max(context.withhold_below, 2)):
             raise AnalysisFailed(
                 f"fewer than {least} records have a value in every column of the model{describe_missing(missing)}",
