@@ -73,7 +73,7 @@ def ls(operator: Path, as_json: bool) -> None:
 @operator_option
 @json_option
 def show(id: str, report: Path | None, operator: Path, as_json: bool) -> None:
-    """Show a query's results or progress, and the sites that did not contribute."""
+    """Show a query's results or progress, and which sites are missing."""
     result = open_client(operator).show_query(id)
     if report is not None:
         _require_analyses("analyses" in result.query)

@@ -159,7 +159,7 @@ SITE = f"""{MEMBER} Enrolment/GetCandidates Session/Open Transfer/Download Trans
     Transfer/UploadStripe PeerExchange/Deliver Committee/Attend Committee/Link SplitLearning/Link"""
 VIEWER = f"""{MEMBER} ServerReflection/ServerReflectionInfo Status ListRuns ShowRun ListRounds WatchRun ShowProgress
     ShowCurves ListSiteTotals ListSiteWork ListAuditEntries ShowQuery ListQueries ListSites ShowRoster SummariseRuns"""
-RESEARCHER = f"{VIEWER} SubmitRun DescribeTask SubmitQuery Transfer/UploadStripe"
+RESEARCHER = f"{VIEWER} SubmitRun DescribeTask SubmitQuery CancelQuery Transfer/UploadStripe"
 SUBMITTER = f"{RESEARCHER} ChangeRun ExtendRun AmendRun DeleteRun FetchModel"
 ADMINISTRATOR = f"{SUBMITTER} Invite ChangeSite PublishRoster Drain"
 

@@ -5,9 +5,9 @@ import hashlib
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
-import frozen_task
 import numpy as np
 import pytest
+import release_frozen_task
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.enrolment import join
 from foedus.client_sdk.frozen import list_seed_independent, with_own_base
@@ -19,9 +19,9 @@ from foedus.models.modelfile import ModelFile, model_sha256, round_bytes, write_
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import delete, extend, fetch, submit
 from foedus.server.monitoring.metrics import Metrics
-from frozen_task import BOUND_BYTES, EMBEDDING_BYTES, HEAD_BYTES, reference, save_pretrained, task_for
 from loopback import loopback, plan, typed
 from real_sites import serving
+from release_frozen_task import BOUND_BYTES, EMBEDDING_BYTES, HEAD_BYTES, reference, save_pretrained, task_for
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +36,7 @@ def case(tmp_path, monkeypatch):
         count_bytes(self, direction, size)
 
     monkeypatch.setattr(Metrics, "count_bytes", record)
-    monkeypatch.setattr(frozen_task, "NUM_LAYERS", 5)
+    monkeypatch.setattr(release_frozen_task, "NUM_LAYERS", 5)
     task = task_for(pretrained=save_pretrained(tmp_path / "operator.npy"))
     return SimpleNamespace(folder=tmp_path, task=task, chunks=chunks, own=tmp_path / "own.npy")
 
@@ -48,7 +48,7 @@ async def one_site(case, *, pretrained_seed=0, **settings):
         invitation = local.invitation((await local.operator().Invite(request)).invitation)
         case.home = SiteHome(case.folder / "a")
         parameters = {"pretrained": str(save_pretrained(case.own, pretrained_seed))}
-        tasks = {"toy": TaskEntry(entry="frozen_task:task_for", parameters=parameters)}
+        tasks = {"toy": TaskEntry(entry="release_frozen_task:task_for", parameters=parameters)}
         await join(invitation, case.home, clock=SystemClock(), tasks=tasks)
         async with serving(local, case.home):
             yield local
@@ -96,7 +96,7 @@ async def test_site_fetches_only_the_tensors_that_it_does_not_build(case, pretra
 
 
 async def test_large_round_files_go_to_disk(case, monkeypatch):
-    monkeypatch.setattr(download, "MAX_MEMORY_BYTES", frozen_task.TRAINED_BYTES)
+    monkeypatch.setattr(download, "MAX_MEMORY_BYTES", release_frozen_task.TRAINED_BYTES)
     initial = case.task.initial(7)
     async with one_site(case) as local:
         await finish(local, await start(local, initial), initial)
@@ -229,7 +229,7 @@ async def test_older_site_gets_a_whole_file_that_the_server_never_stores(case):
         for offset in (0, 5, len(whole) - EMBEDDING_BYTES, len(whole) - 3, len(whole)):
             assert await site.download(order.model_sha256, offset) == whole[offset:]
         local.fed.whole_digests.clear()
-        assert (await site.upload(order, np.ones(frozen_task.NUM_TRAINED, np.float32).tobytes())).accepted
+        assert (await site.upload(order, np.ones(release_frozen_task.NUM_TRAINED, np.float32).tobytes())).accepted
         assert (await local.ended(run)).state == "finished"
         assert max(list_sizes(local.home.blobs)) == EMBEDDING_BYTES
 

@@ -7,16 +7,16 @@ import urllib.request
 from contextlib import contextmanager
 from pathlib import Path
 
-import frozen_task
 import numpy as np
 import pytest
+import release_frozen_task
 from foedus.client_sdk.home import SiteHome
 from foedus.core.configuration import validate
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
-from frozen_task import BOUND_BYTES, EMBEDDING_BYTES, reference, save_pretrained, task_for
 from release import CURRENT, V0_1
 from release_federation import Federation
+from release_frozen_task import BOUND_BYTES, EMBEDDING_BYTES, reference, save_pretrained, task_for
 
 pytestmark = pytest.mark.slow
 
@@ -51,7 +51,7 @@ def federation_of(folder, versions, pretrained_seed=0):
         pretrained = str(save_pretrained(folder / "pretrained.npy", pretrained_seed))
         for index in range(len(versions)):
             parameters = {"pretrained": pretrained, "index": index}
-            home = federation.add_site(f"site-{index}", f"{frozen_task.__file__}:task_for", parameters)
+            home = federation.add_site(f"site-{index}", f"{release_frozen_task.__file__}:task_for", parameters)
             home.policy.write_text(home.policy.read_text() + '\n[peers]\n"*" = "any"\n')
         yield federation
 

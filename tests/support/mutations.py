@@ -332,7 +332,7 @@ MUTATIONS = {
     "exact-without-consent": Mutation(
         "QueryPolicy._check_methods",
         "test_exact_analyses_need_consent_per_method",
-        "all(one.method in allowed for one in asked)",
+        "one.method in allowed",
         "True",
     ),
     "exact-analysis-not-recorded": Mutation(

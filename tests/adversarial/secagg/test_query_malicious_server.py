@@ -27,8 +27,8 @@ LIES = {
 
 @pytest.mark.parametrize("lie", LIES.values(), ids=LIES)
 async def test_a_session_that_is_not_the_querys_is_left(tmp_path, monkeypatch, lie):
-    def lying(*args):
-        return replace(build_query_descriptor(*args), **lie)
+    def lying(*args, **options):
+        return replace(build_query_descriptor(*args, **options), **lie)
 
     monkeypatch.setattr(coordinator, "build_query_descriptor", lying)
     async with query_trial(tmp_path, 6) as trial, serving(trial.local, *trial.homes):

@@ -7,9 +7,9 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import foedus
-import frozen_task
 import numpy as np
 import pytest
+import release_frozen_task
 import safetensors.torch
 import torch
 from foedus.client_sdk.frozen import build_frozen, guard_base
@@ -198,11 +198,11 @@ def test_any_dtype_and_stride_loads(tmp_path, omit):
 
 
 def test_simulation_starts_from_a_file_without_its_base(tmp_path):
-    task = frozen_task.task_for(pretrained=frozen_task.save_pretrained(tmp_path / "embedding.npy"))
+    task = release_frozen_task.task_for(pretrained=release_frozen_task.save_pretrained(tmp_path / "embedding.npy"))
     whole = task.initial(3)
     path = write_model(tmp_path / "partial", whole, omit=["embedding"]).path
     result = foedus.simulate({"a": task}, rounds=2, model=path).model
-    np.testing.assert_allclose(result.trainable_D, frozen_task.reference(whole, [0], 2), atol=1e-7)
+    np.testing.assert_allclose(result.trainable_D, release_frozen_task.reference(whole, [0], 2), atol=1e-7)
     assert result.frozen == whole.frozen
 
 

@@ -3,9 +3,9 @@
 import asyncio
 import time
 
-import frozen_task
 import numpy as np
 import pytest
+import release_frozen_task
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.enrolment import join
 from foedus.client_sdk.home import SiteHome
@@ -57,18 +57,20 @@ async def test_finished_run_is_fetched_only_on_demand(tmp_path, database_url, st
 
 
 async def test_frozen_base_is_stored_once_and_fetched_on_demand(tmp_path, database_url, storage_url, monkeypatch):
-    monkeypatch.setattr(frozen_task, "NUM_LAYERS", 5)
-    initial = frozen_task.task_for(pretrained=frozen_task.save_pretrained(tmp_path / "operator.npy")).initial(7)
+    monkeypatch.setattr(release_frozen_task, "NUM_LAYERS", 5)
+    initial = release_frozen_task.task_for(
+        pretrained=release_frozen_task.save_pretrained(tmp_path / "operator.npy")
+    ).initial(7)
     path, wanted = write_model(tmp_path / "initial", initial).path, plan(rounds=3, cohort={"count": 1}, evaluation={})
     async with deployment(tmp_path, database_url, storage_url) as deployed:
         request = operations_pb2.InviteRequest(name="a", role="site", lifetime_seconds=3600, approved=True)
         invitation = deployed.local.invitation((await deployed.local.operator().Invite(request)).invitation)
-        parameters = {"pretrained": str(frozen_task.save_pretrained(tmp_path / "own.npy", 1))}  # another base
-        tasks = {"toy": TaskEntry(entry="frozen_task:task_for", parameters=parameters)}
+        parameters = {"pretrained": str(release_frozen_task.save_pretrained(tmp_path / "own.npy", 1))}  # another base
+        tasks = {"toy": TaskEntry(entry="release_frozen_task:task_for", parameters=parameters)}
         await join(invitation, home := SiteHome(tmp_path / "a"), clock=SystemClock(), tasks=tasks)
         run = (await submit(deployed.local.operator(), wanted, path)).id
         await deployed.replace_server()
-        assert sum(file.stat().st_size for file in deployed.home.blobs.iterdir()) < frozen_task.BOUND_BYTES
+        assert sum(file.stat().st_size for file in deployed.home.blobs.iterdir()) < release_frozen_task.BOUND_BYTES
         async with serving(deployed.local, home):
             await deployed.until(lambda: (last := deployed.fed.rounds.last(run)) and last.number > 1)
             await deployed.replace_server()
@@ -78,7 +80,7 @@ async def test_frozen_base_is_stored_once_and_fetched_on_demand(tmp_path, databa
         await deployed.replace_server()
         fetched = await deployed.fetch(run)
         assert fetched.frozen == initial.frozen
-        np.testing.assert_allclose(fetched.trainable_D, frozen_task.reference(initial, [0], 3), atol=1e-7)
+        np.testing.assert_allclose(fetched.trainable_D, release_frozen_task.reference(initial, [0], 3), atol=1e-7)
         keys = deployed.files.list_keys()
         await submit(deployed.local.operator(), wanted, path)
         assert deployed.files.list_keys() == keys

@@ -4,8 +4,8 @@ import asyncio
 import json
 
 import foedus
-import frozen_task
 import pytest
+import release_frozen_task
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.enrolment import join
 from foedus.client_sdk.home import SiteHome
@@ -82,9 +82,11 @@ async def test_only_contributors_get_the_model_of_a_finished_run(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["task", "store", "server", "nobody"])
 async def test_frozen_base_comes_from_the_nearest_source(tmp_path, monkeypatch, source):
-    monkeypatch.setattr(frozen_task, "NUM_LAYERS", 5)
-    initial = frozen_task.task_for(pretrained=frozen_task.save_pretrained(tmp_path / "operator.npy")).initial(0)
-    own = frozen_task.save_pretrained(tmp_path / "own.npy", int(source == "store"))
+    monkeypatch.setattr(release_frozen_task, "NUM_LAYERS", 5)
+    initial = release_frozen_task.task_for(
+        pretrained=release_frozen_task.save_pretrained(tmp_path / "operator.npy")
+    ).initial(0)
+    own = release_frozen_task.save_pretrained(tmp_path / "own.npy", int(source == "store"))
     path = write_model(tmp_path / "initial", initial, omit=["embedding"] if source == "nobody" else ()).path
     async with loopback(tmp_path) as local:
         request = operations_pb2.InviteRequest(name="a", role="site", lifetime_seconds=3600, approved=True)
@@ -92,18 +94,18 @@ async def test_frozen_base_comes_from_the_nearest_source(tmp_path, monkeypatch, 
             local.invitation((await local.operator().Invite(request)).invitation),
             SiteHome(tmp_path / "a"),
         )
-        tasks = {"toy": TaskEntry(entry="frozen_task:task_for", parameters={"pretrained": str(own)})}
+        tasks = {"toy": TaskEntry(entry="release_frozen_task:task_for", parameters={"pretrained": str(own)})}
         await join(invitation, home, clock=SystemClock(), tasks=tasks)
         async with serving(local, home):
             shown = await local.ended((await submit(local.operator(), plan(cohort=ALONE), path)).id)
         if source in ("server", "nobody"):
-            frozen_task.save_pretrained(own, 1)
+            release_frozen_task.save_pretrained(own, 1)
         sent = []
         monkeypatch.setattr(Metrics, "count_bytes", lambda _self, _direction, size: sent.append(size))
         fetched = await fetch(home)
     file = ModelFile.open(fetched.path)
     assert shown.last_sha256 == (file.round_digest() if source == "nobody" else fetched.sha256)
-    assert (sum(sent) > frozen_task.EMBEDDING_BYTES) == (source == "server")
+    assert (sum(sent) > release_frozen_task.EMBEDDING_BYTES) == (source == "server")
     assert fetched.missing == (("embedding",) if source == "nobody" else ())
     assert source == "nobody" or file.read().frozen == initial.frozen
     assert not list(home.path.glob(".model*"))
