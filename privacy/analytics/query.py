@@ -299,7 +299,7 @@ class Part:
 
 
 class Step(Settings):
-    """One secure sum of an analysis.
+    """One masked sum of an analysis.
 
     Attributes:
         analysis: Index of the analysis in the query.

@@ -1,4 +1,4 @@
-"""Turn a query's analyses into a series of steps, each of which is a query for one secure sum."""
+"""Turn a query's analyses into a series of steps, each of which is a query for one masked sum."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def fit_to_sites(query: Query, num_sites: int) -> Query:
     """Make a query's analyses need all ``num_sites`` sites that are asked, unless it sets ``min_sites``.
 
     Raises:
-        TooFewSites: There are too few sites for a secure sum.
+        TooFewSites: There are too few sites for secure aggregation.
     """
     if num_sites < MIN_HONEST:
         raise TooFewSites(f"the query asks {num_sites} sites, but an analysis needs at least {MIN_HONEST}")

@@ -29,7 +29,7 @@ EVENT_CODES_HINT = (
 
 
 class Request(Settings):
-    """The public inputs of one secure sum, such as the current coefficients. Sites must not trust them.
+    """The public inputs of one masked sum, such as the current coefficients. Sites must not trust them.
 
     Attributes:
         stage: Which of the method's sums is requested.
@@ -71,7 +71,7 @@ class Records:
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Sums:
-    """The values of one secure sum, at one site or over all sites.
+    """The values of one masked sum, at one site or over all sites.
 
     Attributes:
         counts: Integers, of at most ``MAX_STEPS`` in magnitude at one site.

@@ -18,7 +18,7 @@ from .ensemble import Objective
 Rows = npt.NDArray[np.intp]
 GOLDEN_RATIO = (1 + math.sqrt(5)) / 2
 OUTCOME_VALUES = (4, 2)  # the counts and reals of ``sum_outcomes``
-MIN_SCALE = 1e-12  # below this, the resolution of a secure sum would matter
+MIN_SCALE = 1e-12  # below this, the resolution of a masked sum would matter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -54,7 +54,7 @@ class BoostedTrees(Method):
         predictors: The columns to predict from. They may have missing values.
         test_share: The share of each site's records that is held out to measure the performance.
         num_trees: The number of trees.
-        max_depth: The levels of splits per tree, each of which takes one secure sum. By default 3 to 6, growing with
+        max_depth: The levels of splits per tree, each of which takes one masked sum. By default 3 to 6, growing with
             the number of training records, or of those in the rarer class.
         learning_rate: The factor on each tree. By default 0.05 to 0.4, growing with the same number.
         reg_lambda: The L2 penalty on the leaves' values, as in XGBoost.

@@ -1,4 +1,4 @@
-"""Maximise a concave log-likelihood by Newton's method, with one secure sum per evaluation.
+"""Maximise a concave log-likelihood by Newton's method, with one masked sum per evaluation.
 
 The Newton decrement, gradient · step, is the squared length of the remaining step in standard errors. It falls
 quadratically near a finite maximum. If the maximum is at infinity, it only falls by a factor of about e per step.
