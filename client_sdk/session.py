@@ -22,6 +22,7 @@ from ..core.logs import log_event
 from ..errors import AccessDenied, ConfigError, ConnectionFailed, FoedusError, StaleRound, TaskFailed, VersionMismatch
 from ..planning.tabular import TASK_NAME
 from ..privacy.secagg.parameters.descriptor import NARROW_VERSION, SessionDescriptor
+from ..protos.link import find_estimate
 from ..protos.locator import ServerLocator
 from ..protos.messages import (
     COMMITTEE_VERSION,
@@ -420,7 +421,8 @@ class ServerConnection:
         timelines = self.worker.timelines
         timelines.repeat()  # the last session may have lost some
         while True:
-            self._send(Heartbeat(self.worker.current, self.worker.progress, timelines.take()))
+            download = find_estimate(self._channel).downloads.take()
+            self._send(Heartbeat(self.worker.current, self.worker.progress, timelines.take(), download))
             pause = min(seconds, max(MIN_HEARTBEAT_SECONDS, self._cohort_size / EARLY_HEARTBEATS_PER_SECOND))
             await asyncio.sleep(pause)
             with suppress(TimeoutError):

@@ -8,12 +8,17 @@ cannot fill, uploads use several connections (see ``striping``), and downloads u
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from dataclasses import dataclass
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final, Self
 
 import grpc
+
+from .bounds import MIN_TRANSFER_SECONDS
+from .messages import TimedTransfer
 
 UPLOAD_WINDOW_BYTES: Final = 1 << 20  # of each stream at the server
 DOWNLOAD_WINDOW_BYTES: Final = 4 << 20
@@ -23,6 +28,43 @@ MAX_UPLOAD_STREAMS: Final = 32
 MIN_ROUND_TRIP_SECONDS, MAX_ROUND_TRIP_SECONDS = 0.02, 0.6
 PLANNED_SHARE: Final = 0.5  # of a window; with more in flight, the next transfer gets further windows
 FIRST_UPLOAD_STREAMS: Final = 8  # if downloads have shown a fast link before the first upload
+MIN_TIMED_BYTES: Final = 128 << 10  # a smaller transfer shows a link's latency rather than its throughput
+
+
+class TransferTimer:
+    """Times the transfers in one direction of a link, at the receiver.
+
+    The first chunk of a transfer and the shortest wait for one are left out. The result therefore holds for transfers
+    of other sizes, and chunks that pile up while the receiver is busy cannot make the link look faster than it is.
+    """
+
+    def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
+        self._monotonic = monotonic
+        self._latency_seconds = math.inf
+        self._latest: TimedTransfer | None = None
+
+    @contextmanager
+    def measure(self) -> Iterator[Callable[[int], None]]:
+        """Time the block, which requests a transfer and calls the result with the size of each chunk."""
+        requested, first_bytes, num_bytes, seconds = self._monotonic(), 0, 0, 0.0
+
+        def count(chunk_bytes: int) -> None:
+            nonlocal first_bytes, num_bytes, seconds
+            seconds, num_bytes = self._monotonic() - requested, num_bytes + chunk_bytes
+            if not first_bytes:
+                first_bytes, self._latency_seconds = chunk_bytes, min(self._latency_seconds, seconds)
+
+        try:
+            yield count
+        finally:
+            if num_bytes >= MIN_TIMED_BYTES and num_bytes > first_bytes:
+                seconds = max(seconds - self._latency_seconds, MIN_TRANSFER_SECONDS)
+                self._latest = TimedTransfer(num_bytes - first_bytes, seconds)
+
+    def take(self) -> TimedTransfer | None:
+        """Return the latest transfer since the last call that was large enough, if any."""
+        latest, self._latest = self._latest, None
+        return latest
 
 
 @dataclass(slots=True)
@@ -34,12 +76,14 @@ class LinkEstimate:
         upload_streams: The number of connections with which the next upload starts; 0 before the first.
         max_upload_streams: 1 if the server does not support stripes.
         wide_downloads: Whether downloads need the larger window.
+        downloads: The timer whose results the site reports to the server.
     """
 
     round_trip_seconds: float = math.inf
     upload_streams: int = 0
     max_upload_streams: int = MAX_UPLOAD_STREAMS
     wide_downloads: bool = False
+    downloads: TransferTimer = field(default_factory=TransferTimer, compare=False)
 
     def plan_upload(self) -> int:
         """Return the number of connections with which to start an upload."""

@@ -142,12 +142,21 @@ class Timeline:
 
 
 @dataclass(frozen=True, slots=True)
+class TimedTransfer:
+    """The size and duration of a transfer, without the link's latency. Both are positive."""
+
+    num_bytes: int
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class Heartbeat:
     """A liveness signal. ``progress`` counts steps and bytes, and only its increase is meaningful."""
 
     work: Work | None
     progress: int
     timelines: tuple[Timeline, ...] = ()
+    download: TimedTransfer | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,7 +82,7 @@ from .messages import (
     Watermark,
     Welcome,
 )
-from .timelines import timeline_to_pb, timelines_from_pb
+from .timelines import timeline_to_pb, timelines_from_pb, transfer_from_pb, transfer_to_pb
 from .v1 import common_pb2, session_pb2, transfer_pb2
 
 _OUTCOMES = {
@@ -122,8 +122,8 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
             return session_pb2.SiteMessage(hello=hello)
         case Heartbeat():
             work = work_to_pb(message.work) if message.work else None
-            timelines = map(timeline_to_pb, message.timelines)
-            beat = session_pb2.Heartbeat(work=work, progress=message.progress, timelines=timelines)
+            timelines, download = map(timeline_to_pb, message.timelines), transfer_to_pb(message.download)
+            beat = session_pb2.Heartbeat(work=work, progress=message.progress, timelines=timelines, download=download)
             return session_pb2.SiteMessage(heartbeat=beat)
         case Refusal():
             refusal = session_pb2.Refusal(
@@ -176,7 +176,7 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
         case "heartbeat":
             beat = message.heartbeat
             work = work_from_pb(beat.work) if beat.HasField("work") else None
-            return Heartbeat(work, beat.progress, timelines_from_pb(beat.timelines))
+            return Heartbeat(work, beat.progress, timelines_from_pb(beat.timelines), transfer_from_pb(beat.download))
         case "refusal":
             refusal = message.refusal
             code = require_identifier(refusal.code, "refusal code")

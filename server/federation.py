@@ -19,6 +19,7 @@ from ..models.modelfile import ModelFile
 from ..protos.messages import STUDY_APPROVAL, Assignment, Refusal, Release, ServerMessage
 from .collection import Collector
 from .config import ServerConfig
+from .flow_control.links import LinkMonitor
 from .flow_control.transfers import Transfers
 from .monitoring.activity.recorder import ActivityRecorder
 from .monitoring.events import EventFeed
@@ -64,6 +65,7 @@ class Federation:
         permanent_codes: Further error codes of refusals that are not worth waiting for.
         whole_digests: The digests of the whole files of recent round files, computed for older sites.
         transfers: The memory budget and the stripes of file transfers.
+        links: The measured throughput of each site's link.
         started: Start time of the server, in monotonic seconds.
         instance: A number that differs for every start of a server, by which clients notice a takeover.
     """
@@ -101,11 +103,13 @@ class Federation:
     permanent_codes: frozenset[str] = frozenset()
     whole_digests: dict[str, asyncio.Future[str]] = field(default_factory=dict)
     transfers: Transfers = field(init=False)
+    links: LinkMonitor = field(init=False)
     started: float = field(init=False)
     instance: int = field(default_factory=time.time_ns)
 
     def __post_init__(self) -> None:
         self.transfers = Transfers(self.config.limits.transfer_memory_bytes)
+        self.links = LinkMonitor(self.clock.monotonic)
         self.started = self.clock.monotonic()
         self.sessions.address = self.attach_counted
 

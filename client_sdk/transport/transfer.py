@@ -184,7 +184,7 @@ async def _receive(
     while True:
         connection, start, requested, first = select_download_connection(channel), offset, time.monotonic(), None
         receive = connection.unary_stream(DOWNLOAD, transfer_pb2.DownloadRequest.SerializeToString, decode_chunk)
-        with translate_rpc_errors():
+        with translate_rpc_errors(), estimate.downloads.measure() as count:
             call = receive(transfer_pb2.DownloadRequest(sha256=sha256, offset=offset, run=run))
             async for chunk in call:
                 if chunk.offset != offset or offset + len(chunk.data) > num_bytes:
@@ -195,6 +195,7 @@ async def _receive(
                 if first is None:
                     first = time.monotonic()
                     estimate.record_round_trip(first - requested)
+                count(len(chunk.data))
                 store(chunk.data)
                 offset += len(chunk.data)
                 moved(len(chunk.data))

@@ -144,14 +144,24 @@ class TaskOffer(_message.Message):
     def __init__(self, name: _Optional[str] = ..., code_sha256: _Optional[str] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("work", "progress", "timelines")
+    __slots__ = ("work", "progress", "timelines", "download")
     WORK_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     TIMELINES_FIELD_NUMBER: _ClassVar[int]
+    DOWNLOAD_FIELD_NUMBER: _ClassVar[int]
     work: _common_pb2.Work
     progress: int
     timelines: _containers.RepeatedCompositeFieldContainer[Timeline]
-    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., progress: _Optional[int] = ..., timelines: _Optional[_Iterable[_Union[Timeline, _Mapping]]] = ...) -> None: ...
+    download: TimedTransfer
+    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., progress: _Optional[int] = ..., timelines: _Optional[_Iterable[_Union[Timeline, _Mapping]]] = ..., download: _Optional[_Union[TimedTransfer, _Mapping]] = ...) -> None: ...
+
+class TimedTransfer(_message.Message):
+    __slots__ = ("num_bytes", "seconds")
+    NUM_BYTES_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    num_bytes: int
+    seconds: float
+    def __init__(self, num_bytes: _Optional[int] = ..., seconds: _Optional[float] = ...) -> None: ...
 
 class Timeline(_message.Message):
     __slots__ = ("work", "activities")

@@ -126,6 +126,7 @@ class SessionHandler:
                 session.working_on = work
                 for timeline in timelines:
                     fed.activity.record_timeline(site, timeline)
+                fed.links.record_heartbeat(site, message)
                 fed.collector.record_progress(site, progress)  # even without work: gossip runs in the background
             case PrivacyReport():
                 if fed.participations.has_participated(message.run, site):

@@ -105,10 +105,12 @@ class TransferService:
         try:
             admit = bind_admission(self._fed, context, site)
             async with admit(request_iterator, upload.file.received, upload.file.missing_bytes) as chunks:
-                yield transfer_pb2.UploadReply(resume_offset=upload.file.received)
-                async for chunk in chunks:
-                    self._intake.write(upload, chunk.offset, chunk.data)
-                    self._fed.activity.count_upload(caller.get().name, work, len(chunk.data))
+                with self._fed.links.measure_upload(caller.get().name) as count:
+                    yield transfer_pb2.UploadReply(resume_offset=upload.file.received)
+                    async for chunk in chunks:
+                        count(len(chunk.data))
+                        self._intake.write(upload, chunk.offset, chunk.data)
+                        self._fed.activity.count_upload(caller.get().name, work, len(chunk.data))
                 receipt = await self._intake.finish(upload)  # the last chunk and the scan need memory too
         finally:
             self._intake.abandon(upload)
