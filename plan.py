@@ -32,8 +32,9 @@ Decay = Annotated[float, Field(ge=0, lt=1)]
 MIN_CLIP_NORM, MAX_CLIP_NORM = 1e-6, 1e6  # outside this range, float32 clipping can give twice the bound, or zero
 ClipNorm = Annotated[float, Field(ge=MIN_CLIP_NORM, le=MAX_CLIP_NORM)]
 
-Protection = Literal["none", "masks", "groups", "sketch", "shares", "committee"]  # secure aggregation modes; see Plan
-PROTECTIONS: tuple[Protection, ...] = get_args(Protection)
+Protection = Literal["none", "masks", "groups", "sketch", "shares", "committee", "homomorphic"]  # see Plan
+# The modes that a site allows unless its policy lists others.
+PROTECTIONS: tuple[Protection, ...] = ("none", "masks", "groups", "sketch", "shares", "committee")
 
 
 def _accept_registered(value: object, handler: ValidatorFunctionWrapHandler) -> object:
@@ -882,8 +883,10 @@ class Plan(_AdaptiveSettings):
         gossip: Settings of the "gossip" coordinator, which requires them.
         protection: Secure aggregation mode. "auto" selects "masks" for the mean and "committee" for robust rules.
             The server sees every update ("none"), their sum ("masks"), or the rule's result and, for distance rules,
-            the distances ("committee", beta: two colluding members can read every update). For "groups", "sketch"
-            and "shares", see docs/design/secagg/. A result can still reveal an update: run ``foedus plan check``.
+            the distances ("committee", beta: two colluding members can read every update). Under "homomorphic" it
+            sees neither updates nor trained models, but any site or submitter who colludes with it reads every update.
+            For "groups", "sketch" and "shares", see docs/design/secagg/. A result can still reveal an update: run
+            ``foedus plan check``.
         secure: Secure aggregation settings.
         retry_seconds: Time for which a round that misses its quorum is retried, with backoff, before the run fails. The
             default is seven days.
@@ -1061,7 +1064,8 @@ class Plan(_AdaptiveSettings):
     def resolve_secure_defaults(self) -> SecureAggregation:
         """Return ``secure`` with its unset limits lowered to fit masked rounds of three or four sites."""
         secure, cohort = self.secure, self.cohort
-        if not (self.mode.reveals_only_sum if self.mode.hides_updates else self.evaluation.is_pooled):
+        has_one_sum = self.mode.reveals_only_sum or self.mode.hides_model
+        if not (has_one_sum if self.mode.hides_updates else self.evaluation.is_pooled):
             return secure
         selected, quorum = cohort.sites_needed, cohort.fewest_updates
         if self.buffer is not None:

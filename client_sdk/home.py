@@ -182,6 +182,16 @@ class SiteHome:
         return self.path / "models"
 
     @property
+    def decrypted(self) -> Path:
+        """The folder with the latest decrypted models of homomorphic runs."""
+        return self.path / "decrypted"
+
+    @property
+    def run_keys(self) -> Path:
+        """The folder with the keys of homomorphic runs."""
+        return self.path / "run-keys"
+
+    @property
     def broadcasts(self) -> Path:
         """Folder of the latest vectors that an algorithm's server half has sent with a model."""
         return self.path / "broadcasts"

@@ -128,10 +128,10 @@ class QuerySettings(Settings):
 ANY_CODE = "any"
 ANY_KEY = "any"
 ANY_SITE = "*"
-_AGREE_TO_COMMITTEE = (
-    '; to accept that any two colluding committee candidates can read its updates, the site adds "committee" to '
-    "protections in its policy.toml"
-)
+_TRUST = {  # what a site accepts by listing a mode
+    "committee": "any two colluding committee candidates can read its updates",
+    "homomorphic": "any key holder who colludes with the server can read its updates",
+}
 _KEY_ID = re.compile(r"[0-9a-f]{32}")
 _HOURS = re.compile(r"([01]\d|2[0-3]):([0-5]\d)-(?:([01]\d|2[0-3]):([0-5]\d)|24:00)")
 
@@ -339,7 +339,8 @@ class Policy(Settings):
             held-out example's score and label. "protected" requires masks or noise. If unset, a dataset with a
             privacy budget sends only noisy counts. For others it is "any" if the task's plain updates are allowed and
             ``min_examples`` is not set, and otherwise "protected".
-        protections: The allowed secure aggregation modes. Omit "none" to refuse sending plain updates.
+        protections: The allowed secure aggregation modes. Omit "none" to refuse sending plain updates. Adding
+            "homomorphic" accepts that any site or submitter of a run who colludes with the server reads every update.
         algorithms: The allowed algorithms besides FedAvg. "*" stands for all installed ones that need no consent. One
             that stores records ("replay") or sends a sensitive vector must be named, as must a third-party one that
             sends any further vector. A site that requires secure aggregation must also name those that keep state.
@@ -761,7 +762,9 @@ def check_round(
         )
     if protection is not None and protection not in policy.protections:
         reason = f"the run's protection is {protection}, but the site's policy allows {', '.join(policy.protections)}"
-        return _refuse(SiteVeto, reason + (_AGREE_TO_COMMITTEE if protection == "committee" else ""))
+        if trust := _TRUST.get(protection):
+            reason += f'; to accept that {trust}, the site adds "{protection}" to protections in its policy.toml'
+        return _refuse(SiteVeto, reason)
     if prepares and not (policy.relaxed or policy.secure.mixed_models):
         return _refuse(
             SiteVeto,

@@ -18,6 +18,8 @@ from ..core.files import atomic_write, private_folder, storage_errors
 from ..errors import AccessDenied, ConfigError, ConnectionFailed, Corrupt, NotFound, RunStateError
 from ..models.frozen_base import FrozenBase, hash_tensor
 from ..models.modelfile import Model, ModelFile, read_base_name, write_model
+from ..privacy.homomorphic.files import read_encrypted_header
+from ..privacy.homomorphic.key_holder import decrypt_model
 from ..protos.bounds import require_digest
 from ..protos.v1 import transfer_pb2, transfer_pb2_grpc
 from .config import SiteConfig
@@ -25,6 +27,7 @@ from .frozen import build_frozen
 from .gossip.model_store import GossipStore
 from .home import SiteHome
 from .rounds.download import CALL_SECONDS, UNPACED_CALLS
+from .run_keys import require_run_key
 from .storage.state_store import StateStore
 from .task_source import load_task
 from .tasks.personal.store import PersonalStore
@@ -211,9 +214,14 @@ async def _download(home: SiteHome, run: str, folder: Path, *, best: bool) -> tu
         with storage_errors(f"creating {folder}"):
             private_folder(folder)
         stored = await get(require_digest(result.sha256, "sha256"), result.num_bytes)
+        encrypted, header = stored, read_encrypted_header(stored)
+        if header is not None:
+            stored = await get(header.initial_sha256, header.initial_bytes)
         if (manifest := read_base_name(stored)) is not None:
             await get(*manifest)
         model = ModelFile.open(stored).read()
+        if header is not None:
+            model = await asyncio.to_thread(decrypt_model, require_run_key(home, result.run), encrypted, header, model)
         if model.base is not None:
             await _complete_base(model.base, home, config, get)
     return result, model

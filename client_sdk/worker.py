@@ -45,7 +45,7 @@ from .protection.interface import SiteProtection, UpdateSpent
 from .protection.registry import SiteProtections, SiteServices
 from .protection.session.client import SecAggClient
 from .rounds.budget import PrivacyBudgets
-from .rounds.download import BaseFetcher, fetch_model
+from .rounds.download import BaseFetcher
 from .rounds.executor import JobExecutor
 from .rounds.job import Job, Refused, build_training_job
 from .rounds.policy_check import check_assignment, get_protection
@@ -266,7 +266,7 @@ class SiteWorker(BaseWorker):
             executor = self._make_executor(job, self._require_allowed(job.assignment))
             use = await executor.plan_use()
             await protection.before_training(executor, use)
-            received = await fetch_model(job, executor.task, self._home, self._connect, self.add_progress)
+            received = await protection.fetch_model(executor)
             try:
                 self._outbox.begin(work.run, work.round, model_sha256, executor.training.seed, job.assignment_sha256)
             except StaleRound as error:
@@ -336,7 +336,7 @@ class SiteWorker(BaseWorker):
             result = await run_split_job(executor, job.assignment.split, self._connect)
             return Measurement(num_examples=result.num_examples, metrics=result.metrics)
         use = await executor.plan_use()
-        return await executor.evaluate(use, await fetch_model(job, task, self._home, self._connect, self.add_progress))
+        return await executor.evaluate(use, await self._get_protection(job.assignment).fetch_model(executor))
 
     async def _reply(self, message: Evaluation | Refusal) -> None:
         if isinstance(message, Evaluation):

@@ -24,6 +24,7 @@ class Access(StrEnum):
     ONE_SUM = "one sum as the only result"
     EXTRAS = "further sums beside the update"
     NOISED_EXTRAS = "differentially private statistics beside the update"
+    MODEL = "a model that the server can read"
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +36,7 @@ class ProtectionMode:
         nature: A clause that explains why it provides no more.
         hides_updates: The server sees no single update, and no site's example count or training metrics. Sites then
             need a signed roster, and an upload is of use only in the round that it was made for.
+        hides_model: The server sees no trained model either. Every other mode provides ``Access.MODEL``.
         uses_session: Sites exchange keys in a session, and cannot leave it without affecting the others.
         reveals_only_sum: The server learns one sum over the whole cohort, to which it can add noise.
         bounds_updates: The number format limits the size of an update, even if the plan sets no clip norm.
@@ -50,6 +52,11 @@ class ProtectionMode:
     reveals_only_sum: bool = False
     bounds_updates: bool = False
     matches_plain_rule: bool = False
+    hides_model: bool = False
+
+    def __post_init__(self) -> None:
+        if not self.hides_model:
+            object.__setattr__(self, "provides", {*self.provides, Access.MODEL})
 
 
 MODES: dict[str, ProtectionMode] = {}
@@ -89,6 +96,16 @@ register_mode(
         "protection 'committee' computes only the rule, without example counts",
         hides_updates=True,
         bounds_updates=True,
+        matches_plain_rule=True,
+    )
+)
+register_mode(
+    ProtectionMode(
+        "homomorphic",
+        {Access.EXAMPLE_WEIGHTS},
+        "under protection 'homomorphic' the server only adds ciphertexts",
+        hides_updates=True,
+        hides_model=True,
         matches_plain_rule=True,
     )
 )

@@ -20,7 +20,7 @@ import json
 import os
 import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -39,6 +39,7 @@ MAX_HEADER_BYTES = 64 << 20
 LAYOUT_KEY = "foedus.layout"
 DIGESTS_KEY = "foedus.frozen"  # in a partial file
 BASE_KEY, MANIFEST_BYTES_KEY = "foedus.base", "foedus.manifest_bytes"  # in a round file
+ENCRYPTED_KEY = "foedus.encrypted"  # in a model of a homomorphic run, which is not a model file
 STORE_NAME = "frozen-base"  # a round file's store is this folder beside it, or else the file's own folder
 SMALL_BASE_BYTES = 32 << 10
 BLOCK_BYTES = 1 << 20
@@ -273,6 +274,10 @@ class ModelFile:
         yield round_header(manifest)
         yield from _read_blocks(self.path, self.data_offset, self.layout.update_bytes)
 
+    def read_values(self) -> Model:
+        """Load everything but the frozen tensors."""
+        return Model(self.layout, self.vector(Role.TRAINABLE), self.vector(Role.BUFFER), self.vector(Role.COUNTER), {})
+
     def read(self) -> Model:
         """Load the file into memory. Frozen tensors that it only names are read on access."""
         start, _ = self.window(Role.FROZEN)
@@ -283,9 +288,7 @@ class ModelFile:
                 if tensor.name not in self.omitted:
                     held[tensor.name] = file.read(stored_bytes(tensor))
         frozen = held if self.base is None else FrozenBase(self.base.manifest, self.base.store, held)
-        return Model(
-            self.layout, self.vector(Role.TRAINABLE), self.vector(Role.BUFFER), self.vector(Role.COUNTER), frozen
-        )
+        return replace(self.read_values(), frozen=frozen)
 
     def require_finite(self) -> None:
         """Raise ConfigError, naming the tensor, if a trainable value or buffer is NaN or infinite."""
@@ -488,6 +491,8 @@ def _suggest_format(start: bytes) -> str:
 def _parse_header(table: dict[str, Any], path: Path) -> tuple[Layout, FrozenBase | None, frozenset[str]]:
     """Return a file's layout, the base that it names, and the frozen tensors that it omits."""
     metadata = table.pop("__metadata__", {})
+    if isinstance(metadata, dict) and ENCRYPTED_KEY in metadata:
+        raise ConfigError(f"{path} is an encrypted model", hint="'foedus run fetch' decrypts it for the submitter")
     if (named := _parse_base_name(metadata, path)) is not None:
         store = _find_store(path).resolve()
         manifest = Manifest.read(store, named[0])

@@ -159,7 +159,7 @@ def _set_sizes(values: Values, amendment: Amendment, num_sites: int) -> None:
 def _lower_min_sites(values: Values, plan: Plan, amendment: Amendment, num_sites: int) -> None:
     """Lower ``secure.min_sites`` if rounds can no longer reach it. Only its default follows without ``--quorum``."""
     masks = "masks" in (plan.protection, plan.evaluation.protection)
-    if not (masks and not plan.mode.hides_updates) and plan.protection not in ("masks", "committee"):
+    if not (masks and not plan.mode.hides_updates) and plan.protection not in ("masks", "committee", "homomorphic"):
         return
     if amendment.quorum is None and not amendment.remove_sites:
         return

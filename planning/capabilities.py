@@ -103,6 +103,13 @@ SETTINGS = (
         "use protection 'auto'",
     ),
     Setting(
+        "encrypted-model",
+        "protection 'homomorphic'",
+        lambda plan: plan.mode.hides_model,
+        {Coordination.COHORT},
+        'set coordinator = "synchronous"',
+    ),
+    Setting(
         "fallback",
         "secure.fallback",
         lambda plan: plan.mode.uses_session and plan.secure.fallback not in (None, "none"),
@@ -197,7 +204,7 @@ SETTINGS = (
         "server-optimizer",
         "a server optimizer",
         lambda plan: plan.server_optimizer != FedAvg(),
-        {Coordination.GLOBAL_MODEL},
+        {Coordination.GLOBAL_MODEL, Access.MODEL},
         "remove [server_optimizer]",
     ),
     Setting(
@@ -234,6 +241,13 @@ SETTINGS = (
         lambda plan: plan.upload_compression or plan.download_compression,
         {Coordination.GLOBAL_MODEL},
         'remove [compression], and set gossip.mixing = "choco" and gossip.compression',
+    ),
+    Setting(
+        "compression-at-server",
+        "[compression]",
+        lambda plan: plan.upload_compression or plan.download_compression,
+        {Access.MODEL},
+        "remove [compression]",
     ),
     Setting(
         "protected-evaluation",

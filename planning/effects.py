@@ -157,8 +157,8 @@ CONDITIONS = {
         _may_have_optimizer_state, 'an optimizer with state, but privacy.tune = "auto" trains with plain SGD'
     ),
     "aggregator.max_examples": Condition(
-        lambda plan: _weights_by_examples(plan) and not plan.shares_noise,
-        'the mean or aggregator.weighting = "examples", without shared noise',
+        lambda plan: _weights_by_examples(plan) and not plan.shares_noise and not plan.mode.hides_model,
+        'the mean or aggregator.weighting = "examples", without shared noise or homomorphic encryption',
     ),
     "aggregator.buckets": Condition(
         lambda plan: "bucketing" in plan.aggregator.pre, '"bucketing" in aggregator.pre', protects=_always

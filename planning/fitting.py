@@ -87,7 +87,7 @@ class Fitting:
             values = ", and ".join(f"{key} is {value:g}" for key, value in bounds.items())
             text = f"{values}, but they are the same bound on the norm of an update"
             self.conflicts.append(Conflict("update-bound/differs", text, f"set only {next(iter(bounds))}"))
-        if not bounds or plan.protection == "committee":
+        if not bounds or plan.protection == "committee" or plan.mode.hides_model:
             return
         bound = next(iter(bounds.values()))
         if plan.mode.uses_session:

@@ -14,8 +14,9 @@ from ..core.conflict import Conflict, raise_conflicts
 from ..errors import ConfigError, FoedusError, TooFewUpdates
 from ..models.layout import Layout
 from ..models.modelfile import ModelFile
-from ..plan import Plan
+from ..plan import MIN_MASKED_SITES, Plan
 from ..privacy.committee.planning import list_committee_conflicts
+from ..privacy.homomorphic.encoding import MAX_SITES as MAX_ENCRYPTED_SITES
 from ..privacy.mechanisms.adaptive_clipping import sum_multiplier
 from ..privacy.mechanisms.central_dp import list_central_dp_conflicts, validate_central_dp_model
 from ..privacy.secagg.parameters.descriptor import MAX_SITES
@@ -140,6 +141,8 @@ def _check_limits(plan: Plan) -> Iterator[Conflict]:
         conflicts += list_committee_conflicts(plan)
     elif plan.mode.uses_session:
         conflicts += list_secagg_conflicts(plan)
+    elif plan.mode.hides_model:
+        conflicts += _check_encrypted_sum(plan)
     yield from conflicts
     if conflicts or plan.protection == "committee":
         return
@@ -155,6 +158,15 @@ def _check_limits(plan: Plan) -> Iterator[Conflict]:
         )
     if (fallback := make_fallback_plan(plan)) is not None:
         yield from find_conflicts(fallback)
+
+
+def _check_encrypted_sum(plan: Plan) -> Iterator[Conflict]:
+    if (fewest := plan.fewest_updates) < (needed := max(plan.secure.min_sites, MIN_MASKED_SITES)):
+        text = f"protection 'homomorphic': a round may close with {fewest} updates, but a sum needs {needed}"
+        yield Conflict("homomorphic/min-sites", text, "raise cohort.quorum or cohort.minimum")
+    if (needed := plan.cohort.sites_needed) > MAX_ENCRYPTED_SITES:
+        text = f"the cohort needs {needed} sites, but protection 'homomorphic' sums at most {MAX_ENCRYPTED_SITES}"
+        yield Conflict("homomorphic/sites", text)
 
 
 def _check_buffer(plan: Plan) -> Iterator[Conflict]:

@@ -7,6 +7,7 @@ from .messages import SHARED_NOISE, SPLIT_LEARNING, Assignment, Hello
 
 ANALYSES = "analyses"  # the feature of a site that answers the steps of statistical analyses
 COLLUDING_ALL_BUT = "colluding-all-but:"  # followed by that key's value in the site's policy
+HOMOMORPHIC = "homomorphic"  # the feature of a site that has TenSEAL
 OPTIMIZER_STATE = "optimizer-state"  # the feature of a site that follows training.keep_optimizer_state
 STATED_DEFAULTS = "stated-defaults"  # the feature of a site whose digests cover training.stated_defaults
 
@@ -16,6 +17,8 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
     required = {}
     if settings.algorithm is not None:
         required[f"algorithm:{settings.algorithm.name}"] = f"the algorithm {settings.algorithm.name!r}"
+    if settings.protection == "homomorphic":
+        required[HOMOMORPHIC] = "homomorphic encryption (the extra [homomorphic])"
     if settings.shares_noise:
         required[SHARED_NOISE] = "shared noise"
     if settings.training.keep_optimizer_state:

@@ -201,7 +201,7 @@ def local_federation(
         else:
             federation._start_in_threads(given, policy)
         federation._wait_for_sites()
-        federation.sign_roster()
+        federation.sign_roster(as_submitter="homomorphic" in (policy or {}).get("protections", ()))
     except BaseException:
         federation.close()
         raise

@@ -28,7 +28,7 @@ from ..client_sdk.home import SiteHome
 from ..core.blocking import run_blocking
 from ..core.clock import SystemClock
 from ..core.configuration import read_toml
-from ..core.files import private_folder, write_private
+from ..core.files import private_folder, write, write_private
 from ..errors import ConnectionFailed, FoedusError, RoundFailed
 from ..models.modelfile import Model, write_model
 from ..plan import Plan
@@ -209,18 +209,24 @@ class LocalFederation:
         mark_split_worker(home)
         return home
 
-    def sign_roster(self, members: Sequence[str] = (), substitutes: Sequence[str] = ()) -> int:
+    def sign_roster(
+        self, members: Sequence[str] = (), substitutes: Sequence[str] = (), *, as_submitter: bool = False
+    ) -> int:
         """Sign a roster of all sites added so far, trusting their keys, and return its version.
 
         Args:
             members: Committee members to name, as for ``foedus roster sign``. By default they are proposed.
             substitutes: Substitutes to name.
+            as_submitter: List this federation's operator as a submitter, which homomorphic runs need.
         """
         key, home = read_roster_key(self.roster_key), OperatorHome(self.operator)
+        write(home.pinned_roster_key, f"{key.public_key().public_bytes_raw().hex()}\n")
 
         async def sign(stub: operations_pb2_grpc.OperationsStub) -> int:
             roster = await draft(stub, home, key.public_key().public_bytes_raw())
             roster = add_committee(roster, key, Request(tuple(members), tuple(substitutes)))
+            if as_submitter and roster.submitters is not None:
+                roster = replace(roster, submitters=roster.submitters.include(roster.submitters.on_server))
             if not roster.changes:
                 return roster.version - 1
             return (await publish(stub, roster, key)).version

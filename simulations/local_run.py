@@ -17,7 +17,7 @@ from ..core.notice import Notice
 from ..errors import NotFound, RoundFailed
 from ..models.modelfile import Model, ModelFile
 from ..models.site_state import SiteState
-from ..plan import Plan
+from ..plan import PROTECTIONS, Plan
 from ..protos.v1 import operations_pb2
 from ..server.api.privacy import find_privacy_loss
 from ..server.api.results import Run
@@ -42,6 +42,8 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
     """
     sites = _name_members(tasks)
     policy: dict[str, Any] = {"secure": {"shared_noise": True}} if plan.shares_noise else {}
+    if plan.protection not in PROTECTIONS:
+        policy["protections"] = [*PROTECTIONS, plan.protection]
     if plan.algorithm:  # some need consent
         policy["algorithms"] = [ORDINARY, plan.algorithm.name]
     with local_federation({member: tasks[site] for member, site in sites.items()}, policy=policy) as federation:

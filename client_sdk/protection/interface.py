@@ -18,6 +18,7 @@ from ..isolation.site_tasks import read_layout
 from ..ledger.entries import Use
 from ..policy import Policy
 from ..rounds.budget import PrivacyBudgets
+from ..rounds.download import fetch_model
 from ..rounds.executor import JobExecutor
 from ..rounds.job import Job
 from ..rounds.task_calls import LocalBuffers, StoredModel, Summary
@@ -36,8 +37,9 @@ class SiteProtection(ABC):
     """The way in which a site's updates reach the server. One object serves all runs of its mode.
 
     The worker checks the policy, charges the ledger, trains and stores the update in the outbox. It calls ``accept``,
-    ``before_training``, ``train``, ``deliver`` and ``forget``, in this order. An exception from a coroutine refuses the
-    job. After a crash the server repeats the assignment, and the worker skips the training if the update is stored.
+    ``before_training``, ``fetch_model``, ``train``, ``deliver`` and ``forget``, in this order. An exception from a
+    coroutine refuses the job. After a crash the server repeats the assignment, and the worker skips the training if the
+    update is stored.
 
     Attributes:
         waits_for_others: ``deliver`` depends on other sites, so it runs outside the queue of jobs. Otherwise, two
@@ -61,6 +63,11 @@ class SiteProtection(ABC):
     async def before_training(self, executor: JobExecutor, use: Use) -> None:
         """Make the checks that should precede the download and the charge of ``use``."""
         return
+
+    async def fetch_model(self, executor: JobExecutor) -> StoredModel:
+        """Download the model that a job trains from or evaluates."""
+        bases = executor.bases
+        return await fetch_model(executor.job, executor.task, bases.home, bases.connect, bases.moved)
 
     async def train(
         self, executor: JobExecutor, use: Use, received: StoredModel, output: Path, buffers: LocalBuffers | None

@@ -12,6 +12,8 @@ from ..rounds.privacy_report import PrivacyReporter
 from ..rounds.upload import Uploader
 from .committee import preview as committee_preview
 from .committee.mode import CommitteeProtection
+from .homomorphic.mode import HomomorphicProtection
+from .homomorphic.preview import EncryptedPreview
 from .interface import PreviewRound, SiteProtection, UploadPreview
 from .plain.mode import PlainProtection
 from .plain.preview import PlainPreview
@@ -105,6 +107,9 @@ def _register_built_in() -> None:
         register_site_protection(name, build_session, SessionPreview)
     register_site_protection(
         "committee", lambda site: CommitteeProtection(site.uploader, site.secagg), committee_preview.begin_preview
+    )
+    register_site_protection(
+        "homomorphic", lambda site: HomomorphicProtection(site.uploader, site.secagg.home), EncryptedPreview
     )
 
 

@@ -61,9 +61,18 @@ _round_files: defaultdict[Path, dict[str, bytearray]] = defaultdict(dict)
 
 
 async def fetch_model(
-    job: Job, task: SiteTask, home: SiteHome, connect: Connect, moved: ProgressCallback
+    job: Job,
+    task: SiteTask,
+    home: SiteHome,
+    connect: Connect,
+    moved: ProgressCallback,
+    decrypt: Callable[[StoredModel], StoredModel] | None = None,
 ) -> StoredModel:
-    """Download a job's model, base and broadcast, and check its layout. ``moved`` receives each chunk's size.
+    """Download a job's model, base and broadcast, and check its layout.
+
+    Args:
+        moved: receives each chunk's size.
+        decrypt: turns the downloaded model into the one to use. It runs in a thread.
 
     Raises:
         Interrupted: the job was cancelled.
@@ -94,6 +103,8 @@ async def fetch_model(
         )
     layout.require(expected, f"task {assignment.task!r} at this site")
     await bases.complete(stored)
+    if decrypt is not None:
+        stored = await asyncio.to_thread(decrypt, stored)
     if assignment.broadcast_sha256:
         sha256, num_bytes = assignment.broadcast_sha256, assignment.broadcast_bytes
         require_broadcast_size(num_bytes, assignment.algorithm, layout)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -69,6 +70,15 @@ def update_blocks(
         yield _to_bytes(block, "<f4")
     for start in range(0, layout.num_counters, BLOCK_VALUES):
         yield _to_bytes(trained.counters_C[start : start + BLOCK_VALUES], "<i8")
+
+
+def apply_update(received: Model, update: bytes) -> Model:
+    """Return the trained model from which ``update_blocks`` made an update without extras."""
+    layout = received.layout
+    values = np.frombuffer(update, "<f4", layout.num_trainable + layout.num_buffers)
+    change_D, buffers_B = np.split(values, [layout.num_trainable])
+    counters_C = np.frombuffer(update[values.nbytes :], "<i8")
+    return replace(received, trainable_D=received.trainable_D + change_D, buffers_B=buffers_B, counters_C=counters_C)
 
 
 def add_dither(

@@ -90,12 +90,13 @@ class Uploader:
     on_progress: ProgressCallback
     inline: InlineUploads
 
-    async def deliver(self, job: Job, protect: Protect | None = None) -> None:
+    async def deliver(self, job: Job, protect: Protect | None = None, *, kind: DisclosureKind | None = None) -> None:
         """Upload a job's update, if the outbox has one, retrying after transient failures.
 
         Args:
             protect: converts the stored update into the upload for the round's current attempt. It is called again
                 for each try, and the update is kept for later attempts even if the server rejects the upload.
+            kind: the upload's entry in the record of studies, unless it is plain, masked or secret-shared.
 
         Raises:
             Interrupted: the job was cancelled.
@@ -111,7 +112,7 @@ class Uploader:
             times_assigned = job.times_assigned
             try:
                 outgoing = await protect(job, payload) if protect else payload
-                await asyncio.to_thread(self.accounts.disclose_upload, outgoing.header, _classify(outgoing))
+                await asyncio.to_thread(self.accounts.disclose_upload, outgoing.header, kind or _classify(outgoing))
                 with job.timer.measure(ActivityKind.UPLOAD):
                     receipt = await self._upload(outgoing)
             except FoedusError as error:

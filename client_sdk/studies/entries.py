@@ -15,6 +15,7 @@ from ...errors import Corrupt
 DisclosureKind: TypeAlias = Literal[
     "update",
     "masked update",
+    "encrypted update",
     "masked ranges",
     "secret shares",
     "share message",

@@ -11,6 +11,7 @@ from functools import cached_property
 
 from ...core.configuration import load, validate_json
 from ...core.logs import log_event
+from ...core.protections import MODES
 from ...errors import SiteVeto
 from ...plan import Plan
 from ...privacy.analytics.query import Query
@@ -21,6 +22,7 @@ from ..home import SiteHome
 from ..ledger.balance import Share
 from ..ledger.entries import Use
 from ..policy import Policy
+from ..run_keys import has_run_key
 from .entries import Deviation, Disclosure, DisclosureKind, Ending, Proposal
 from .history import History, identify
 from .intake import FindCode, check_proposal, describe_assignment, describe_question, place_proposal
@@ -32,7 +34,7 @@ log = logging.getLogger(__name__)
 MAX_ANSWERS = 2  # the server tries a query, or a step of an analysis, twice
 AWAITING = "awaits the approval of the site's administrator"  # the server retries a refusal with these words
 UNINVITED = "work from this site"  # of a study that is only for other sites
-_TRAINED: tuple[DisclosureKind, ...] = ("update", "masked update", "secret shares", "activations")
+_TRAINED: tuple[DisclosureKind, ...] = ("update", "masked update", "encrypted update", "secret shares", "activations")
 _EVALUATED: tuple[DisclosureKind, ...] = ("metrics", "masked metrics", "evaluation activations")
 
 
@@ -80,6 +82,9 @@ class StudyGate:
             if run not in histories.by_run:
                 self._record.append(describe_assignment(assignment, policy, time.time()))
             history = histories.by_run[run]
+            is_encrypted = MODES[assignment.protection].hides_model and assignment.peers is None
+            if not is_encrypted and has_run_key(self._home, run):  # the site's state of that run reveals its model
+                raise SiteVeto(f"run {run} is encrypted, but the server asks for work without encryption")
             if (plan := self._find_plan(history, run, policy)) is not None:
                 kinds = _EVALUATED if assignment.work.phase is Phase.EVALUATE else _TRAINED
                 signed_rounds = max(one.signed_rounds for one in history.proposals if one.run == run)

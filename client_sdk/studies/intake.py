@@ -13,6 +13,7 @@ from ...privacy.submitters.attribution import UNSIGNED, Attribution
 from ...protos.messages import Assignment, Question, StudyProposal
 from ..home import SiteHome
 from ..policy import Policy, PolicyRefusal
+from ..run_keys import store_run_key
 from ..submitters import check_submitter, identify_submitter
 from .entries import Proposal
 from .history import Histories, History
@@ -65,6 +66,8 @@ def _attribute(proposal: Proposal, message: StudyProposal, home: SiteHome) -> Pr
     settings = terms.plan or terms.query
     assert settings is not None  # noqa: S101  (``_parse`` has checked it)
     who = identify_submitter(home, message.run, message.signatures, settings, message.tabular_json)
+    if who.verified:
+        store_run_key(home, message.run, message.signatures)
     stated = terms.tabular if terms.tabular and terms.query else who
     return replace(
         proposal,

@@ -31,7 +31,7 @@ from .terms import Terms, outline_tabular, read_terms
 State: TypeAlias = Literal["waiting", "running", "done", "declined", "withdrawn"]
 
 _KIND_BY_PURPOSE: dict[str, DisclosureKind] = {"evaluation": "metrics", "answer": "masked answer"}
-_UPDATE_KINDS = ("update", "masked update", "secret shares", "peer message")
+_UPDATE_KINDS = ("update", "masked update", "encrypted update", "secret shares", "peer message")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

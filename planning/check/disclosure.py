@@ -30,6 +30,12 @@ def describe_disclosure(outline: RoundOutline) -> dict[str, str]:
         }
     if plan.protection == "none":
         return {"server": "every site's update", "sites": _MODELS}
+    if plan.mode.hides_model:
+        return {
+            "server": "the initial model, but no update and no trained model",
+            "sites and submitter": f"{_MODELS} and the total number of examples; they hold the key",
+            "server with one key holder": "every site's update",
+        }
     opened = describe_opened(plan.aggregator)
     distances = opened and f", {opened}"
     return {
@@ -72,6 +78,8 @@ def find_strict_refusal(outline: RoundOutline) -> str | None:
     plan = outline.plan
     if plan.protection == "none":
         return "the plan has no secure aggregation"
+    if plan.mode.hides_model:
+        return 'like every site, it must first add "homomorphic" to protections in its policy'
     if plan.buffer is not None:
         return "asynchronous rounds combine updates of different models, which needs secure.mixed_models in its policy"
     if outline.session is not None:

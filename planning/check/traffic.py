@@ -14,6 +14,7 @@ from ...plan import Gossip
 from ...privacy.committee.protocol.descriptor import tensor_sizes
 from ...privacy.committee.protocol.traffic import estimate_traffic
 from ...privacy.committee.roster import NUM_MEMBERS
+from ...privacy.homomorphic.files import count_model_bytes, count_upload_bytes
 from ...privacy.secagg.frozen.protocol.share_sizes import max_share_bytes, proof_width, shared_length
 from ...privacy.secagg.frozen.sharing.field import ELEMENT_BYTES
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
@@ -44,6 +45,9 @@ def estimate_round_traffic(outline: RoundOutline) -> RoundTraffic:
     plan, layout, n = outline.plan, outline.layout, outline.num_invited
     if plan.gossip is not None:
         return _estimate_gossip(plan.gossip, n, layout.update_bytes)
+    if plan.mode.hides_model:
+        upload, download = count_upload_bytes(layout), count_model_bytes(layout, n)
+        return RoundTraffic(upload, download, n * (upload + download))
     model, compressor = round_bytes(layout), UpdateCompressor.for_plan(plan)
     if plan.download_compression is not None:
         model = min(model, max_patch_bytes(plan.download_compression, layout))

@@ -22,6 +22,9 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
     """Yield the guarantees and limits of a plan's secure aggregation mode."""
     if not plan.mode.hides_updates:
         return
+    if plan.mode.hides_model:
+        yield from _describe_encryption(plan)
+        return
     committee = plan.protection == "committee"
     if committee:
         yield from describe_committee(plan)
@@ -56,6 +59,23 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
             "one update." + " Staleness weights are evened out so that no update dominates; with three or four sites "
             "they are equal by default." * (not committee),
         )
+
+
+def _describe_encryption(plan: Plan) -> Iterator[Notice]:
+    yield Notice(
+        "homomorphic_trust",
+        "The server sees neither updates nor trained models. The submitter and every site of the run hold the key, and "
+        "any key holder who colludes with the server reads every update. The server can also send a key holder one "
+        "site's ciphertext as if it were the sum: foedus does not decrypt it, but the holder could. Each site must add "
+        '"homomorphic" to protections in its policy.',
+        "info",
+    )
+    visible = ["the initial model, including a decrypted model that is submitted again", "who took part"]
+    if plan.example_privacy is not None:
+        visible.append("each site's training set size, which can be inferred from its reported ε")
+    if plan.evaluation.every:
+        visible.append("the evaluation metrics of each model (see evaluation.protection and evaluation.every)")
+    yield Notice("secagg_not_protected", f"Encryption does not hide from the server: {'; '.join(visible)}.", "info")
 
 
 def _describe_sums(plan: Plan) -> Iterator[Notice]:

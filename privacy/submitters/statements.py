@@ -12,6 +12,7 @@ from pydantic import Field, PositiveInt
 from ...core.configuration import Settings, validate_json
 from ...errors import ConfigError, ProtocolError, SecureSumFailed
 from ...plan import ApprovalReference, Name, Purpose
+from ..homomorphic.sealing import SealedKey
 from ..pki.certificates import is_signature, sign_message
 from ..secagg.crypto.encoding import Reader, encode_list, encode_uint
 
@@ -66,6 +67,7 @@ class Statement(Settings):
         signed_at: Unix time by the submitter's clock.
         previous: For an extension or amendment, the digest of the study's preceding statement.
         tabular_sha256: Digest of the tabular plan of which the run or query is a part, if there is one.
+        sealed_key: The key of a homomorphic run, for its sites or for those that an amendment adds.
     """
 
     federation: Name
@@ -75,6 +77,7 @@ class Statement(Settings):
     request: Annotated[Request, Field(discriminator="kind")]
     previous: str = ""
     tabular_sha256: str = ""
+    sealed_key: SealedKey | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,6 +65,16 @@ class OperatorHome:
         """Default path of the Ed25519 key that signs rosters."""
         return self.folder / "roster.key"
 
+    @property
+    def pinned_roster_key(self) -> Path:
+        """Path of the public roster key, for an operator who does not hold the private one."""
+        return self.folder / "roster.pub"
+
+    @property
+    def run_keys(self) -> Path:
+        """Path of the folder with the keys of the homomorphic runs that this operator has submitted."""
+        return self.folder / "run-keys"
+
     def write(
         self,
         *,

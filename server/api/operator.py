@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import json
 import logging
 import math
 import tempfile
@@ -19,6 +20,7 @@ import grpc
 from ...core.blocking import run_blocking
 from ...core.configuration import read_toml, validate
 from ...core.files import atomic_write, write
+from ...core.protections import MODES
 from ...errors import (
     AccessDenied,
     ConfigError,
@@ -26,6 +28,7 @@ from ...errors import (
     Corrupt,
     CorruptTransfer,
     FoedusError,
+    NotFound,
     PolicyRefused,
     RoundFailed,
     ServerUnreachable,
@@ -38,6 +41,7 @@ from ...privacy.analytics.analyses.results import Results
 from ...privacy.analytics.answer import Answers
 from ...privacy.analytics.query import Query
 from ...privacy.analytics.steps import fit_to_sites
+from ...privacy.homomorphic.files import read_encrypted_header
 from ...privacy.pki.certificates import new_request, renew_at
 from ...privacy.submitters.statements import AmendRequest, ExtendRequest
 from ...protos.invitation import Invitation
@@ -46,6 +50,7 @@ from ...protos.status import from_rpc_error
 from ...protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
 from .credentials import OperatorHome
 from .initial_model import CONNECT_SECONDS, prepare_initial_model
+from .run_keys import require_run_key, write_decrypted
 from .submission_upload import ChannelStub, find_signer, upload_submission
 
 log = logging.getLogger(__name__)
@@ -455,16 +460,37 @@ def require_questions(query: Query) -> None:
 async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, path: Path) -> str:
     """Download a run's "last", "best" or "initial" model to ``path`` atomically, and return the file's SHA-256.
 
-    The file is whole if the server holds the frozen base. Otherwise it names the missing tensors by digest.
+    The file is whole if the server holds the frozen base. Otherwise it names the missing tensors by digest. The model
+    of a homomorphic run is decrypted with the key in the operator's folder.
 
     Raises:
         CorruptTransfer: The download does not match the digest recorded for the run.
+        NotFound: The run has no such model, or this operator lacks its key.
+        Corrupt: An encrypted model is not the sum of the sites' uploads.
     """
     status = await stub.ShowRun(operations_pb2.RunRequest(run=run))
+    mode = MODES.get(json.loads(status.plan_json or "{}").get("protection"))
+    if which == "initial" or mode is None or not mode.hides_model:
+        return await _download(stub, status, which, path)
+    if not isinstance(stub, ChannelStub):
+        raise ConfigError(f"run {status.id} is encrypted", hint="fetch its model through foedus.connect")
+    key = require_run_key(stub.home, status.id)
+    with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
+        encrypted, initial = Path(scratch, "encrypted"), Path(scratch, "initial")
+        await _download(stub, status, which, encrypted)
+        if (header := read_encrypted_header(encrypted)) is None:
+            raise NotFound(f"run {status.id} has no trained model yet")
+        await _download(stub, status, "initial", initial)
+        return await asyncio.to_thread(write_decrypted, key, encrypted, header, ModelFile.open(initial), path)
+
+
+async def _download(
+    stub: operations_pb2_grpc.OperationsStub, status: operations_pb2.Run, which: str, path: Path
+) -> str:
     expected = {"last": status.last_sha256, "best": status.best_sha256, "initial": status.initial_sha256}.get(which, "")
     digest = hashlib.sha256()
     with atomic_write(path) as file:
-        async for chunk in stub.FetchModel(operations_pb2.FetchModelRequest(run=run, which=which)):
+        async for chunk in stub.FetchModel(operations_pb2.FetchModelRequest(run=status.id, which=which)):
             file.write(chunk.data)
             digest.update(chunk.data)
         file.flush()

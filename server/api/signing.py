@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import secrets
 import time
 from collections.abc import Collection
+from contextlib import suppress
 
 from ...core.configuration import validate_json
+from ...core.protections import MODES
 from ...errors import ConfigError
 from ...models.layout import Layout
 from ...plan import Plan
 from ...privacy.analytics.query import Query
+from ...privacy.homomorphic.sealing import SealedKey
 from ...privacy.pki.certificates import read_identity
 from ...privacy.submitters.statements import (
     AmendRequest,
@@ -26,6 +30,7 @@ from ...privacy.submitters.statements import (
 from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
 from .credentials import OperatorHome
+from .run_keys import create_run_key, share_run_key
 
 
 class Signer:
@@ -43,13 +48,16 @@ class Signer:
 
         members = (await self._stub.ListSites(operations_pb2.ListSitesRequest())).sites
         names = [one.name for one in members if (one.role, one.state) == ("site", "active") and not one.without_data]
-        try:
+        study, plan = secrets.token_hex(6), None
+        with suppress(ConfigError):  # the server explains the error, or has a plugin that this machine lacks
             plan = validate_json(Plan, plan_json, "the plan")
             num_sites = sum(map(plan.cohort.admits, names))
             spec = await asyncio.to_thread(resolve, plan, num_sites, layout, stated=stated, calibrate=False)
-        except ConfigError:  # the server explains the error, or has a plugin that this machine lacks
-            return self._sign(RunRequest(plan_json=plan_json), tabular_json=tabular_json)
-        return self._sign(RunRequest(plan_json=spec.plan.model_dump_json()), tabular_json=tabular_json)
+            plan_json = spec.plan.model_dump_json()
+        sealed_key = None
+        if plan is not None and plan.mode.hides_model:
+            sealed_key = await create_run_key(self._home, self._stub, study, plan.cohort.admits)
+        return self._sign(RunRequest(plan_json=plan_json), study, tabular_json=tabular_json, sealed_key=sealed_key)
 
     def sign_query(self, query: Query, tabular_json: str = "") -> bytes:
         """Sign a query with its purpose."""
@@ -63,9 +71,21 @@ class Signer:
         shown = await self._stub.ShowRun(operations_pb2.RunRequest(run=run))
         if not shown.statement_sha256 or not shown.id.startswith(run):
             return b""
-        return self._sign(request, study=shown.id, previous=shown.statement_sha256)
+        sealed_key = None
+        added = request.add_sites if isinstance(request, AmendRequest) else ()
+        if added and (mode := MODES.get(json.loads(shown.plan_json)["protection"])) and mode.hides_model:
+            sealed_key = await share_run_key(self._home, self._stub, shown.id, added.__contains__)
+        return self._sign(request, shown.id, previous=shown.statement_sha256, sealed_key=sealed_key)
 
-    def _sign(self, request: Request, *, study: str = "", previous: str = "", tabular_json: str = "") -> bytes:
+    def _sign(
+        self,
+        request: Request,
+        study: str = "",
+        *,
+        previous: str = "",
+        tabular_json: str = "",
+        sealed_key: SealedKey | None = None,
+    ) -> bytes:
         identity = read_identity(self._home.read_certificate())
         statement = Statement(
             federation=identity.federation,
@@ -75,5 +95,6 @@ class Signer:
             request=request,
             previous=previous,
             tabular_sha256=hash_tabular(tabular_json),
+            sealed_key=sealed_key,
         )
         return sign_statement(statement, self._home.read_key()).to_bytes()

@@ -65,6 +65,25 @@ def key(file: Path | None, on_server_anyway: bool, operator: Path, as_json: bool
 
 
 @roster.command()
+@click.argument("public_key", metavar="KEY")
+@operator_option
+def pin(public_key: str, operator: Path) -> None:
+    """Trust the public roster key that 'foedus roster key' prints.
+
+    Get it from the administrator out of band. The key of a homomorphic run is sealed only to the sites of a roster that
+    KEY has signed.
+    """
+    from ...core.files import write
+    from ...privacy.pki.signing_keys import parse_public_key
+    from ..api.credentials import OperatorHome
+
+    home = OperatorHome(operator)
+    home.read_certificate()  # refuses a folder that is not an operator's
+    write(home.pinned_roster_key, f"{parse_public_key(public_key, 'KEY').hex()}\n")
+    echo(f"pinned in {home.pinned_roster_key}")
+
+
+@roster.command()
 @file_option
 @click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @click.option(

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ...models.modelfile import ModelFile
 from ..federation import Federation
-from ..model_update.aggregate import StepContext
+from ..model_update.aggregate import EncryptedAggregate, StepContext
 from ..model_update.combine import StepFiles
 from ..model_update.step import advance_model
 from ..notices import record_notice
@@ -30,6 +30,8 @@ async def run_model_step(
     temporary = TemporaryRows(context.scratch)
     try:
         result = await fed.protection(round.protection).aggregate(ClosedRound(run, round, parts, context, temporary))
+        if isinstance(result, EncryptedAggregate):
+            return result.scores, StepFiles(result.model, state=None)
         step = await asyncio.to_thread(advance_model, run.plan, context, result)
     finally:
         temporary.close()
@@ -46,7 +48,7 @@ def _load_context(fed: Federation, run: Run, round: Round) -> StepContext:
 
     return StepContext(
         number=round.number,
-        model=ModelFile.open(fed.blobs.path(round.base_sha256)),
+        model=ModelFile.open(fed.blobs.path(run.initial_sha256 if round.mode.hides_model else round.base_sha256)),
         optimizer_state=locate(round.base_optimizer_sha256),
         aggregator_state=locate(round.base_aggregator_sha256),
         central_dp=load_central_dp_round(fed, run, round),

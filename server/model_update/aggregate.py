@@ -28,7 +28,7 @@ class StepContext:
 
     Attributes:
         number: The round's number, starting at 1.
-        model: The model that the step updates.
+        model: The model that the step updates, or the initial one if the mode hides the model.
         optimizer_state: The server optimizer's state after the previous round, if any.
         aggregator_state: The state of the aggregation rule or of the algorithm after the previous round, if any.
         central_dp: The round's noise keys and clip norm, or None without central DP.
@@ -94,3 +94,11 @@ class Aggregate:
     rule_state: RuleState = RuleState()
     noised: NoisedRelease | None = None
     notices: tuple[Notice, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class EncryptedAggregate:
+    """The result of a mode that hides the model. The sum is the next model, so there is no model step to take."""
+
+    model: WrittenFile
+    scores: Mapping[str, UpdateScore]

@@ -16,7 +16,7 @@ from ...plan import Cohort, Plan, Protection
 from ...planning.sampling import SampledCohort
 from ...protos.messages import Assignment, UploadHeader, Work
 from ..federation import Federation
-from ..model_update.aggregate import Aggregate
+from ..model_update.aggregate import Aggregate, EncryptedAggregate
 from ..rounds.admission import Upload
 from ..rounds.closed_round import ClosedRound
 from ..rounds.pooling.outcome import EvaluationOutcome
@@ -90,9 +90,9 @@ class ServerProtection(ABC):
         """Return the run's connected sites whose updates round ``number`` can use, once it is open."""
         return self.fed.available_to(run)
 
-    def is_supported(self, site: str) -> bool:
-        """Return whether a site's release can read this mode's assignments."""
-        return True
+    def filter_evaluators(self, run: Run, sites: set[str]) -> set[str]:
+        """Return those of these sites that can read this mode's assignments and models."""
+        return sites
 
     def explain_ineligible(self, run: Run, number: int, sites: Collection[str]) -> dict[str, str]:
         """Return the reason for each of these sites, which ``shape_cohort`` has left out."""
@@ -131,7 +131,7 @@ class ServerProtection(ABC):
         return False
 
     @abstractmethod
-    async def aggregate(self, round: ClosedRound) -> Aggregate:
+    async def aggregate(self, round: ClosedRound) -> Aggregate | EncryptedAggregate:
         """Reduce a closed round to the rows of the model step."""
 
     async def recover(self, run: Run, round: Round, error: FoedusError) -> Round:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from ...core.protections import MODES
 from ..federation import Federation
 from .committee.mode import CommitteeProtection
+from .homomorphic.mode import HomomorphicProtection
 from .interface import ServerProtection
 from .plain.mode import PlainProtection
 from .session.mode import SessionProtection
@@ -12,6 +13,7 @@ from .session.mode import SessionProtection
 IMPLEMENTATIONS: dict[str, type[ServerProtection]] = {
     "none": PlainProtection,
     "committee": CommitteeProtection,
+    "homomorphic": HomomorphicProtection,
     **{name: SessionProtection for name, mode in MODES.items() if mode.uses_session},
 }
 

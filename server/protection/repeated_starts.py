@@ -19,6 +19,8 @@ from ..storage.records import Notice, Round, Run, Verdict
 
 def warn_of_repeated_start(fed: Federation, run: Run) -> None:
     """Record a warning if another run has securely aggregated updates of this run's initial model."""
+    if run.plan.mode.hides_model:  # the server has no sum to subtract
+        return
     earlier = fed.participations.find_masked_cohorts(run.initial_sha256, except_run=run.id)
     if not run.plan.mode.hides_updates:
         for work, sites in earlier.items():

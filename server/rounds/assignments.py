@@ -59,7 +59,7 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
         task=run.plan.task,
         model_sha256=model_sha256,
         model_bytes=fed.blobs.path(model_sha256).stat().st_size,
-        layout_sha256=fed.layout(model_sha256).digest,
+        layout_sha256=fed.layout(run.initial_sha256 if round.mode.hides_model else model_sha256).digest,
         training=_choose_training(fed, run),
         cohort_size=_cohort_size(fed, run, round, phase),
         rounds=run.announced_rounds,
@@ -204,9 +204,11 @@ def list_assigned_models(fed: Federation, site: str) -> set[str]:
 def map_assigned_models(fed: Federation, site: str, only: Work | None = None) -> dict[str, Work]:
     """Return the first of a site's open assignments for each of their models, considering ``only`` that one if set."""
     models: dict[str, Work] = {}
-    for _, round, work in _list_pending(fed, site, ALIVE):
+    for run, round, work in _list_pending(fed, site, ALIVE):
         if only in (None, work) and (model := get_model(round, work.phase)):
             models.setdefault(model, work)
+            if round.mode.hides_model:  # an encrypted model is an offset from the initial one
+                models.setdefault(run.initial_sha256, work)
     return models
 
 

@@ -148,7 +148,7 @@ def _list_evaluators(fed: Federation, run: Run, round: Round) -> set[str]:
     contributed = {p.site for p in asked if p.verdict is Verdict.ACCEPTED}
     contributed |= {p.site for _, p in list_aggregated(fed, run, round)}  # including those assigned in earlier rounds
     sites = {*fed.available_to(run), *drop_departed(fed, run, contributed)}
-    return set(filter(fed.protection(round.protection).is_supported, sites))
+    return fed.protection(round.protection).filter_evaluators(run, sites)
 
 
 def _assign_evaluation(fed: Federation, run: Run, round: Round, sites: set[str]) -> Collection:

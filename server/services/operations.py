@@ -41,7 +41,7 @@ from .resumption import require_noise_seeds
 from .schemas import collect_schemas
 from .signatures import read_signature
 from .submission import receive_submission
-from .transfer import read_chunks, read_source
+from .transfer import Source, read_chunks, read_source
 
 ENDINGS = frozenset(f"run_{state}" for state in RunState if state.terminal)  # names of the events that end a run
 MAX_INVITATION_SECONDS = 30 * 86_400.0
@@ -227,7 +227,9 @@ class OperationsService(HistoryMethods):
             raise NotFound(f"run {run.id} has no {request.which} model yet", hint=hint)
         with self._fed.blobs.pin() as pins:
             await fetch_model(pins, digests[request.which], with_base=True)
-            parts = list_portable_parts(self._fed.model_file(digests[request.which]))
+            parts: Source = self._fed.blobs.path(digests[request.which])
+            if digests[request.which] == record.initial_sha256 or not record.plan.mode.hides_model:
+                parts = list_portable_parts(self._fed.model_file(digests[request.which]))
             for offset, data in read_chunks(self._fed.transfers.budget, parts):
                 yield common_pb2.Chunk(offset=offset, data=data)
 

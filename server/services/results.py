@@ -39,6 +39,10 @@ async def open_result(fed: Federation, site: str, prefix: str, sha256: str) -> t
     if sha256 in (last, run.best_sha256):
         fed.runs.record_download(run.id, site, sha256)
         return fed.blobs.locate(sha256), work
+    if run.plan.mode.hides_model:  # an encrypted model is an offset from the initial one, which has the base
+        last = run.initial_sha256
+        if sha256 == last:
+            return fed.blobs.locate(sha256), work
     with fed.blobs.pin() as pins:
         await fetch_model(pins, last)
         base = fed.model_file(last).base if last else None

@@ -58,6 +58,11 @@ async def receive_submission(
         raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are allowed")
     submitted = validate_json(Plan, header.plan_json, "the plan")
     signed = read_signature(fed, header.signature, "run")
+    if submitted.mode.hides_model and not (signed and signed.statement.sealed_key):
+        raise ConfigError(
+            f"protection {submitted.protection!r} needs a key from the submitter",
+            hint="submit with 'foedus run submit' or foedus.connect, of release 0.3.0 or later",
+        )
     validate_tabular(header.tabular_json)
     require_named_sites(fed, submitted.cohort)
     num_sites = sum(map(submitted.cohort.admits, fed.registry.active_sites() - fed.registry.hosts()))

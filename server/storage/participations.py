@@ -150,7 +150,7 @@ class ParticipationRecords:
         rows = self.store.query(
             "SELECT r.run, r.number, p.site FROM rounds r "
             "JOIN participations p ON p.run = r.run AND p.round = r.number "
-            "WHERE r.base_sha256 = ? AND r.protection != 'none' AND p.phase = 'train' "
+            "WHERE r.base_sha256 = ? AND r.protection NOT IN ('none', 'homomorphic') AND p.phase = 'train' "
             "AND (r.run != ? OR r.state = 'lost' OR r.state = 'spent' AND r.protection = 'committee') "
             "AND (p.summed = 1 OR p.verdict = 'accepted' AND NOT (r.state = 'spent' AND r.protection = 'committee')) "
             "AND (r.state != 'collecting' OR r.reason = '' AND NOT EXISTS ("

@@ -29,6 +29,7 @@ class Case:
     rule: Callable
     settings: dict = field(default_factory=dict)
     scales: dict = field(default_factory=dict)
+    momentum: float = MOMENTUM
 
 
 def select_by_distances(name):
@@ -44,6 +45,7 @@ CASES = {
     "committee": Case(
         6, lambda rows, _: committee_task.trimmed_mean(rows, 1), {"aggregator": {"name": "trimmed-mean", "f": 1}}
     ),
+    "homomorphic": Case(4, weighted_mean, momentum=0.0),
     "groups": Case(
         7,
         lambda rows, _: rows.mean(axis=0),
@@ -66,7 +68,8 @@ def make_plan(mode, **cohort):
     count = CASES[mode].num_sites
     values = {"name": "toy", "task": "toy", "rounds": ROUNDS, "protection": mode, "training": {"steps": 1}}
     values["cohort"] = {"minimum": count, "quorum": count - 1, **cohort}
-    values["server_optimizer"] = {"name": "fedavgm", "momentum": MOMENTUM}
+    if CASES[mode].momentum:
+        values["server_optimizer"] = {"name": "fedavgm", "momentum": CASES[mode].momentum}
     return validate(Plan, values | CASES[mode].settings, "a test")
 
 
@@ -85,7 +88,7 @@ async def set_up(made, mode, protections=None):
     names = ", ".join(f'"{name}"' for name in protections or dict.fromkeys(("none", mode)))
     for home in made.homes.values():
         home.policy.write_text(f"protections = [{names}]\n{home.policy.read_text()}")
-    made.sign()
+    made.sign(lists_submitter=MODES[mode].hides_model)
     await made.start(range(case.num_sites))
 
 
@@ -97,7 +100,7 @@ def assert_equals_reference(model, mode, folder):
 
     def step(rows, counts):
         nonlocal velocity
-        velocity = MOMENTUM * velocity + case.rule(rows.astype(np.float64), counts)
+        velocity = case.momentum * velocity + case.rule(rows.astype(np.float64), counts)
         return velocity
 
     expected = run_reference(tasks, committee_task.initial_model(), plan.training, ROUNDS, aggregate=step)

@@ -19,13 +19,17 @@ from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.site import Site
 from foedus.core.clock import SystemClock
 from foedus.core.configuration import validate
+from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
 from foedus.privacy.committee.protocol.contribution import contribute
 from foedus.privacy.committee.protocol.descriptor import RoundDescriptor
+from foedus.privacy.pki.certificates import key_sha256, read_identity
 from foedus.privacy.pki.signing_keys import read_signing_key
 from foedus.protos.messages import COMMITTEE_VERSION, Hello, Phase, TaskOffer, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
+from foedus.server.api.credentials import OperatorHome
+from foedus.server.api.operator import fetch, operations
 from foedus.simulations.local import free_port
 from load_clock import LoadCompensatedClock
 from loopback import CODE, Credentials, RawSite, loopback
@@ -74,10 +78,17 @@ class Consortium:
             await join(invitation, home, clock=SystemClock(), tasks={"toy": task})
             home.policy.write_text(home.policy.read_text() + (policies or {}).get(index, ""))
 
-    def sign(self, candidates=()):
+    @property
+    def submitter(self):
+        return OperatorHome(self.local.home.operator)
+
+    def sign(self, candidates=(), *, lists_submitter=False):
         """Sign the roster, with the proposed committee or with the sites of these indices."""
-        names = [f"s{index}" for index in candidates]
-        sign_roster(self.local, self.operator, members=names[:4], substitutes=names[4:])
+        names, submitters = [f"s{index}" for index in candidates], {}
+        if lists_submitter:
+            self.submitter.pinned_roster_key.write_text(self.operator.public_key().public_bytes_raw().hex())
+            submitters = {read_identity(self.submitter.read_certificate()).name: key_sha256(self.submitter.read_key())}
+        sign_roster(self.local, self.operator, members=names[:4], substitutes=names[4:], submitters=submitters)
         self.fed.feed.publish("roster_published")
 
     async def start(self, indices):
@@ -110,7 +121,10 @@ class Consortium:
         return site
 
     async def submit(self, plan, seed=0):
-        return await self.local.submit(plan, committee_task.initial_model(seed))
+        if not plan.mode.hides_model:
+            return await self.local.submit(plan, committee_task.initial_model(seed))
+        async with operations(self.submitter) as stub:  # it signs the plan and creates the key
+            return await self.local.submit(plan, committee_task.initial_model(seed), stub=stub)
 
     async def until(self, condition, seconds=90):
         try:
@@ -130,7 +144,11 @@ class Consortium:
         await self.until(lambda: self.fed.runs.find(run).state not in ("queued", "running"))
         shown = await self.local.show(run)
         assert shown.state == "finished", shown.reason
-        return self.local.model(shown.last_sha256)
+        if not self.fed.runs.find(run).plan.mode.hides_model:
+            return self.local.model(shown.last_sha256)
+        async with operations(self.submitter) as stub:
+            await fetch(stub, run, "last", self.folder / "fetched")
+        return ModelFile.open(self.folder / "fetched").read()
 
     def skip(self, seconds, run, round=1):
         self.clock.skipped += seconds

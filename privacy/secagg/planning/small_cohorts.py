@@ -15,7 +15,7 @@ def fit_cohort_to_masks(plan: Plan) -> Plan:
 
     Sizes that contradict a larger ``secure.min_sites`` are left for validation.
     """
-    if plan.protection != "masks" or plan.gossip is not None:
+    if plan.protection not in ("masks", "homomorphic") or plan.gossip is not None:
         return plan
     cohort, buffer = plan.cohort, plan.buffer
     if plan.secure.min_sites == MIN_MASKED_SITES:

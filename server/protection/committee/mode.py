@@ -54,8 +54,8 @@ class CommitteeProtection(ServerProtection):
                     eligible = others
         return eligible
 
-    def is_supported(self, site: str) -> bool:
-        return not is_outdated(self.fed, site)
+    def filter_evaluators(self, run: Run, sites: set[str]) -> set[str]:
+        return {site for site in sites if not is_outdated(self.fed, site)}
 
     def explain_ineligible(self, run: Run, number: int, sites: Collection[str]) -> dict[str, str]:
         listed = {*list_roster_sites(self.fed)}

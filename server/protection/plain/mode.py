@@ -20,8 +20,8 @@ from .step import aggregate_plain
 from .uploads import PlainUpload
 
 
-class PlainProtection(ServerProtection):
-    """The mode ``none``."""
+class PlainCollection(ServerProtection):
+    """The collection of a mode in which each site uploads one file, without regard to the others."""
 
     async def collect(self, run: Run, round: Round, on_failure: OnFailure) -> Round:
         fed, reference = self.fed, run.plan.aggregator.reference
@@ -39,14 +39,8 @@ class PlainProtection(ServerProtection):
         on_failure(decision.silent)
         return await retry_attempt(fed, run, round, reason, shortfall)
 
-    def open_upload(self, site: str, header: UploadHeader) -> Upload:
-        return PlainUpload(self.fed, site, header)
-
     def can_resend(self, run: Run, round: Round | None) -> bool:
         return True
-
-    async def aggregate(self, round: ClosedRound) -> Aggregate:
-        return await aggregate_plain(self.fed, round)
 
     def amend(self, run: Run, round: Round, amended: Plan, involved: set[str]) -> tuple[RoundChange | None, set[str]]:
         """Fit the attempt to the sites that remain."""
@@ -59,3 +53,13 @@ class PlainProtection(ServerProtection):
         if quorum > num_left:
             return RoundChange(round.number, ends_attempt=True), involved
         return RoundChange(round.number, (max(target, quorum), quorum)), involved
+
+
+class PlainProtection(PlainCollection):
+    """The mode ``none``."""
+
+    def open_upload(self, site: str, header: UploadHeader) -> Upload:
+        return PlainUpload(self.fed, site, header)
+
+    async def aggregate(self, round: ClosedRound) -> Aggregate:
+        return await aggregate_plain(self.fed, round)

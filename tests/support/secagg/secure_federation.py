@@ -12,6 +12,7 @@ from foedus.core.clock import SystemClock
 from foedus.privacy.committee.proposal import Request, propose_committee
 from foedus.privacy.committee.roster import MAX_CANDIDATES, Candidate, create_committee_roster
 from foedus.privacy.secagg.crypto.roster import create_roster
+from foedus.privacy.submitters.roster import create_submitter_roster
 from foedus.protos.v1 import operations_pb2
 
 # Each site adds its own value to its coordinates, and has as many examples.
@@ -58,7 +59,7 @@ async def enrolled(
     return home
 
 
-def sign_roster(local, operator: Ed25519PrivateKey, *, members=(), substitutes=()) -> None:
+def sign_roster(local, operator: Ed25519PrivateKey, *, members=(), substitutes=(), submitters=None) -> None:
     """List every active site's key. The committee is as named, or else the first six sites by name.
 
     With exactly three sites, the server is the fourth member.
@@ -71,4 +72,5 @@ def sign_roster(local, operator: Ed25519PrivateKey, *, members=(), substitutes=(
     proposal = propose_committee(operator, eligible, local.fed.identity.record.signing_key, request=request)
     roster = create_roster(operator, local.fed.config.federation, latest.version + 1 if latest else 1, keys)
     committee = create_committee_roster(operator, roster, proposal.candidates, proposal.selection)
-    local.fed.rosters.publish(roster.to_bytes(), committee.to_bytes())
+    listed = create_submitter_roster(operator, roster.federation, roster.version, submitters or {})
+    local.fed.rosters.publish(roster.to_bytes(), committee.to_bytes(), listed.to_bytes() if submitters else b"")

@@ -1,0 +1,1 @@
+"""Encrypted updates and models (``protection = "homomorphic"``)."""

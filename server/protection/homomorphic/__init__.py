@@ -1,0 +1,1 @@
+"""Rounds with homomorphic encryption, in which the server only adds ciphertexts."""
