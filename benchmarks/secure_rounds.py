@@ -4,9 +4,9 @@
     python benchmarks/secure_rounds.py --page docs/results/secure-aggregation.md
 
 The server and five sites run as processes with mutual TLS and default settings. The task does no training: it returns
-a normally distributed update. The mean runs under masks. The robust rules run on the committee with f = 1, and its
-members exchange all messages through the server's relay. Times leave out the first round, which includes connecting.
-Uploads include the members' shares of the result.
+a normally distributed update. The mean runs under masks, and with homomorphic encryption if TenSEAL is installed. The
+robust rules run on the committee with f = 1, and its members exchange all messages through the server's relay. Times
+leave out the first round, which includes connecting. Uploads include the members' shares of the result.
 
 Flower's SecAgg+ is measured against Flower's plain round, if this environment or that of `make flower` has it.
 """
@@ -19,6 +19,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from foedus.plan import Protection
+from foedus.privacy.homomorphic import cipher
 from support.flower import time_flower_rounds
 from support.report import make_parser, make_row, print_json, table, update_page
 from support.rounds import time_foedus_rounds
@@ -74,6 +76,8 @@ def measure(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
     """Yield a row for each rule, and then Flower's."""
     for rule in options.rules:
         yield measure_rule(rule, options.sites, options.mb, options.rounds)
+        if rule == "mean" and cipher.is_installed():
+            yield measure_rule(rule, options.sites, options.mb, options.rounds, "homomorphic")
     if options.without_peers:
         return
     plain = time_flower_rounds(options.sites, options.mb, FLOWER_ROUNDS)
@@ -85,9 +89,9 @@ def measure(options: argparse.Namespace) -> Iterator[dict[str, Any]]:
         print("Flower is missing or its run failed. `make flower` installs it.", file=sys.stderr)
 
 
-def measure_rule(rule: str, sites: int, mb: float, rounds: int) -> dict[str, Any]:
+def measure_rule(rule: str, sites: int, mb: float, rounds: int, protection: Protection | None = None) -> dict[str, Any]:
     """Run a plain and a protected federation, and compare their rounds."""
-    protection = "masks" if rule == "mean" else "committee"
+    protection = protection or ("masks" if rule == "mean" else "committee")
     rounds *= 3 if protection == "masks" else 1  # a few short rounds vary too much
     plain = time_foedus_rounds(sites, mb, 2 * rounds, rule=rule)  # short rounds need more samples
     protected = time_foedus_rounds(sites, mb, rounds, protection, rule=rule)

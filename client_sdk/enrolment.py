@@ -296,11 +296,12 @@ def _verify_certificate(certificate: bytes, authority: bytes, key: bytes) -> Ide
 def list_removable(folder: Path) -> list[Path]:
     """List what ``leave`` deletes: keys, certificates, models, updates and checkpoints."""
     home = SiteHome(folder)
-    keys = (home.key, home.signing_key, home.certificate, home.authority, home.roster_key)
+    keys = (home.key, home.signing_key, home.certificate, home.authority, home.roster_key, home.run_keys)
     # A task in the home may have a package called "models". Only downloads are deleted from it.
     downloads = sorted(home.models.glob(DOWNLOADS))
     models = downloads if set(home.models.glob("*")) - set(downloads) else [home.models]
-    candidates = (*keys, home.outbox, *models, home.peers, home.gossip, home.checkpoints, home.cluster, home.status)
+    work = (home.decrypted, home.peers, home.gossip, home.checkpoints, home.cluster, home.status)
+    candidates = (*keys, home.outbox, *models, *work)
     return [path for path in candidates if path.exists()]
 
 

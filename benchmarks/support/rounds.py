@@ -83,11 +83,13 @@ def time_foedus_rounds(
         federation.start_server()
         pid = federation.processes["server"].pid
         idle = status_mb(pid, "VmRSS")
+        is_encrypted = protection == "homomorphic"
+        policy = {"protections": ["none", protection]} if is_encrypted else None
         for number, site in enumerate(names):
             update = {"bump": number * 1e-3} if rule is None else {"number": number}
-            federation.add_site(site, entry, {"num_values": num_values, **update})
+            federation.add_site(site, entry, {"num_values": num_values, **update}, policy=policy)
         if protection != "none":
-            federation.sign_roster()
+            federation.sign_roster(as_submitter=is_encrypted)
         for site in names:
             federation.start_site(site, None if isolate else [sys.executable, "-c", IN_THREAD])
         plan = Plan(

@@ -28,7 +28,8 @@ def test_the_defaults_are_those() -> None:
     assert ROWS["smallest_cohort"][0] == str(usual.smallest_cohort)
     assert (ROWS["max_rounds"][0], usual.max_rounds) == ("no limit", None)
     assert (ROWS["evaluate"][0], usual.evaluate) == ("true", True)
-    assert ROWS["protections"][0] == "all"
-    assert usual.protections == PROTECTIONS == tuple(re.findall(r"`\"(\w+)\"`", ROWS["protections"][1]))
+    assert ROWS["protections"][0] == "all but the last"
+    *allowed, last = re.findall(r"`\"(\w+)\"`", ROWS["protections"][1])
+    assert (usual.protections, last) == (PROTECTIONS, "homomorphic") == (tuple(allowed), last)
     assert (ROWS["committee"][0], usual.committee.candidates) == ("any candidate on the roster", "any")
     assert (ROWS["analytics"][0], usual.analytics.columns) == ("no queries", ())

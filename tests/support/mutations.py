@@ -39,6 +39,21 @@ class Mutation:
 
 
 MUTATIONS = {
+    "forged-sum-decrypted": Mutation(
+        "key_holder.decrypt_model",
+        "test_anything_but_the_sum_is_refused_before_decryption",
+        "not projection.is_sum_of(read_tags(path, header.num_sites))",
+        "False",
+    ),
+    "run-key-from-the-server": Mutation(
+        "intake._attribute", "test_a_site_takes_no_key_from_the_server", "if who.verified:", "if True:"
+    ),
+    "run-key-sealed-to-forged-roster": Mutation(
+        "run_keys._list_receivers",
+        "test_a_submitter_seals_no_key_to_a_roster_that_it_cannot_verify",
+        "roster.verify(roster_key, federation=identity.federation, at_least=0)",
+        "pass",
+    ),
     "masks-ignore-ranges": Mutation(
         "vectors.apply_session_masks",
         "test_ranges_that_single_out_a_site_give_the_server_only_noise",
