@@ -1075,7 +1075,8 @@ class Plan(_AdaptiveSettings):
         if "min_sites" not in secure.model_fields_set and quorum < DEFAULT_MIN_SITES:
             lowered["min_sites"] = max(MIN_MASKED_SITES, quorum)
         sums_of_three = min(selected, lowered.get("min_sites", selected)) <= MIN_MASKED_SITES
-        if "min_honest" not in secure.model_fields_set and sums_of_three and secure.colluders != 0:
+        has_masks = self.mode.reveals_only_sum or self.evaluation.is_pooled
+        if "min_honest" not in secure.model_fields_set and sums_of_three and secure.colluders != 0 and has_masks:
             lowered["min_honest"] = 2
         return secure.model_copy(update=lowered)
 

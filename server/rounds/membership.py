@@ -17,7 +17,7 @@ from ..monitoring.notice_sources.exclusion import check_exclusions
 from ..notices import record_notice
 from ..storage.records import EXCLUDED, Participation, Round, Run, Verdict
 from ..storage.run_sites import RunSite, SiteStatus
-from ..studies.proposals import propose_run
+from ..studies.proposals import propose_amended_run
 from . import attendance
 from .attendance import Miss
 from .buffer import BufferEntry, make_training_work
@@ -29,7 +29,7 @@ MISSING_CODE = "sites_missing"
 
 def announce_amendment(fed: Federation, run_id: str) -> None:
     """Make a waiting run read its plan and its sites again. Call it after an amendment is stored."""
-    propose_run(fed, run_id)
+    propose_amended_run(fed, run_id)
     fed.feed.publish("run_amended", run=run_id)
 
 

@@ -54,6 +54,14 @@ def propose_run(fed: Federation, id: str) -> None:
         _propose_run(fed, run, _list_sessions(fed))
 
 
+def propose_amended_run(fed: Federation, id: str) -> None:
+    """Like ``propose_run``, also if only the signed statements have changed. They may bring a site the run's key."""
+    for session in _list_sessions(fed):
+        if id in session.proposals:
+            session.proposals[id] = ""
+    propose_run(fed, id)
+
+
 def propose_query(fed: Federation, stored: StoredQuery) -> None:
     """Send a query to the connected sites that lack it."""
     _propose_query(fed, stored, _list_sessions(fed))

@@ -72,7 +72,7 @@ def test_fifty_rounds_with_kills_equal_plain_fedavg_and_the_server_never_has_the
 
 
 def test_a_site_joins_late_and_another_drops_out(tmp_path):
-    cohort = {"minimum": 3, "quorum": 3, "reconnect_seconds": 0}
+    cohort = {"minimum": 3, "quorum": 3, "reconnect_seconds": 0, "deadline_seconds": 15}
     with LocalFederation(tmp_path) as federation:
         start(federation, 3)
         run = federation.submit(make_plan(3, cohort=cohort), committee_task.initial_model())
@@ -100,7 +100,7 @@ def test_a_large_frozen_base_stays_out_of_the_ciphertexts(tmp_path):
     sites = {f"site-{index}": {"pretrained": pretrained, "index": index} for index in range(3)}
     initial = release_frozen_task.task_for(pretrained=pretrained).initial(0)
     entry, models = f"{release_frozen_task.__file__}:task_for", {}
-    with foedus.local_federation(entry, sites, policy={"protections": ["none", "homomorphic"]}) as federation:
+    with foedus.local_federation(entry, sites=sites, policy={"protections": ["none", "homomorphic"]}) as federation:
         for protection in ("none", "homomorphic"):
             run = federation.client.wait(federation.client.submit(make_plan(3, protection=protection), initial))
             models[protection] = fetch(federation, run, "best")
@@ -109,10 +109,14 @@ def test_a_large_frozen_base_stays_out_of_the_ciphertexts(tmp_path):
     assert models["homomorphic"].frozen == models["none"].frozen == ModelFile.open(at_site.path).read().frozen
 
 
+def compute_loss(model, batch):
+    return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+
 def make_torch_task(seed):
     inputs = torch.randn(400 + 300 * seed, 8, generator=torch.Generator().manual_seed(seed))
     data = torch.utils.data.TensorDataset(inputs, (inputs[:, 0] > inputs[:, 1]).long())
-    return foedus.TorchTask(name="toy", model=lambda: torch.nn.Linear(8, 2), train_data=lambda: data)
+    return foedus.TorchTask(name="toy", model=lambda: torch.nn.Linear(8, 2), loss=compute_loss, train_data=lambda: data)
 
 
 def test_fedprox_learns_with_and_without_dp_sgd(tmp_path):

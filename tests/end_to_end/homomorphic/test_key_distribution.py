@@ -11,7 +11,7 @@ from foedus.core.configuration import validate
 from foedus.errors import ConfigError, NotFound, SiteVeto
 from foedus.plan import Plan
 from foedus.privacy.homomorphic.sealing import seal_key
-from foedus.privacy.pki.certificates import new_key
+from foedus.privacy.pki.certificates import new_key_pem
 from foedus.privacy.secrets import Secret
 from foedus.privacy.submitters.statements import encode_bundle, sign_statement
 from foedus.protos.messages import Phase, StudyProposal
@@ -48,7 +48,7 @@ async def test_a_site_takes_no_key_from_the_server(tmp_path):
     async with consortium(tmp_path) as made:
         await enrol(made)
         run, home = await made.submit(make_plan()), made.homes["s0"]
-        StudyGate(home).receive(propose(made, run, [forge(made, run, home, new_key())]), lambda _: "")
+        StudyGate(home).receive(propose(made, run, [forge(made, run, home, new_key_pem())]), lambda _: "")
         assert not has_run_key(home, run)
         StudyGate(home).receive(propose(made, run), lambda _: "")
         assert has_run_key(home, run)

@@ -98,7 +98,7 @@ def test_a_stored_ciphertext_keeps_its_plaintext_across_library_versions():
     draws = np.frombuffer(hashlib.shake_256(b"ciphertext").digest(8 * int(np.prod(SHAPE))), "<i8").reshape(SHAPE)
     with open_cipher(KEY) as cipher:
         words = cipher.decrypt(reduce_sum(draws))
-    assert hashlib.sha256(words.tobytes()).hexdigest()[:16] == "GOLDEN"
+    assert hashlib.sha256(words.tobytes()).hexdigest()[:16] == "4f6cbbc98f9b0f21"
 
 
 def change_a_coefficient(folder, uploads):
