@@ -27,7 +27,7 @@ from .frozen import build_frozen
 from .gossip.model_store import GossipStore
 from .home import SiteHome
 from .rounds.download import CALL_SECONDS, UNPACED_CALLS
-from .run_keys import require_run_key
+from .run_keys import has_run_key, require_run_key
 from .storage.state_store import StateStore
 from .task_source import load_task
 from .tasks.personal.store import PersonalStore
@@ -217,6 +217,8 @@ async def _download(home: SiteHome, run: str, folder: Path, *, best: bool) -> tu
         encrypted, header = stored, read_encrypted_header(stored)
         if header is not None:
             stored = await get(header.initial_sha256, header.initial_bytes)
+        elif has_run_key(home, result.run):
+            raise Corrupt(f"run {result.run} is encrypted, but the server has sent an unencrypted model")
         if (manifest := read_base_name(stored)) is not None:
             await get(*manifest)
         model = ModelFile.open(stored).read()

@@ -50,7 +50,7 @@ from ...protos.status import from_rpc_error
 from ...protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
 from .credentials import OperatorHome
 from .initial_model import CONNECT_SECONDS, prepare_initial_model
-from .run_keys import require_run_key, write_decrypted
+from .run_keys import has_run_key, require_run_key, write_decrypted
 from .submission_upload import ChannelStub, find_signer, upload_submission
 
 log = logging.getLogger(__name__)
@@ -470,7 +470,9 @@ async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, 
     """
     status = await stub.ShowRun(operations_pb2.RunRequest(run=run))
     mode = MODES.get(json.loads(status.plan_json or "{}").get("protection"))
-    if which == "initial" or mode is None or not mode.hides_model:
+    # With the key at hand, the server cannot pass off a model of its own by describing the run as unencrypted.
+    has_key = isinstance(stub, ChannelStub) and has_run_key(stub.home, status.id)
+    if which == "initial" or not (has_key or (mode is not None and mode.hides_model)):
         return await _download(stub, status, which, path)
     if not isinstance(stub, ChannelStub):
         raise ConfigError(f"run {status.id} is encrypted", hint="fetch its model through foedus.connect")

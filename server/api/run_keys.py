@@ -48,6 +48,11 @@ async def share_run_key(home: OperatorHome, stub: OperationsStub, run: str, admi
     return seal_key(require_run_key(home, run), run, await _list_receivers(home, stub, admits))
 
 
+def has_run_key(home: OperatorHome, run: str) -> bool:
+    """Return whether this operator holds a run's key."""
+    return KeyStore(home.run_keys).locate(run).exists()
+
+
 def require_run_key(home: OperatorHome, run: str) -> Secret:
     """Return a run's key, or raise NotFound."""
     store = KeyStore(home.run_keys)
