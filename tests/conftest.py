@@ -1,6 +1,10 @@
 """Suite-wide settings: test tiers, and the same random draws and generated examples on every machine."""
 
+import os
+
 from hypothesis import HealthCheck, settings
+
+os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # other libraries, such as MONAI, import onnxruntime if it is installed
 
 pytest_plugins = ["on_postgres", "overhead", "pytester", "seeding", "selection", "services", "tiers"]
 
