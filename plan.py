@@ -405,13 +405,16 @@ class Compression(Settings):
     """Lossy compression of uploads and downloads. See docs/guides/compression.md.
 
     Attributes:
-        name: Codec for uploads: "bf16", "int8", "top-k", "random-k" or an installed plugin. Under "masks", "int8" and
-            "bf16" select integers of 8 and 16 bits. Secure aggregation cannot use "top-k".
+        name: Codec for uploads: "bf16", "int8", "int4", "top-k", "random-k" or an installed plugin. Under "masks",
+            "int8" and "bf16" select integers of 8 and 16 bits. Secure aggregation cannot use "int4" or "top-k". With
+            "auto", the server compresses only while a site's link is slow.
         fraction: Fraction of the values that "top-k" (default 0.04) or "random-k" (default 0.25) sends.
         error_feedback: Whether a site adds what an upload left out to its next update. Defaults to true, except for
             "random-k".
-        parameters: Further keyword arguments of the codec for uploads.
-        download: Codec for the change between consecutive models: "bf16", "int8", "top-k" or an installed plugin.
+        parameters: Further keyword arguments of the codec for uploads. "auto" takes ``transfer_seconds``, the time
+            that one upload or download may take.
+        download: Codec for the change between consecutive models: "auto", "bf16", "int8", "int4", "top-k" or an
+            installed plugin. Defaults to "auto" if ``name`` is "auto".
         download_fraction: Fraction of the values that "top-k" sends in a download (default 0.04).
     """
 
@@ -425,11 +428,26 @@ class Compression(Settings):
     def __hash__(self) -> int:
         return hash(tuple(value for name, value in self if name != "parameters"))  # a dict has no hash
 
+    @property
+    def transfer_seconds(self) -> float | None:
+        """The time that "auto" allows for one transfer, if the plan sets it."""
+        seconds = self.parameters.get("transfer_seconds") if self.name == "auto" else None
+        return float(seconds) if isinstance(seconds, int | float) and not isinstance(seconds, bool) else None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _adapt_both_directions(cls, values: Any) -> Any:
+        return {"download": "auto"} | values if isinstance(values, dict) and values.get("name") == "auto" else values
+
     @model_validator(mode="after")
     def _validate_options(self) -> Compression:
+        if self.name == "auto" and (self.fraction or self.parameters.keys() - {"transfer_seconds"}):
+            raise ValueError('name = "auto" takes no fraction, and no parameter except transfer_seconds')
+        if self.name == "auto" and self.parameters and not (self.transfer_seconds or 0) > 0:
+            raise ValueError("parameters.transfer_seconds must be a positive number")
         if self.name == "none" and (self.fraction or self.parameters or self.error_feedback is not None):
             raise ValueError('fraction, error_feedback and parameters need a codec for uploads, such as name = "top-k"')
-        if self.download == "none" and self.download_fraction:
+        if self.download in ("none", "auto") and self.download_fraction:
             raise ValueError('download_fraction needs download = "top-k"')
         if self.name == self.download == "none" and not self.model_fields_set:
             raise ValueError('choose a codec, such as name = "random-k" or download = "int8"')
@@ -1089,8 +1107,8 @@ class Plan(_AdaptiveSettings):
 
     @property
     def upload_compression(self) -> Compression | None:
-        """The codec for uploads and its options, if the plan has one that secure aggregation does not replace."""
-        if self.compression is None or self.compression.name == "none" or self.compressed_word_bits is not None:
+        """The codec for uploads and its options, if the plan names one that secure aggregation does not replace."""
+        if self.compression is None or self.compression.name in ("none", "auto") or self.compressed_word_bits:
             return None
         return self.compression.model_copy(update={"download": "none", "download_fraction": None})
 
@@ -1106,10 +1124,31 @@ class Plan(_AdaptiveSettings):
 
     @property
     def download_compression(self) -> Compression | None:
-        """The codec for downloads as ``name`` and ``fraction``, if the plan has one."""
-        if self.compression is None or self.compression.download == "none":
+        """The codec for downloads as ``name`` and ``fraction``, if the plan names one."""
+        if self.compression is None or self.compression.download in ("none", "auto"):
             return None
         return Compression(name=self.compression.download, fraction=self.compression.download_fraction)
+
+    @property
+    def compresses(self) -> bool:
+        """True if uploads or downloads are compressed, or may be."""
+        return self.compression is not None and {self.compression.name, self.compression.download} != {"none"}
+
+    @property
+    def adapts_uploads(self) -> bool:
+        """True if the server chooses each site's codec for plain uploads."""
+        return self.compression is not None and self.compression.name == "auto" and self.protection == "none"
+
+    @property
+    def adapts_words(self) -> bool:
+        """True if the server chooses each round's word size for masked uploads. Noise fixes the word size."""
+        is_auto = self.compression is not None and self.compression.name == "auto"
+        return is_auto and self.protection == "masks" and not self.noises_sum and self.site_privacy is None
+
+    @property
+    def adapts_downloads(self) -> bool:
+        """True if the server chooses each round's codec for downloads."""
+        return self.compression is not None and self.compression.download == "auto"
 
     @property
     def example_privacy(self) -> ExamplePrivacy | None:

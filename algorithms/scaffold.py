@@ -71,7 +71,7 @@ class Scaffold(Algorithm):
     patience: Positive = 10.0
 
     def choose_options(self, plan: Plan) -> dict[str, bool]:
-        one_vector = plan.mode.hides_updates or plan.upload_compression is not None
+        one_vector = plan.mode.hides_updates or plan.upload_compression is not None or plan.adapts_uploads
         return {"normalised": one_vector or _has_equal_steps(plan)} if self.normalised is None else {}
 
     def validate_plan(self, plan: Plan) -> None:

@@ -15,11 +15,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from foedus.plan import Plan
-from foedus.simulations.datasets.images import load_images
 from foedus.simulations.local import LocalFederation
-from foedus.simulations.partitions import dirichlet
 from support import dense_network
 from support.report import make_parser, make_row, print_json, table
 
@@ -62,13 +59,9 @@ async def measure(folder: Path, data: str, sites: int, rounds: int) -> list[dict
 
 
 def start(federation: LocalFederation, port: int, data: str, sites: int) -> None:
-    """Start the server, and sites that connect to ``port``. Their labels are skewed by Dirichlet(0.5)."""
-    images = load_images(data)
+    """Start the server, and sites that connect to ``port``."""
     federation.start_server()
-    for index, rows in enumerate(dirichlet(images.train.labels_N, sites, np.random.default_rng(0), 0.5)):
-        path, train, test = federation.folder / f"{index}.npz", images.train, images.test
-        held_out = {"test_pixels": test.pixels_NP[index::sites], "test_labels": test.labels_N[index::sites]}
-        np.savez(path, pixels=train.pixels_NP[rows], labels=train.labels_N[rows], **held_out)
+    for index, path in enumerate(dense_network.write_shards(federation.folder, data, sites)):
         home = federation.add_site(f"site-{index}", f"{dense_network.__file__}:make_task", {"data": str(path)})
         home.config.write_text(home.config.read_text().replace(f":{federation.port}", f":{port}"))
         federation.start_site(f"site-{index}")

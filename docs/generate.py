@@ -105,6 +105,7 @@ ALGORITHM_SETTINGS: dict[str, dict[str, Any]] = {  # the rows of the table of al
     "Local Adam": {"training": {"epochs": 1, "optimizer": "adam"}},
     "Learning rate schedule": {"training": {"epochs": 1, "schedule": "cosine"}},
     "`proximal_mu`": {"training": {"epochs": 1, "proximal_mu": 0.1}},
+    "`auto` compression": {"compression": {"name": "auto"}},
     "`int8` uploads": {"compression": {"name": "int8"}},
     "`top-k` uploads": {"compression": {"name": "top-k"}},
     "`random-k` uploads": {"compression": {"name": "random-k"}},

@@ -238,14 +238,14 @@ SETTINGS = (
     Setting(
         "compression",
         "[compression]",
-        lambda plan: plan.upload_compression or plan.download_compression,
+        lambda plan: plan.compresses,
         {Coordination.GLOBAL_MODEL},
         'remove [compression], and set gossip.mixing = "choco" and gossip.compression',
     ),
     Setting(
         "compression-at-server",
         "[compression]",
-        lambda plan: plan.upload_compression or plan.download_compression,
+        lambda plan: plan.compresses,
         {Access.MODEL},
         "remove [compression]",
     ),

@@ -209,7 +209,7 @@ def _check_split(plan: Plan) -> Iterator[Conflict]:
             "an algorithm needs the whole model at the site: remove [algorithm]; for FedProx, set training.proximal_mu",
         ),
         "compression": (
-            bool(plan.upload_compression or plan.download_compression),
+            plan.compresses,
             "codecs compress models and updates, which the sites do not transfer, and not activations: "
             "remove [compression]",
         ),

@@ -93,7 +93,7 @@ def counted_from_pb(message: session_pb2.Assignment | session_pb2.Release) -> Co
 
 def assignment_to_pb(assignment: Assignment) -> session_pb2.Assignment:
     """Encode an assignment."""
-    evaluation = assignment.evaluation
+    evaluation, chosen = assignment.evaluation, assignment.chosen_compression
     upgrade = UPGRADE_TASK_FOR_PARAMETERS if assignment.training.parameters else ""
     if assignment.training.schedule_span != "round":
         upgrade = UPGRADE_TASK_FOR_SCHEDULE
@@ -131,6 +131,7 @@ def assignment_to_pb(assignment: Assignment) -> session_pb2.Assignment:
         broadcast_sha256=assignment.broadcast_sha256,
         broadcast_bytes=assignment.broadcast_bytes,
         compression_json=assignment.compression.model_dump_json() if assignment.compression else "",
+        chosen_compression_json=chosen.model_dump_json() if chosen else "",
         patches=[session_pb2.ModelPatch(**asdict(patch)) for patch in assignment.patches],
         model_content=assignment.model_content,
         split_json=assignment.split.model_dump_json() if assignment.split else "",
@@ -177,6 +178,7 @@ def assignment_from_pb(message: session_pb2.Assignment) -> Assignment:
         broadcast_sha256=message.broadcast_sha256 and require_digest(message.broadcast_sha256, "broadcast_sha256"),
         broadcast_bytes=message.broadcast_bytes,
         compression=_parse_table(Compression, message.compression_json, "compression"),
+        chosen_compression=_parse_table(Compression, message.chosen_compression_json, "compression"),
         patches=tuple(map(_patch_from_pb, message.patches[-MAX_PATCHES:])),
         model_content=message.model_content,
         split=_parse_table(SplitLearning, message.split_json, "split"),

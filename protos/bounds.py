@@ -38,6 +38,7 @@ MAX_INLINE_BYTES = 32 << 10  # a model or update that travels on the session
 MAX_TIMELINES = 64  # jobs in one heartbeat
 MAX_ACTIVITIES = 12  # in one timeline
 MAX_ACTIVITY_SECONDS = 366 * 86_400.0  # age of a reported activity
+MIN_TIMED_BYTES = 128 << 10  # a smaller transfer shows a link's latency rather than its throughput
 MIN_TRANSFER_SECONDS = 0.001  # duration of a timed transfer
 MAX_SILENCE_SECONDS = 86_400.0  # time that a committee member may be asked to wait without progress
 

@@ -51,7 +51,7 @@ def _fields(assignment: Assignment) -> dict[str, Any]:
     if assignment.compression is None:
         del fields["compression"]
     del fields["patches"], fields["model_content"]  # they lead to the same model
-    del fields["counted"]  # it differs between sites
+    del fields["counted"], fields["chosen_compression"]  # they differ between sites
     return fields
 
 

@@ -6,6 +6,7 @@ from ..plan import Plan
 from .messages import SHARED_NOISE, SPLIT_LEARNING, Assignment, Hello
 
 ANALYSES = "analyses"  # the feature of a site that answers the steps of statistical analyses
+AUTO_COMPRESSION = "auto-compression"  # the feature of a site that reports downloads and follows a chosen codec
 COLLUDING_ALL_BUT = "colluding-all-but:"  # followed by that key's value in the site's policy
 HOMOMORPHIC = "homomorphic"  # the feature of a site that has TenSEAL
 OPTIMIZER_STATE = "optimizer-state"  # the feature of a site that follows training.keep_optimizer_state
@@ -25,7 +26,8 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
         required[OPTIMIZER_STATE] = "support for training.keep_optimizer_state"
     if settings.split is not None:
         required[SPLIT_LEARNING] = "split learning"
-    if settings.compression is not None and settings.compression.name != "none":  # patches are optional
+    # Patches and the choices of "auto" are optional.
+    if settings.compression is not None and settings.compression.name not in ("none", "auto"):
         required[f"compression:{settings.compression.name}"] = f"the codec {settings.compression.name!r}"
     return required
 

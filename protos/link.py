@@ -17,7 +17,7 @@ from typing import Any, Final, Self
 
 import grpc
 
-from .bounds import MIN_TRANSFER_SECONDS
+from .bounds import MIN_TIMED_BYTES, MIN_TRANSFER_SECONDS
 from .messages import TimedTransfer
 
 UPLOAD_WINDOW_BYTES: Final = 1 << 20  # of each stream at the server
@@ -28,7 +28,6 @@ MAX_UPLOAD_STREAMS: Final = 32
 MIN_ROUND_TRIP_SECONDS, MAX_ROUND_TRIP_SECONDS = 0.02, 0.6
 PLANNED_SHARE: Final = 0.5  # of a window; with more in flight, the next transfer gets further windows
 FIRST_UPLOAD_STREAMS: Final = 8  # if downloads have shown a fast link before the first upload
-MIN_TIMED_BYTES: Final = 128 << 10  # a smaller transfer shows a link's latency rather than its throughput
 
 
 class TransferTimer:

@@ -345,6 +345,7 @@ class Assignment:
     compression: Compression | None = None  # the codec for the update
     patches: tuple[ModelPatch, ...] = field(default=(), compare=False)  # an optional way to the model, oldest first
     model_content: bytes = field(default=b"", compare=False, repr=False)  # a small model, to save its download
+    chosen_compression: Compression | None = field(default=None, compare=False)  # this site's codec under "auto"
 
     @property
     def evaluation_settings(self) -> EvaluationPlan:

@@ -16,12 +16,14 @@ from ..core.clock import Clock
 from ..errors import NotFound
 from ..models.layout import Layout
 from ..models.modelfile import ModelFile
+from ..plan import Compression
 from ..protos.messages import STUDY_APPROVAL, Assignment, Refusal, Release, ServerMessage
 from .collection import Collector
 from .config import ServerConfig
 from .flow_control.links import LinkMonitor
 from .flow_control.transfers import Transfers
 from .monitoring.activity.recorder import ActivityRecorder
+from .monitoring.codec_changes import UPLOADS, find_codec
 from .monitoring.events import EventFeed
 from .monitoring.metrics import Metrics
 from .sessions import Sessions
@@ -114,15 +116,27 @@ class Federation:
         self.sessions.address = self.attach_counted
 
     def attach_counted(self, site: str, message: ServerMessage) -> ServerMessage:
-        """Add a site's last counted update, by which it selects its state, to an assignment or a training release."""
+        """Add a site's last counted update, by which it selects its state, to an assignment or a training release.
+
+        An assignment also gets the codec that was chosen for the site, if any.
+        """
         if isinstance(message, Assignment) and message.peers is None:
-            return replace(message, counted=self.participations.find_counted(message.work.run, site))
+            counted = self.participations.find_counted(message.work.run, site)
+            return replace(message, counted=counted, chosen_compression=self._find_chosen_compression(site, message))
         if isinstance(message, Release) and message.work.phase.trains:
             with suppress(NotFound):  # a masked evaluation's session is not a run
                 ended = self.runs.find(message.work.run).state in (RunState.FINISHED, RunState.STOPPED)
                 counted = self.participations.find_counted(message.work.run, site)
                 return replace(message, counted=counted, run_ended=ended)
         return message
+
+    def _find_chosen_compression(self, site: str, assignment: Assignment) -> Compression | None:
+        run = assignment.work.run
+        if not assignment.work.phase.trains or not (plan := self.runs.find(run).plan).adapts_uploads:
+            return None
+        if (codec := find_codec(self.runs.store, run, UPLOADS, site)) is None or plan.compression is None:
+            return None
+        return Compression(name=codec, error_feedback=None if codec == "none" else plan.compression.error_feedback)
 
     def protection(self, name: str) -> ServerProtection:
         """Return a secure aggregation mode. Name that of the round where there is one, since it can be a fallback."""

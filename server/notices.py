@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from ..planning.notices.compression import check_overshoot, sparsifies
 from ..planning.notices.sources import list_plan_notices
 from .federation import Federation
+from .monitoring.codec_changes import describe_changes
 from .monitoring.notice_sources.metrics import check_reported
 from .storage.records import Notice, RoundState, Run, RunState
 
@@ -15,7 +16,8 @@ def list_notices(fed: Federation, run: Run) -> list[Notice]:
     """Return the notices derived from a run's plan and metrics, followed by the recorded ones."""
     planned = list_plan_notices(run.plan)
     overshoot = check_overshoot(run.plan, fed.rounds.list_losses(run.id)) if sparsifies(run.plan) else ()
-    return [*planned, *check_metric(fed, run), *overshoot, *fed.runs.list_notices(run.id)]
+    changes = describe_changes(fed.runs.store, run.id) if run.plan.compresses else ()
+    return [*planned, *check_metric(fed, run), *overshoot, *fed.runs.list_notices(run.id), *changes]
 
 
 def check_metric(fed: Federation, run: Run) -> Iterable[Notice]:

@@ -35,6 +35,9 @@ def attach_notices(spec: RunSpec, history: History) -> History:
     plan, found = spec.plan, list(history.notices)
     found += [notice for round in history.rounds for notice in check_bounds(plan, round.metrics)]
     found += check_overshoot(plan, [loss for _, loss in history.curve("loss")])
+    if plan.adapts_uploads or plan.adapts_words or plan.adapts_downloads:
+        text = 'Simulated links are not measured, so "auto" compressed nothing. Name a codec to see its effect.'
+        found.append(Notice("compression_not_simulated", text, "info"))
     # A simulation selects no best model, so the default metric is unused unless there is a target.
     if plan.evaluation.target is not None or plan.evaluation.metric != Evaluation().metric:
         found += check_reported(plan, {name for round in history.rounds for name in round.metrics})

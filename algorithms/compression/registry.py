@@ -15,13 +15,20 @@ from ...errors import ConfigError
 from ...plan import Compression
 from .bf16 import BFloat16
 from .codec import Codec
+from .int4 import Int4
 from .int8 import Int8
 from .random_k import RandomK
 from .top_k import TopK
 
 GROUP = "foedus.codecs"
 
-_CODECS: dict[str, Callable[..., Codec]] = {"bf16": BFloat16, "int8": Int8, "top-k": TopK, "random-k": RandomK}
+_CODECS: dict[str, Callable[..., Codec]] = {
+    "bf16": BFloat16,
+    "int8": Int8,
+    "int4": Int4,
+    "top-k": TopK,
+    "random-k": RandomK,
+}
 
 
 def load_codec(name: str, /, **options: Any) -> Codec:
@@ -31,7 +38,7 @@ def load_codec(name: str, /, **options: Any) -> Codec:
         ConfigError: The codec is unknown, or an option is unknown or invalid.
     """
     factory = _CODECS.get(name) or _load_entry_point(name)
-    if "fraction" in options and factory in (BFloat16, Int8):
+    if "fraction" in options and factory in (BFloat16, Int8, Int4):
         raise ConfigError(
             f"codec {name!r} sends every value, so it takes no fraction", hint='remove it, or use "top-k"'
         )
@@ -60,7 +67,7 @@ def codec_for(settings: Compression) -> Codec:
 def _load_entry_point(name: str) -> Callable[..., Codec]:
     plugins = entry_points(group=GROUP)
     if name not in plugins.names:
-        raise ConfigError(f"there is no codec {name!r}", hint=nearest(name, list_codecs()))
+        raise ConfigError(f"there is no codec {name!r}", hint=nearest(name, (*list_codecs(), "auto")))
     try:
         factory: Callable[..., Codec] = plugins[name].load()
     except Exception as error:

@@ -20,7 +20,7 @@ import numpy as np
 from ...models.layout import Layout, Role, TensorSpec
 from ...models.site_state import SiteState
 from ...plan import Compression, ExamplePrivacy, Plan
-from .codec import LinearCodec
+from .codec import BLOCK_VALUES, LinearCodec
 from .registry import codec_for
 from .stream import BlockStream, Chunk, Reader, split_size
 
@@ -32,7 +32,7 @@ class UpdateCompressor:
     """The compression of one round's updates.
 
     Attributes:
-        settings: The codec and its options.
+        settings: The codec and its options. With "none", ``compress`` only sends the residual of an earlier codec.
         round: The round in which the updates are trained.
         seed: The plan's seed.
         privacy: The DP-SGD settings. A residual enters only updates with the same settings, so that training without
@@ -60,9 +60,11 @@ class UpdateCompressor:
         Raises:
             InvalidUpdate: A value is too large for the codec.
         """
+        if self.settings.name == "none":
+            yield from self._flush_residual(layout, Reader(update), state)
+            return
         stream, reader, rng = self._open(layout), Reader(update), np.random.default_rng([site_seed, 1])
-        context = f"{layout.digest}/{self.privacy.model_dump_json() if self.privacy else ''}"
-        key, residual_D = hashlib.sha256(context.encode()).hexdigest()[:16], None
+        key, residual_D = self._name_residual(layout), None
         if not stream.unbiased:  # a lost residual costs accuracy once, so it is no reason to leave the run
             residual_D = state.get(RESIDUAL, exact=False).get(key, np.zeros(layout.num_trainable, np.float32))
         start = 0
@@ -90,6 +92,20 @@ class UpdateCompressor:
             yield stream.decode(tensor, block, reader).data.cast("B")
         yield from reader.stream(layout.update_bytes - 4 * layout.num_trainable)
         reader.require_end()
+
+    def _flush_residual(self, layout: Layout, update: Reader, state: SiteState) -> Iterator[Chunk]:
+        """Yield an uncompressed update that includes what the earlier, compressed ones have left out."""
+        residual_D = state.get(RESIDUAL, exact=False).get(self._name_residual(layout))
+        if residual_D is not None:
+            for start in range(0, len(residual_D), BLOCK_VALUES):
+                residual_C = residual_D[start : start + BLOCK_VALUES]
+                yield (update.read_values(len(residual_C)) + residual_C).data.cast("B")
+            state.put(RESIDUAL, {})
+        yield from update.rest()
+
+    def _name_residual(self, layout: Layout) -> str:
+        context = f"{layout.digest}/{self.privacy.model_dump_json() if self.privacy else ''}"
+        return hashlib.sha256(context.encode()).hexdigest()[:16]
 
     def _open(self, layout: Layout) -> BlockStream:
         unbiased = not uses_error_feedback(self.settings)

@@ -14,6 +14,14 @@ from .uploads import find_secagg_obstacle, uses_error_feedback
 
 def list_compression_conflicts(plan: Plan) -> Iterator[Conflict]:
     """Yield the reasons, with their fixes, why the plan's compression cannot give a correct result."""
+    is_sampled = plan.site_privacy is not None and plan.site_privacy.population is not None
+    if is_sampled and (plan.adapts_uploads or plan.adapts_downloads):
+        yield Conflict(
+            "compression/auto-sampled",
+            "invalid [compression]: an automatic choice depends on which sites were sampled, which "
+            "privacy.population's accounting must keep secret",
+            'name the codecs, such as download = "int8"',
+        )
     if (upload := plan.upload_compression) is not None:
         yield from _check_uploads(plan, upload)
     if (download := plan.download_compression) is not None and isinstance(codec_for(download), LinearCodec):

@@ -57,9 +57,12 @@ def _clips_updates(plan: Plan) -> bool:
 
 def _drops_error(plan: Plan) -> bool:
     """Return whether the error of compressed uploads is lost. A plugin's feedback counts only if the plan sets it."""
-    if (upload := plan.upload_compression) is None:
-        return plan.compressed_word_bits is not None  # under secure aggregation, a strict site keeps no residual
-    return upload.name not in ("bf16", "int8", "top-k") if upload.error_feedback is None else not upload.error_feedback
+    if (upload := plan.compression if plan.adapts_uploads else plan.upload_compression) is None:
+        # Under secure aggregation, a strict site keeps no residual.
+        return plan.compressed_word_bits is not None or plan.adapts_words
+    if upload.error_feedback is None:
+        return upload.name not in ("auto", "bf16", "int8", "int4", "top-k")
+    return not upload.error_feedback
 
 
 _USES: dict[Feature, tuple[Callable[[Plan], object], str]] = {
@@ -95,7 +98,7 @@ _USES: dict[Feature, tuple[Callable[[Plan], object], str]] = {
     Feature.CENTRAL_DP: (lambda plan: plan.site_privacy is not None, "remove [privacy]"),
     Feature.DP_SGD: (lambda plan: plan.example_privacy is not None, "remove [privacy]"),
     Feature.COMPRESSED_UPLOADS: (
-        lambda plan: plan.upload_compression or plan.compressed_word_bits,
+        lambda plan: plan.upload_compression or plan.compressed_word_bits or plan.adapts_uploads or plan.adapts_words,
         "remove compression.name",
     ),
     Feature.SPARSE_UPLOADS: (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 
@@ -18,8 +18,13 @@ class SharedLink:
     """One direction of a link whose bandwidth all connections share."""
 
     def __init__(self, bits_per_second: float) -> None:
+        self._free_at = 0.0
+        self.set_bandwidth(bits_per_second)
+
+    def set_bandwidth(self, bits_per_second: float) -> None:
+        """Set the bandwidth for all further blocks."""
         self.block_bytes = int(min(FAST_BLOCK_BYTES, max(SLOW_BLOCK_BYTES, bits_per_second / 8 * 0.005)))
-        self._seconds_per_byte, self._free_at = 8 / bits_per_second, 0.0
+        self._seconds_per_byte = 8 / bits_per_second
 
     def send(self, num_bytes: int, now: float) -> float:
         """Queue a block, and return the time at which it has left."""
@@ -35,6 +40,23 @@ def delay_proxy(
 
     The bandwidth applies to each connection, or with ``shared`` to their sum.
     """
+    with _start(target_port, round_trip_seconds, bits_per_second, shared) as pipe:
+        yield pipe.recv()
+
+
+@contextmanager
+def adjustable_proxy(
+    target_port: int, round_trip_seconds: float, bits_per_second: float
+) -> Iterator[tuple[int, Callable[[float], None]]]:
+    """Like ``delay_proxy`` with ``shared``, but also yield a function that changes the bandwidth."""
+    with _start(target_port, round_trip_seconds, bits_per_second, True) as pipe:
+        yield pipe.recv(), pipe.send
+
+
+@contextmanager
+def _start(
+    target_port: int, round_trip_seconds: float, bits_per_second: float | None, shared: bool
+) -> Iterator[Connection]:
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
     process = context.Process(
@@ -43,7 +65,7 @@ def delay_proxy(
     process.start()
     theirs.close()
     try:
-        yield ours.recv()
+        yield ours
     finally:
         process.kill()
         process.join()
@@ -82,7 +104,17 @@ def _serve(
         far_reader, far_writer = await asyncio.open_connection("127.0.0.1", target_port, limit=FAST_BLOCK_BYTES)
         await asyncio.gather(forward(reader, far_writer, up), forward(far_reader, writer, down))
 
+    def adjust(up: SharedLink, down: SharedLink) -> None:
+        try:
+            bandwidth = parent.recv()
+        except EOFError:  # the benchmark was killed
+            raise SystemExit from None
+        up.set_bandwidth(bandwidth)
+        down.set_bandwidth(bandwidth)
+
     async def serve() -> None:
+        if up and down:
+            asyncio.get_running_loop().add_reader(parent.fileno(), adjust, up, down)
         server = await asyncio.start_server(connect, "127.0.0.1", 0, limit=FAST_BLOCK_BYTES)
         parent.send(server.sockets[0].getsockname()[1])
         await server.serve_forever()

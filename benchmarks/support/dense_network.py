@@ -5,6 +5,7 @@ Shape suffixes: B examples, P pixels, H hidden units, K classes.
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -13,7 +14,20 @@ from foedus import ArrayTask
 HIDDEN, CLASSES = 64, 10
 
 
-def make_task(data: str) -> ArrayTask:
+def write_shards(folder: Path, data: str, sites: int) -> list[Path]:
+    """Write each site's file of an image dataset. The labels are skewed by Dirichlet(0.5)."""
+    from foedus.simulations.datasets.images import load_images
+    from foedus.simulations.partitions import dirichlet
+
+    images, paths = load_images(data), [folder / f"{index}.npz" for index in range(sites)]
+    train, test = images.train, images.test
+    for index, rows in enumerate(dirichlet(train.labels_N, sites, np.random.default_rng(0), 0.5)):
+        held_out = {"test_pixels": test.pixels_NP[index::sites], "test_labels": test.labels_N[index::sites]}
+        np.savez(paths[index], pixels=train.pixels_NP[rows], labels=train.labels_N[rows], **held_out)
+    return paths
+
+
+def make_task(data: str, hidden: int = HIDDEN) -> ArrayTask:
     """Create the task for a ``.npz`` file with ``pixels``, ``labels``, ``test_pixels`` and ``test_labels``."""
     with np.load(data) as file:
         arrays = dict(file)
@@ -21,7 +35,7 @@ def make_task(data: str) -> ArrayTask:
 
     def initial(seed: int) -> dict[str, Any]:
         rng, model = np.random.default_rng(seed), {}
-        for layer, shape in (("1", (num_pixels, HIDDEN)), ("2", (HIDDEN, CLASSES))):
+        for layer, shape in (("1", (num_pixels, hidden)), ("2", (hidden, CLASSES))):
             for name, size in (("w", shape), ("b", shape[1])):
                 model[name + layer] = (rng.uniform(-1, 1, size) / shape[0] ** 0.5).astype(np.float32)
         return model

@@ -5,7 +5,14 @@ from __future__ import annotations
 from ...algorithms.compression.registry import list_codecs
 from ...algorithms.registry import list_algorithms
 from ...privacy.homomorphic import cipher
-from ...protos.features import ANALYSES, COLLUDING_ALL_BUT, HOMOMORPHIC, OPTIMIZER_STATE, STATED_DEFAULTS
+from ...protos.features import (
+    ANALYSES,
+    AUTO_COMPRESSION,
+    COLLUDING_ALL_BUT,
+    HOMOMORPHIC,
+    OPTIMIZER_STATE,
+    STATED_DEFAULTS,
+)
 from ...protos.messages import BATCHES, INLINE_MODELS, SHARED_NOISE, SPLIT_LEARNING
 
 
@@ -19,4 +26,4 @@ def list_features(colluding_all_but: int | None = None) -> frozenset[str]:
     limits = [f"{COLLUDING_ALL_BUT}{colluding_all_but}"] if colluding_all_but else []
     fixed = (ANALYSES, OPTIMIZER_STATE, STATED_DEFAULTS, SHARED_NOISE, SPLIT_LEARNING, BATCHES, INLINE_MODELS)
     extras = [HOMOMORPHIC] if cipher.is_installed() else []
-    return frozenset({*algorithms, *codecs, *limits, *fixed, *extras})
+    return frozenset({*algorithms, *codecs, *limits, *fixed, AUTO_COMPRESSION, *extras})

@@ -129,9 +129,11 @@ def encode_upload(
 
 def find_compressor(assignment: Assignment) -> UpdateCompressor | None:
     """Return the compressor for an assignment's update, if it asks for one."""
-    if assignment.compression is None:
+    # The server's choice is in no digest, so it must not alter what enters secure aggregation.
+    chosen = assignment.chosen_compression if assignment.protection == "none" else None
+    if (settings := assignment.compression or chosen) is None:
         return None
-    return UpdateCompressor(assignment.compression, assignment.work.round, assignment.seed, assignment.privacy)
+    return UpdateCompressor(settings, assignment.work.round, assignment.seed, assignment.privacy)
 
 
 def build_upload_header(work: Work, model_sha256: str, result: LocalResult, size: int, sha256: str) -> UploadHeader:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
+from ...algorithms.compression.auto import CODECS, FULL
 from ...core.configuration import Settings, validate, validate_json
 from ...core.parameters import DICTIONARY
 from ...errors import ConfigError
@@ -134,6 +135,8 @@ def find_excess(plan: Plan, assignment: Assignment, signed_rounds: int = 0) -> s
         return f"the protection {assignment.protection}"
     if assignment.examples_per_weight not in (0, plan.secure.examples_per_weight):
         return "other weights"
+    if (chosen := assignment.chosen_compression) and not (plan.adapts_uploads and chosen.name in (FULL, *CODECS)):
+        return "another compression"
     evaluation = plan.evaluation if plan.evaluation.protected else None
     rule = RoundDescriptor.from_bytes(assignment.committee.descriptor).aggregator if assignment.committee else None
     pairs = {

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from ...algorithms.compression.auto import build_download_ladder
 from ...algorithms.compression.random_k import RandomK
 from ...algorithms.compression.uploads import UpdateCompressor
 from ...core.notice import Notice
 from ...models.layout import Layout
 from ...plan import Plan
+from ...protos.bounds import MIN_TIMED_BYTES
 
 LOSS_GROWTH = 2.0  # the factor above its minimum at which the loss counts as diverging
 
@@ -50,8 +52,34 @@ def check_rounds(plan: Plan) -> Iterator[Notice]:
         )
 
 
+def describe_adaptation(plan: Plan) -> Iterator[Notice]:
+    """State which transfers "auto" compresses, and warn if it cannot compress the uploads."""
+    adapted = {
+        "each site's codec for uploads": plan.adapts_uploads,
+        "the word size of all masked uploads": plan.adapts_words,
+        "the codec for all downloads": plan.adapts_downloads,
+    }
+    if choices := [choice for choice, applies in adapted.items() if applies]:
+        text = f"the server chooses {' and '.join(choices)} in each round, and compresses only while a link is slow"
+        yield Notice("compression_auto", text, "info")
+    if (
+        plan.compression is not None
+        and plan.compression.name == "auto"
+        and not (plan.adapts_uploads or plan.adapts_words)
+    ):
+        cause = "the noise" if plan.protection == "masks" else f'protection = "{plan.protection}"'
+        text = f'compression.name = "auto" does not compress the uploads, because {cause} fixes their word size'
+        yield Notice("compression_auto_not_uploads", text)
+
+
 def check_savings(plan: Plan, layout: Layout) -> Iterator[Notice]:
     """Warn if the codec makes this model's uploads no smaller."""
+    if (plan.adapts_uploads or plan.adapts_downloads) and len(build_download_ladder(plan, layout)) == 1:
+        yield Notice(
+            "compression_without_effect",
+            f'"auto" does not compress a model with fewer than {MIN_TIMED_BYTES // 2:,} trainable values, because its '
+            'transfers would be too short to measure the link; name a codec, such as "int8"',
+        )
     if plan.compressed_word_bits is not None and plan.protection == "committee":
         yield Notice(
             "compression_without_effect",

@@ -11,7 +11,7 @@ from ..optimizer_state import describe_optimizer_state
 from ..shared_noise import describe_shared_noise
 from ..tuning import describe_tuning
 from .algorithm import check_algorithm, state_algorithm
-from .compression import check_norm_bounds, check_rounds
+from .compression import check_norm_bounds, check_rounds, describe_adaptation
 from .evaluation import describe_direction, describe_evaluation
 from .personal import describe_personalisation
 from .robustness import check_rule_under_dp_sgd, check_single_site_abort
@@ -34,6 +34,7 @@ PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (
     check_plan_precision,
     check_norm_bounds,
     check_rounds,
+    describe_adaptation,
 )
 
 

@@ -15,6 +15,7 @@ from ..protection.interface import Attempt
 from ..rounds.approvals import describe_awaited_approvals
 from ..rounds.assignments import omit_defaults_for_older_sites
 from ..rounds.attendance import choose_reconnect_seconds
+from ..rounds.compression.choices import adapt_uploads
 from ..rounds.membership import is_starting, list_sites, record_opening
 from ..rounds.retries import announce_wait
 from ..rounds.whole_models import choose_start
@@ -66,6 +67,7 @@ async def _open_attempt(
     base_sha256 = await choose_start(fed, run, attempt.number, protection, attempt.base_sha256, pool.available)
     fed.runs.set_reason(run.id, retrying)
     omit_defaults_for_older_sites(fed, run, attempt.number, protection)
+    adapt_uploads(fed, run, attempt.number, base_sha256, pool.available)
     round = fed.rounds.open(
         run.id,
         attempt.number,

@@ -121,5 +121,7 @@ def list_contributors(fed: Federation, run: Run, round: Round) -> list[tuple[int
 
 
 def _keeps_site_state(plan: Plan) -> bool:
+    if plan.adapts_uploads and plan.compression is not None and plan.compression.error_feedback is not False:
+        return True
     algorithm, codec = algorithm_for(plan.algorithm), plan.upload_compression
     return bool(algorithm and algorithm.keeps_state) or bool(codec and uses_error_feedback(codec))

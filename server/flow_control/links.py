@@ -15,7 +15,7 @@ from ...protos.messages import ActivityKind, Heartbeat, TimedTransfer
 
 Direction: TypeAlias = Literal["up", "down"]
 
-KEPT: Final = 8  # measurements of each site and direction
+KEPT: Final = 4  # measurements of each site and direction
 
 
 class LinkMonitor:

@@ -79,7 +79,7 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
         else (),
         algorithm=run.plan.algorithm,
         compression=run.plan.upload_compression if phase.trains else None,
-        patches=list_patches(fed, run.id, model_sha256) if run.plan.download_compression else (),
+        patches=list_patches(fed, run.id, model_sha256) if run.plan.compresses else (),
         split=run.plan.split,
     )
     return fed.protection(round.protection).complete_assignment(round, assignment)

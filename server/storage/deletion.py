@@ -28,6 +28,7 @@ _STATEMENTS = (
     "DELETE FROM noise_secrets WHERE run = ?1",
     "DELETE FROM deliveries WHERE run = ?1",
     "DELETE FROM base_blobs WHERE run = ?1",
+    "DELETE FROM codec_changes WHERE run = ?1",
     "DELETE FROM model_patches WHERE run = ?1",
     "DELETE FROM timelines WHERE run = ?1",
     "DELETE FROM traffic WHERE run = ?1",

@@ -98,7 +98,7 @@ def _list_unsupported(plan: Plan, case: Case, model: Model) -> Iterator[Conflict
         "central-dp": (plan.site_privacy, "central DP"),
         "secure-aggregation": (secure, f"secure aggregation that changes the result ({secure})"),
         "protected-evaluation": (plan.evaluation.protected, "private or masked evaluation"),
-        "compression": (plan.upload_compression or plan.download_compression, "[compression]"),
+        "compression": (plan.compresses, "[compression]"),
         "split-learning": (plan.split, "split learning"),
         "optimizer-state": (plan.training.keep_optimizer_state, "training.keep_optimizer_state"),
         "local-buffers": (plan.aggregator.buffers == "local" and has_buffers, 'aggregator.buffers = "local"'),

@@ -94,6 +94,13 @@ def test_compressed_runs_are_counted_on_the_wire() -> None:
     assert measured["masks, random-k, int8 down"]["up_mb"] < measured["masks"]["up_mb"] / 2
 
 
+def test_a_congested_link_is_measured() -> None:
+    sizes = ("--data", "digits", "--sites", "2", "--rounds", "4", "--hidden", "4000")
+    (row,) = rows("congested_link", "--cases", "plain-auto", *sizes).values()
+    assert any("uploads of site-1 use" in notice for notice in row["notices"])
+    assert row["accuracy"] > 0.8
+
+
 def test_transfers_are_measured_over_a_long_link() -> None:
     measured = rows("long_link", "--mb", "12", "--round-trip", "30", "--mbits", "1000", "--rounds", "2")
     assert list(measured) == ["upload, 1000 Mbit/s", "download, 1000 Mbit/s"]

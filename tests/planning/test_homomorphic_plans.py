@@ -40,6 +40,7 @@ def test_a_site_must_opt_in():
         ({"algorithm": "scaffold"}, "server half"),
         ({"compression": {"download": "int8"}}, r"\[compression\]"),
         ({"compression": {"name": "int8"}}, r"\[compression\]"),
+        ({"compression": {"name": "auto"}}, r"\[compression\]"),
         ({"privacy": {"unit": "site", "noise_multiplier": 1.0}}, "central DP"),
         ({"coordinator": "asynchronous", "buffer": {"size": 3}}, 'coordinator = "synchronous"'),
     ],

@@ -54,6 +54,12 @@ MUTATIONS = {
         "roster.verify(roster_key, federation=identity.federation, at_least=0)",
         "pass",
     ),
+    "chosen-codec-under-masks": Mutation(
+        "encoding.find_compressor",
+        "test_a_site_ignores_a_chosen_codec_under_secure_aggregation",
+        "assignment.protection == 'none'",
+        "True",
+    ),
     "masks-ignore-ranges": Mutation(
         "vectors.apply_session_masks",
         "test_ranges_that_single_out_a_site_give_the_server_only_noise",

@@ -63,9 +63,9 @@ def check_sum(plan: Plan, session: SessionDescriptor, total: UnmaskedSum, mean_n
     elif supports_fixed_point(plan):
         yield _report_old_format(plan, session)
     if session.narrow is not None and total.ranges:
-        yield from _check_narrow_words(session, session.narrow, total)
+        yield from _check_narrow_words(plan, session, session.narrow, total)
         return
-    if plan.compressed_word_bits is not None:
+    if plan.compressed_word_bits is not None or (session.narrow is not None and session.narrow.bits < EXACT_BITS):
         yield WORDS_NOT_COMPRESSED
     reference, name = mean_norm or SMALLEST_NORM, f"the aggregate's norm ({mean_norm:.2g})"
     if plan.site_privacy is not None:
@@ -97,7 +97,9 @@ def check_norms(state: SharingServer) -> Iterator[Notice]:
         )
 
 
-def _check_narrow_words(session: SessionDescriptor, narrow: NarrowWords, total: UnmaskedSum) -> Iterator[Notice]:
+def _check_narrow_words(
+    plan: Plan, session: SessionDescriptor, narrow: NarrowWords, total: UnmaskedSum
+) -> Iterator[Notice]:
     """Report a tensor that lost precision in 32-bit words, or compression that leaves mostly rounding error."""
     count, sums = len(total.survivors), [total.sum_D[tensor] for tensor in narrow.list_tensors()]
     steps_T = 1 / np.array(narrow.list_scales(total.ranges, session.num_sites))
@@ -115,6 +117,8 @@ def _check_narrow_words(session: SessionDescriptor, narrow: NarrowWords, total: 
     error = math.sqrt(count / 6 * np.dot([np.count_nonzero(sum_C) for sum_C in sums], steps_T**2))
     if error > COMPRESSED_TOLERANCE * (norm := float(np.linalg.norm(norms_T))):
         fix = 'set compression.name = "bf16"' if narrow.bits == 8 else "remove compression.name"
+        if plan.adapts_words and narrow.bits == 8:
+            fix = "later rounds use at least 16 bits"
         yield Notice(
             "secagg_rounding",
             f"with {narrow.bits}-bit masked words, the rounding error is about {min(error / norm, 1):.0%} of the "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ....algorithms.compression.uploads import UpdateCompressor
+from ....algorithms.compression.auto import identify_compressor
 from ....errors import InvalidUpdate, LayoutMismatch
 from ....models.layout import Layout
 from ...rounds.admission import Upload, process_bytes
@@ -19,7 +19,7 @@ class PlainUpload(Upload):
         if self.header.masked:
             raise InvalidUpdate(f"the update is masked, but the run's protection is {run.plan.protection}")
         num_bytes = self.header.num_bytes
-        if (compressor := UpdateCompressor.for_plan(run.plan)) is None:
+        if (compressor := identify_compressor(run.plan, round.number, layout, num_bytes)) is None:
             self.require_size(layout.update_bytes)
         elif not 0 < num_bytes <= (limit := compressor.max_bytes(layout)):
             raise LayoutMismatch(f"the compressed update has {num_bytes} bytes, expected at most {limit}")

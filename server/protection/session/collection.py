@@ -10,10 +10,13 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+from ....algorithms.compression.auto import FULL
 from ....errors import ConfigError, InvalidUpdate, SecureSumFailed, TooFewUpdates
+from ....plan import Compression, Plan
 from ....privacy.secagg.abort import AbortCode, abort
 from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.frozen.protocol.share_sizes import is_out_of_band
+from ....privacy.secagg.parameters.descriptor import SessionDescriptor
 from ....privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from ....privacy.secagg.server.state_machine import MaskingServer
 from ....protos.messages import Outcome, Phase, Release, Work
@@ -21,6 +24,7 @@ from ...collection import CollectionDecision, CollectionState, choose_lenience, 
 from ...federation import Federation
 from ...rounds.assignments import build_assignment
 from ...rounds.buffer import weigh_by_staleness
+from ...rounds.compression.choices import adapt_words
 from ...rounds.dp_step import account_secagg_release, new_noise_secret
 from ...rounds.membership import drop_backing_off
 from ...rounds.responses import find_start
@@ -180,10 +184,30 @@ def _open_session(fed: Federation, run: Run, round: Round, work: Work) -> SecAgg
     staleness = {site_id(keys[site]): weights[site] for site in cohort if weights}
     outdated, version = list_outdated(fed, cohort), find_common_version(fed, cohort)
     assignment, layout = build_assignment(fed, run, round, Phase.TRAIN), fed.layout(round.base_sha256)
-    descriptor = build_descriptor(
-        plan, round, assignment, layout, roster, ids, staleness, outdated, equal_weights, version
-    )
+
+    def describe(plan: Plan) -> SessionDescriptor:
+        return build_descriptor(
+            plan, round, assignment, layout, roster, ids, staleness, outdated, equal_weights, version
+        )
+
+    descriptor = describe(plan)
+    if plan.adapts_words:
+        offers = {FULL: descriptor} | {codec: describe(_name_codec(plan, codec)) for codec in ("bf16", "int8")}
+        sizes = {codec: _count_update_bytes(offer) for codec, offer in offers.items()}
+        descriptor = offers[adapt_words(fed, run, round.number, sizes, cohort)]
     return fed.secagg.open(work, round.attempt, descriptor, roster)
+
+
+def _name_codec(plan: Plan, codec: str) -> Plan:
+    assert plan.compression is not None  # noqa: S101  (the plan says "auto")
+    return plan.model_copy(
+        update={"compression": Compression(name=codec, error_feedback=plan.compression.error_feedback)}
+    )
+
+
+def _count_update_bytes(session: SessionDescriptor) -> int:
+    ranges = (0,) * len(session.narrow.tensor_sizes) if session.narrow else ()
+    return session.count_words(ranges) * session.ring.word_bytes
 
 
 def _send_assignments(fed: Federation, run: Run, round: Round) -> None:

@@ -21,6 +21,7 @@ from ...federation import Federation
 from ...model_update.combine import StepFiles
 from ...storage.blobs import BlobPins, WrittenFile, hashed_file
 from ...storage.records import Round, Run
+from .choices import adapt_downloads
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +40,10 @@ async def compress_step(
 
     The caller must commit the round before it releases ``pins``, or the patch may be collected.
     """
-    if (settings := run.plan.download_compression) is None:
+    settings = run.plan.download_compression
+    if run.plan.adapts_downloads:
+        settings = None if last else adapt_downloads(fed, run, round)
+    elif settings is None:
         return step
     if (residual := _find_residual(fed, round)) is not None:
         await pins.verify(residual)
@@ -71,12 +75,12 @@ async def compress_step(
 
 
 def patch_model(
-    settings: Compression, old: Path, new: WrittenFile, residual: Path | None, stem: Path, *, last: bool
+    settings: Compression | None, old: Path, new: WrittenFile, residual: Path | None, stem: Path, *, last: bool
 ) -> PatchedModel:
     """Compress the step from ``old`` to ``new``, whose file is deleted unless it is the result.
 
     Args:
-        settings: The codec for downloads.
+        settings: The codec for downloads, or None to return the exact model.
         old: The model that the sites hold.
         new: The model after the server optimizer's step from ``old``.
         residual: The difference between the exact model and ``old``, if any.
@@ -89,7 +93,7 @@ def patch_model(
     """
     layout = ModelFile.open(old).layout
     model_path, patch_path, residual_path = (Path(f"{stem}-{name}") for name in ("patched", "patch", "residual"))
-    if last or max_patch_bytes(settings, layout) >= old.stat().st_size:
+    if last or settings is None or max_patch_bytes(settings, layout) >= old.stat().st_size:
         if residual is None:
             return PatchedModel(new)
         with hashed_file(model_path) as model:

@@ -399,4 +399,16 @@ MIGRATIONS: tuple[str, ...] = (
     ) STRICT;
     CREATE TABLE query_results (query TEXT PRIMARY KEY REFERENCES queries, results_json TEXT NOT NULL) STRICT;
     """,
+    """
+    CREATE TABLE codec_changes (
+        run TEXT NOT NULL REFERENCES runs,
+        number INTEGER NOT NULL,
+        round INTEGER NOT NULL,
+        kind TEXT NOT NULL,
+        site TEXT NOT NULL,
+        codec TEXT NOT NULL,
+        text TEXT NOT NULL,
+        PRIMARY KEY (run, kind, site, number)
+    ) STRICT;
+    """,
 )

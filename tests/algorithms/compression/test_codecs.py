@@ -11,7 +11,7 @@ from foedus.models.layout import Layout, Role, TensorSpec
 from foedus.models.site_state import SiteState
 from foedus.plan import Compression, ExamplePrivacy
 
-CODECS = ("bf16", "int8", "top-k", "random-k")
+CODECS = ("bf16", "int8", "int4", "top-k", "random-k")
 LAYOUT = Layout(
     (
         TensorSpec("weight", (300, 301), "float32", Role.TRAINABLE),  # two blocks
@@ -56,6 +56,13 @@ def test_int8_errs_by_half_a_step_of_each_bucket_despite_an_outlier():
     values_C[0], values_C[512:768] = 1e4, 0
     errors_GB = abs(round_trip("int8", values_C) - values_C).reshape(4, 256)
     assert (errors_GB.max(1) <= 0.5001 * abs(values_C).reshape(4, 256).max(1) / 127).all()
+
+
+def test_int4_rounds_to_the_nearest_of_fifteen_levels_in_half_a_byte():
+    values_C = draw(3, 255)  # an odd count leaves half a byte unused
+    step = abs(values_C).max() / 7
+    np.testing.assert_allclose(round_trip("int4", values_C), step * np.round(values_C / step), rtol=1e-6)
+    assert load_codec("int4").max_bytes(255) == 4 + 128
 
 
 def test_int8_is_unbiased_without_error_feedback():

@@ -14,7 +14,7 @@ from foedus.server.rounds.compression.updates import scan_upload
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-CODECS = ("bf16", "int8", "top-k", "random-k")
+CODECS = ("bf16", "int8", "int4", "top-k", "random-k")
 LAYOUT = Layout((TensorSpec("w", (600,), "float32", Role.TRAINABLE), TensorSpec("mean", (2,), "float32", Role.BUFFER)))
 UPDATE = np.random.default_rng(0).standard_normal(602).astype("<f4").tobytes()
 NAN_BF16, NAN_F32 = b"\xc0\x7f", np.float32("nan").tobytes()
