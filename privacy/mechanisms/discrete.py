@@ -10,11 +10,13 @@ Shape suffixes: B values drawn at once, T thresholds.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal, localcontext
 from fractions import Fraction
 from functools import lru_cache
+from itertools import accumulate, islice
 
 import numpy as np
 import numpy.typing as npt
@@ -84,16 +86,22 @@ def _build_table(weights: Callable[[Decimal, int], Iterator[Decimal]], variance:
             f"{MIN_DEVIATION} to {MAX_DEVIATION:.0f} quantisation steps",
             hint="lower the quantisation scale if the variance is too large, and raise it if it is too small",
         )
+    farthest, below = _find_tail_cutoff(float(variance)), bytearray()
+
+    def sum_tails() -> Iterator[Decimal]:
+        """Yield the tail sums of the weights, from the largest k down to 0."""
+        return accumulate(weights(Decimal(variance.numerator) / variance.denominator, farthest))
+
+    # The sums are computed twice, because a million of them would take hundreds of megabytes as Python objects.
     with localcontext(prec=_DIGITS):
-        tail, tails = Decimal(0), []  # tail sums of the weights, from the largest k down to 0
-        for weight in weights(Decimal(variance.numerator) / variance.denominator, _find_tail_cutoff(float(variance))):
-            tail += weight
-            tails.append(tail)
-        to_units = 2**_UNIT_BITS / (tails[-1] + tails[-2])
-        below = [units for tail in tails[:-1] if (units := int(tail * to_units)) > 0]  # P(X <= -k)
-    thresholds = below + [2**_UNIT_BITS - units for units in reversed(below)]
-    halves = np.frombuffer(b"".join(units.to_bytes(16, "little") for units in thresholds), "<u8").reshape(-1, 2)
-    return InverseTable(np.ascontiguousarray(halves[:, 1]), np.ascontiguousarray(halves[:, 0]))
+        from_one, from_zero = deque(sum_tails(), maxlen=2)
+        to_units = 2**_UNIT_BITS / (from_zero + from_one)
+        for tail in islice(sum_tails(), farthest):
+            if (units := int(tail * to_units)) > 0:  # P(X <= -k)
+                below += units.to_bytes(16, "little")
+    low, high = np.frombuffer(below, "<u8").reshape(-1, 2).T
+    # The upper thresholds are 2^128 minus the lower ones: their two's complement, with a carry into the high word.
+    return InverseTable(np.concatenate([high, (~high + (low == 0))[::-1]]), np.concatenate([low, -low[::-1]]))
 
 
 def _find_tail_cutoff(variance: float) -> int:
