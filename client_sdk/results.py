@@ -6,9 +6,10 @@ import asyncio
 import logging
 import shutil
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from ..algorithms.personalised import find_personal
@@ -111,6 +112,9 @@ def export_site_model(
     folder: str | Path,
     *,
     merge: bool = False,
+    onnx: bool = False,
+    inputs: Mapping[str, str] | None = None,
+    categories: Mapping[str, Sequence[str]] | None = None,
     warn: Callable[[str], None] = log.warning,
 ) -> Path:
     """Write a fetched model with ``foedus.export_model``, using the site's task that has its tensors.
@@ -118,18 +122,22 @@ def export_site_model(
     Raises:
         ConfigError: The site has no such task. See also ``export_model``.
     """
+    from ..planning.tabular.model import PREPROCESSING
     from .tasks.interchange.export import export_model
 
     site, layout = SiteHome(Path(home)), ModelFile.open(fetched.path).layout
+    export = partial(export_model, merge=merge, onnx=onnx, inputs=inputs, categories=categories, warn=warn)
     record = PersonalStore(site).read(fetched.run)
     for name, entry in load(SiteConfig, site.config).tasks.items():
         if record is None or record.task == name:
             task = load_task(entry.entry, entry.parameters, site.path)
             if task.layout().digest == layout.digest:
-                return export_model(fetched.path, folder, task, merge=merge, warn=warn)
+                return export(fetched.path, folder, task)
+    if any(tensor.name == PREPROCESSING for tensor in layout.tensors):
+        return export(fetched.path, folder)
     raise ConfigError(
         f"no task in {site.config} has the tensors of {fetched.path}",
-        hint="use 'foedus task export', or 'foedus site predict' for a tabular model",
+        hint="use 'foedus task export'",
     )
 
 

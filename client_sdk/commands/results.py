@@ -12,6 +12,7 @@ from click.core import ParameterSource
 from ...core.output import echo, emit, escape, json_option, print_warning
 from ...errors import ConfigError
 from .data_options import read_options
+from .export_options import describe_graph, export_options
 from .options import home_option
 
 if TYPE_CHECKING:
@@ -30,13 +31,13 @@ _MODEL = Path("model.safetensors")
     "--export",
     "folder",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Also write this folder, for from_pretrained or load_state_dict.",
+    help="Also write this folder, for from_pretrained, load_state_dict or ONNX.",
 )
-@click.option("--merge", is_flag=True, help="With --export: merge a peft adapter into its base.")
+@export_options
 @home_option
 @json_option
 def model(
-    run: str, out: Path, best: bool, personal: bool, folder: Path | None, merge: bool, home: Path, as_json: bool
+    run: str, out: Path, best: bool, personal: bool, folder: Path | None, home: Path, as_json: bool, **options: Any
 ) -> None:
     """Fetch the final model of a run that this site trained in.
 
@@ -46,8 +47,8 @@ def model(
     """
     from ..results import export_site_model, fetch_site_model
 
-    if merge and folder is None:
-        raise click.UsageError("--merge needs --export")
+    if folder is None and any(options.values()):
+        raise click.UsageError(f"{'--merge' if options['merge'] else 'ONNX export'} needs --export")
     fetched = fetch_site_model(home, run, out, best=best, personal=personal)
     for warning in fetched.warnings:
         print_warning(warning)
@@ -60,8 +61,11 @@ def model(
         source = f" of run {fetched.run}, with this site's personal weights from round {fetched.personal_round}"
     lines = [f"{out}: model {fetched.sha256}{source}"]
     if folder is not None:
-        data["folder"] = str(export_site_model(home, fetched, folder, merge=merge, warn=print_warning))
+        data["folder"] = str(export_site_model(home, fetched, folder, warn=print_warning, **options))
         lines.append(f"{folder}: {', '.join(sorted(path.name for path in folder.iterdir()))}")
+        if options["onnx"]:
+            data["onnx"], summary = describe_graph(folder)
+            lines += summary
     emit(data, "\n".join(map(escape, lines)), as_json=as_json)
 
 

@@ -9,6 +9,7 @@ import click
 
 from ...core.output import echo, emit, escape, json_option, print_warning, skip_option
 from ...errors import EXIT_FAILED
+from .export_options import describe_graph, export_options
 
 _parameters_option = click.option(
     "--with", "parameters", multiple=True, help="KEY=VALUE argument for the task's factory function."
@@ -129,25 +130,34 @@ def init(
 
 
 @task.command()
-@click.argument("entry")
+@click.argument("entry", nargs=-1, metavar="[ENTRY]")
 @click.argument("model", type=click.Path(path_type=Path, dir_okay=False))
 @click.argument("folder", type=click.Path(path_type=Path, file_okay=False))
 @_parameters_option
-@click.option("--merge", is_flag=True, help="Merge a peft adapter into its base, and write the whole model.")
+@export_options
 @json_option
-def export(entry: str, model: Path, folder: Path, parameters: tuple[str, ...], merge: bool, as_json: bool) -> None:
-    """Write a trained model for from_pretrained or load_state_dict.
+def export(
+    entry: tuple[str, ...], model: Path, folder: Path, parameters: tuple[str, ...], as_json: bool, **options: Any
+) -> None:
+    """Write a trained model for transformers, PyTorch or onnxruntime.
 
-    ENTRY is FILE.py:NAME or MODULE:NAME. MODEL is a file from 'foedus run fetch'. FOLDER must be new or empty.
+    ENTRY is FILE.py:NAME or MODULE:NAME; omit it for a tabular model. MODEL is a file from 'foedus run fetch'. FOLDER
+    must be new or empty.
     """
     from ..task_source import load_task
     from ..tasks.interchange.export import export_model
     from .site import parse_parameter
 
-    found = load_task(entry, dict(map(parse_parameter, parameters)), Path.cwd())
-    export_model(model, folder, found, merge=merge, warn=print_warning)
+    if len(entry) > 1:
+        raise click.UsageError(f"expected at most three arguments, got {len(entry) + 2}")
+    found = load_task(entry[0], dict(map(parse_parameter, parameters)), Path.cwd()) if entry else None
+    export_model(model, folder, found, warn=print_warning, **options)
     files = sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
-    emit({"path": str(folder), "files": files}, f"{folder}: {', '.join(files)}", as_json=as_json)
+    data: dict[str, Any] = {"path": str(folder), "files": files}
+    lines: list[str] = []
+    if options["onnx"]:
+        data["onnx"], lines = describe_graph(folder)
+    emit(data, "\n".join([f"{folder}: {', '.join(files)}", *map(escape, lines)]), as_json=as_json)
 
 
 @task.command()

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import asynccontextmanager
+from importlib.util import find_spec
 from types import SimpleNamespace
 
 import foedus
@@ -11,6 +12,7 @@ from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.cli import root
 from foedus.client_sdk.policy import Policy
+from foedus.client_sdk.results import export_site_model
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import ConfigError, FoedusError, PolicyRefused
@@ -28,7 +30,7 @@ from loopback import loopback, typed
 from real_sites import serving
 from secure_federation import enrolled, sign_roster
 from sklearn.metrics import r2_score
-from tabular_data import FEATURES, make_patients, make_plan, write_sites
+from tabular_data import FEATURES, WARDS, make_patients, make_plan, write_sites
 
 pytestmark = pytest.mark.slow
 
@@ -176,6 +178,10 @@ async def test_plan_without_privacy_runs_beside_a_site_without_a_table(tmp_path)
     assert fetched.sha256 == shown.last_sha256
     (test := make_patients(500, seed=1)).to_csv(tmp_path / "test.csv", index=False)
     assert r2_score(test.cost, foedus.predict(fetched.path, tmp_path / "test.csv").columns["predicted_cost"]) > 0.8
+    if find_spec("onnxruntime"):
+        wards = {"ward": list(WARDS)}
+        folder = export_site_model(trial.homes[0].path, fetched, tmp_path / "onnx", onnx=True, categories=wards)
+        assert list(json.loads((folder / "onnx.json").read_text())["inputs"]) == FEATURES
 
 
 async def test_second_plan_fits_the_budget_after_rows_are_added(tmp_path):

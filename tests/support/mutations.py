@@ -39,6 +39,7 @@ class Mutation:
 
 
 MUTATIONS = {
+    "onnx-not-verified": Mutation("verification.verify_graph", "test_an_onnx_graph_with_other_outputs_leaves_no_file"),
     "forged-sum-decrypted": Mutation(
         "key_holder.decrypt_model",
         "test_anything_but_the_sum_is_refused_before_decryption",

@@ -1,4 +1,4 @@
-"""``foedus.export_model``: write a trained model in the format of the task's library."""
+"""``foedus.export_model``: write a trained model in the format of the task's library, or as ONNX."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 import os
 import secrets
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from ....core.files import storage_errors
 from ....errors import ConfigError, StoreError
 from ....models.layout import Role
 from ....models.modelfile import Model, ModelFile
+from ....planning.tabular.model import PREPROCESSING, TabularModel
 from ...task import Task
 from .modules import find_torch_task, is_instance
 
@@ -29,9 +30,12 @@ WEIGHTS = "model.safetensors"
 def export_model(
     model: Model | str | os.PathLike[str],
     folder: str | os.PathLike[str],
-    task: Task,
+    task: Task | None = None,
     *,
     merge: bool = False,
+    onnx: bool = False,
+    inputs: Mapping[str, str] | None = None,
+    categories: Mapping[str, Sequence[str]] | None = None,
     warn: Callable[[str], None] = log.warning,
 ) -> Path:
     """Write a trained model to a new or empty folder, in the task's dtypes, and return the folder.
@@ -40,15 +44,22 @@ def export_model(
     adapter does not fit the base that it names, the base is written too, to ``folder/base``. Any other model becomes a
     ``model.safetensors`` with its whole ``state_dict`` or all of its arrays.
 
+    With ``onnx``, the folder instead gets a ``model.onnx``, whose outputs in onnxruntime have been compared with the
+    model's on synthetic inputs of several shapes, and an ``onnx.json`` that describes it.
+
     Args:
         model: A model, or a file from ``foedus run fetch``. The task supplies a frozen base that it only names.
         folder: The folder to create. It appears only when it is complete.
-        task: The task that trained the model.
+        task: The task that trained the model. A tabular model has none.
         merge: Merge a peft adapter into its base, and write the whole model.
-        warn: Receives a line if the base is written too. By default it is logged.
+        onnx: Write a PyTorch or tabular model as ONNX.
+        inputs: For ONNX, the arguments of ``forward``, such as ``{"x": "float32[batch,13]"}``. Named dimensions are
+            dynamic. By default they follow from a transformers model's config, or else from the shapes of a batch.
+        categories: For ONNX, the values of each categorical column that a tabular model's dictionary does not list.
+        warn: Receives each warning, such as that the base is written too. By default it is logged.
 
     Raises:
-        ConfigError: The folder is not empty, or there is no adapter to merge.
+        ConfigError: The folder is not empty, there is no adapter to merge, or the ONNX export fails or is inexact.
         LayoutMismatch: The model is not the task's.
         BaseUnavailable: The task builds another frozen base than the one that the model names.
         StoreError: Writing failed.
@@ -57,12 +68,26 @@ def export_model(
     if target.exists() and (not target.is_dir() or any(target.iterdir())):
         raise ConfigError(f"{folder} already exists", hint="export to a new or empty folder")
     trained = model if isinstance(model, Model) else ModelFile.open(Path(model)).read()
-    trained.layout.require(task.layout(), f"task {task.name!r}")
+    if (inputs or categories) and not onnx:
+        raise ConfigError("inputs and categories apply only to ONNX", hint="add --onnx (onnx=True in Python)")
+    if task is None:
+        _validate_tabular(trained, onnx=onnx, has_torch_options=merge or bool(inputs))
+    elif categories:
+        raise ConfigError("categories apply only to a tabular model", hint="omit them, or the task")
+    else:
+        trained.layout.require(task.layout(), f"task {task.name!r}")
     scratch = target.with_name(f".{target.name}-{secrets.token_hex(4)}")
     try:
         with storage_errors(f"writing {folder}"):
             scratch.mkdir(parents=True)
-            _write(trained, task, scratch, target, merge, warn)
+            if task is None:
+                from .onnx_export.tabular_graph import write_tabular_graph
+
+                write_tabular_graph(TabularModel.from_model(trained), scratch, categories or {}, warn)
+            elif onnx:
+                _write_onnx(trained, task, scratch, merge, inputs, warn)
+            else:
+                _write(trained, task, scratch, target, merge, warn)
             scratch.replace(target)
     except SafetensorError as error:
         raise StoreError(f"writing {folder} failed: {error}") from None
@@ -71,14 +96,56 @@ def export_model(
     return Path(folder)
 
 
+def _validate_tabular(model: Model, *, onnx: bool, has_torch_options: bool) -> None:
+    if PREPROCESSING not in model.frozen:
+        raise ConfigError("only a tabular model can be exported without its task", hint="name the task that trained it")
+    if not onnx or has_torch_options:
+        raise ConfigError(
+            "a tabular model is exported only as ONNX, and has no adapter or inputs to describe",
+            hint="pass --onnx without --merge or --input, or apply the model with 'foedus site predict'",
+        )
+
+
 def _write(model: Model, task: Task, scratch: Path, target: Path, merge: bool, warn: Callable[[str], None]) -> None:
+    module = _load_module(model, task, merge)
+    if module is None:
+        _write_arrays(model, scratch / WEIGHTS)
+        return
+    if is_instance(module, "peft", "PeftModel"):
+        from .adapter_export import write_adapter
+
+        if base := write_adapter(module, scratch, target, warn):
+            write_module(*base)
+    else:
+        write_module(module, scratch)
+    if (tokenizer := _find_tokenizer(task)) is not None:
+        tokenizer.save_pretrained(scratch)
+
+
+def _write_onnx(
+    model: Model, task: Task, scratch: Path, merge: bool, inputs: Mapping[str, str] | None, warn: Callable[[str], None]
+) -> None:
+    if (torch_task := find_torch_task(task)) is None:
+        raise ConfigError(
+            f"task {task.name!r} has arrays but no PyTorch module, so there is no graph to convert to ONNX",
+            hint="export the arrays without --onnx, and convert them with your framework's tool, such as skl2onnx",
+        )
+    from .onnx_export.torch_graph import write_torch_graph
+
+    tokenizer = _find_tokenizer(task)
+    write_torch_graph(_load_module(model, task, merge), torch_task, scratch, inputs, tokenizer, warn)
+    if tokenizer is not None:
+        tokenizer.save_pretrained(scratch)
+
+
+def _load_module(model: Model, task: Task, merge: bool) -> Any:
+    """Return the task's module with the model's weights, or None if the task has none."""
     torch_task = find_torch_task(task)
     module: Any = torch_task.fresh() if torch_task else None
     if merge and not (is_instance(module, "peft", "PeftModel") and hasattr(module, "merge_and_unload")):
         raise ConfigError(f"task {task.name!r} has no adapter that peft can merge", hint="export it without merging")
-    if torch_task is None:
-        _write_arrays(model, scratch / WEIGHTS)
-        return
+    if module is None:
+        return None
     from ...training.conversion import load_model
 
     load_model(module, model)
@@ -86,17 +153,14 @@ def _write(model: Model, task: Task, scratch: Path, target: Path, merge: bool, w
     if merge:
         from .adapter_export import merge_adapter
 
-        write_module(merge_adapter(module), scratch)
-    elif is_instance(module, "peft", "PeftModel"):
-        from .adapter_export import write_adapter
+        return merge_adapter(module)
+    return module
 
-        if base := write_adapter(module, scratch, target, warn):
-            write_module(*base)
-    else:
-        write_module(module, scratch)
-    tokenizer = getattr(task, "tokenizer", None) or getattr(torch_task.collate, "tokenizer", None)
-    if hasattr(tokenizer, "save_pretrained"):
-        tokenizer.save_pretrained(scratch)  # type: ignore[union-attr]
+
+def _find_tokenizer(task: Task) -> Any:
+    collate = getattr(find_torch_task(task), "collate", None)
+    tokenizer = getattr(task, "tokenizer", None) or getattr(collate, "tokenizer", None)
+    return tokenizer if hasattr(tokenizer, "save_pretrained") else None
 
 
 def write_module(module: Any, folder: Path) -> None:

@@ -1,0 +1,1 @@
+"""Export of PyTorch and tabular models to ONNX, verified with onnxruntime."""
