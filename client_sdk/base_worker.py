@@ -55,7 +55,9 @@ class BaseWorker(ABC):
         job = self._jobs.get(work)
         if job is not None:
             new_merge = work.phase is Phase.UNITE and job.assignment.peers != peers  # the leader may have changed
-            if new_merge or job.assignment_sha256 != training_sha256(assignment):
+            # The digest omits the peers, but they turn the protection off for an update that is already stored.
+            new_route = (peers is None) != (job.assignment.peers is None)
+            if new_merge or new_route or job.assignment_sha256 != training_sha256(assignment):
                 self.cancel(work)
         if job is None or job.stop.is_set():
             job = self._jobs[work] = Job(assignment, timer=self.timelines.make_timer(work))

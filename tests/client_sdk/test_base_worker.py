@@ -65,6 +65,13 @@ def test_changed_assignment_replaces_the_running_job():
     assert drive(RecordingWorker(), assignment(1), assignment(1, seed=7)).finished == [(1, 7, 2)]
 
 
+def test_a_queued_job_cannot_be_given_peers_which_would_turn_its_protection_off():
+    masked, peer = replace(assignment(2), protection="masks"), Mock(Peer)
+    worker = drive(RecordingWorker(peer=peer), assignment(1), masked, replace(masked, peers=Mock()))
+    assert worker.finished == [(1, 0, 1)]
+    peer.train.assert_awaited_once()
+
+
 def test_release_cancels_running_and_queued_jobs():
     worker = drive(RecordingWorker(), *map(assignment, (1, 2, 3)), Release(assignment(2).work, Outcome.LATE))
     assert (worker.finished, worker.replies) == ([(3, 0, 2)], [])
