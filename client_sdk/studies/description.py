@@ -79,6 +79,8 @@ def _describe_upload(plan: Plan) -> str:
         return "the site's model, to other sites"
     if plan.protection == "none":
         return "an unmasked update" + ("" if plan.example_privacy else ", the number of examples and training metrics")
+    if plan.mode.hides_model:
+        return "an encrypted update, which the submitter or any site can read if the server passes it on"
     return "a masked update" if plan.protection in ("masks", "groups") else "a masked or secret-shared update"
 
 

@@ -82,9 +82,8 @@ class StudyGate:
             if run not in histories.by_run:
                 self._record.append(describe_assignment(assignment, policy, time.time()))
             history = histories.by_run[run]
-            is_encrypted = MODES[assignment.protection].hides_model and assignment.peers is None
-            if not is_encrypted and has_run_key(self._home, run):  # the site's state of that run reveals its model
-                raise SiteVeto(f"run {run} is encrypted, but the server asks for work without encryption")
+            if has_run_key(self._home, run):
+                _admit_encrypted(history, policy, assignment)
             if (plan := self._find_plan(history, run, policy)) is not None:
                 kinds = _EVALUATED if assignment.work.phase is Phase.EVALUATE else _TRAINED
                 signed_rounds = max(one.signed_rounds for one in history.proposals if one.run == run)
@@ -190,6 +189,9 @@ class StudyGate:
                 kinds = _EVALUATED if kind in _EVALUATED else _TRAINED
                 excess = _find_repetition(history, plan, policy, kinds, round, model_sha256)
                 self._handle_excess(history, run, policy, excess)
+            if kind in _EVALUATED and has_run_key(self._home, run):
+                plan = _find_signed_plan(history, run)
+                _refuse_unsigned(run, _find_repetition(history, plan, policy, _EVALUATED, round, model_sha256))
             self._record.append(sent)
 
     def list_decisions(self) -> list[StudyDecision]:
@@ -250,6 +252,35 @@ class StudyGate:
     def _set_outcome(self, history: History, run: str, outcome: str) -> None:
         if history.outcomes[run] != outcome:
             self._record.append(Ending(study=history.id, run=run, outcome=outcome, unix_seconds=time.time()))
+
+
+def _admit_encrypted(history: History, policy: Policy, assignment: Assignment) -> None:
+    """Hold a homomorphic run to its signed plan under any policy, since metrics and refusals depend on its model."""
+    work = assignment.work
+    if not MODES[assignment.protection].hides_model or assignment.peers is not None:  # the site's state reveals it too
+        raise SiteVeto(f"run {work.run} is encrypted, but the server asks for work without encryption")
+    plan = _find_signed_plan(history, work.run)
+    # More training only gives the server more ciphertexts, and a restored server adds rounds that nobody has signed.
+    longer = plan.model_copy(update={"rounds": max(plan.rounds, assignment.rounds, work.round)})
+    excess = find_excess(longer, assignment)
+    if work.phase is Phase.EVALUATE and not excess:
+        excess = _find_repetition(history, plan, policy, _EVALUATED, work.round, assignment.model_sha256)
+    _refuse_unsigned(work.run, excess)
+
+
+def _find_signed_plan(history: History, run: str) -> Plan:
+    """Return a run's latest verified plan. The server can propose other plans at any time."""
+    verified = [one for one in history.proposals if one.run == run and one.is_verified]
+    if not verified or (plan := read_terms(verified[-1]).plan) is None:
+        raise SiteVeto(f"run {run} is encrypted, but the server has not sent its signed plan")
+    return plan
+
+
+def _refuse_unsigned(run: str, excess: str) -> None:
+    if excess:
+        raise SiteVeto(
+            f"run {run} is encrypted, and the server asks for {excess}, which no listed submitter has signed"
+        )
 
 
 def _admit_step(history: History, proposal: Proposal | None, question: Question) -> bool:

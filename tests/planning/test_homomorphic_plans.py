@@ -2,6 +2,8 @@
 
 import pytest
 from foedus.client_sdk.policy import Policy, check_round
+from foedus.client_sdk.studies.description import list_outputs
+from foedus.client_sdk.studies.terms import Terms
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError
 from foedus.plan import Plan
@@ -26,6 +28,11 @@ def test_a_default_plan_runs_with_three_sites_and_states_the_trust():
 def test_a_site_must_opt_in():
     assert "any key holder who colludes" in check_round(Policy(), 5, "homomorphic").reason
     assert check_round(Policy(protections=("homomorphic",)), 5, "homomorphic") is None
+
+
+def test_a_sites_administrator_is_told_who_can_read_the_update():
+    outputs = list_outputs(Terms(plan=resolve_with().plan), 1e-5)
+    assert "an encrypted update, which the submitter or any site can read" in outputs[0]
 
 
 @pytest.mark.parametrize(

@@ -49,6 +49,12 @@ MUTATIONS = {
     "run-key-from-the-server": Mutation(
         "intake._attribute", "test_a_site_takes_no_key_from_the_server", "if who.verified:", "if True:"
     ),
+    "encrypted-run-follows-unsigned-plan": Mutation(
+        "gate._find_signed_plan",
+        "test_the_server_gets_no_metrics_that_the_signed_plan_hides",
+        "one.run == run and one.is_verified",
+        "one.run == run",
+    ),
     "run-key-sealed-to-forged-roster": Mutation(
         "run_keys._list_receivers",
         "test_a_submitter_seals_no_key_to_a_roster_that_it_cannot_verify",

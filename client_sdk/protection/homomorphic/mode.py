@@ -60,12 +60,13 @@ class HomomorphicProtection(SiteProtection):
         require_installed()
         key = require_run_key(self._home, job.work.run)
         layout = await run_task_code(read_layout, executor.task, job.control, assignment.training)
-        if assignment.model_bytes > (limit := max(count_model_bytes(layout), model_bytes(layout) + MAX_HEADER_BYTES)):
-            raise MessageTooLarge(f"the round's model has {assignment.model_bytes} bytes, expected at most {limit}")
         sha256, num_bytes = assignment.model_sha256, assignment.model_bytes
+        plain_bytes = model_bytes(layout) + MAX_HEADER_BYTES
+        _require_size("the round's model", num_bytes, max(count_model_bytes(layout), plain_bytes))
         path = await download_for_job(job, connect, self._home.models, sha256, num_bytes, moved)
         if (header := await asyncio.to_thread(read_encrypted_header, path)) is not None:
             sha256, num_bytes = header.initial_sha256, header.initial_bytes
+            _require_size("the run's initial model", num_bytes, plain_bytes)
 
         def decrypt(initial: StoredModel) -> StoredModel:
             if job.work.phase.trains:
@@ -121,6 +122,11 @@ class HomomorphicProtection(SiteProtection):
     def forget(self, run: str, through: int) -> None:
         for work in [work for work in self._initial if work.run == run and work.round <= through]:
             del self._initial[work]
+
+
+def _require_size(name: str, num_bytes: int, limit: int) -> None:
+    if num_bytes > limit:
+        raise MessageTooLarge(f"{name} has {num_bytes} bytes, expected at most {limit}")
 
 
 def remove_counts(header: UploadHeader) -> UploadHeader:

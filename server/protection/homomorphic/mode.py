@@ -65,8 +65,9 @@ class HomomorphicProtection(PlainCollection):
             yield "A removed site keeps the run's key, and can read any later update that the server gives it."
 
     def complete_assignment(self, round: Round, assignment: Assignment) -> Assignment:
-        is_uniform = self.fed.runs.find(round.run).plan.aggregator.weighting == "uniform"
-        return replace(assignment, examples_per_weight=0 if is_uniform else 1)
+        plan = self.fed.runs.find(round.run).plan
+        is_uniform = plan.aggregator.weighting == "uniform"
+        return replace(assignment, examples_per_weight=0 if is_uniform else plan.secure.examples_per_weight)
 
     def open_upload(self, site: str, header: UploadHeader) -> Upload:
         return EncryptedUpload(self.fed, site, header)

@@ -9,13 +9,15 @@ from foedus.client_sdk.run_keys import has_run_key, store_run_key
 from foedus.client_sdk.studies.gate import StudyGate
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError, NotFound, SiteVeto
-from foedus.plan import Plan
+from foedus.plan import Evaluation, Plan
+from foedus.privacy.homomorphic.files import EncryptedHeader
 from foedus.privacy.homomorphic.sealing import seal_key
 from foedus.privacy.pki.certificates import new_key_pem
 from foedus.privacy.secrets import Secret
 from foedus.privacy.submitters.statements import encode_bundle, sign_statement
-from foedus.protos.messages import Phase, StudyProposal
+from foedus.protos.messages import Phase, StudyProposal, Work
 from foedus.server.api.operator import fetch, operations
+from foedus.server.protection.homomorphic import mode
 from foedus.server.rounds.assignments import build_assignment
 
 
@@ -94,3 +96,49 @@ async def test_the_key_goes_only_to_the_plans_sites_and_never_into_plain_work(tm
         async with operations(made.submitter) as stub:
             with pytest.raises(NotFound, match="its key is not in"):
                 await fetch(stub, run, "last", tmp_path / "model")
+
+
+async def assign_first_round(made, plan):
+    """Return the gate of a site that holds the run's key, and the assignment of round 1."""
+    await enrol(made)
+    await made.start(range(3))
+    await made.finished(run := await made.submit(plan))
+    await made.stop(0, 1, 2)
+    assignment = build_assignment(made.fed, made.fed.runs.find(run), made.fed.rounds.last(run), Phase.TRAIN)
+    return StudyGate(made.homes["s0"]), assignment
+
+
+async def test_the_server_gets_no_metrics_that_the_signed_plan_hides(tmp_path):
+    async with consortium(tmp_path) as made:
+        gate, training = await assign_first_round(made, make_plan(evaluation={"every": 0}))
+        run = training.work.run
+        unsigned = made.fed.runs.find(run).plan.model_copy(update={"evaluation": Evaluation()})
+        gate.receive(replace(propose(made, run), request_json=unsigned.model_dump_json()), lambda _: "")
+        with pytest.raises(SiteVeto, match="asks for an evaluation, which no listed submitter has signed"):
+            gate.admit(replace(training, work=Work(run, 1, Phase.EVALUATE)))
+        with pytest.raises(SiteVeto, match="asks for another training"):
+            gate.admit(replace(training, training=training.training.model_copy(update={"learning_rate": 9.0})))
+        gate.admit(replace(training, work=Work(run, 20, Phase.TRAIN), rounds=20))  # as after a restore
+
+
+@pytest.mark.slow
+async def test_the_server_cannot_have_any_number_of_models_evaluated(tmp_path):
+    async with consortium(tmp_path) as made:
+        gate, training = await assign_first_round(made, make_plan())
+        run = training.work.run
+        for digit in "123":
+            gate.disclose(run, 1, "metrics", 10, digit * 64, model_sha256=digit * 64)
+        with pytest.raises(SiteVeto, match="results for more than 1 models"):
+            gate.admit(replace(training, work=Work(run, 1, Phase.EVALUATE), model_sha256="4" * 64))
+        with pytest.raises(SiteVeto, match="results for more than 1 models"):  # a job that was admitted earlier
+            gate.disclose(run, 1, "metrics", 10, "4" * 64, model_sha256="4" * 64)
+
+
+@pytest.mark.slow
+async def test_a_site_downloads_no_oversized_initial_model(tmp_path, monkeypatch):
+    monkeypatch.setattr(mode, "EncryptedHeader", lambda **fields: EncryptedHeader(**fields | {"initial_bytes": 10**9}))
+    async with consortium(tmp_path) as made:
+        await enrol(made)
+        await made.start(range(3))
+        run = await made.submit(make_plan(rounds=2, evaluation={"every": 0}))
+        await made.waits(run, "the run's initial model has 1000000000 bytes")
