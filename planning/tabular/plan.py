@@ -121,7 +121,8 @@ class TabularPlan(Settings):
         privacy: Differential privacy. Sites with a privacy budget refuse a plan without it.
         rounds: Number of rounds.
         seed: Seed of the initial model and of batches without DP.
-        protection: Secure aggregation mode, as in any plan.
+        protection: Secure aggregation mode, as in any plan. Under "homomorphic", any site or submitter who colludes
+            with the server reads every update.
         training: Overrides of the local training settings.
         cohort: As in any plan. By default, every round needs all sites that gave the statistics.
         secure: As in any plan.
