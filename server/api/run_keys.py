@@ -98,7 +98,8 @@ async def _list_receivers(home: OperatorHome, stub: OperationsStub, admits: Call
         raise ConfigError(
             f"{_NEEDS} a submitter whom the sites can verify, but the roster does not list {identity.name}",
             hint="join as an invited operator ('foedus server invite NAME --role researcher') and sign the roster "
-            "again. The first operator's key was made on the server, which could then replace the run's key",
+            "again. The first operator's key was made on the server, which could then replace the run's key. "
+            'For foedus.local_federation, list "homomorphic" in policy={"protections": [...]}',
         )
     members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
     sites = [one for one in members if (one.role, one.state) == ("site", "active") and not one.without_data]
