@@ -59,12 +59,13 @@ def describe_profile(policy: Policy, task: str | None = None) -> list[str]:
             models,
         ]
     committee = " Any two committee candidates can read the update." * ("committee" in own.protections)
+    key_holder = " In a homomorphic run, one site or the submitter is enough." * ("homomorphic" in own.protections)
     if profile == "open":
         noised = ", with this site's DP noise" if task and policy.has_budget(task) else ""
         return [
             heading,
             f"  The server: aggregates of updates{noised}. A small or robust aggregate can expose this site's.",
-            f"  The server with other sites: at worst this site's update{noised}.{committee}",
+            f"  The server with other sites: at worst this site's update{noised}.{key_holder}{committee}",
             models,
         ]
     is_pooled = task in policy.tasks and "none" not in (policy.tasks[task].protections or ("none",))

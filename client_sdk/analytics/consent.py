@@ -253,8 +253,9 @@ def _set_limits(document: Document, policy: Policy, consent: Consent) -> None:
         _get_table(document, "datasets", dataset)["max_epsilon"] = wanted
     elif wanted is not None and present is not None:
         del document["datasets"][dataset]["max_epsilon"]
-        if (task := policy.tasks.get(TABULAR_TASK)) is not None and task.protections == ("masks", "committee"):
-            document["tasks"][TABULAR_TASK]["protections"] = ["masks"]  # see ``_set_training``
+        modes = task.protections if (task := policy.tasks.get(TABULAR_TASK)) else None
+        if modes in (("masks", "committee"), ("masks", "committee", "homomorphic")):  # see ``_set_training``
+            document["tasks"][TABULAR_TASK]["protections"] = [mode for mode in modes if mode != "committee"]
 
 
 def _set_exact(document: Document, policy: Policy, consent: Consent) -> None:
@@ -282,6 +283,8 @@ def _set_training(document: Document, policy: Policy, training: bool | None) -> 
         # Two committee candidates can read an update, which is acceptable only if it has DP-SGD noise.
         has_budget = "max_epsilon" in document.get("datasets", {}).get(policy.data.dataset, {})
         modes = ["masks", "committee"] if has_budget else ["masks"]
+        if "homomorphic" in policy.protections:  # the owner has opted in
+            modes.append("homomorphic")
         for key, value in (("code_sha256", ANY_CODE), ("dataset", policy.data.dataset), ("protections", modes)):
             if key not in task:
                 task[key] = value

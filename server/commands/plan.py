@@ -182,6 +182,8 @@ def _describe_consent(data: dict[str, Any]) -> str:
         return f'sites must set split_learning = "{needed}" for the task'
     if data["coordinator"] == "gossip":
         return "sites must allow each other under [peers]"
+    if data["protection"] == "homomorphic":
+        return 'sites must add "homomorphic" to protections'
     if data["algorithm_needs_consent"]:
         return f'sites must add "{data["algorithm"]}" to algorithms'
     return "sites with the default policy accept"
