@@ -129,6 +129,7 @@ class TabularPlan(Settings):
         algorithm: As in any plan.
         aggregator: As in any plan.
         server_optimizer: As in any plan. The default is FedAdam, or FedAvg with momentum for an MLP without DP.
+            Homomorphic encryption has none.
         purpose: What the study is for. It is shown to the sites.
         approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
         dictionary: The definitions of the columns, by name. Each site checks and converts its table before any budget

@@ -13,6 +13,7 @@ from ...algorithms.registry import algorithm_for, count_trainings
 from ...core.configuration import validate
 from ...core.counts.layout import MAX_CURVES
 from ...core.parameters import DICTIONARY, STATISTICS, TOTAL_EPSILON
+from ...core.protections import MODES
 from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...plan import Plan
@@ -111,6 +112,7 @@ def _choose_settings(
 
     With one full-batch step per round, the aggregate is the gradient of the pooled data, however the sites differ. Only
     an MLP without DP gains from local steps. Ditto needs them too: no server optimizer tempers its personal steps.
+    A server that only adds ciphertexts has no optimizer: such a plan takes local steps, or plain ones under DP.
 
     Raises:
         ConfigError: The algorithm excludes the server optimizer on which the settings for DP rely.
@@ -123,11 +125,13 @@ def _choose_settings(
             hint="remove [algorithm]: each round takes one full-batch step, so there is no client drift to correct",
         )
     training = {"steps": 1, "batch_size": FULL_BATCH, "learning_rate": 1.0, "weight_decay": 1 / num_rows}
+    is_encrypted = plan.protection != "auto" and MODES[plan.protection].hides_model
+    only_averages = own_server_step or is_encrypted
     adam = {"name": "fedadam", "learning_rate": 0.1, "beta1": 0.8}
-    if plan.privacy is None and (plan.tabular.widths or own_server_step or count_trainings(plan.algorithm) > 1):
+    if plan.privacy is None and (plan.tabular.widths or only_averages or count_trainings(plan.algorithm) > 1):
         steps = min(40, max(5, round(num_rows / 40)))  # more would overfit a small table
         local = {"steps": steps, "batch_size": 64, "learning_rate": 0.1, "max_gradient_norm": 3.0}
-        optimizer = {"name": "fedavg"} if own_server_step else {"name": "fedavgm", "momentum": 0.5}
+        optimizer = {"name": "fedavg"} if only_averages else {"name": "fedavgm", "momentum": 0.5}
         return training | local, optimizer, math.inf
     if plan.privacy is None:
         return training, adam, math.inf
@@ -136,7 +140,8 @@ def _choose_settings(
     signal = num_rows / (find_total_multiplier(plan.privacy) * math.sqrt(statistics.num_sites * width))
     rate = min(0.1, max(0.015, 0.0035 * math.sqrt(signal))) * math.sqrt(50 / plan.rounds)
     rate *= 0.3 if plan.tabular.widths else 1
-    return training, adam | {"learning_rate": rate}, min(1.5, 0.4 * (signal / 100) ** 0.35) * math.sqrt(width)
+    optimizer = {"name": "fedavg"} if is_encrypted else adam | {"learning_rate": rate}
+    return training, optimizer, min(1.5, 0.4 * (signal / 100) ** 0.35) * math.sqrt(width)
 
 
 def _plan_evaluation(plan: TabularPlan, statistics: Statistics) -> dict[str, Any]:
