@@ -1,7 +1,11 @@
 """Plans with homomorphic encryption: what is fitted, stated and refused."""
 
 import pytest
+import tomlkit
+from click.testing import CliRunner
+from foedus.cli import root
 from foedus.client_sdk.policy import Policy, check_round
+from foedus.client_sdk.profiles import describe_profile
 from foedus.client_sdk.studies.description import list_outputs
 from foedus.client_sdk.studies.terms import Terms
 from foedus.core.configuration import validate
@@ -23,6 +27,13 @@ def test_a_default_plan_runs_with_three_sites_and_states_the_trust():
     assert [notice.code for notice in spec.notices if notice.level == "warning"] == ["secagg_plan_adjusted"]
     assert any("key holder who colludes with the server reads every update" in one.text for one in spec.notices)
     assert describe_disclosure(spec.outline)["server with one key holder"] == "every site's update"
+
+
+def test_the_plan_check_and_the_profile_name_the_opt_in(tmp_path):
+    (plan := tmp_path / "plan.toml").write_text(tomlkit.dumps(BASE))
+    shown = CliRunner().invoke(root, ["plan", "check", str(plan), "--sites", "4"]).output
+    assert 'sites must add "homomorphic" to protections' in shown
+    assert "one site or the submitter is enough" in " ".join(describe_profile(Policy(protections=("homomorphic",))))
 
 
 def test_a_site_must_opt_in():
