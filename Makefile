@@ -42,7 +42,7 @@ help:
 	@echo '             test-gpu: the GPU tests on real GPUs, which test-slow runs on an emulated one'
 	@echo '             test-floors: with the oldest supported libraries'
 	@echo '             test-py314: on Python 3.14; smoke-py314: only a few federations, without PyTorch'
-	@echo 'make services  install PostgreSQL, SeaweedFS, Helm and Kubernetes for tests; make test also tries to'
+	@echo 'make services  install PostgreSQL, SeaweedFS, Prometheus, Helm and Kubernetes for tests; make test also tries to'
 	@echo 'make slurm   install Slurm with apt-get, so that the slow tier does not skip its tests'
 	@echo 'make chromium  install Chromium with apt-get, so that the slow tier does not skip the browser tests'
 	@echo 'make flower  run the tests that need Flower'
@@ -163,7 +163,7 @@ $(VENV)/.installed-dev: $(BUILT_FROM) constraints.txt | $(BIN)/python
 .venv-floors/.installed: $(BUILT_FROM) tests/floors.txt
 	$(PYTHON) -m venv .venv-floors
 	.venv-floors/bin/pip install --quiet --disable-pip-version-check -c tests/floors.txt $(TEST_TOOLS) lightning pillow trl \
-	    -e '.[server,cluster,huggingface,sklearn,tables,dashboard]'
+	    -e '.[server,cluster,huggingface,sklearn,tables,dashboard,metrics]'
 	@touch $@
 
 $(PY314):

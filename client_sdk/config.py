@@ -109,6 +109,8 @@ class SiteConfig(Settings):
         ledger: The location of the privacy ledger.
         peers: The listener for other sites. If unset, their messages arrive through the server's relay.
         split_worker: Run the upper layers of the tasks for other sites in split learning, and never train on data.
+        web: ``HOST:PORT`` for the site's ``/livez``, ``/readyz`` and ``/metrics``, which need the extra ``metrics``.
+            They use plain HTTP, so keep it on loopback. If unset, they are not served.
         keep_free_bytes: Free disk space that ``foedus site doctor`` requires beyond the needs of the tasks.
         drain_seconds: The longest wait, after SIGTERM, for other sites to take over this site's gossip state.
         worker_idle_seconds: Time after which an idle worker process is ended, which frees its memory and GPUs.
@@ -132,6 +134,7 @@ class SiteConfig(Settings):
     worker_idle_seconds: Annotated[float, Field(ge=0)] = 600.0
     hang_seconds: Annotated[float, Field(gt=0)] | None = None
     log_level: Literal["debug", "info", "warning", "error"] = "info"
+    web: Address | None = None
 
 
 class _TaskName(Settings):

@@ -18,12 +18,14 @@ from ..core.inputs import read_text
 from ..core.logs import log_event
 from ..core.memory import share_one_heap
 from ..errors import StoreError
+from ..protos.messages import ActivityKind
 from .approval import load_policy
 from .config import SiteConfig
 from .home import SiteHome
 from .isolation.site_tasks import OfferedTasks, SiteWorkers, assign_device, view_tasks
 from .isolation.task_spec import SiteFile
 from .loading import InstalledTask, load_tasks
+from .monitoring.endpoint import serve_metrics
 from .rounds.budget import PrivacyBudgets, open_ledger
 from .session import ServerConnection
 from .storage.outbox import Outbox
@@ -120,9 +122,15 @@ class Site:
             is_split_worker=self.config.split_worker,
             devices=tuple(devices.values()),
         )
-        reporter, serving = asyncio.create_task(self._report(connection)), asyncio.create_task(connection.serve())
+        reporter = asyncio.create_task(self._report(connection))
         try:
-            await serve_and_drain(serving, connection.leave, self.config.drain_seconds)
+            async with serve_metrics(
+                self.config,
+                connection.connected.is_set,
+                lambda: connection.worker.timelines.is_running(ActivityKind.TRAIN),
+            ):
+                serving = asyncio.create_task(connection.serve())
+                await serve_and_drain(serving, connection.leave, self.config.drain_seconds)
         finally:
             reporter.cancel()
             # A failed status write must not hide the error that stopped the site.

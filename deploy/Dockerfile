@@ -6,7 +6,7 @@
 ARG BASE=python:3.11-slim-trixie
 
 FROM ${BASE} AS build
-ARG EXTRAS=server,dashboard,postgres,s3,azure,gcs,torch,cluster,huggingface,sklearn,tables
+ARG EXTRAS=server,dashboard,metrics,postgres,s3,azure,gcs,torch,cluster,huggingface,sklearn,tables
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 # gcc builds the aggregation kernel. Without it, foedus falls back to numpy, which is several times slower.
 RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev

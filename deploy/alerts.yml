@@ -1,4 +1,4 @@
-# Prometheus alerting rules. See docs/operations/monitoring.md and docs/reference/metrics.md.
+# Prometheus alerting rules for the server. See docs/operations/monitoring.md and docs/reference/metrics.md.
 groups:
   - name: foedus
     rules:
@@ -14,7 +14,7 @@ groups:
         expr: increase(foedus_rounds_total{outcome="failed"}[1h]) > 2
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} rounds have failed within an hour."
+          summary: '{{ printf "%.0f" $value }} rounds have failed within an hour.'
           action: Check the last round in 'foedus run show'. Usually too few sites respond or the deadline is too short.
 
       - alert: FoedusUpdatesRejected
@@ -60,3 +60,35 @@ groups:
         annotations:
           summary: "{{ $value }} sites have waited for approval for a day."
           action: Verify the key fingerprint out of band, then approve or revoke the site.
+
+      # A site that takes twice as long as the median site reaches 0.5 if rounds follow each other without a pause.
+      - alert: FoedusSiteStraggles
+        expr: rate(foedus_site_straggler_seconds_total[1h]) > 0.5
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: "Rounds spent more than half of the last hour waiting for site {{ $labels.site }}."
+          action: Check its link and timeline. Train for a fixed number of steps, or lower cohort.quorum.
+
+      - alert: FoedusSiteMissesRounds
+        expr: >-
+          increase(foedus_site_missed_updates_total[6h]) > 2
+          and increase(foedus_site_missed_updates_total[6h])
+          / ignoring (site) group_left sum without (outcome) (increase(foedus_rounds_total[6h])) > 0.5
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "More than half of the rounds of the last six hours closed before site {{ $labels.site }} responded."
+          action: The model learns little from this site. Raise cohort.round_seconds or cohort.straggler_factor.
+
+      # Links above 100 Mbit/s are exempt. The gauge keeps its value between transfers, so it must have changed recently.
+      - alert: FoedusLinkSlow
+        expr: >-
+          foedus_site_link_bytes_per_second < quantile_over_time(0.5, foedus_site_link_bytes_per_second[1d]) / 4
+          and foedus_site_link_bytes_per_second < 100e6 / 8
+          and changes(foedus_site_link_bytes_per_second[1h]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.direction }}link of site {{ $labels.site }} is below a quarter of its daily median."
+          action: Ask its administrator to check the network, or compress the updates.

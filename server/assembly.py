@@ -60,6 +60,7 @@ def build_federation(
     registry = Registry(store, clock)
     rosters = Rosters(store, clock, registry, config.federation)
     runs = RunRecords(store, clock)
+    metrics = new_metrics(__version__)
 
     def choose(run: str, session: SessionDescriptor, verified: Candidates) -> Collection[bytes]:
         return select_sites(runs.find(run).plan, session, verified)
@@ -84,9 +85,9 @@ def build_federation(
         inbox=inbox,
         sessions=Sessions(),
         secagg=SecAggSessions(SecAggRecords(store), rosters, registry, choose, inbox),
-        collector=Collector(clock),
+        collector=Collector(clock, metrics.count_straggling),
         feed=EventFeed(clock, store.after_flush),
-        metrics=new_metrics(__version__),
+        metrics=metrics,
         activity=ActivityRecorder(store, clock),
         workers=make_workers(config.aggregation, files),
     )

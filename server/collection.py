@@ -170,8 +170,50 @@ def find_silent(
     return frozenset(silent), float("inf")
 
 
+@dataclass(slots=True)
+class StragglerTimer:
+    """Measures how long a collection waits for each site after half of its sites have responded.
+
+    Attributes:
+        pending: Sites that have not responded.
+        num_responded: Number of sites that have.
+        since: Time from which the wait is still to be reported, or None until half have responded.
+    """
+
+    pending: set[str]
+    num_responded: int = 0
+    since: float | None = None
+
+    def start_if_due(self, now: float) -> None:
+        """Start timing the pending sites if they are no longer the majority."""
+        if self.since is None and self.num_responded >= len(self.pending):
+            self.since = now
+
+    def record_response(self, site: str, now: float) -> float:
+        """Stop timing a site, and return its seconds that ``take`` has not reported."""
+        if site not in self.pending:
+            return 0.0
+        self.pending.remove(site)
+        self.num_responded += 1
+        seconds = 0.0 if self.since is None else now - self.since
+        self.start_if_due(now)
+        return seconds
+
+    def take(self, now: float) -> dict[str, float]:
+        """Return the seconds of each pending site since the last call."""
+        if self.since is None:
+            return {}
+        seconds, self.since = now - self.since, now
+        return dict.fromkeys(self.pending, seconds)
+
+
 class GossipCollection(ABC):
     """A gossip phase, in which sites send progress reports instead of updates."""
+
+    @property
+    def open_sites(self) -> frozenset[str]:
+        """Sites whose training is pending."""
+        return frozenset()
 
     @abstractmethod
     def decide(self, now: float) -> CollectionDecision: ...
@@ -190,10 +232,16 @@ def _noop() -> None: ...
 
 
 class Collector:
-    """Registry of open collections. Services report responses to it, and coordinators await the decisions."""
+    """Registry of open collections. Services report responses to it, and coordinators await the decisions.
 
-    def __init__(self, clock: Clock) -> None:
+    Args:
+        on_straggling: Called with a site and further seconds for which it has delayed a collection.
+    """
+
+    def __init__(self, clock: Clock, on_straggling: Callable[[str, float], None] = lambda _site, _time: None) -> None:
         self._clock = clock
+        self._on_straggling = on_straggling
+        self._timers: dict[Work, StragglerTimer] = {}
         self._open: dict[Work, Collection | GossipCollection] = {}
         self._wakeups: dict[Work, asyncio.Event] = {}
         self._progress: dict[str, int] = {}
@@ -204,14 +252,21 @@ class Collector:
         collection: Collection | GossipCollection,
         earlier: Iterable[Work] = (),
         turn: Callable[[], None] = _noop,
+        *,
+        delays_run: bool = True,
     ) -> CollectionDecision:
         """Wait until the collection closes. Responses to ``earlier`` work also count towards it.
 
-        ``turn`` is called before each decision and may add sites to the collection.
+        ``turn`` is called before each decision and may add sites to the collection. Without ``delays_run``, the run
+        does not wait for slow sites, so they are not timed as stragglers.
         """
         works, wakeup = {work, *earlier}, asyncio.Event()
         self._open |= dict.fromkeys(works, collection)
         self._wakeups |= dict.fromkeys(works, wakeup)
+        if delays_run:
+            num_responded = len(collection.accepted) if isinstance(collection, Collection) else 0
+            self._timers[work] = StragglerTimer({*collection.open_sites}, num_responded)
+            self._timers[work].start_if_due(self._clock.monotonic())
         try:
             while True:
                 turn()
@@ -225,6 +280,21 @@ class Collector:
         finally:
             for each in works:
                 del self._open[each], self._wakeups[each]
+            if timer := self._timers.pop(work, None):
+                self._report_pending(timer)
+
+    def report_stragglers(self) -> None:
+        """Report the waits that are still going on, so that a long one shows before it ends."""
+        for timer in self._timers.values():
+            self._report_pending(timer)
+
+    def _report_pending(self, timer: StragglerTimer) -> None:
+        for site, seconds in timer.take(self._clock.monotonic()).items():
+            self._on_straggling(site, seconds)
+
+    def _stop_timing(self, site: str, work: Work) -> None:
+        if (timer := self._timers.get(work)) and (seconds := timer.record_response(site, self._clock.monotonic())):
+            self._on_straggling(site, seconds)
 
     def find(self, work: Work) -> Collection | GossipCollection | None:
         """Return the open collection for ``work``, if any."""
@@ -251,6 +321,7 @@ class Collector:
         """Pass a site's recorded response to the collection for ``work``, if one is open."""
         if work in self._open:
             self._open[work].settle(site, accepted=accepted)
+            self._stop_timing(site, work)
             self._wakeups[work].set()
 
     def record_report(self, site: str, report: Evaluation | Delivery) -> bool:
@@ -263,4 +334,7 @@ class Collector:
         if not isinstance(exchange, GossipCollection):
             return False
         self._wakeups[report.work].set()
-        return exchange.record_report(site, report, self._clock.monotonic())
+        is_first = exchange.record_report(site, report, self._clock.monotonic())
+        if is_first:
+            self._stop_timing(site, report.work)
+        return is_first

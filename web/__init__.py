@@ -1,1 +1,1 @@
-"""Parts that the operator's and the site's dashboards and reports share."""
+"""Parts that the server's and the site's dashboards, reports and health pages share."""

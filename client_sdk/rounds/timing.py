@@ -46,6 +46,10 @@ class JobTimer:
             span.ended = self._now()
             self._on_change()
 
+    def is_running(self, kind: ActivityKind) -> bool:
+        """Return whether an activity of this kind has started and not ended."""
+        return any(span.kind is kind and span.ended is None for span in self._spans)
+
     def list_activities(self) -> tuple[TimedActivity, ...]:
         """Return the activities, timed backwards from now."""
         now = self._now()
@@ -75,6 +79,10 @@ class Timelines:
                 del self._timers[next(iter(self._timers))]
             self._timers[work] = JobTimer(lambda: self._mark(work), self._now)
         return self._timers[work]
+
+    def is_running(self, kind: ActivityKind) -> bool:
+        """Return whether any job is in an activity of this kind."""
+        return any(timer.is_running(kind) for timer in self._timers.values())
 
     def repeat(self) -> None:
         """Include all timelines in the next ``take``."""

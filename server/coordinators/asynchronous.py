@@ -80,10 +80,10 @@ async def gather_updates(fed: Federation, run: Run, round: Round) -> Round:
     watcher = asyncio.create_task(_watch_connections(fed, work))
     try:
         async with evaluate_in_background(fed, run):
-            decision = await fed.collector.collect(work, collection, earlier, assign)
+            decision = await fed.collector.collect(work, collection, earlier, assign, delays_run=False)
             if len(collection.accepted) < round.quorum and fed.clock.monotonic() >= ends:
                 collection.target, collection.ends = round.quorum, float("inf")
-                decision = await fed.collector.collect(work, collection, earlier, assign)
+                decision = await fed.collector.collect(work, collection, earlier, assign, delays_run=False)
     finally:
         watcher.cancel()
     missed = len(collection.accepted) < round.quorum
@@ -161,5 +161,5 @@ def cancel_training(fed: Federation, run: Run, parts: Iterable[BufferEntry], rea
     for number, part in parts:
         work = make_training_work(run, number)
         fed.participations.settle(work, part.site, Verdict.ABSENT, code=StaleRound.__name__, reason=reason)
-        fed.metrics.count_update(Verdict.ABSENT, StaleRound.__name__)
+        fed.metrics.count_absent(part.site, StaleRound.__name__)
         fed.sessions.send(part.site, Release(work, Outcome.LATE, reason))

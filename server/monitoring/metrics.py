@@ -49,6 +49,9 @@ class Metrics:
     sites: Gauge
     site_rejection_rate: Gauge
     site_last_seen: Gauge
+    site_straggler_seconds: Counter
+    site_missed_updates: Counter
+    site_link: Gauge
     certificate_expiry: Gauge
     rpc_duration: Histogram
     build_info: Gauge
@@ -67,6 +70,15 @@ class Metrics:
     def count_update(self, verdict: str, code: str = "") -> None:
         """Count an update by participation status. ``code`` is the name of an error class, or empty."""
         self.updates.labels(verdict, code if not code or code in error_classes() else OTHER).inc()
+
+    def count_absent(self, site: str, code: str = "") -> None:
+        """Count an update that the run went on without."""
+        self.count_update("absent", code)
+        self.site_missed_updates.labels(site).inc()
+
+    def count_straggling(self, site: str, seconds: float) -> None:
+        """Add time for which a round waited for a site after half of the sites had responded."""
+        self.site_straggler_seconds.labels(site).inc(seconds)
 
     def count_excluded(self, aggregator: str, number: int) -> None:
         """Count the updates that an aggregation rule excluded. The label is bounded by the installed rules."""
@@ -93,13 +105,24 @@ class Metrics:
     def set_last_seen(self, site: str, now: float) -> None:
         self.site_last_seen.labels(site).set(now)
 
+    def set_throughput(self, site: str, direction: str, bytes_per_second: float) -> None:
+        self.site_link.labels(site, direction).set(bytes_per_second)
+
     def set_certificate_expiry(self, site: str, expires: float) -> None:
         self.certificate_expiry.labels(site).set(expires)
 
+    def add_site(self, site: str) -> None:
+        """Create a site's counters at zero, so that rate() sees their first increment."""
+        self.site_straggler_seconds.labels(site)
+        self.site_missed_updates.labels(site)
+
     def remove_site(self, site: str) -> None:
-        """Remove the gauges of a revoked site, so that its alerts stop firing."""
-        for gauge in (self.site_rejection_rate, self.site_last_seen, self.certificate_expiry):
-            gauge.remove_by_labels({"site": site})
+        """Remove the series of a revoked site, so that its alerts stop firing."""
+        gauges = (self.site_rejection_rate, self.site_last_seen, self.certificate_expiry)
+        for metric in (*gauges, self.site_straggler_seconds, self.site_missed_updates):
+            metric.remove(site)
+        for direction in DIRECTIONS:
+            self.site_link.remove(site, direction)
 
     def record_rpc(self, method: str, seconds: float) -> None:
         """Record the duration of a call. Callers can send any method name, so unknown ones count as "other"."""
@@ -166,6 +189,24 @@ def new_metrics(version: str) -> Metrics:
         ),
         site_last_seen=Gauge(
             "foedus_site_last_seen_timestamp_seconds", "Time a site was last seen.", ["site"], registry=registry
+        ),
+        site_straggler_seconds=Counter(
+            "foedus_site_straggler_seconds_total",
+            "Time for which rounds waited for a site after half of the sites had responded.",
+            ["site"],
+            registry=registry,
+        ),
+        site_missed_updates=Counter(
+            "foedus_site_missed_updates_total",
+            "Updates of a site that had not arrived when the run went on.",
+            ["site"],
+            registry=registry,
+        ),
+        site_link=Gauge(
+            "foedus_site_link_bytes_per_second",
+            "Throughput of the latest measured transfer down to or up from a site.",
+            ["site", "direction"],
+            registry=registry,
         ),
         certificate_expiry=Gauge(
             "foedus_certificate_expiry_timestamp_seconds", "Site certificate expiry time.", ["site"], registry=registry

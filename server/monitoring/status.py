@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from ... import __version__
 from ...core.logs import log_event
 from ...protos.address import is_loopback
-from .health import HealthPages
+from ...web.health import HealthPages
 from .metrics import new_metrics
 
 log = logging.getLogger(__name__)

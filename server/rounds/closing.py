@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from ...protos.messages import Outcome, Phase, Release, Work
 from ..collection import Collection, CollectionDecision
 from ..federation import Federation
-from ..storage.records import Round, Run, Verdict
+from ..storage.records import Round, Run
 from .dp_step import new_noise_secret
 from .summaries import describe_timeout, format_list
 
@@ -23,8 +23,8 @@ def close_round(fed: Federation, run: Run, round: Round, absent: Mapping[str, st
     """Close a round and release the ``absent`` sites, which are given with their reasons."""
     work, pending = Work(run.id, round.number, Phase.TRAIN), sorted(absent)
     round = fed.rounds.close(run.id, round.number, absent, new_noise_secret(run))
-    for _ in pending:
-        fed.metrics.count_update(Verdict.ABSENT)
+    for site in pending:
+        fed.metrics.count_absent(site)
     if run.plan.cohort.late == "drop":
         for site in pending:
             fed.sessions.send(site, Release(work, Outcome.LATE, f"round {round.number} has closed"))

@@ -90,7 +90,7 @@ async def _collect_metrics(
     work = Work(run.id, round.number, Phase.EVALUATE)
     protection = fed.protection(run.plan.evaluation.protection)
     if not protection.is_pooling(work):
-        await fed.collector.collect(work, collection)
+        await fed.collector.collect(work, collection, delays_run=run.plan.buffer is None)
         if by_all:
             await retry_failures(fed, run, round, work)
     return _finish(fed, run, round, by_all=by_all, pooled=await protection.pool_metrics(run, round))

@@ -344,8 +344,6 @@ class OperationsService(HistoryMethods):
             return views.member_to_pb(fed, member)
         if member.state in (MemberState.SUSPENDED, MemberState.REVOKED):
             disconnect_site(fed, member)
-        if member.state is MemberState.REVOKED:
-            fed.metrics.remove_site(member.name)
         return views.member_to_pb(fed, member)
 
     # Rosters

@@ -1,19 +1,25 @@
-"""Prometheus alerts, the dashboard and the documentation refer only to existing metrics and labels."""
+"""Alerts fire when they should, and they, the dashboards and the documentation refer only to existing metrics."""
 
 from __future__ import annotations
 
 import json
 import re
+import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
+from foedus.client_sdk.monitoring.gpus import GpuSample
+from foedus.client_sdk.monitoring.metrics import SiteState, render_metrics
 from foedus.server.monitoring.metrics import new_metrics
 from prometheus_client import Metric
+from prometheus_client.parser import text_string_to_metric_families
+from services import find_program
 
 ROOT = Path(__file__).resolve().parents[2]
-DURATION = re.compile(r"\d+[smhd]")
+RULE_TESTS = Path(__file__).with_name("rules")
+PREFIXES = ("", "site-")  # of the files for the server and for a site
 
 
 def labels_by_metric() -> dict[str, set[str]]:
@@ -26,8 +32,11 @@ def labels_by_metric() -> dict[str, set[str]]:
     metrics.set_last_seen("a", 1)
     metrics.set_certificate_expiry("a", 1)
     metrics.record_rpc("x", 1)
+    metrics.add_site("a")
+    metrics.set_throughput("a", "up", 1)
+    site_page = render_metrics("a", SiteState(True, True), [GpuSample(0, 0.5, 1, 2)], nvml_failed=False)
     found: dict[str, set[str]] = {}
-    for family in metrics.registry.collect():
+    for family in (*metrics.registry.collect(), *text_string_to_metric_families(site_page.decode())):
         if family.name.startswith("foedus_"):
             name = f"{family.name}_total" if family.type == "counter" else family.name
             found[name] = _labels(family)
@@ -39,12 +48,13 @@ def _labels(family: Metric) -> set[str]:
 
 
 def alerts() -> list[dict[str, Any]]:
-    groups = yaml.safe_load((ROOT / "deploy" / "alerts.yml").read_text())["groups"]
-    return [rule for group in groups for rule in group["rules"]]
+    files = [yaml.safe_load((ROOT / "deploy" / f"{prefix}alerts.yml").read_text()) for prefix in PREFIXES]
+    return [rule for file in files for group in file["groups"] for rule in group["rules"]]
 
 
-def panels() -> list[dict[str, Any]]:
-    return json.loads((ROOT / "deploy" / "grafana.json").read_text())["panels"]
+def panels(*prefixes: str) -> list[dict[str, Any]]:
+    boards = [json.loads((ROOT / "deploy" / f"{prefix}grafana.json").read_text()) for prefix in prefixes or PREFIXES]
+    return [panel for board in boards for panel in board["panels"]]
 
 
 def expressions() -> list[str]:
@@ -63,9 +73,6 @@ def test_every_expression_asks_for_metrics_that_exist(expression: str) -> None:
             assert label in known[base]
     grouped = {label.strip() for group in re.findall(r"by \(([^)]*)\)", expression) for label in group.split(",")}
     assert grouped - {"le"} <= set().union(*known.values())
-    for opening, closing in ("()", "[]", "{}"):
-        assert expression.count(opening) == expression.count(closing)
-    assert all(DURATION.fullmatch(window) for window in re.findall(r"\[([^\]]*)\]", expression))
 
 
 def test_every_alert_says_what_to_do() -> None:
@@ -75,12 +82,34 @@ def test_every_alert_says_what_to_do() -> None:
         assert rule["labels"]["severity"] in ("info", "warning", "critical")
         assert rule["annotations"]["summary"].endswith(".")
         assert rule["annotations"]["action"].endswith(".")
-        assert DURATION.fullmatch(rule.get("for", "1m"))
 
 
-def test_panels_do_not_overlap_and_use_the_chosen_source() -> None:
+def run_promtool(*arguments: object) -> None:
+    done = subprocess.run([find_program("promtool"), *map(str, arguments)], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_promtool_accepts_the_rules_and_the_panels_queries(tmp_path: Path) -> None:
+    rules = [{"record": f"query:{number}", "expr": expression} for number, expression in enumerate(expressions())]
+    (tmp_path / "queries.yml").write_text(json.dumps({"groups": [{"name": "queries", "rules": rules}]}))
+    run_promtool("check", "rules", "--lint-fatal", tmp_path / "queries.yml", *(ROOT / "deploy").glob("*alerts.yml"))
+
+
+@pytest.mark.parametrize("prefix", [pytest.param("", marks=pytest.mark.slow), "site-"])
+def test_promtool_passes_the_rule_tests(prefix: str) -> None:
+    run_promtool("test", "rules", RULE_TESTS / f"{prefix}alerts.test.yml")
+
+
+def test_every_alert_has_a_firing_and_a_quiet_case() -> None:
+    tests = [test for path in RULE_TESTS.glob("*.yml") for test in yaml.safe_load(path.read_text())["tests"]]
+    cases = {(case["alertname"], bool(case["exp_alerts"])) for test in tests for case in test["alert_rule_test"]}
+    assert cases == {(rule["alert"], fires) for rule in alerts() for fires in (False, True)}
+
+
+@pytest.mark.parametrize("prefix", PREFIXES)
+def test_panels_do_not_overlap_and_use_the_chosen_source(prefix: str) -> None:
     taken: set[tuple[int, int]] = set()
-    for panel in panels():
+    for panel in panels(prefix):
         place = panel["gridPos"]
         cells = {
             (x, y)
@@ -91,7 +120,7 @@ def test_panels_do_not_overlap_and_use_the_chosen_source() -> None:
         assert max(x for x, _ in cells) < 24
         taken |= cells
         assert panel["datasource"]["uid"] == "${datasource}"
-    assert len({panel["id"] for panel in panels()}) == len(panels())
+    assert len({panel["id"] for panel in panels(prefix)}) == len(panels(prefix))
 
 
 def test_every_metric_is_documented_and_no_other() -> None:

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Install the programs that the tests of PostgreSQL, object storage and the Helm chart start. Existing ones are left
-# alone. PostgreSQL and PgBouncer come from Debian, Azurite from npm into build/azurite, and the others from conda-forge
-# into build/services.
+# Install the programs that the tests of storage, monitoring and the Helm chart start. Existing ones are left
+# alone. PostgreSQL, PgBouncer and Prometheus come from Debian, Azurite from npm into build/azurite, and the others from
+# conda-forge into build/services.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -41,6 +41,23 @@ if ! PATH=$PATH:/usr/sbin has pgbouncer; then
         "${as_root[@]}" update-rc.d pgbouncer disable
     else
         missing "PgBouncer is missing. Install it (apt-get install pgbouncer), or put it on PATH."
+    fi
+fi
+
+# The package is only unpacked, into build/prometheus, because installing it would start a service.
+if ! PATH=$PWD/build/prometheus/usr/bin:$PATH has promtool; then
+    if can_use_apt; then
+        "${apt[@]}" update
+        packages=(prometheus)
+        [ -z "$(apt-cache search --names-only '^promtool$')" ] || packages+=(promtool) # separate since Debian 13
+        mkdir -p build/prometheus
+        (
+            cd build/prometheus
+            apt-get -qq download "${packages[@]}"
+            for package in *.deb; do dpkg-deb --extract "$package" . && rm "$package"; done
+        )
+    else
+        missing "Prometheus is missing. Put prometheus and promtool on PATH."
     fi
 fi
 

@@ -75,7 +75,7 @@ async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
         merges=plan.gossip.topology == "leader",
     )
     for site in absent:
-        fed.metrics.count_update(Verdict.ABSENT)
+        fed.metrics.count_absent(site)
         fed.sessions.send(site, Release(work, Outcome.LATE, f"round {round.number} has closed"))
     departed = list_departed(fed, Work(run.id, round.number, Phase.MIX))
     for site in departed:

@@ -267,5 +267,5 @@ def _release_dropouts(fed: Federation, work: Work, session: SecAggSession) -> No
             continue
         reason = f"no response; secure aggregation of round {work.round} continues without this site"
         fed.participations.settle(work, part.site, Verdict.ABSENT, reason=reason)
-        fed.metrics.count_update(Verdict.ABSENT)
+        fed.metrics.count_absent(part.site)
         fed.sessions.send(part.site, Release(work, Outcome.LATE, reason))

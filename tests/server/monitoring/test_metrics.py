@@ -20,6 +20,9 @@ NAMES = {
     "foedus_sites": {"state"},
     "foedus_site_rejection_rate": {"site"},
     "foedus_site_last_seen_timestamp_seconds": {"site"},
+    "foedus_site_straggler_seconds_total": {"site"},
+    "foedus_site_missed_updates_total": {"site"},
+    "foedus_site_link_bytes_per_second": {"site", "direction"},
     "foedus_certificate_expiry_timestamp_seconds": {"site"},
     "foedus_rpc_duration_seconds": {"method"},
     "foedus_build_info": {"version", "python"},
@@ -49,6 +52,8 @@ def test_the_public_names_and_labels(metrics: Metrics) -> None:
     metrics.count_excluded("krum", 1)
     metrics.set_rejection_rate("a", 0.5)
     metrics.set_last_seen("a", 1)
+    metrics.add_site("a")
+    metrics.set_throughput("a", "up", 1)
     metrics.set_certificate_expiry("a", 1)
     metrics.record_rpc("/foedus.v1.Session/Open", 1)
     seen: dict[str, set[str]] = {}

@@ -10,7 +10,9 @@ from typing import Any
 
 import pytest
 from foedus.core.clock import ManualClock
-from foedus.protos.messages import Hello
+from foedus.protos.messages import Hello, Phase, TimedTransfer, Work
+from foedus.server.collection import Collection, Collector
+from foedus.server.flow_control.links import LinkMonitor
 from foedus.server.monitoring.metrics import new_metrics
 from foedus.server.services.gauges import metrics_page, observe_sites
 from foedus.server.sessions import LiveSession, Sessions
@@ -29,7 +31,11 @@ def fed(tmp_path: Path) -> Iterator[Any]:
         registry.add(name, "site", key_sha256=str(number), expires=2_000.0 + number)
     registry.set_last_seen("b", 700.0)
     registry.invite("d", "site", lifetime_seconds=60.0, approved=False)
-    yield SimpleNamespace(registry=registry, sessions=Sessions(), metrics=new_metrics("0"), clock=clock)
+    metrics = new_metrics("0")
+    collector, links = Collector(clock, metrics.count_straggling), LinkMonitor(clock.monotonic)
+    yield SimpleNamespace(
+        registry=registry, sessions=Sessions(), metrics=metrics, clock=clock, collector=collector, links=links
+    )
     store.close()
 
 
@@ -58,13 +64,45 @@ async def test_last_seen_is_the_sessions_or_else_the_registrys(fed: Any) -> None
 
 
 async def test_a_revoked_site_stays_forgotten(fed: Any) -> None:
+    fed.links.record("b", "up", TimedTransfer(10**6, 4.0))
     await observe_sites(fed)
+    assert value(fed, "foedus_site_link_bytes_per_second", site="b", direction="up") == 250_000
     fed.registry.change("site", "b", "revoke")
-    fed.metrics.remove_site("b")
+    await observe_sites(fed)
+    fed.metrics.count_absent("b")
     await observe_sites(fed)
     assert value(fed, "foedus_sites", state="revoked") == 1
-    assert value(fed, "foedus_site_last_seen_timestamp_seconds", site="b") is None
-    assert value(fed, "foedus_certificate_expiry_timestamp_seconds", site="b") is None
+    assert b'site="b"' not in fed.metrics.page()
+
+
+@pytest.mark.parametrize(
+    ("target", "delays_run", "during", "after"),
+    [(3, True, [0, 0, 70], [0, 0, 80]), (2, True, [0, 0, 0], [0, 0, 0]), (3, False, [0, 0, 0], [0, 0, 0])],
+    ids=["round waits", "round goes on", "asynchronous"],
+)
+async def test_straggling_counts_from_the_median_response(fed: Any, target, delays_run, during, after) -> None:
+    async def scrape() -> list[float | None]:
+        await observe_sites(fed)
+        return [value(fed, "foedus_site_straggler_seconds_total", site=site) for site in "abc"]
+
+    async def respond(site: str, seconds: float) -> None:
+        fed.clock.advance(seconds)
+        fed.collector.settle(site, work, accepted=True)
+        for _ in range(3):
+            await asyncio.sleep(0)
+
+    work, collection = Work("run", 1, Phase.TRAIN), Collection(target, quorum=1, deadline_seconds=600)
+    collection.ask("abc", fed.clock.monotonic())
+    waiting = asyncio.create_task(fed.collector.collect(work, collection, delays_run=delays_run))
+    await asyncio.sleep(0)
+    await respond("a", 10)
+    await respond("b", 20)
+    await respond("b", 70)  # a repeated response
+    assert await scrape() == await scrape() == during
+    await respond("c", 10)
+    await waiting
+    fed.clock.advance(1000)
+    assert await scrape() == after
 
 
 async def test_the_page_is_made_on_another_thread_from_the_loops_database(fed: Any) -> None:

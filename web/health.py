@@ -16,8 +16,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
 
-from ...core.logs import log_event
-from ...errors import ConfigError
+from ..core.logs import log_event
+from ..errors import ConfigError
 
 NUM_THREADS = 4
 EXCHANGE_SECONDS = 3.0  # deadline for a whole connection
@@ -38,6 +38,7 @@ class HealthPages:
         metrics: Returns the body of ``/metrics``. Called for each request.
         ready: Returns whether ``/readyz`` responds with 200 or 503. ``/livez`` always responds with 200.
         exchange_seconds: Deadline for a whole connection.
+        settings_file: The file that sets the address, for error messages.
     """
 
     def __init__(
@@ -46,7 +47,9 @@ class HealthPages:
         metrics: Callable[[], bytes],
         ready: Callable[[], bool],
         exchange_seconds: float = EXCHANGE_SECONDS,
+        settings_file: str = "server.toml",
     ) -> None:
+        self._settings_file = settings_file
         self._metrics = metrics
         self._ready = ready
         self._exchange_seconds = exchange_seconds
@@ -65,7 +68,8 @@ class HealthPages:
         except OSError as error:
             reason = error.strerror or error
             raise ConfigError(
-                f"the health endpoints cannot listen on {host}:{port}: {reason}", hint="change web in server.toml"
+                f"the health endpoints cannot listen on {host}:{port}: {reason}",
+                hint=f"change web in {self._settings_file}",
             ) from None
         listener.setblocking(False)
         stopper, stopped = socket.socketpair()  # on macOS, shutting a listener down does not interrupt accept()

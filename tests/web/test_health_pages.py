@@ -9,8 +9,8 @@ from dataclasses import dataclass
 
 import pytest
 from foedus.errors import ConfigError
-from foedus.server.monitoring.health import MAX_REQUEST_BYTES, NUM_THREADS, HealthPages
 from foedus.server.monitoring.metrics import new_metrics
+from foedus.web.health import MAX_REQUEST_BYTES, NUM_THREADS, HealthPages
 
 
 @dataclass
