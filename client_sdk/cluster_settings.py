@@ -56,8 +56,8 @@ class ObserveSettings(Settings):
     Attributes:
         every_steps: Minimum interval between profiled steps, in which ranks compare their compute and waiting times.
         max_overhead: Maximum fraction of training time spent on profiling. The interval grows to stay below it.
-        adapt: Rebalance micro-batches and gradient synchronisation from the measurements. Each step keeps its examples,
-            but floating-point rounding can change.
+        adapt: Give slow replicas fewer micro-batches, and communicate less while the interconnect is congested. Each
+            step keeps its examples, but floating-point rounding can change.
         straggler_ratio: Warn if a rank's compute time exceeds the median by this factor.
         json_lines: File to which one JSON object per step is appended.
         prometheus: A ``.prom`` file in the folder that node_exporter's textfile collector reads.
@@ -90,8 +90,9 @@ class ClusterSettings(Settings):
         precision: Autocast dtype. "as-built" uses the task's ``precision``, which by default disables autocast.
         recompute: Enable activation checkpointing: keep only each block's inputs and recompute the rest in the backward
             pass.
-        compression: Gradient compression between replicas. "bf16" and "fp16" set the reduction dtype. "powersgd" cannot
-            be combined with ``shard``, ``tp``, ``pp`` or fp16 precision.
+        compression: Gradient compression between replicas. "bf16" and "fp16" set the reduction dtype, and "auto" uses
+            bfloat16 only while the interconnect is congested. "powersgd" cannot be combined with ``shard``, ``tp``,
+            ``pp`` or fp16 precision.
         checkpoint_seconds: Interval between checkpoints within a round.
         checkpoints: A folder shared by all machines, or an fsspec URL. Defaults to a folder in the site home.
         keep_checkpoints: Number of checkpoints to retain.
@@ -112,7 +113,7 @@ class ClusterSettings(Settings):
     schedule: PipelineSchedule = "1f1b"
     precision: Precision = "as-built"
     recompute: bool = False
-    compression: Literal["none", "bf16", "fp16", "powersgd"] = "none"
+    compression: Literal["none", "auto", "bf16", "fp16", "powersgd"] = "none"
     checkpoint_seconds: Positive = 300.0
     checkpoints: str | None = None
     keep_checkpoints: PositiveInt = 2
@@ -132,6 +133,11 @@ class ClusterSettings(Settings):
             raise ValueError(
                 "powersgd cannot be used with float16, because its error feedback retains overflows: set "
                 'precision = "bf16"'
+            )
+        if self.compression == "auto" and not self.observe.adapt:
+            raise ValueError(
+                'compression = "auto" has no effect with observe.adapt = false: remove that key, or set '
+                'compression = "bf16"'
             )
         return self
 
@@ -153,6 +159,6 @@ def validate_dpsgd_layout(layout: ParallelLayout, _settings: ClusterSettings | N
 
 
 def adapt_for_dpsgd(settings: ClusterSettings) -> ClusterSettings:
-    """Disable gradient compression and load balancing, which DP-SGD does not use."""
+    """Disable gradient compression and adaptation, which DP-SGD does not use."""
     observe = settings.observe.model_copy(update={"adapt": False})
     return settings.model_copy(update={"compression": "none", "observe": observe})

@@ -68,6 +68,15 @@ def test_replicas_are_measured_to_divide_the_noise() -> None:
     assert [row["copied_mb"] for row in measured.values()] == pytest.approx([64, 16], rel=1e-3)
 
 
+def test_adaptation_is_measured_on_a_delayed_link() -> None:
+    if subprocess.run(["sh", "-c", "unshare --map-root-user --net ip link add type veth"]).returncode:
+        pytest.skip("needs user namespaces and iproute2")
+    options = ("--only", "dp 2", "--width", "32", "--mbits", "5", "--steps", "6", "--every-steps", "1")
+    (row,) = rows("interconnect", *options).values()
+    assert row["ratio_to_limit"] > 0
+    assert row["update_error"] < 0.1
+
+
 def test_a_takeover_is_measured() -> None:
     find_program("weed"), find_program("initdb")
     row = rows("failover", "--sites", "2", "--megabytes", "0.01", "--repeats", "1", "--faults", "kill")["kill"]

@@ -74,6 +74,9 @@ MUTATIONS = {
         "b''",
     ),
     "revoked-site-keeps-metrics": Mutation("Metrics.remove_site", "test_a_revoked_site_stays_forgotten"),
+    "dpsgd-adapts-to-congestion": Mutation(
+        "cluster_settings.adapt_for_dpsgd", "test_dpsgd_neither_compresses_nor_adapts", "'compression': 'none', ", ""
+    ),
     "truncated-transport-file": Mutation("StatisticalFile._check_end", "test_a_truncated_file_is_refused"),
     "report-overwrites-foreign-file": Mutation(
         "folder._claim", "test_a_report_does_not_overwrite_a_foreign_file", "name not in earlier", "False"

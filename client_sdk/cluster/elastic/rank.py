@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from ..mesh import Mesh
+from ..monitor.history import MonitorHistory
 from ..state.resident_base import ResidentBase
 from .heartbeat import RankHeartbeat
 from .job_folder import JobFolder, LocalJob
@@ -25,12 +26,16 @@ class ResidentState:
         num_global_hooks: Number of global module and optimizer hooks after the first job had loaded its task.
         mesh: The mesh, whose process groups are costly to create.
         base: The frozen tensors.
+        history: The training monitor's state.
+        history_key: The settings of the jobs for which ``history`` is valid.
     """
 
     num_jobs: int = 0
     num_global_hooks: int = 0
     mesh: Mesh | None = None
     base: ResidentBase = field(default_factory=ResidentBase)
+    history: MonitorHistory = field(default_factory=MonitorHistory)
+    history_key: object = None
 
 
 @dataclass(frozen=True, slots=True)

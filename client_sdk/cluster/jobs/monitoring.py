@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from ...cluster_settings import ObserveSettings
 from ...tasks.torch_task import TorchTask
-from ..elastic.job_folder import ClusterJob
+from ..elastic.rank import RankContext
+from ..monitor.congestion import Footprint
 from ..monitor.devices import peak_flops
 from ..monitor.flops import count_tokens, step_flops
+from ..monitor.history import MonitorHistory
 from ..monitor.sinks import JsonLinesSink, PrometheusFile, Sink, TensorBoard
 from ..monitor.watch import TrainingMonitor, Workload
+from ..parallel.gradient_norm import to_local
 from ..parallel.sharded import ShardedModel
 from ..training.step import list_trainable
+from .link_probe import measure_compression_saving
 
 
 @contextmanager
 def monitor_job(
-    job: ClusterJob,
-    rank: int,
+    rank: RankContext,
     task: TorchTask,
     model: ShardedModel,
     sample: Any,
@@ -32,24 +38,50 @@ def monitor_job(
 
     ``sample`` is a batch of ``sample_size`` examples, used to count FLOPs and tokens.
     """
+    job = rank.local.job
     settings = job.settings.observe
     peak = settings.peak_flops or peak_flops(model.device)
     workload = Workload(
         layout=model.mesh.layout,
         device=model.device,
         micro_batch_size=micro_batch_size,
-        gradient_bytes=float(sum(p.numel() * p.element_size() for p in list_trainable(model))),
+        footprint=measure_footprint(model),
         flops_per_example=step_flops(task, sample, sample_size) if peak else None,
         peak_flops=peak,
         tokens_per_example=count_tokens(sample),
+        probe_link=make_link_probe(model) if job.settings.compression == "auto" else None,
     )
-    monitor = TrainingMonitor(
-        workload, settings, open_sinks(settings, {"task": job.task, "run": job.run}) if rank == 0 else ()
-    )
+    sinks = open_sinks(settings, {"task": job.task, "run": job.run}) if rank.env.rank == 0 else ()
+    monitor = TrainingMonitor(workload, settings, sinks, _recall_history(rank, micro_batch_size))
     try:
         yield monitor
     finally:
         monitor.close()
+
+
+def measure_footprint(model: ShardedModel) -> Footprint:
+    """Return the unsharded size of this rank's part of the model, which without a pipeline is the same on all ranks."""
+    weights = sum(p.numel() * p.element_size() for part in model.parts for p in part.parameters())
+    gradients = sum(p.numel() * p.element_size() for p in list_trainable(model))
+    return Footprint(weights, gradients, model.mesh.layout.num_ranks if model.device.type == "cpu" else 1)
+
+
+def make_link_probe(model: ShardedModel) -> Callable[[], float] | None:
+    """Return ``Workload.probe_link`` for this model, or None without replicas."""
+    layout = model.mesh.layout
+    if layout.dp == 1:
+        return None
+    num_local = sum(to_local(p).numel() for p in list_trainable(model) if p.dtype == torch.float32)
+    return partial(measure_compression_saving, model.mesh, model.device, num_local * (layout.dp if layout.shard else 1))
+
+
+def _recall_history(rank: RankContext, micro_batch_size: int) -> MonitorHistory:
+    """Return the history of the previous training job, or a new one if that job had other settings."""
+    job, resident = rank.local.job, rank.resident
+    key = (job.run, job.task, job.settings, rank.generation.layout, micro_batch_size)
+    if resident.history_key != key:
+        resident.history, resident.history_key = MonitorHistory(), key
+    return resident.history
 
 
 def open_sinks(settings: ObserveSettings, labels: dict[str, str]) -> tuple[Sink, ...]:

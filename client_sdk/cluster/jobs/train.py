@@ -108,7 +108,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
         else:
             disable_frozen_dropout(model.parts[0])
         dpsgd = ClusterDPSGD(model, task, data, job.seed, parameters, size, people, tuning)
-    monitoring = monitor_job(job, rank.env.rank, task, model, sample, min(size, plan.num_examples), size)
+    monitoring = monitor_job(rank, task, model, sample, min(size, plan.num_examples), size)
     with open_checkpointer(rank, model, plan.num_examples) as checkpointer, monitoring as monitor:
         start = checkpointer.restore() or Progress()
         progress = train(
@@ -122,6 +122,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
             observer=monitor,
             method=dpsgd,
             plan=plan,
+            advice=monitor.advice,
         )
         rank.heartbeat.report(None)
         finished = progress.num_steps >= plan.num_steps

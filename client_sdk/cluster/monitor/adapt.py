@@ -1,51 +1,50 @@
 """Load balancing from profiled steps. Does not import torch.
 
-Rebalancing never changes a step's examples or micro-batches. It changes only which replica runs them and when gradients
-are reduced, and therefore the summation order.
+Rebalancing never changes a step's examples or micro-batches. It changes only which replica runs them, and therefore the
+summation order.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ...cluster_settings import ParallelLayout
 from ..model.micro_batches import apportion
-from .comparison import RankStep, waiting_share
+from .comparison import RankStep
 from .observe import Advice
 
 MAX_TIME_RATIO = 0.9  # rebalance only below this fraction of the current time; smaller gains are noise
-MIN_WAITING_SHARE = 0.3  # defer gradient reduction only if ranks wait for this fraction of a step
-MEMORY_HEADROOM = 2.0  # free memory required to keep unsharded gradients, as a multiple of their size
 
 
 def initial_advice(num_replicas: int) -> Advice:
     """Return an even split of the work across replicas."""
-    return Advice(speeds=(1.0,) * num_replicas, once_per_step=False, reason="")
+    return Advice(speeds=(1.0,) * num_replicas)
 
 
 @dataclass(frozen=True, slots=True)
 class MeasuredStep:
-    """A profiled step: its total number of micro-batches and each rank's measurements."""
+    """A profiled step.
+
+    Attributes:
+        num_micro_batches: Number of micro-batches of all replicas.
+        ranks: Each rank's measurements.
+        compression_saving: Seconds that bfloat16 saves in one reduction of the gradients, or 0 if it is not considered.
+    """
 
     num_micro_batches: int
     ranks: Sequence[RankStep]
+    compression_saving: float = 0.0
 
 
-def advise(
-    steps: Sequence[MeasuredStep], layout: ParallelLayout, present: Advice, gradient_bytes: float
-) -> Advice | None:
-    """Return a better division of the work, or None if there is none.
+def advise(steps: Sequence[MeasuredStep], layout: ParallelLayout, present: Advice) -> Advice | None:
+    """Return a better division of the micro-batches, in proportion to replica speed, or None if there is none.
+
+    This does not apply to FSDP, which runs in lockstep.
 
     Args:
         steps: Steps profiled under the ``present`` advice. The ranks of one replica are adjacent.
-        gradient_bytes: Size of the unsharded gradients that one rank would have to keep.
     """
-    return _rebalance(steps, layout, present) or _defer_reduction(steps, layout, present, gradient_bytes)
-
-
-def _rebalance(steps: Sequence[MeasuredStep], layout: ParallelLayout, present: Advice) -> Advice | None:
-    """Assign micro-batches in proportion to replica speed. This does not apply to FSDP, which runs in lockstep."""
     if layout.dp == 1 or layout.shard:
         return None
     costs = [_micro_batch_seconds(steps, present, replica, layout.tp * layout.pp) for replica in range(layout.dp)]
@@ -60,25 +59,7 @@ def _rebalance(steps: Sequence[MeasuredStep], layout: ParallelLayout, present: A
         f"replicas need {', '.join(f'{cost:.3g}' for cost in costs)} s per micro-batch: "
         f"splitting {num_micro_batches} micro-batches as {_format_counts(after)} instead of {_format_counts(before)}"
     )
-    return Advice(speeds=speeds, once_per_step=present.once_per_step, reason=reason)
-
-
-def _defer_reduction(
-    steps: Sequence[MeasuredStep], layout: ParallelLayout, present: Advice, gradient_bytes: float
-) -> Advice | None:
-    """Make FSDP reduce gradients once per step instead of per micro-batch. Pipelines already do this."""
-    several = max(step.num_micro_batches for step in steps) > layout.dp
-    if not layout.shard or layout.pp > 1 or present.once_per_step or not several:
-        return None
-    share = min(waiting_share(step.ranks) for step in steps)
-    free = min(rank.free_bytes for step in steps for rank in step.ranks)
-    if share < MIN_WAITING_SHARE or free < MEMORY_HEADROOM * gradient_bytes:
-        return None
-    reason = (
-        f"every rank waits at least {share:.0%} of a step for communication, and {free / 1e9:.2g} GB are free: "
-        "reducing gradients once per step instead of after every micro-batch"
-    )
-    return Advice(speeds=present.speeds, once_per_step=True, reason=reason)
+    return replace(present, speeds=speeds, reason=reason)
 
 
 def _micro_batch_seconds(steps: Sequence[MeasuredStep], present: Advice, replica: int, num_ranks: int) -> float:

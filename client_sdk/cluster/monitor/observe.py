@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
+
+from ..communication import Communication
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,17 +34,16 @@ class StepReport:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Advice:
-    """A division of work among replicas. It changes a step's result only by rounding.
+    """The way in which replicas divide a step and communicate. It changes the step's result only by rounding.
 
     Attributes:
         speeds: Speed of each replica relative to the fastest, which sets its share of the micro-batches.
-        once_per_step: Reduce gradients once per step instead of after every micro-batch, at the cost of memory.
-        reason: Explanation for the log.
+        reason: Explanation of the latest change, for the log.
     """
 
     speeds: tuple[float, ...]
-    once_per_step: bool
-    reason: str
+    communication: Communication = field(default_factory=Communication)
+    reason: str = ""
 
 
 class Observer(Protocol):

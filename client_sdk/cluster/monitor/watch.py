@@ -1,15 +1,17 @@
-"""Training monitor: records throughput, profiles occasional steps, raises alerts and balances load."""
+"""Training monitor: records throughput, profiles occasional steps, raises alerts and adapts to what it measures."""
 
 from __future__ import annotations
 
 import logging
+import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from math import ceil
 from statistics import median
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -20,7 +22,9 @@ from ...cluster_settings import ObserveSettings, ParallelLayout
 from .adapt import MeasuredStep, advise, initial_advice
 from .breakdown import Breakdown, profile_step
 from .comparison import Alert, RankStep, data_share, find_alerts, imbalance, waiting_share
+from .congestion import CONGESTED_SHARE, Footprint, propose_change
 from .devices import free_bytes, gpu_share, memory_bytes
+from .history import MonitorHistory
 from .observe import Advice, StepReport
 from .sinks import Observation, Sink
 
@@ -35,19 +39,21 @@ class Workload:
     """Static description of the monitored training job.
 
     Attributes:
-        gradient_bytes: Size of this rank's gradients when unsharded.
         flops_per_example: Forward plus backward FLOPs, if known.
         peak_flops: Peak FLOP/s of one device, if known.
         tokens_per_example: Sequence length, if the examples are token sequences.
+        probe_link: Collective that returns the seconds that compression would save in one reduction of the gradients.
+            None rules out compression.
     """
 
     layout: ParallelLayout
     device: torch.device
     micro_batch_size: int
-    gradient_bytes: float
+    footprint: Footprint
     flops_per_example: float | None = None
     peak_flops: float | None = None
     tokens_per_example: float | None = None
+    probe_link: Callable[[], float] | None = None
 
 
 @dataclass(slots=True)
@@ -57,25 +63,22 @@ class TrainingMonitor:
     workload: Workload
     settings: ObserveSettings
     sinks: Sequence[Sink] = ()
-    _next_profile: int = field(init=False)
-    _current_advice: Advice = field(init=False)
-    _profiled_steps: list[MeasuredStep] = field(default_factory=list, init=False)
+    history: MonitorHistory = field(default_factory=MonitorHistory)
     _breakdown: Breakdown | None = field(default=None, init=False)
     _examples: int = field(default=0, init=False)
     _seconds: float = field(default=0.0, init=False)
-    _steps: int = field(default=0, init=False)
     _step_times: deque[float] = field(default_factory=lambda: deque(maxlen=MEDIAN_WINDOW), init=False)
-    _active_alerts: frozenset[str] = field(default=frozenset(), init=False)
     _comparison: dict[str, float] = field(default_factory=dict, init=False)
 
-    def __post_init__(self) -> None:
-        self._next_profile = self.settings.every_steps
-        self._current_advice = initial_advice(self.workload.layout.dp)
+    @property
+    def advice(self) -> Advice:
+        """The advice in effect, which may come from an earlier job."""
+        return self.history.advice or initial_advice(self.workload.layout.dp)
 
     @contextmanager
     def observe_step(self, _step: int) -> Iterator[None]:
         """Profile the step if one is due."""
-        if self._steps + 1 < self._next_profile:
+        if not self._is_profile_due():
             yield
             return
         with profile_step(self.workload.device) as profile:
@@ -83,8 +86,7 @@ class TrainingMonitor:
         self._breakdown = profile.breakdown
 
     def on_step_end(self, report: StepReport) -> Advice | None:
-        """Record the step's metrics. After a profiled step, also compare the ranks and maybe rebalance their work."""
-        self._steps += 1
+        """Record the step's metrics. After a profiled step, also compare the ranks and maybe advise a change."""
         self._examples += report.num_examples
         self._seconds += report.seconds
         self._step_times.append(report.seconds)
@@ -96,11 +98,12 @@ class TrainingMonitor:
         if report.gradient_norm is not None:
             numbers["gradient_norm"] = report.gradient_norm
         if self._breakdown is None:
+            self.history.count_step(report.seconds)
             self._record(Observation(step=report.step, numbers=numbers))
             return None
         ranks = _all_gather(self._measure_rank(self._breakdown, report))
+        self.history.count_profile(self._breakdown.whole, self._breakdown.overhead)
         self._breakdown = None
-        self._next_profile = self._steps + self._profile_interval(ranks)
         self._comparison = {
             "waiting_share": waiting_share(ranks),
             "data_share": data_share(ranks),
@@ -148,32 +151,79 @@ class TrainingMonitor:
             gpu_share=gpu_share(device),
         )
 
-    def _profile_interval(self, ranks: Sequence[RankStep]) -> int:
-        """Return the steps until the next profile. All ranks agree, because it depends only on gathered values."""
-        costs = max(rank.overhead_seconds for rank in ranks)
-        step = min(r.own_seconds + r.waiting_seconds + r.data_seconds for r in ranks)
-        return max(self.settings.every_steps, ceil(costs / (self.settings.max_overhead * step)) if step else 0)
+    def _is_profile_due(self) -> bool:
+        """Return the same answer on all ranks. Collective.
+
+        The budget is counted in seconds and not in steps, so that a slower link does not delay its own detection.
+        """
+        history = self.history
+        if history.is_confirming:
+            return True
+        if (history.num_steps + 1) % self.settings.every_steps:
+            return False
+        is_affordable = torch.tensor(int(history.overhead_seconds <= self.settings.max_overhead * history.seconds))
+        dist.all_reduce(is_affordable, dist.ReduceOp.MIN)
+        return bool(is_affordable)
 
     def _advise(self, ranks: tuple[RankStep, ...], report: StepReport) -> Advice | None:
+        """Return new advice, if any. All ranks agree, because it depends only on gathered values."""
+        before = self.advice
         num_micro_batches = ceil(report.num_examples / self.workload.micro_batch_size)
-        self._profiled_steps.append(MeasuredStep(num_micro_batches, ranks))
-        if len(self._profiled_steps) < MEASURED_STEPS:
-            return None
-        advice = advise(self._profiled_steps, self.workload.layout, self._current_advice, self.workload.gradient_bytes)
-        self._profiled_steps.clear()
+        step = MeasuredStep(num_micro_batches, ranks, self._probe_link(ranks))
+        self._rebalance(step, report.step)
+        self._adapt_to_link(step, report.step)
+        return self.advice if self.advice != before else None
+
+    def _probe_link(self, ranks: Sequence[RankStep]) -> float:
+        is_relevant = self.advice.communication.compress or waiting_share(ranks) >= CONGESTED_SHARE
+        if self.workload.probe_link is None or not is_relevant:
+            return 0.0
+        started = time.perf_counter()
+        saving = self.workload.probe_link()
+        self.history.overhead_seconds += time.perf_counter() - started
+        return saving
+
+    def _rebalance(self, step: MeasuredStep, number: int) -> None:
+        steps = self.history.balance_steps
+        steps.append(step)
+        if len(steps) < MEASURED_STEPS:
+            return
+        advice = advise(steps, self.workload.layout, self.advice)
+        steps.clear()
         if advice is not None:
-            self._current_advice = advice
+            self.history.advice = advice
             if _is_rank_0():
-                log_event(log, "work_divided_anew", step=report.step, reason=advice.reason)
-        return advice
+                log_event(log, "work_divided_anew", step=number, reason=advice.reason)
+
+    def _adapt_to_link(self, step: MeasuredStep, number: int) -> None:
+        """Change the communication once several consecutive steps have called for it."""
+        steps = self.history.link_steps
+        steps.append(step)
+        change = propose_change(steps, self.workload.layout, self.workload.footprint, self.advice.communication)
+        # The step after a change is profiled too, since a further change may be needed.
+        self.history.is_confirming = change is not None
+        if change is not None and len(steps) < MEASURED_STEPS:
+            return
+        steps.clear()
+        if change is None:
+            return
+        self.history.advice = replace(self.advice, communication=change.communication, reason=change.reason)
+        if _is_rank_0() and change.is_recovery:
+            log_event(log, "interconnect_recovered", step=number, reason=change.reason)
+        elif _is_rank_0():
+            log_event(log, "interconnect_congested", logging.WARNING, step=number, reason=change.reason)
 
     def _alert(self, alerts: Sequence[Alert], step: int) -> None:
         """Log the alerts that were absent from the previous profiled step."""
-        if _is_rank_0():
-            for alert in alerts:
-                if alert.kind not in self._active_alerts:
-                    log_event(log, "training_slowed", logging.WARNING, step=step, reason=alert.text)
-        self._active_alerts = frozenset(alert.kind for alert in alerts)
+        could_compress = self.settings.adapt and self.workload.layout.dp > 1 and self.workload.probe_link is None
+        for alert in alerts:
+            if alert.kind in self.history.alerts or not _is_rank_0():
+                continue
+            fields: dict[str, Any] = {"step": step, "reason": alert.text}
+            if alert.kind == "links" and could_compress:
+                fields["hint"] = 'if cluster.compression is not set, try "auto"'
+            log_event(log, "training_slowed", logging.WARNING, **fields)
+        self.history.alerts = frozenset(alert.kind for alert in alerts)
 
     def _record(self, observation: Observation) -> None:
         self.sinks = [sink for sink in self.sinks if _try_write(partial(sink.write, observation))]

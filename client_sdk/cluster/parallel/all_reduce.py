@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from .compression import compress_gradients
 from .gradient_norm import redistribute_gradients, to_local
 
 BUCKET_BYTES = 25 << 20
@@ -31,10 +32,14 @@ class GradientReducer:
         parameters: Trainable parameters, in the same order on all replicas.
         group: Data-parallel process group.
         wire: Reduction dtype. None uses each gradient's dtype.
+
+    Attributes:
+        compress: Reduce float32 gradients in bfloat16. All replicas must change it between the same two steps.
     """
 
     def __init__(self, parameters: Sequence[nn.Parameter], group: dist.ProcessGroup, wire: torch.dtype | None) -> None:
         self._group, self._wire = group, wire
+        self.compress = False
         # The last layer's gradients are ready first.
         self._buckets = _make_buckets(list(reversed(parameters)))
         self._bucket_of = {parameter: number for number, bucket in enumerate(self._buckets) for parameter in bucket}
@@ -103,6 +108,8 @@ class GradientReducer:
         flat = torch.cat([shard.reshape(-1) for shard in self._list_shards(bucket)])
         if self._wire is not None:
             flat = flat.to(self._wire)
+        elif self.compress:
+            flat = compress_gradients(flat)
         work = cast("dist.Work", dist.all_reduce(flat, group=self._group, async_op=True))
         self._in_flight.append((bucket, flat, work))
 

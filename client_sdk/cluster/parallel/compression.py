@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -27,6 +28,35 @@ _HALF_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 def reduce_dtype(settings: ClusterSettings) -> torch.dtype | None:
     """Return the dtype for gradient reduction, or None to use the gradients' own."""
     return _HALF_DTYPES.get(settings.compression)
+
+
+def compress_gradients(gradients: Tensor) -> Tensor:
+    """Round float32 gradients to bfloat16, and return others unchanged.
+
+    Unlike float16, bfloat16 has the range of float32, so neither large sums overflow nor small gradients vanish.
+    """
+    return gradients.to(torch.bfloat16) if gradients.dtype == torch.float32 else gradients
+
+
+@dataclass(frozen=True, slots=True)
+class CastingReduceScatter:
+    """A blocking reduce-scatter for FSDP2's ``set_custom_reduce_scatter``, which can compress the gradients.
+
+    FSDP's own ``reduce_dtype`` cannot change during training, and would also round the gradients that it accumulates.
+    """
+
+    compress: bool
+
+    def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> Tensor:
+        return torch.empty(size, dtype=dtype, device=device)
+
+    def __call__(self, output_tensor: Tensor, input_tensor: Tensor, group: dist.ProcessGroup, op: Any) -> None:
+        sent = compress_gradients(input_tensor) if self.compress else input_tensor
+        received = output_tensor if sent is input_tensor else torch.empty_like(output_tensor, dtype=sent.dtype)
+        # torch 2.13 renamed this function.
+        reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+        reduce_scatter(received, sent, op=op, group=group)
+        output_tensor.copy_(received)
 
 
 class _Caller(nn.Module):

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.utils._pytree import tree_map_only
 
 from ..mesh import Mesh
 from ..model.meta_init import FrozenTensors, materialize
+from .compression import CastingReduceScatter
 
 
 def apply_fsdp(
@@ -47,6 +49,36 @@ def apply_fsdp(
     policy = MixedPrecisionPolicy(half, reduce, None if half is None else torch.float32)
     fully_shard(module, mesh=mesh.axis("shard"), mp_policy=policy)
     materialize(module, torch.device(mesh.devices.device_type), frozen)
+
+
+@contextmanager
+def keep_weights_gathered(root: nn.Module, enabled: bool) -> Iterator[None]:
+    """Keep the units' weights gathered after a forward pass, as FSDP always does with the root's."""
+    units = _list_sharded(root.children()) if enabled else []
+    for unit in units:
+        unit.set_reshard_after_forward(False, recurse=False)
+    try:
+        yield
+    finally:
+        for unit in units:
+            unit.set_reshard_after_forward(True, recurse=False)
+
+
+@contextmanager
+def compress_reduce_scatter(roots: Iterable[nn.Module], enabled: bool) -> Iterator[None]:
+    """Reduce the float32 gradients of sharded modules in bfloat16."""
+    modules = _list_sharded(roots) if enabled else []
+    for module in modules:
+        module.set_custom_reduce_scatter(CastingReduceScatter(compress=True))  # type: ignore[arg-type]
+    try:
+        yield
+    finally:
+        for module in modules:
+            module.set_custom_reduce_scatter(CastingReduceScatter(compress=False))  # type: ignore[arg-type]
+
+
+def _list_sharded(roots: Iterable[nn.Module]) -> list[FSDPModule]:
+    return [module for root in roots for module in root.modules() if isinstance(module, FSDPModule)]
 
 
 def _clone_views(_module: nn.Module, _inputs: Any, output: Any) -> Any:

@@ -22,10 +22,12 @@ from ...cluster_settings import MULTI_STAGE_SCHEDULES, PipelineSchedule
 from ...training.loss_weights import BatchMean
 from ...training.trainer import Loss
 from ..collective_errors import is_system_fault
+from ..communication import Communication
 from ..mesh import Mesh
 from ..model.partial_forward import Activations
 from ..model.proxy import clone_batch, to_scalar_loss
 from .all_reduce import GradientReducer
+from .fsdp import compress_reduce_scatter
 from .gradient_norm import local_gradients
 from .sharded import LoadedMicroBatch
 from .stage import PipelinePass, Stage
@@ -136,22 +138,25 @@ class Pipeline:
         """Total number of stages across all ranks."""
         return num_stages(self.schedule, self.mesh.layout.pp)
 
-    def run(self, batches: Iterable[LoadedMicroBatch], scale: float, once_per_step: bool) -> Tensor:  # noqa: ARG002
+    def run(self, batches: Iterable[LoadedMicroBatch], scale: float, communication: Communication) -> Tensor:
         """Run a step's passes (see ``Engine.run``).
 
-        A pipeline ignores ``once_per_step`` and always defers reduction.
+        Only ``communication.compress`` matters, because a pipeline always defers reduction.
         """
         layout, waiting = self.mesh.layout, list(batches)
         mean = BatchMean(self.device, partial(dist.all_reduce, group=self.mesh.dp_group) if layout.dp > 1 else None)
+        parts = [stage.module for stage in self.stages.values()]
+        if self.reducer is not None:
+            self.reducer.compress = communication.compress
         for schedule, count in plan_passes(len(waiting), self.schedule, layout.pp):
             current = PipelinePass(waiting[:count], mean, scale * self.num_averaged, is_last=count == len(waiting))
             del waiting[:count]
-            with self.step_context():
+            with self.step_context(), compress_reduce_scatter(parts, communication.compress):
                 self._run_pass(schedule, current)
         if self.reducer is not None:
             self.reducer.finish()
         self.tied.reduce_gradients()
-        gradients = local_gradients(p for stage in self.stages.values() for p in stage.module.parameters())
+        gradients = local_gradients(p for part in parts for p in part.parameters())
         return mean.finish(gradients, self._sum_over_ranks) / layout.num_ranks
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from ...training.loss_scale import LossScale
 from ...training.precision import MasterWeights
 from ...training.trainer import Loss
+from ..communication import Communication
 from ..mesh import Mesh
 from ..model.micro_batches import MicroBatch
 from .compression import PowerSGD
@@ -34,12 +35,12 @@ class LoadedMicroBatch:
 class Engine(Protocol):
     """Executor of a step's forward and backward passes. All methods are collective."""
 
-    def run(self, batches: Iterable[LoadedMicroBatch], scale: float, once_per_step: bool) -> Tensor:
+    def run(self, batches: Iterable[LoadedMicroBatch], scale: float, communication: Communication) -> Tensor:
         """Accumulate in ``grad`` the gradient of ``scale`` times the step's mean loss.
 
         Args:
             batches: This replica's micro-batches (at least one), which may be loaded lazily.
-            once_per_step: Reduce gradients once. Otherwise FSDP reduces after each micro-batch to save memory.
+            communication: Measures that reduce the traffic, which must be the same on all ranks.
 
         Returns:
             This rank's additive contribution to the unscaled mean loss, as a float64 scalar.

@@ -16,11 +16,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ...training.loss_weights import BatchMean
 from ...training.trainer import Loss
+from ..communication import Communication
 from ..mesh import Mesh
 from ..model.buffers import preserve_buffers
 from ..model.proxy import to_scalar_loss
 from ..model.randomness import BlockRandomness
 from .all_reduce import GradientReducer
+from .fsdp import compress_reduce_scatter, keep_weights_gathered
 from .gradient_norm import local_gradients
 from .sharded import LoadedMicroBatch
 
@@ -54,17 +56,23 @@ class SingleStageEngine:
             vars(self.module)["_foedus_call"] = lambda function: function(self.module)
             register_fsdp_forward_method(self.module, "_foedus_call")
 
-    def run(self, batches: Iterable[LoadedMicroBatch], scale: float, once_per_step: bool) -> Tensor:
+    def run(self, batches: Iterable[LoadedMicroBatch], scale: float, communication: Communication) -> Tensor:
         """Run a step's passes. See ``Engine.run``."""
         layout = self.mesh.layout
         sum_over_replicas = partial(dist.all_reduce, group=self.mesh.dp_group) if layout.dp > 1 else None
         mean = BatchMean(self.device, sum_over_replicas)
         remaining = iter(batches)
         loaded: LoadedMicroBatch | None = next(remaining)
-        with self.step_context():
+        if self.reducer is not None:
+            self.reducer.compress = communication.compress
+        with (
+            self.step_context(),
+            keep_weights_gathered(self.module, communication.keep_weights),
+            compress_reduce_scatter([self.module], communication.compress),
+        ):
             while loaded is not None:
                 following = next(remaining, None)
-                self._forward_backward(loaded, mean, scale, following is None, once_per_step)
+                self._forward_backward(loaded, mean, scale, following is None, communication)
                 loaded = following
         if self.reducer is not None:
             self.reducer.finish()
@@ -87,22 +95,23 @@ class SingleStageEngine:
         return vars(self.module).get("_foedus_call", lambda _: function(self.module))(function)  # type: ignore[no-any-return]
 
     def _forward_backward(
-        self, loaded: LoadedMicroBatch, mean: BatchMean, scale: float, is_last: bool, once_per_step: bool
+        self, loaded: LoadedMicroBatch, mean: BatchMean, scale: float, is_last: bool, communication: Communication
     ) -> None:
         size, fraction = loaded.micro_batch.size, loaded.micro_batch.weight
         if is_last and self.reducer is not None:
             self.reducer.arm()
         self.randomness.begin(loaded.seed)
         keep = nullcontext() if fraction else preserve_buffers(self.module)
-        with self._sync_context(is_last, once_per_step), keep:
+        with self._sync_context(is_last, communication), keep:
             with self.forward_context():
                 value = self.call(lambda model: to_scalar_loss(self.loss(model, loaded.batch)))
             (mean.weigh(value, size, fraction) * (scale * self.num_averaged)).backward()  # type: ignore[no-untyped-call]
 
-    def _sync_context(self, is_last: bool, once_per_step: bool) -> AbstractContextManager[Any]:
+    def _sync_context(self, is_last: bool, communication: Communication) -> AbstractContextManager[Any]:
         if isinstance(self.module, DistributedDataParallel) and not is_last:
             return self.module.no_sync()
         if isinstance(self.module, FSDPModule):
-            self.module.set_requires_gradient_sync(is_last or not once_per_step)
+            self.module.set_requires_gradient_sync(is_last or not communication.once_per_step)
+            self.module.set_reshard_after_backward(is_last or not communication.keep_weights)
             self.module.set_is_last_backward(is_last)
         return nullcontext()

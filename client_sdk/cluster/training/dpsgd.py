@@ -163,7 +163,7 @@ class ClusterDPSGD:
         return self._mechanism.clip_norm
 
     def apply_advice(self, _advice: Advice) -> None:
-        """Ignore load-balancing advice, since DP-SGD always splits examples evenly."""
+        """Ignore advice. DP-SGD splits examples evenly, and rounded clipped sums could exceed their sensitivity."""
 
     def _clipped_sums(
         self, step: int, indices: Indices, shards: Mapping[str, Tensor]

@@ -19,6 +19,7 @@ from ...training.checkpoint import Progress
 from ...training.loading import Batches, Load, Prefetcher, load_seeded
 from ...training.order import Draw, StepPlan, Steps
 from ...training.trainer import LoadedBatch
+from ..communication import Communication
 from ..model.buffers import RunningStatistics
 from ..model.micro_batches import MicroBatch, assign_micro_batches, split_batch
 from ..model.randomness import micro_seed
@@ -48,7 +49,7 @@ class ClusterMethod(Protocol):
         ...
 
     def apply_advice(self, advice: Advice) -> None:
-        """Use the advised division of work from the next step on."""
+        """Use the advised division of work and communication from the next step on."""
         ...
 
 
@@ -60,7 +61,7 @@ class ClusterDescent:
         self._statistics = RunningStatistics(model.parts, model.mesh)
         self._prefetcher = Prefetcher(data, self._list_loads)
         self._speeds: Sequence[float] = (1.0,) * model.mesh.layout.dp
-        self._once_per_step = False
+        self._communication = Communication()
         self._order_checked = data.order is None
         self._kept: tuple[int, list[LoadedBatch]] = (-1, [])  # a step that float16 training may have to repeat
         self.data_seconds = 0.0
@@ -76,7 +77,7 @@ class ClusterDescent:
             self._order_checked = True
         assigned = self._assign(indices)
         self._statistics.begin()
-        loss = self._model.engine.run(self._load_micro_batches(step, indices, assigned), scale, self._once_per_step)
+        loss = self._model.engine.run(self._load_micro_batches(step, indices, assigned), scale, self._communication)
         self._statistics.finish(idle=not any(micro.weight for micro in assigned))
         return loss
 
@@ -86,7 +87,7 @@ class ClusterDescent:
     def apply_advice(self, advice: Advice) -> None:
         if tuple(advice.speeds) != tuple(self._speeds):
             self._prefetcher.discard()
-        self._speeds, self._once_per_step = advice.speeds, advice.once_per_step
+        self._speeds, self._communication = advice.speeds, advice.communication
 
     def _assign(self, draw: Draw) -> tuple[MicroBatch, ...]:
         mesh = self._model.mesh

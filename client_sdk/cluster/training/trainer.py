@@ -17,7 +17,7 @@ from ...training.order import StepPlan
 from ...training.precision import snapshot_buffers
 from ...training.schedule import must_stop, scheduled_rate
 from ...training.trainer import Batches, closing_steps, module_mode
-from ..monitor.observe import NullObserver, Observer, StepReport
+from ..monitor.observe import Advice, NullObserver, Observer, StepReport
 from ..parallel.sharded import ShardedModel
 from .method import ClusterDescent, ClusterMethod
 from .step import StepResult, WeightUpdater, any_rank
@@ -57,6 +57,7 @@ def train(
     observer: Observer = NullObserver(),  # noqa: B008  (stateless)
     method: ClusterMethod | None = None,
     plan: StepPlan | None = None,
+    advice: Advice | None = None,
 ) -> Progress:
     """Train the model in place and return its progress. Collective.
 
@@ -69,6 +70,7 @@ def train(
         terms: The algorithm's gradient correction for each trainable parameter.
         method: Sampling and gradient strategy. Defaults to ``ClusterDescent``.
         plan: The result of ``data.plan(job)``, if the caller has it.
+        advice: Advice to follow until the observer gives other advice.
 
     Raises:
         InvalidUpdate: On every rank, if a step's mean loss is not finite.
@@ -78,6 +80,8 @@ def train(
     last = plan.num_steps
     started = job.clock.monotonic() - start.elapsed_seconds
     method = method or ClusterDescent(model, data, plan, job.seed, micro_batch_size)
+    if advice is not None:
+        method.apply_advice(advice)
     if method.clip_norm() is not None:  # under DP-SGD, a scale that adapts to the gradients would reveal them
         model = replace(model, loss_scale=None)
     updater = WeightUpdater(model, job.training, terms)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from cluster_models import NUM_BLOCKS, ModelName, task
 from foedus.algorithms.interface.correction import Term
+from foedus.client_sdk.cluster.communication import Communication
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.model.blocks import infer_blocks
 from foedus.client_sdk.cluster.monitor.observe import Advice, NullObserver, StepReport
@@ -55,17 +57,19 @@ class Case:
     training: LocalTraining = TRAINING
     costs: tuple[float, ...] | None = None
     by_sequence: bool = False
-    advice: Advice | None = None
+    communications: tuple[Communication, ...] = ()
 
 
 @dataclass(frozen=True)
 class Advising(NullObserver):
-    """Says the same after every step."""
+    """Advises a case's communications in turn, one after each step."""
 
-    advice: Advice | None
+    case: Case
 
-    def on_step_end(self, _report: StepReport) -> Advice | None:
-        return self.advice
+    def on_step_end(self, report: StepReport) -> Advice | None:
+        if not (turns := self.case.communications):
+            return None
+        return Advice(speeds=(1.0,) * self.case.layout.dp, communication=turns[(report.step - 1) % len(turns)])
 
 
 @dataclass(frozen=True)
@@ -88,6 +92,22 @@ def trained(case: Case) -> Trained:
     return trained_task(replace(work, tensor_parallel=BY_SEQUENCE) if case.by_sequence else work, case)
 
 
+def trained_in_float32(case: Case) -> tuple[np.ndarray, Trained]:
+    """Train a case in float32. Also return its initial tensors as one vector, in the order of their names."""
+    work = task(case.model)
+    single = replace(work, model=lambda: work.model().float())
+    initial = single.fresh().state_dict()
+    return np.concatenate([initial[name].numpy().ravel() for name in sorted(initial)]), trained_task(single, case)
+
+
+def count_gathers(case: Case) -> int:
+    """Return the number of times that FSDP gathers weights while a case trains."""
+    name = "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
+    with mock.patch.object(dist, name, wraps=getattr(dist, name)) as gather:
+        trained(case)
+    return gather.call_count
+
+
 def trained_task(work: TorchTask, case: Case) -> Trained:
     """Train a task as a case says."""
     mesh = make_mesh(case.layout, "cpu")
@@ -98,7 +118,7 @@ def trained_task(work: TorchTask, case: Case) -> Trained:
     terms = [Term(mu, weight, None) for weight in copy_weights(model) if mu]
     size = case.settings.micro_batch_size
     assert size is not None
-    progress = train(model, data, job(case.training), size, terms=terms, observer=Advising(case.advice))
+    progress = train(model, data, job(case.training), size, terms=terms, observer=Advising(case))
     return Trained(whole_state(model.parts), progress.num_steps, progress.loss_sum / progress.num_seen)
 
 
@@ -167,9 +187,9 @@ class _Unweighted:
 
     engine: Any
 
-    def run(self, works: Any, scale: float, once_per_step: bool) -> torch.Tensor:
+    def run(self, works: Any, scale: float, communication: Any) -> torch.Tensor:
         heavy = [replace(work, micro_batch=replace(work.micro_batch, weight=1.0)) for work in works]
-        return self.engine.run(heavy, scale, once_per_step)
+        return self.engine.run(heavy, scale, communication)
 
 
 def wrongly_trained(case: Case, how: str) -> Trained:

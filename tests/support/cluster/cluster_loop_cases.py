@@ -61,7 +61,7 @@ class SavingStepThree:
 
 class Rebalancing(NullObserver):
     def on_step_end(self, report):
-        return Advice(speeds=(1.0, 3.0) if report.step % 2 else (3.0, 1.0), once_per_step=False, reason="test")
+        return Advice(speeds=(1.0, 3.0) if report.step % 2 else (3.0, 1.0), reason="test")
 
 
 def run(task, received, job, layout, folder, observer=NullObserver()):  # noqa: B008

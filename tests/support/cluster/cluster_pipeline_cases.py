@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 import transformers
 from cluster_cases import CPU, job, trained_task, whole_state
+from foedus.client_sdk.cluster.communication import Communication
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.model.meta_init import build_on_meta
 from foedus.client_sdk.cluster.model.micro_batches import assign_micro_batches, micro_batch_size, split_batch
@@ -113,7 +114,7 @@ def gradient_error(task, model, size, reference):
     for part in model.parts:
         part.train()
     batches = [LoadedMicroBatch(task.collate(rows[each.first : each.first + each.size]), each, 0) for each in own]
-    loss = model.engine.run(batches, 1.0, False)
+    loss = model.engine.run(batches, 1.0, Communication())
     dist.all_reduce(loss)
     errors = [abs(float(loss) / float(expected.detach()) - 1)]
     largest = max(float(each.grad.norm()) for each in reference.parameters() if each.grad is not None)

@@ -15,6 +15,7 @@ from foedus.client_sdk.cluster.collective_errors import JobCancelled
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.model.blocks import infer_blocks
 from foedus.client_sdk.cluster.monitor.breakdown import profile_step
+from foedus.client_sdk.cluster.monitor.congestion import Footprint
 from foedus.client_sdk.cluster.monitor.sinks import Observation
 from foedus.client_sdk.cluster.monitor.watch import TrainingMonitor, Workload
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
@@ -66,7 +67,12 @@ def watched(layout: ParallelLayout, slow_rank: int | None, observe: ObserveSetti
     memory = Memory()
     watch = TrainingMonitor(
         Workload(
-            layout=layout, device=CPU, micro_batch_size=1, gradient_bytes=1e3, flops_per_example=1e6, peak_flops=1e12
+            layout=layout,
+            device=CPU,
+            micro_batch_size=1,
+            footprint=Footprint(1e3, 1e3),
+            flops_per_example=1e6,
+            peak_flops=1e12,
         ),
         observe,
         [memory] if dist.get_rank() == 0 else [],

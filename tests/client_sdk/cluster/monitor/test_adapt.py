@@ -36,61 +36,43 @@ def step(*own: float, micro_batches: int = 16, **others: float) -> MeasuredStep:
 
 
 def test_a_slow_replica_gets_fewer_micro_batches() -> None:
-    advice = advise([step(1.0, 2.0)] * 3, ParallelLayout(dp=2), initial_advice(2), 1.0)
+    advice = advise([step(1.0, 2.0)] * 3, ParallelLayout(dp=2), initial_advice(2))
     assert advice is not None
     assert advice.speeds == (1.0, 0.5)
     assert [len(share) for share in apportion(16, advice.speeds)] == [11, 5]
     assert advice.reason == (
         "replicas need 0.125, 0.25 s per micro-batch: splitting 16 micro-batches as 11 and 5 instead of 8 and 8"
     )
-    assert not advice.once_per_step
 
 
 def test_what_was_advised_is_judged_by_what_it_brought() -> None:
-    layout, first = ParallelLayout(dp=2), advise([step(1.0, 2.0)], ParallelLayout(dp=2), initial_advice(2), 1.0)
+    layout, first = ParallelLayout(dp=2), advise([step(1.0, 2.0)], ParallelLayout(dp=2), initial_advice(2))
     assert first is not None
-    assert advise([step(11 / 8, 5 / 4)], layout, first, 1.0) is None, "as foreseen: nothing more to gain"
-    back = advise([step(11 / 8, 5 / 8)], layout, first, 1.0)
+    assert advise([step(11 / 8, 5 / 4)], layout, first) is None, "as foreseen: nothing more to gain"
+    back = advise([step(11 / 8, 5 / 8)], layout, first)
     assert back is not None, "the slow one has become as fast as the other"
     assert back.speeds == pytest.approx((1.0, 1.0))
 
 
 def test_small_differences_and_a_single_bad_step_change_nothing() -> None:
     layout = ParallelLayout(dp=2)
-    assert advise([step(1.0, 1.1)] * 3, layout, initial_advice(2), 1.0) is None
-    assert advise([step(1.0, 1.0), step(1.0, 9.0), step(1.0, 9.0)], layout, initial_advice(2), 1.0) is None
+    assert advise([step(1.0, 1.1)] * 3, layout, initial_advice(2)) is None
+    assert advise([step(1.0, 1.0), step(1.0, 9.0), step(1.0, 9.0)], layout, initial_advice(2)) is None
 
 
 def test_steps_of_different_size_are_comparable() -> None:
     steps = [step(1.0, 1.0, micro_batches=16), step(0.25, 0.25, micro_batches=4)]
-    assert advise(steps, ParallelLayout(dp=2), initial_advice(2), 1.0) is None
+    assert advise(steps, ParallelLayout(dp=2), initial_advice(2)) is None
 
 
 def test_a_replica_is_as_slow_as_the_slowest_of_its_ranks() -> None:
-    advice = advise([step(1.0, 1.0, 1.0, 3.0)], ParallelLayout(dp=2, pp=2), initial_advice(2), 1.0)
+    advice = advise([step(1.0, 1.0, 1.0, 3.0)], ParallelLayout(dp=2, pp=2), initial_advice(2))
     assert advice is not None
     assert advice.speeds == pytest.approx((1.0, 1 / 3))
 
 
 def test_where_weights_are_shared_the_shares_stay_equal() -> None:
-    assert advise([step(1.0, 2.0)] * 3, ParallelLayout(dp=2, shard=True), initial_advice(2), 1.0) is None
-
-
-def test_gradients_travel_once_a_step_where_all_wait_for_the_links_and_memory_allows() -> None:
-    layout = ParallelLayout(dp=2, shard=True)
-    waiting = [step(1.0, 1.0, waiting_seconds=1.0)] * 3
-    advice = advise(waiting, layout, initial_advice(2), gradient_bytes=4e8)
-    assert advice is not None
-    assert advice.once_per_step
-    assert "waits at least 50% of a step" in advice.reason
-    assert advise(waiting, layout, advice, 4e8) is None, "once is enough"
-    assert advise(waiting, layout, initial_advice(2), gradient_bytes=6e8) is None, "no room to keep them"
-    assert advise([step(1.0, 1.0, waiting_seconds=0.3)] * 3, layout, initial_advice(2), 4e8) is None
-    one_each = [step(1.0, 1.0, waiting_seconds=1.0, micro_batches=2)]
-    assert advise(one_each, layout, initial_advice(2), 4e8) is None, "they do so already"
-    assert advise(waiting, ParallelLayout(dp=2), initial_advice(2), 4e8) is None, "replicas do so always"
-    stages = [step(1.0, 1.0, 1.0, 1.0, waiting_seconds=1.0)] * 3
-    assert advise(stages, ParallelLayout(dp=2, pp=2, shard=True), initial_advice(2), 4e8) is None, "so do pipelines"
+    assert advise([step(1.0, 2.0)] * 3, ParallelLayout(dp=2, shard=True), initial_advice(2)) is None
 
 
 def test_one_rank_that_does_not_wait_is_slow_itself() -> None:

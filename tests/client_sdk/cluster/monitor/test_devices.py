@@ -1,8 +1,8 @@
-"""Peak FLOP/s by GPU name."""
+"""Peak FLOP/s by GPU name, and free memory."""
 
 import pytest
 import torch
-from foedus.client_sdk.cluster.monitor.devices import peak_flops
+from foedus.client_sdk.cluster.monitor.devices import cgroup_free_bytes, peak_flops
 
 TERAFLOPS = {
     "NVIDIA A100-SXM4-80GB": 312,
@@ -28,3 +28,16 @@ TERAFLOPS = {
 def test_a_gpu_is_not_mistaken_for_one_with_a_similar_name(monkeypatch, name, teraflops):
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda _: name)
     assert peak_flops(torch.device("cuda")) == (teraflops and teraflops * 1e12)
+
+
+def test_free_memory_respects_the_tightest_cgroup_limit(tmp_path):
+    assert cgroup_free_bytes(tmp_path) == float("inf")
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/cgroup").write_text("0::/job/step/task\n")
+    for group, limit, used in (("job", 1000, 700), ("job/step", 2000, 600), ("job/step/task", "max", 600)):
+        folder = tmp_path / "sys/fs/cgroup" / group
+        folder.mkdir(parents=True)
+        (folder / "memory.max").write_text(f"{limit}\n")
+        (folder / "memory.current").write_text(f"{used}\n")
+        (folder / "memory.stat").write_text("anon 500\ninactive_file 50\n")
+    assert cgroup_free_bytes(tmp_path) == 350

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from cluster_launching import launch
-from cluster_watch_cases import SLOW_SECONDS, late_for_a_collective, watched
+from cluster_watch_cases import CLOSELY, SLOW_SECONDS, late_for_a_collective, watched
 from foedus.client_sdk.cluster.monitor.comparison import RankStep
 from foedus.client_sdk.cluster_settings import ObserveSettings, ParallelLayout
 
@@ -62,7 +62,7 @@ def test_looking_closely_is_rare_where_it_costs_much() -> None:
 @pytest.mark.parametrize("layout", [ParallelLayout(pp=2), ParallelLayout(dp=2, shard=True)], ids=["pp", "shard"])
 def test_every_layout_is_watched(layout: ParallelLayout, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO):
-        (seen, *_), _ = launch(watched, 2, layout, None)
+        (seen, *_), _ = launch(watched, 2, layout, None, CLOSELY.model_copy(update={"adapt": False}))
     compared = [one for one in seen if one.ranks]
     assert len(compared) == 5
     assert all(rank.own_seconds > 0 for one in compared for rank in one.ranks)

@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster_cases import TRAINING, Case, Trained, all_trained, by_hand, sharing, wrongly_trained
+from cluster_cases import TRAINING, Case, Trained, all_trained, by_hand, count_gathers, sharing, wrongly_trained
 from cluster_glue_models import train_glued
 from cluster_launching import launch
-from foedus.client_sdk.cluster.monitor.observe import Advice
+from foedus.client_sdk.cluster.communication import Communication
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.plan import LocalTraining
 
@@ -126,9 +126,28 @@ def test_blocks_are_computed_again_without_a_trace(layout: ParallelLayout) -> No
     check(layout, models=("dropout", "cnn-dropout"), settings=settings(recompute=True))
 
 
-def test_gradients_of_shards_that_travel_once_a_step() -> None:
-    advice = Advice(speeds=(1.0, 1.0), once_per_step=True, reason="all wait for the links")
-    check(L(dp=2, shard=True), models=("tied-dropout", "cnn-dropout"), advice=advice)
+@pytest.mark.parametrize(
+    ("layout", "recompute"),
+    [(L(dp=2, shard=True), False), (L(dp=2, shard=True), True), (L(dp=2, tp=2, shard=True), False)],
+    ids=["shard", "recompute", "shard-tp"],
+)
+def test_lossless_communication_may_change_between_any_steps(layout: ParallelLayout, recompute: bool) -> None:
+    both = Communication(once_per_step=True, keep_weights=True)
+    changes = (both, Communication(), Communication(keep_weights=True), both, Communication(once_per_step=True))
+    models = MODELS if layout.tp == 1 else ("dropout",)
+    check(layout, models, settings=settings(recompute=recompute), communications=changes)
+
+
+def test_kept_weights_are_gathered_once_per_step_until_the_advice_ends() -> None:
+    def count(*communications: Communication) -> int:
+        training = TRAINING.model_copy(update={"steps": 3, "batch_size": 7})
+        case = Case("transformer", L(dp=2, shard=True), training=training, communications=communications)
+        return launch(count_gathers, 2, case)[0]
+
+    keep = Communication(keep_weights=True)
+    never, once, twice = count(), count(keep, Communication()), count(keep)
+    assert never - once == once - twice
+    assert never - once > 0.7 * never / 3  # a step has at least two micro-batches, with two gathers each
 
 
 @pytest.mark.parametrize("layout", [L(dp=3), L(dp=3, shard=True)], ids=str)
