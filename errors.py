@@ -94,6 +94,17 @@ class VersionMismatch(ConnectionFailed):
     grpc_status = "FAILED_PRECONDITION"
 
 
+class AttestationRequired(ConnectionFailed):
+    """The federation requires attestation, and the call has no valid attestation token."""
+
+
+class AttestationFailed(FoedusError):
+    """The site's TPM produced no quote, or the server refused it."""
+
+    exit_status = EXIT_REFUSED
+    grpc_status = "PERMISSION_DENIED"
+
+
 class AccessDenied(FoedusError):
     """The caller's role does not allow this call."""
 

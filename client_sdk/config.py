@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
@@ -94,6 +95,39 @@ class PeerSettings(Settings):
         return self
 
 
+class AttestationEntry(Settings):
+    """The TPM with which the site attests. Paths are relative to the site's home.
+
+    Attributes:
+        tpm: The TPM's address for tpm2-tools, usually "device:/dev/tpmrm0".
+        key: The persistent handle of an attestation key that has a certificate, such as "0x81000003". If unset, the
+            site creates a key and proves that it is in the same TPM as the endorsement key.
+        certificate: The certificate of ``key``, or else of the RSA endorsement key: an index of the TPM's
+            non-volatile memory, or a PEM or DER file.
+        intermediates: A PEM file with the certificates between that one and the operator's root.
+    """
+
+    tpm: str
+    key: str | None = None
+    certificate: str = "0x01c00002"
+    intermediates: str | None = None
+
+    @field_validator("tpm")
+    @classmethod
+    def _validate_tpm(cls, tpm: str) -> str:
+        # An incomplete address would select some default TPM, and the interface "cmd" would run any program.
+        if not re.fullmatch(r"(device|swtpm|tabrmd):[ -~]+", tpm):
+            raise ValueError('expected "device:PATH", "swtpm:OPTIONS" or "tabrmd:OPTIONS"')
+        return tpm
+
+    @field_validator("key")
+    @classmethod
+    def _validate_key(cls, key: str | None) -> str | None:
+        if key is not None and not re.fullmatch(r"0x81[0-9a-fA-F]{6}", key):
+            raise ValueError('expected a persistent handle, such as "0x81000003"')
+        return key
+
+
 class SiteConfig(Settings):
     """The settings in ``site.toml``.
 
@@ -108,6 +142,7 @@ class SiteConfig(Settings):
         cluster: Cluster settings for tasks that have a ``layout``.
         ledger: The location of the privacy ledger.
         peers: The listener for other sites. If unset, their messages arrive through the server's relay.
+        attestation: The site's TPM, for a federation that requires attestation.
         split_worker: Run the upper layers of the tasks for other sites in split learning, and never train on data.
         web: ``HOST:PORT`` for the site's ``/livez``, ``/readyz`` and ``/metrics``, which need the extra ``metrics``.
             They use plain HTTP, so keep it on loopback. If unset, they are not served.
@@ -128,6 +163,7 @@ class SiteConfig(Settings):
     cluster: ClusterSettings = ClusterSettings()
     ledger: LedgerSettings = LedgerSettings()
     peers: PeerSettings | None = None
+    attestation: AttestationEntry | None = None
     split_worker: bool = False
     keep_free_bytes: NonNegativeInt = 1 << 30
     drain_seconds: Annotated[float, Field(ge=0)] = 20.0

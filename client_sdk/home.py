@@ -32,7 +32,9 @@ class Credentials:
     certificate_pem: bytes
     key_pem: bytes = field(repr=False)
 
-    def channel(self, address: str, name: str = SERVER_NAME) -> grpc.aio.Channel:
+    def channel(
+        self, address: str, name: str = SERVER_NAME, *, call_credentials: grpc.CallCredentials | None = None
+    ) -> grpc.aio.Channel:
         """Open a channel to the server, or to the peer with the certificate name ``name``. The caller closes it."""
         return secure_channel(
             address,
@@ -40,6 +42,7 @@ class Credentials:
             key_pem=self.key_pem,
             certificate_pem=self.certificate_pem,
             name=name,
+            call_credentials=call_credentials,
         )
 
 

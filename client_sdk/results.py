@@ -23,6 +23,7 @@ from ..privacy.homomorphic.files import read_encrypted_header
 from ..privacy.homomorphic.key_holder import decrypt_model
 from ..protos.bounds import require_digest
 from ..protos.v1 import transfer_pb2, transfer_pb2_grpc
+from .attestation.attester import Attester, measure_code
 from .config import SiteConfig
 from .frozen import build_frozen
 from .gossip.model_store import GossipStore
@@ -211,7 +212,12 @@ async def _read_received(home: SiteHome, source: Path, folder: Path) -> Model:
 
 async def _download(home: SiteHome, run: str, folder: Path, *, best: bool) -> tuple[transfer_pb2.Result, Model]:
     credentials, config = home.credentials(), load(SiteConfig, home.config)
-    async with await home.locate(config.server, credentials).connect() as channel:
+    server, attester = home.locate(config.server, credentials), Attester(home, config.attestation)
+    if config.attestation is not None:
+        server = replace(server, open_channel=attester.open_channel)
+    async with await server.connect() as channel:
+        if config.attestation is not None:
+            await attester.attest(channel, measure_code(home, config))
         with translate_rpc_errors():
             request = transfer_pb2.ResultRequest(run=run, best=best)
             result = await transfer_pb2_grpc.TransferStub(channel).FindResult(request, timeout=WAIT_SECONDS)

@@ -7,7 +7,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 
@@ -19,8 +19,18 @@ from .. import __version__
 from ..core.clock import SystemClock
 from ..core.configuration import load
 from ..core.logs import log_event
-from ..errors import AccessDenied, ConfigError, ConnectionFailed, FoedusError, StaleRound, TaskFailed, VersionMismatch
+from ..errors import (
+    AccessDenied,
+    AttestationFailed,
+    ConfigError,
+    ConnectionFailed,
+    FoedusError,
+    StaleRound,
+    TaskFailed,
+    VersionMismatch,
+)
 from ..planning.tabular import TASK_NAME
+from ..privacy.attestation.evidence import CodeDigests
 from ..privacy.secagg.parameters.descriptor import NARROW_VERSION, SessionDescriptor
 from ..protos.link import find_estimate
 from ..protos.locator import ServerLocator
@@ -59,7 +69,8 @@ from ..protos.v1 import session_pb2, session_pb2_grpc
 from ..protos.wire import server_message_from_pb, site_message_to_pb
 from .algorithm.features import list_features
 from .analytics.responder import QueryResponder
-from .config import PeerSettings, RecordsEntry
+from .attestation.attester import Attester
+from .config import AttestationEntry, PeerSettings, RecordsEntry
 from .gossip.merge_ledger import MergeLedger, open_merge_ledger
 from .gossip.model_store import GossipStore
 from .gossip.peer import Peer
@@ -79,6 +90,7 @@ from .storage.outbox import Outbox
 from .storage.secagg_store import SecAggStore
 from .studies.liaison import StudyLiaison, disclose_message
 from .tables.registered import load_data_settings
+from .task_source import code_sha256
 from .tasks.placement import DeviceReport, join_labels
 from .transport.backoff import Backoff
 from .transport.payload import UploadPayload
@@ -115,6 +127,8 @@ class ServerConnection:
     backoff: Backoff = field(default_factory=Backoff)
     is_split_worker: bool = False
     devices: tuple[DeviceReport, ...] = ()
+    attestation: AttestationEntry | None = None
+    attestation_problem: str = field(init=False, default="")  # the cause and the fix, if the last attestation failed
     worker: SiteWorker = field(init=False)
     split_worker: SplitWorker = field(init=False)
     secagg: SecAggClient = field(init=False)
@@ -126,6 +140,7 @@ class ServerConnection:
     studies: StudyLiaison = field(init=False)
     connected: asyncio.Event = field(default_factory=asyncio.Event)
     _server: ServerLocator = field(init=False)
+    _attester: Attester = field(init=False)
     _channel: grpc.aio.Channel = field(init=False)
     _renewed: asyncio.Event = field(default_factory=asyncio.Event)
     _version: str = field(init=False, default=__version__)  # to announce in the next Hello
@@ -134,7 +149,8 @@ class ServerConnection:
     _closing: dict[asyncio.Task[None], grpc.aio.Channel] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self._server = self.home.locate(self.address)
+        self._attester = Attester(self.home, self.attestation)
+        self._server = replace(self.home.locate(self.address), open_channel=self._attester.open_channel)
         self.certificate = CertificateKeeper(
             self.home, self._server, lambda: self._channel, self.connected, self._change_channel, self.peers is not None
         )
@@ -155,6 +171,8 @@ class ServerConnection:
             self.home, self.sum_store, self._send, self._cancel, self._read_update, self._fetch_share, self._upload_sums
         )
         self.queries = QueryResponder(self.home, self.records, self.secagg, self.accounts, self._send, self.workers)
+        if self.attestation is not None and self.records is not None:
+            self.queries.records_sha256 = code_sha256(self.records.entry, self.home.path)
         self.peer = Peer(
             self.site, self.peer_transport, GossipStore(self.home.gossip), self._send, cache(self._open_merge_ledger)
         )
@@ -205,7 +223,8 @@ class ServerConnection:
         background = (worker, secagg, peers, renewal, studies)
         try:
             while True:
-                failure = await self._find_server() or await self._run_session({*background})
+                failure = await self._find_server() or await self._attest() or await self._run_session({*background})
+                self._report_attestation(failure)
                 _require_running(*background)
                 announced, self._version = self._version, __version__
                 if announced == __version__ and _is_from_released_server(failure):
@@ -251,6 +270,28 @@ class ServerConnection:
         else:
             await self._abandon_channels(channel)
         return None
+
+    async def _attest(self) -> FoedusError | None:
+        """Earn the token for the next session; return the error if that fails."""
+        if self.attestation is None:
+            return None
+        self._renewed.clear()  # otherwise a failure would be repeated without a pause
+        tasks = {name: task.code_sha256 for name, task in self.tasks.items()}
+        try:
+            await self._attester.attest(self._channel, CodeDigests(tasks, self.queries.records_sha256))
+        except FoedusError as error:
+            return error
+        return None
+
+    def _report_attestation(self, failure: FoedusError | None) -> None:
+        """Log a failed attestation once. The site keeps trying, since the operator may allow it later."""
+        if not isinstance(failure, AttestationFailed):
+            self.attestation_problem = ""
+            return
+        problem = "; ".join(filter(None, (str(failure), failure.hint)))
+        if problem != self.attestation_problem:
+            log_event(log, "attestation_failed", logging.WARNING, failure, hint=failure.hint)
+        self.attestation_problem = problem
 
     async def _run_session(self, background: set[asyncio.Task[None]]) -> FoedusError | None:
         """Run one session until it or a background task ends; return the session's error, if any."""
@@ -415,6 +456,7 @@ class ServerConnection:
         self.worker.resume_reports(enabled=welcome.accepts_privacy_reports, accepts_units=welcome.accepts_privacy_units)
         self.worker.inline.reset(enabled=welcome.accepts_inline_updates)
         self.backoff.reset()
+        self.attestation_problem = ""
         self.connected.set()
 
     async def _send_heartbeats(self, seconds: float) -> None:
@@ -482,7 +524,7 @@ class ServerConnection:
             await channel.close(None)
 
     def _open_channel(self) -> grpc.aio.Channel:
-        return self.home.credentials().channel(self._server.current)
+        return self._attester.open_channel(self._server.current)
 
 
 def _is_from_released_server(failure: FoedusError | None) -> bool:

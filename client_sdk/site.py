@@ -121,6 +121,7 @@ class Site:
             self._workers,
             is_split_worker=self.config.split_worker,
             devices=tuple(devices.values()),
+            attestation=self.config.attestation,
         )
         reporter = asyncio.create_task(self._report(connection))
         try:
@@ -165,7 +166,7 @@ class Site:
             "unix_seconds": time.time(),
             "running": running,
             "connected": connection.connected.is_set(),
-            "connection_problem": connection.certificate.problem or None,
+            "connection_problem": connection.certificate.problem or connection.attestation_problem or None,
             "working_on": str(connection.worker.current) if connection.worker.current else None,
             "progress": connection.worker.progress,
             "waiting_updates": len(connection.outbox.pending()),

@@ -24,6 +24,7 @@ _PATTERN_RULES = {
     r"^[^:]+:[A-Za-z_][A-Za-z0-9_.]*$": "FILE.py:NAME or MODULE:NAME",
     r"^(any|[0-9a-f]{32})$": '"any" or 32 lower-case hexadecimal digits',
     r"^(any|[0-9a-f]{64})$": '"any" or 64 lower-case hexadecimal digits',
+    r"^[0-9a-f]{64}$": "64 lower-case hexadecimal digits",
     r"\.prom$": "a file name that ends with .prom",
 }
 _CREDENTIALS = re.compile(r":[^:@]*@|password\s*=|secret\w{0,20}\s*=", re.IGNORECASE)  # as in a URL: never shown

@@ -71,17 +71,25 @@ SERVER_OPTIONS: Final[tuple[tuple[str, Any], ...]] = (
 
 
 def secure_channel(
-    address: str, *, authority_pem: bytes, key_pem: bytes, certificate_pem: bytes, name: str = SERVER_NAME
+    address: str,
+    *,
+    authority_pem: bytes,
+    key_pem: bytes,
+    certificate_pem: bytes,
+    name: str = SERVER_NAME,
+    call_credentials: grpc.CallCredentials | None = None,
 ) -> grpc.aio.Channel:
     """Create a channel that accepts only a peer certified as ``name`` by ``authority_pem``.
 
-    The channel connects on the first call. The caller must close it.
+    The channel connects on the first call. The caller must close it. ``call_credentials`` add metadata to each call.
 
     Raises:
         ConfigError: The address is not ``host:port``.
     """
     split_address(address)
     credentials = grpc.ssl_channel_credentials(authority_pem, key_pem, certificate_pem)
+    if call_credentials is not None:
+        credentials = grpc.composite_channel_credentials(credentials, call_credentials)
     options = {**dict(CHANNEL_OPTIONS), "grpc.ssl_target_name_override": name}
 
     def open_connection(window_bytes: int) -> grpc.aio.Channel:

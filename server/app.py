@@ -182,7 +182,9 @@ async def _serving(
 ) -> AsyncIterator[Server]:
     config, clock = fed.config, fed.clock
     authority = Authority(home, config, clock, fed.registry, fed.metrics)
-    access = AccessControl(fed.registry, fed.runs, config.federation, authority.certificate_pem, config.limits)
+    access = AccessControl(
+        fed.registry, fed.runs, config.federation, authority.certificate_pem, config.limits, attestation=fed.attestation
+    )
     runs, queries, intake, relay = RunManager(fed), QueryRunner(fed), UploadReceiver(fed), Relay(fed)
     operations = OperationsService(fed, runs, queries, authority, draining.set)
     interceptor = AccessInterceptor(access, fed.metrics, flush)

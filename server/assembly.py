@@ -8,11 +8,15 @@ from functools import partial
 from .. import __version__
 from ..core.clock import Clock
 from ..core.files import private_folder
+from ..core.inputs import read_pem
+from ..privacy.pki.certificates import fingerprint
 from ..privacy.secagg.frozen.server.share_verification import Candidates
 from ..privacy.secagg.parameters.descriptor import SessionDescriptor
+from .attestation import AttestationGate
 from .collection import Collector
 from .config import ServerConfig, ServerHome
 from .federation import Federation
+from .hosting.attestation_record import record_attestation_settings
 from .model_update.combine import make_workers
 from .monitoring.activity.recorder import ActivityRecorder
 from .monitoring.events import EventFeed
@@ -52,6 +56,7 @@ def build_federation(
     ``files`` comes from ``open_files``. Without it, they are kept in the home.
 
     Raises:
+        ConfigError: The federation requires attestation, but ``config`` has no settings for it.
         StoreError: A folder cannot be created, or the database cannot be read.
     """
     store.cache.enabled = True  # a running server is the only writer
@@ -91,6 +96,10 @@ def build_federation(
         activity=ActivityRecorder(store, clock),
         workers=make_workers(config.aggregation, files),
     )
+    record_attestation_settings(store, config.attestation, clock.now())
+    if config.attestation is not None and config.attestation.required:
+        authority_sha256 = fingerprint(read_pem(home.authority, "CERTIFICATE"))
+        fed.attestation = AttestationGate(config.attestation, authority_sha256, clock, fed.feed)
     fed.protections = build_protections(fed)
     files.list_needed = partial(list_live_blobs, fed)
     fed.metrics.storage_unavailable.set_function(lambda: bool(files.describe_outage()))

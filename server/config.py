@@ -8,12 +8,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field, PositiveInt, SecretStr, field_validator
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+from pydantic import Field, PositiveInt, SecretStr, field_validator, model_validator
 
 from ..core.configuration import Settings, load
 from ..core.files import lock_folder
-from ..errors import ConfigError
+from ..errors import AttestationFailed, ConfigError
 from ..plan import Decay, Name
+from ..privacy.attestation.chain import parse_certificate
+from ..privacy.attestation.evidence import Reference
 from ..protos.address import MAX_ADDRESSES, split_address
 
 DAY_SECONDS = 86_400.0
@@ -71,6 +75,38 @@ class Aggregation(Settings):
     ray_address: str | None = None
 
 
+class AttestationSettings(Settings):
+    """The TPMs, boot measurements and code that the server accepts from sites.
+
+    Attributes:
+        required: Set it to false to stop requiring attestation. A server does not start if the table is only deleted.
+        roots: The PEM text of the certificates of the trusted TPM vendors.
+        references: The allowed measurements. A site must match one entry.
+        exempt: The names of sites that need not attest.
+    """
+
+    required: bool = True
+    roots: str = ""
+    references: tuple[Reference, ...] = ()
+    exempt: tuple[Name, ...] = ()
+
+    @model_validator(mode="after")
+    def _require_complete(self) -> AttestationSettings:
+        if self.required:
+            self.parse_roots()
+            if not self.references:
+                raise ValueError("there are no references; append the output of 'foedus site attestation'")
+        return self
+
+    def parse_roots(self) -> list[x509.Certificate]:
+        """Return the trusted certificates, or raise ValueError."""
+        try:
+            roots = x509.load_pem_x509_certificates(self.roots.encode())
+            return [parse_certificate(root.public_bytes(Encoding.DER)) for root in roots]
+        except (ValueError, x509.InvalidVersion, AttestationFailed):
+            raise ValueError('roots must hold valid PEM certificates; paste their text between """ and """') from None
+
+
 class ServerConfig(Settings):
     """Contents of ``server.toml``.
 
@@ -94,6 +130,7 @@ class ServerConfig(Settings):
         limits: Size and rate limits.
         reputation: Automatic suspension of sites whose updates are often rejected.
         aggregation: Compute resources for aggregation.
+        attestation: If set, sites must attest with a TPM at each connection.
     """
 
     federation: Name
@@ -113,6 +150,7 @@ class ServerConfig(Settings):
     limits: Limits = Limits()
     reputation: Reputation = Reputation()
     aggregation: Aggregation = Aggregation()
+    attestation: AttestationSettings | None = None
 
     @field_validator("other_addresses")
     @classmethod

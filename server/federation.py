@@ -18,6 +18,7 @@ from ..models.layout import Layout
 from ..models.modelfile import ModelFile
 from ..plan import Compression
 from ..protos.messages import STUDY_APPROVAL, Assignment, Refusal, Release, ServerMessage
+from .attestation import AttestationGate
 from .collection import Collector
 from .config import ServerConfig
 from .flow_control.links import LinkMonitor
@@ -59,6 +60,7 @@ class Federation:
     Attributes:
         identity: The server's keys as a committee member.
         protections: The object of each secure aggregation mode.
+        attestation: The admission of attested sites, if the federation requires it.
         workers: Executor for the blocks of an aggregation.
         hold: Callback that pauses a run after a server-side failure, such as a full disk.
         held: Reason for each held run whose pause could not be stored. These runs resume after a restart.
@@ -97,6 +99,7 @@ class Federation:
     secagg: SecAggSessions
     protections: dict[str, ServerProtection] = field(default_factory=dict)
     split_relay: SplitRelay = field(default_factory=SplitRelay)
+    attestation: AttestationGate | None = None
     workers: Workers = field(default_factory=Threads)
     hold: Callable[[str, str], None] = field(default=_ignore_hold)
     held: dict[str, str] = field(default_factory=dict)

@@ -24,7 +24,7 @@ from ..isolation.task_spec import SiteFile
 from ..tables.dictionary.requests import apply_dictionary
 from ..tables.registered import TableEntry, read_entry
 from ..task import Task
-from ..task_source import load_attribute
+from ..task_source import load_attribute, require_code
 
 _KEPT_LOCAL = "the cause is shown at the site only"
 
@@ -69,11 +69,13 @@ class CountRecords(Call[list[int]]):
 
     site: SiteFile
     query_json: str
+    code_sha256: str = ""
 
     def perform(self, _task: Task, _control: Control) -> list[int]:
         entry = cast("RecordsEntry", self.site.parse().records)
         query = validate_json(Query, self.query_json, "the query")
-        return [int(counter) for counter in read_records(entry, self.site.home).compute_counters(query)]
+        records = read_records(entry, self.site.home, self.code_sha256)
+        return [int(counter) for counter in records.compute_counters(query)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,13 +112,18 @@ def read_table_records(entry: TableEntry, home: Path, query: Query, *, preview: 
     return Records({}, table.people, entry.person or "person ID", table.rows, select)
 
 
-def read_records(entry: RecordsEntry, base_folder: Path) -> Records:
+def read_records(entry: RecordsEntry, base_folder: Path, code_sha256: str = "") -> Records:
     """Call the function configured under ``[records]``. This blocks, so run it in a thread.
 
     Raises:
-        ConfigError: the function is missing or does not return columns.
+        ConfigError: the function is missing, does not return columns, or its code lacks the attested ``code_sha256``.
         TaskFailed: the function raised an exception.
     """
+    if code_sha256:
+        try:
+            require_code(entry.entry, base_folder, code_sha256)
+        except ConfigError:
+            raise ConfigError("the code of [records] has changed; restart the site so that it attests it") from None
     try:
         function = load_attribute(entry.entry, base_folder)
     except ConfigError as error:

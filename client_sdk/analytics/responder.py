@@ -78,6 +78,7 @@ class QueryResponder:
         accounts: the privacy budgets that answers are charged to.
         send: sends a message, or drops it while disconnected; the server repeats open requests.
         workers: the site's worker processes; without them the records are read in a thread.
+        records_sha256: the attested digest of the code of ``records``, if any. No other code is run.
     """
 
     home: SiteHome
@@ -86,6 +87,7 @@ class QueryResponder:
     accounts: PrivacyBudgets
     send: Callable[[SiteMessage], None]
     workers: SiteWorkers | None = None
+    records_sha256: str = ""
     _answering: dict[Work, asyncio.Task[None]] = field(default_factory=dict)
     _counters: dict[Work, _Counted] = field(default_factory=dict)
     _cache: RecordsCache = field(default_factory=RecordsCache)  # used only without ``workers``
@@ -177,9 +179,9 @@ class QueryResponder:
             or workers.file.parse().records != source
             or await asyncio.to_thread(is_imported, source.entry, home)
         ):
-            return await run_task_code(lambda: read_records(source, home).compute_counters(query))
+            return await run_task_code(lambda: read_records(source, home, self.records_sha256).compute_counters(query))
         else:
-            call = CountRecords(workers.file, question.query_json)
+            call = CountRecords(workers.file, question.query_json, self.records_sha256)
         return np.array(await _call_worker(workers.records, call), np.int64)
 
     async def _compute_step(self, source: TableEntry, question: Question, query: Query, policy: Policy) -> Integers:

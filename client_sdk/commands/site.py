@@ -13,6 +13,7 @@ from ...core.clock import SystemClock
 from ...core.output import echo, emit, escape, format_time, json_option, print_warning
 from ...errors import EXIT_FAILED, ConfigError
 from .approve import approve
+from .attestation import attestation
 from .cluster import cluster_agent, plan, profile
 from .data import data as data_group
 from .data import summarise_tables
@@ -39,6 +40,7 @@ def site() -> None:
 
 
 site.add_command(approve)
+site.add_command(attestation)
 site.add_command(cluster_agent)
 site.add_command(dashboard)
 site.add_command(data_group)
@@ -153,7 +155,8 @@ def up(home: Path, log_format: Any) -> None:
 def doctor(home: Path, as_json: bool) -> None:
     """Check the site's setup and suggest fixes.
 
-    Covers tasks, data, GPUs, policy, privacy ledger, disk space, keys, committee, certificate, network and clock.
+    Covers tasks, data, GPUs, policy, privacy ledger, disk space, keys, committee, certificate, network, clock
+    and attestation.
     """
     from ..diagnostics.doctor import examine
     from ..home import SiteHome

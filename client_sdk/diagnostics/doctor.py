@@ -41,6 +41,7 @@ from ..tasks.placement import find_torch_task
 from ..transport.endpoint import SET_CLOCK, find_cause
 from ..transport.rpc import translate_rpc_errors
 from .doctor_algorithms import check_algorithms
+from .doctor_attestation import examine_attestation
 from .doctor_committee import examine_committee
 from .doctor_devices import check_device, check_listed_gpus
 from .doctor_peers import examine_peers
@@ -102,6 +103,7 @@ async def examine(home: SiteHome, clock: Clock) -> list[Finding]:
     connection = await examine_connection(home, address, credentials, clock)
     if all(finding.ok for finding in connection):
         findings += await examine_committee(home, address, credentials)
+        findings += await examine_attestation(home, config, address)
     return [*findings, *connection]
 
 

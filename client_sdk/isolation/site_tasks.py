@@ -243,15 +243,18 @@ def refresh_task(task: SiteTask) -> SiteTask:
     """Return the version of a task that is now on disk, for the policy to check.
 
     Raises:
-        TaskFailed: Its files cannot be read.
+        TaskFailed: Its files cannot be read, or have changed at a site that attests its code.
     """
     if not isinstance(task, IsolatedTask):
         return task
     try:
-        return replace(task, load=replace(task.load, code_sha256=code_sha256(task.entry, task.load.site.home)))
+        sha256 = code_sha256(task.entry, task.load.site.home)
     except ConfigError as error:
         log_event(log, "task_not_loaded", logging.ERROR, error, task=task.name)
         raise TaskFailed(f"the task's code cannot be read; {SEE_LOG}") from None
+    if sha256 != task.code_sha256 and task.load.site.parse().attestation is not None:
+        raise TaskFailed(f"the code of task {task.name} has changed; restart the site so that it attests the new code")
+    return replace(task, load=replace(task.load, code_sha256=sha256))
 
 
 def call_task(task: SiteTask, call: Call[R], control: Control) -> R:

@@ -1,7 +1,7 @@
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Optional as _Optional
+from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -56,12 +56,65 @@ class LocateRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class LocateReply(_message.Message):
-    __slots__ = ("addresses", "instance")
+    __slots__ = ("addresses", "instance", "requires_attestation")
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    REQUIRES_ATTESTATION_FIELD_NUMBER: _ClassVar[int]
     addresses: _containers.RepeatedScalarFieldContainer[str]
     instance: int
-    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ...) -> None: ...
+    requires_attestation: bool
+    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., requires_attestation: bool = ...) -> None: ...
+
+class AttestationIdentity(_message.Message):
+    __slots__ = ("certificates", "public_area")
+    CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
+    PUBLIC_AREA_FIELD_NUMBER: _ClassVar[int]
+    certificates: _containers.RepeatedScalarFieldContainer[bytes]
+    public_area: bytes
+    def __init__(self, certificates: _Optional[_Iterable[bytes]] = ..., public_area: _Optional[bytes] = ...) -> None: ...
+
+class AttestationChallenge(_message.Message):
+    __slots__ = ("id", "pcrs", "nonce", "credential")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    PCRS_FIELD_NUMBER: _ClassVar[int]
+    NONCE_FIELD_NUMBER: _ClassVar[int]
+    CREDENTIAL_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    pcrs: _containers.RepeatedScalarFieldContainer[int]
+    nonce: bytes
+    credential: bytes
+    def __init__(self, id: _Optional[str] = ..., pcrs: _Optional[_Iterable[int]] = ..., nonce: _Optional[bytes] = ..., credential: _Optional[bytes] = ...) -> None: ...
+
+class AttestationEvidence(_message.Message):
+    __slots__ = ("challenge", "quote", "signature", "pcr_values", "tasks", "records_sha256")
+    class TasksEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    CHALLENGE_FIELD_NUMBER: _ClassVar[int]
+    QUOTE_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    PCR_VALUES_FIELD_NUMBER: _ClassVar[int]
+    TASKS_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_SHA256_FIELD_NUMBER: _ClassVar[int]
+    challenge: str
+    quote: bytes
+    signature: bytes
+    pcr_values: bytes
+    tasks: _containers.ScalarMap[str, str]
+    records_sha256: str
+    def __init__(self, challenge: _Optional[str] = ..., quote: _Optional[bytes] = ..., signature: _Optional[bytes] = ..., pcr_values: _Optional[bytes] = ..., tasks: _Optional[_Mapping[str, str]] = ..., records_sha256: _Optional[str] = ...) -> None: ...
+
+class AttestationToken(_message.Message):
+    __slots__ = ("token", "reference")
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    REFERENCE_FIELD_NUMBER: _ClassVar[int]
+    token: str
+    reference: str
+    def __init__(self, token: _Optional[str] = ..., reference: _Optional[str] = ...) -> None: ...
 
 class CandidatesRequest(_message.Message):
     __slots__ = ()

@@ -39,6 +39,16 @@ class EnrolmentStub(object):
                 request_serializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.LocateRequest.SerializeToString,
                 response_deserializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.LocateReply.FromString,
                 )
+        self.BeginAttestation = channel.unary_unary(
+                '/foedus.v1.Enrolment/BeginAttestation',
+                request_serializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.AttestationIdentity.SerializeToString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.AttestationChallenge.FromString,
+                )
+        self.FinishAttestation = channel.unary_unary(
+                '/foedus.v1.Enrolment/FinishAttestation',
+                request_serializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.AttestationEvidence.SerializeToString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.AttestationToken.FromString,
+                )
 
 
 class EnrolmentServicer(object):
@@ -82,6 +92,20 @@ class EnrolmentServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def BeginAttestation(self, request, context):
+        """Returns a single-use challenge if the site's TPM has a certificate from a trusted root.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FinishAttestation(self, request, context):
+        """Checks the quote that answers a challenge, and returns the token that the site's other calls need.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_EnrolmentServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -109,6 +133,16 @@ def add_EnrolmentServicer_to_server(servicer, server):
                     servicer.Locate,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.LocateRequest.FromString,
                     response_serializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.LocateReply.SerializeToString,
+            ),
+            'BeginAttestation': grpc.unary_unary_rpc_method_handler(
+                    servicer.BeginAttestation,
+                    request_deserializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.AttestationIdentity.FromString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.AttestationChallenge.SerializeToString,
+            ),
+            'FinishAttestation': grpc.unary_unary_rpc_method_handler(
+                    servicer.FinishAttestation,
+                    request_deserializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.AttestationEvidence.FromString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_enrolment__pb2.AttestationToken.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -202,5 +236,39 @@ class Enrolment(object):
         return grpc.experimental.unary_unary(request, target, '/foedus.v1.Enrolment/Locate',
             foedus_dot_protos_dot_v1_dot_enrolment__pb2.LocateRequest.SerializeToString,
             foedus_dot_protos_dot_v1_dot_enrolment__pb2.LocateReply.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def BeginAttestation(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/foedus.v1.Enrolment/BeginAttestation',
+            foedus_dot_protos_dot_v1_dot_enrolment__pb2.AttestationIdentity.SerializeToString,
+            foedus_dot_protos_dot_v1_dot_enrolment__pb2.AttestationChallenge.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def FinishAttestation(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/foedus.v1.Enrolment/FinishAttestation',
+            foedus_dot_protos_dot_v1_dot_enrolment__pb2.AttestationEvidence.SerializeToString,
+            foedus_dot_protos_dot_v1_dot_enrolment__pb2.AttestationToken.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

@@ -113,6 +113,8 @@ def read_member(message: operations_pb2.Site) -> Member:
         rounds_judged=message.rounds_judged,
         signing_key_id=site_id(message.signing_key).hex() if message.signing_key else "",
         device=message.device,
+        attestation=message.attestation,
+        attestation_detail=message.attestation_detail,
         # All operators of a server without roles are administrators.
         operator_role=message.operator_role or ("administrator" if message.role == "operator" else ""),
     )

@@ -372,6 +372,8 @@ class Member:
         signing_key_id: The ID of its key for secure aggregation, or "".
         device: The devices of a connected site's torch tasks, such as "CPU" or a GPU's model, or "".
         operator_role: "administrator", "researcher" or "viewer", or "" for a site.
+        attestation: A site's latest attestation: "verified", "refused", "pending" or "exempt"; "" if none is required.
+        attestation_detail: The name of the reference values that it matched, or the reason for the refusal.
     """
 
     name: str
@@ -392,6 +394,8 @@ class Member:
     signing_key_id: str = field(repr=False)
     device: str = field(default="", repr=False)
     operator_role: str = ""
+    attestation: str = field(default="", repr=False)
+    attestation_detail: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)

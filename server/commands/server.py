@@ -275,7 +275,7 @@ def sites() -> None:
 @operator_option
 @json_option
 def sites_ls(operator: Path, as_json: bool) -> None:
-    """List members with their role, state, key and rejection rate."""
+    """List members with their role, state, key and attestation."""
     members = open_client(operator).members()
     rows = [
         (
@@ -304,7 +304,10 @@ def sites_ls(operator: Path, as_json: bool) -> None:
         "WORKING ON",
         "REJECTED",
     )
-    emit([asdict(member) for member in members], table(headings, rows), as_json=as_json)
+    text = table(headings, rows)
+    if attested := [(s.name, s.attestation, s.attestation_detail) for s in members if s.attestation]:
+        text += f"\n\n{table(('SITE', 'ATTESTATION', 'REFERENCE OR REASON'), attested)}"
+    emit([asdict(member) for member in members], text, as_json=as_json)
     for site in members:
         if site.renewal == "requested" and not as_json:
             command = f"foedus server sites approve {site.name}{' --as-operator' * (site.role == 'operator')}"

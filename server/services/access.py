@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -15,12 +15,14 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from ...errors import CertificateExpired, RateLimited, StoreError
+from ...privacy.attestation.evidence import TOKEN_KEY
 from ...privacy.pki.certificates import certificate_key_sha256, expires, read_identity, verify_issued
 from ...privacy.pki.identity import Identity
+from ..attestation import AttestationGate
 from ..config import Limits
 from ..storage.registry import Registry
 from ..storage.runs import RunRecords
-from .permissions import needs_ownership, require_role, require_submitter
+from .permissions import BEFORE_ATTESTATION, OPEN_SESSION, needs_ownership, require_role, require_submitter
 from .scheduler import FairScheduler
 
 if TYPE_CHECKING:
@@ -44,6 +46,7 @@ class Caller:
     key_sha256: str
     expires: float
     origin: str  # network address
+    attestation_token: str = field(default="", repr=False)
 
     @property
     def name(self) -> str:
@@ -80,7 +83,7 @@ class TokenBucket:
 
 @dataclass(slots=True)
 class AccessControl:
-    """Authorisation of calls, based only on the client certificate, the member registry and the runs' submitters."""
+    """Authorisation of calls, by the client certificate, the member registry, the runs' submitters and attestation."""
 
     registry: Registry
     runs: RunRecords
@@ -88,6 +91,7 @@ class AccessControl:
     authority_pem: bytes
     limits: Limits
     now: Callable[[], float] = time.time
+    attestation: AttestationGate | None = None
     _buckets: dict[str, TokenBucket] = field(default_factory=dict)
     _open: Counter[str] = field(default_factory=Counter)
     _refusing: Counter[str] = field(default_factory=Counter)
@@ -121,6 +125,13 @@ class AccessControl:
             with suppress(StoreError):  # a full disk must not lock members out
                 self.registry.update_expiry(who.identity, who.expires)
         self.authorise_operator(method, who)
+
+    def require_attestation(self, method: str, who: Caller) -> AbstractContextManager[None]:
+        """Admit a site's call for the duration of the block, or raise AttestationFailed or AttestationRequired."""
+        gate = self.attestation
+        if gate is None or who.identity.role != "site" or method in BEFORE_ATTESTATION or not gate.applies_to(who.name):
+            return nullcontext()
+        return gate.admit_call(who.name, who.key_sha256, who.attestation_token, opens_session=method == OPEN_SESSION)
 
     def authorise_operator(self, method: str, who: Caller, request: Any = None) -> None:
         """Check an operator's current state and role, and with ``request`` its right to the run that is named there.
@@ -194,7 +205,9 @@ class AccessControl:
         identity, key, end = _read_certificate(pems[0], self.authority_pem)
         if identity.federation != self.federation:
             identity = ANONYMOUS
-        return Caller(identity, key, end, origin)
+        metadata = context.invocation_metadata() if self.attestation else None
+        token = next((str(value) for name, value in metadata or () if name == TOKEN_KEY), "")
+        return Caller(identity, key, end, origin, token)
 
 
 @contextmanager

@@ -1,8 +1,10 @@
-"""Enrolment service: joining the federation and renewing certificates."""
+"""Enrolment service: joining the federation, renewing certificates and attestation."""
 
 from __future__ import annotations
 
-from ...errors import AccessDenied, EnrolmentError, PeerUntrusted
+from ...errors import AccessDenied, EnrolmentError, PeerUntrusted, ProtocolError
+from ...privacy.attestation.evidence import CodeDigests
+from ...privacy.attestation.verifier import Evidence
 from ...privacy.pki.certificates import (
     MAX_PEM_BYTES,
     certificate_key_sha256,
@@ -12,8 +14,10 @@ from ...privacy.pki.certificates import (
     verify_issued,
 )
 from ...privacy.secrets import Secret
+from ...protos.bounds import MAX_TASKS, require_digest, require_identifier
 from ...protos.status import TLS_PROXY_HINT
 from ...protos.v1 import enrolment_pb2, enrolment_pb2_grpc
+from ..attestation import AttestationGate
 from ..federation import Federation
 from ..storage.members import Member, MemberState, Renewal
 from .access import Context, caller
@@ -23,7 +27,7 @@ MAX_SECRET_LENGTH = 256  # characters read from an invitation's secret
 
 
 class EnrolmentService(enrolment_pb2_grpc.EnrolmentServicer):
-    """gRPC service that issues member certificates."""
+    """gRPC service that issues member certificates and attestation tokens."""
 
     def __init__(self, fed: Federation, authority: Authority) -> None:
         self._fed = fed
@@ -95,7 +99,44 @@ class EnrolmentService(enrolment_pb2_grpc.EnrolmentServicer):
 
     async def Locate(self, request: enrolment_pb2.LocateRequest, context: Context) -> enrolment_pb2.LocateReply:
         """Identify this start of the server, and return the addresses of all servers."""
-        return enrolment_pb2.LocateReply(addresses=self._fed.config.announced_addresses, instance=self._fed.instance)
+        fed, who = self._fed, caller.get()
+        must_attest = (
+            who.identity.role == "site" and fed.attestation is not None and fed.attestation.applies_to(who.name)
+        )
+        return enrolment_pb2.LocateReply(
+            addresses=fed.config.announced_addresses, instance=fed.instance, requires_attestation=must_attest
+        )
+
+    async def BeginAttestation(
+        self, request: enrolment_pb2.AttestationIdentity, context: Context
+    ) -> enrolment_pb2.AttestationChallenge:
+        """Check the certificate of the site's TPM, and return a challenge."""
+        id, challenge = self._get_gate().begin(caller.get().name, request.certificates, request.public_area)
+        if challenge.credential:
+            return enrolment_pb2.AttestationChallenge(id=id, pcrs=challenge.pcrs, credential=challenge.credential)
+        return enrolment_pb2.AttestationChallenge(id=id, pcrs=challenge.pcrs, nonce=challenge.nonce)
+
+    async def FinishAttestation(
+        self, request: enrolment_pb2.AttestationEvidence, context: Context
+    ) -> enrolment_pb2.AttestationToken:
+        """Check the site's quote, and return the token for its other calls."""
+        if len(request.tasks) > MAX_TASKS:
+            raise ProtocolError(f"the site attests {len(request.tasks)} tasks, at most {MAX_TASKS} are allowed")
+        tasks = {
+            require_identifier(name, "a task's name"): require_digest(digest, "a task's digest")
+            for name, digest in request.tasks.items()
+        }
+        records = request.records_sha256 and require_digest(request.records_sha256, "records_sha256")
+        evidence = Evidence(request.quote, request.signature, request.pcr_values, CodeDigests(tasks, records))
+        who = caller.get()
+        token, reference = self._get_gate().finish(who.name, who.key_sha256, request.challenge, evidence)
+        return enrolment_pb2.AttestationToken(token=token, reference=reference)
+
+    def _get_gate(self) -> AttestationGate:
+        gate = self._fed.attestation
+        if gate is None or not gate.applies_to(caller.get().name):
+            raise ProtocolError("this server does not require attestation of the site")
+        return gate
 
     def _authenticate(self, certificate: bytes, connection_key_sha256: str) -> Member:
         """Return the active member that a possibly expired certificate names, if the connection used its key.

@@ -116,7 +116,10 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]  
                         caller.set(who)
                         context.set_trailing_metadata(((TIME_KEY, f"{access.now():.3f}"),))
                         is_operator = who.identity.role == "operator"
-                        with acting_as(f"operator:{who.name}") if is_operator else nullcontext():
+                        with (
+                            access.require_attestation(method, who),
+                            acting_as(f"operator:{who.name}") if is_operator else nullcontext(),
+                        ):
                             yield who
                     except FoedusError:
                         await self._flush()

@@ -25,6 +25,8 @@ _SERVICES: dict[str, dict[str, frozenset[str]]] = {
         "Recover": ANYBODY,
         "GetCandidates": SITE,
         "Locate": MEMBER,
+        "BeginAttestation": SITE,
+        "FinishAttestation": SITE,
     },
     "foedus.v1.Session": {"Open": SITE},
     "foedus.v1.Transfer": {"Download": SITE, "FindResult": SITE, "Upload": SITE, "UploadStripe": SITE | RESEARCHER},
@@ -65,6 +67,21 @@ _SERVICES: dict[str, dict[str, frozenset[str]]] = {
     "grpc.reflection.v1alpha.ServerReflection": {"ServerReflectionInfo": OPERATOR},
 }
 ALLOWED = {f"/{service}/{method}": roles for service, methods in _SERVICES.items() for method, roles in methods.items()}
+OPEN_SESSION = "/foedus.v1.Session/Open"
+# The only methods that a site may call before it has attested. None of them carries a model or accepts work.
+BEFORE_ATTESTATION = frozenset(
+    {
+        "/foedus.v1.Enrolment/Join",
+        "/foedus.v1.Enrolment/Renew",
+        "/foedus.v1.Enrolment/Recover",
+        "/foedus.v1.Enrolment/GetCandidates",
+        "/foedus.v1.Enrolment/Locate",
+        "/foedus.v1.Enrolment/BeginAttestation",
+        "/foedus.v1.Enrolment/FinishAttestation",
+        "/grpc.health.v1.Health/Check",
+        "/grpc.health.v1.Health/Watch",
+    }
+)
 
 
 def needs_ownership(method: str, role: str) -> bool:

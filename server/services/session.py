@@ -57,6 +57,8 @@ class SessionService(session_pb2_grpc.SessionServicer):
         fed, who = self._fed, caller.get()
         hello = await _receive_hello(request_iterator)
         fed.registry.authorise(who.identity, who.key_sha256)  # a suspension before Hello had no session to close
+        if fed.attestation is not None:
+            fed.attestation.check_offers(who.name, who.attestation_token, hello)
         session = self._handler.begin(who.name, hello)
         reader = asyncio.create_task(self._read(session, who, request_iterator))
         expiry = asyncio.get_running_loop().call_later(

@@ -117,6 +117,9 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
         signing_key=record.signing_key,
         renewal=fed.registry.renewals.get(record),
     )
+    if record.role == "site" and fed.attestation is not None:
+        result = fed.attestation.get_result(record.name)
+        message.attestation, message.attestation_detail = result.status, result.detail
     if session is not None:
         message.last_seen_unix_seconds = session.last_seen
         message.tasks.extend(offer.name for offer in session.hello.tasks)

@@ -156,7 +156,8 @@ def operator_with(role):
 STRANGER = "Enrolment/Join Enrolment/Recover"
 MEMBER = f"{STRANGER} Enrolment/Renew Enrolment/Locate Health/Check Health/Watch"
 SITE = f"""{MEMBER} Enrolment/GetCandidates Session/Open Transfer/Download Transfer/FindResult Transfer/Upload
-    Transfer/UploadStripe PeerExchange/Deliver Committee/Attend Committee/Link SplitLearning/Link"""
+    Transfer/UploadStripe PeerExchange/Deliver Committee/Attend Committee/Link SplitLearning/Link
+    Enrolment/BeginAttestation Enrolment/FinishAttestation"""
 VIEWER = f"""{MEMBER} ServerReflection/ServerReflectionInfo Status ListRuns ShowRun ListRounds WatchRun ShowProgress
     ShowCurves ListSiteTotals ListSiteWork ListAuditEntries ShowQuery ListQueries ListSites ShowRoster SummariseRuns"""
 RESEARCHER = f"{VIEWER} SubmitRun DescribeTask SubmitQuery CancelQuery Transfer/UploadStripe"

@@ -45,6 +45,12 @@ def test_rules_are_measured() -> None:
     assert measured["nnm + trimmed-mean"]["peer"] is None
 
 
+def test_attestation_is_measured() -> None:
+    find_program("swtpm")
+    measured = rows("attestation", "--repeats", "2")
+    assert measured["endorsement key"]["bytes"] > measured["attestation key"]["bytes"] > 1000
+
+
 def test_pooled_auc_is_measured() -> None:
     made = ran("pooled_metrics", "--draws", "2", "--classes", "2")
     assert made.returncode == 0, made.stderr

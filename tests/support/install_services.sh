@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Install the programs that the tests of storage, monitoring and the Helm chart start. Existing ones are left
-# alone. PostgreSQL, PgBouncer and Prometheus come from Debian, Azurite from npm into build/azurite, and the others from
-# conda-forge into build/services.
+# Install the programs that the tests of storage, monitoring, attestation and the Helm chart start. Existing ones are
+# left alone. PostgreSQL, PgBouncer, Prometheus and the TPM programs come from Debian, Azurite from npm into
+# build/azurite, and the others from conda-forge into build/services.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -58,6 +58,15 @@ if ! PATH=$PWD/build/prometheus/usr/bin:$PATH has promtool; then
         )
     else
         missing "Prometheus is missing. Put prometheus and promtool on PATH."
+    fi
+fi
+
+if ! has swtpm || ! has tpm2_quote; then
+    if can_use_apt; then
+        "${apt[@]}" update
+        "${apt[@]}" install --no-install-recommends swtpm tpm2-tools libtss2-tcti-swtpm0
+    else
+        missing "swtpm or tpm2-tools is missing. Install them (apt-get install swtpm tpm2-tools), or put them on PATH."
     fi
 fi
 

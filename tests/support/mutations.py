@@ -40,6 +40,26 @@ class Mutation:
 
 MUTATIONS = {
     "onnx-not-verified": Mutation("verification.verify_graph", "test_an_onnx_graph_with_other_outputs_leaves_no_file"),
+    "unattested-calls": Mutation(
+        "AccessControl.require_attestation", "test_an_unattested_site_may_only_enrol_and_attest", "gate is None", "True"
+    ),
+    "reusable-challenge": Mutation("AttestationGate.finish", "test_a_replayed_quote_is_refused", ".pop(", ".get("),
+    "quote-without-site-key": Mutation(
+        "compute_qualifying_data", "test_the_quote_of_another_site_is_refused", " key_sha256, sorted", " sorted"
+    ),
+    "unsigned-quote": Mutation("structures.verify_signature", "test_another_boot_is_refused_whatever_the_site_reports"),
+    "unknown-tpm-root": Mutation(
+        "chain._has_issued",
+        "test_a_root_with_the_trusted_name_but_another_key_is_unknown",
+        "certificate.verify_directly_issued_by(issuer)",
+        "pass",
+    ),
+    "unrestricted-attestation-key": Mutation(
+        "parse_restricted_key",
+        "test_a_key_that_could_sign_a_forged_quote_gets_no_challenge",
+        "not attributes >> bit & 1",
+        "False",
+    ),
     "forged-sum-decrypted": Mutation(
         "key_holder.decrypt_model",
         "test_anything_but_the_sum_is_refused_before_decryption",

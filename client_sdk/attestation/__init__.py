@@ -1,0 +1,1 @@
+"""The site's side of attestation: its TPM, and the exchange with the server."""

@@ -1,0 +1,147 @@
+"""Validation of a TPM's certificate against the operator's trusted roots.
+
+The path validator of ``cryptography`` 42 enforces the rules for TLS servers, which TPM certificates do not follow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Final, TypeVar
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+
+from ...errors import AttestationFailed
+from .structures import PublicKey
+
+E = TypeVar("E", bound=x509.ExtensionType)
+
+MAX_CERTIFICATES: Final = 5
+MAX_CERTIFICATE_BYTES: Final = 8192
+ENDORSEMENT_USAGE: Final = x509.ObjectIdentifier("2.23.133.8.1")  # tcg-kp-EKCertificate
+ATTESTATION_USAGE: Final = x509.ObjectIdentifier("2.23.133.8.3")  # tcg-kp-AIKCertificate
+
+_UNREADABLE = (
+    ValueError,
+    UnsupportedAlgorithm,
+    x509.InvalidVersion,
+    x509.DuplicateExtension,
+    x509.UnsupportedGeneralNameType,
+)
+# An issuer with any other critical extension, such as name constraints, has limits that are not checked here.
+_UNDERSTOOD = (x509.BasicConstraints, x509.KeyUsage, x509.ExtendedKeyUsage, x509.CertificatePolicies)
+
+
+def verify_chain(chain: Sequence[bytes], roots: Sequence[x509.Certificate], now: float) -> x509.Certificate:
+    """Return the first of some DER certificates, if it leads to one of the roots through the others.
+
+    Raises:
+        AttestationFailed: A certificate is malformed or not valid at ``now``, or there is no such path.
+    """
+    if not 1 <= len(chain) <= MAX_CERTIFICATES:
+        raise AttestationFailed(f"the site sent {len(chain)} TPM certificates, expected 1 to {MAX_CERTIFICATES}")
+    leaf, *intermediates = map(parse_certificate, chain)
+    moment, current, depth = datetime.fromtimestamp(now, UTC), leaf, 0
+    while True:
+        issuers = [one for one in (*roots, *intermediates) if _has_issued(one, current, depth)]
+        if not issuers:
+            raise AttestationFailed(
+                f"the TPM's certificate does not lead to a trusted root: the issuer {_name(current.issuer)} is unknown",
+                hint="ask the operator to add the TPM vendor's root to attestation.roots in server.toml; "
+                "name any intermediate certificates in attestation.intermediates in site.toml",
+            )
+        issuer = next((one for one in issuers if _is_current(one, moment)), issuers[0])
+        for one in (current, issuer):
+            if not _is_current(one, moment):
+                subject = "the TPM's certificate" if one is leaf else f"the certificate of {_name(one.subject)}"
+                raise AttestationFailed(
+                    f"{subject} is valid only from {one.not_valid_before_utc:%F} to {one.not_valid_after_utc:%F}",
+                    hint="get a current certificate from the TPM's vendor",
+                )
+        if issuer in roots:
+            return leaf
+        intermediates.remove(issuer)
+        current, depth = issuer, depth + 1
+
+
+def parse_certificate(der: bytes) -> x509.Certificate:
+    """Parse a certificate, including the fields that ``cryptography`` reads lazily, or raise AttestationFailed."""
+    if len(der) > MAX_CERTIFICATE_BYTES:
+        raise AttestationFailed(f"a TPM certificate has {len(der)} bytes, expected at most {MAX_CERTIFICATE_BYTES}")
+    try:
+        certificate = x509.load_der_x509_certificate(der)
+        _ = certificate.subject, certificate.issuer, certificate.extensions, certificate.public_key()
+        _ = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    except (*_UNREADABLE, KeyError, TypeError) as error:
+        raise AttestationFailed(f"a TPM certificate is malformed: {error!s:.200}") from None
+    return certificate
+
+
+def read_attestation_key(certificate: x509.Certificate) -> PublicKey:
+    """Return a certificate's key, or raise AttestationFailed unless its issuer vouches that it is restricted."""
+    key = certificate.public_key()
+    if ATTESTATION_USAGE not in (_find(certificate, x509.ExtendedKeyUsage) or ()) or _is_authority(certificate):
+        raise AttestationFailed(
+            f"the certificate is not for an attestation key: it lacks the usage {ATTESTATION_USAGE.dotted_string}",
+            hint="to use the TPM's endorsement key, remove attestation.key from site.toml",
+        )
+    if not isinstance(key, PublicKey) or key.key_size < (256 if isinstance(key, ec.EllipticCurvePublicKey) else 2048):
+        raise AttestationFailed("the attestation key is neither RSA of 2048 bits or more, nor ECDSA of 256 or more")
+    return key
+
+
+def read_endorsement_key(certificate: x509.Certificate) -> rsa.RSAPublicKey:
+    """Return a certificate's key, or raise AttestationFailed unless it is an RSA 2048 endorsement key."""
+    key = certificate.public_key()
+    purposes, usage = _find(certificate, x509.ExtendedKeyUsage), _find(certificate, x509.KeyUsage)
+    # The TCG's profile requires the key usage, but the extended one is optional.
+    is_endorsement = ENDORSEMENT_USAGE in purposes if purposes else bool(usage and usage.key_encipherment)
+    if (
+        not is_endorsement
+        or _is_authority(certificate)
+        or not isinstance(key, rsa.RSAPublicKey)
+        or key.key_size != 2048
+    ):
+        raise AttestationFailed(
+            "the TPM's certificate is not for an RSA 2048 endorsement key",
+            hint="if it is for an attestation key, set attestation.key in site.toml to that key's handle",
+        )
+    return key
+
+
+def _has_issued(issuer: x509.Certificate, certificate: x509.Certificate, num_intermediates: int) -> bool:
+    constraints, usage = _find(issuer, x509.BasicConstraints), _find(issuer, x509.KeyUsage)
+    if constraints is None or not constraints.ca or (usage is not None and not usage.key_cert_sign):
+        return False
+    if constraints.path_length is not None and constraints.path_length < num_intermediates:
+        return False
+    if any(one.critical and not isinstance(one.value, _UNDERSTOOD) for one in issuer.extensions):
+        return False
+    try:
+        certificate.verify_directly_issued_by(issuer)
+        return not isinstance(certificate.signature_hash_algorithm, hashes.MD5 | hashes.SHA1)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+
+
+def _is_current(certificate: x509.Certificate, moment: datetime) -> bool:
+    return certificate.not_valid_before_utc <= moment <= certificate.not_valid_after_utc
+
+
+def _is_authority(certificate: x509.Certificate) -> bool:
+    constraints = _find(certificate, x509.BasicConstraints)
+    return constraints is not None and constraints.ca
+
+
+def _find(certificate: x509.Certificate, kind: type[E]) -> E | None:
+    try:
+        return certificate.extensions.get_extension_for_class(kind).value
+    except x509.ExtensionNotFound:
+        return None
+
+
+def _name(name: x509.Name) -> str:
+    return f"{name.rfc4514_string()!r:.120}"
