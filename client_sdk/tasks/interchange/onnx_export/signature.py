@@ -36,6 +36,10 @@ class Input:
     dtype: torch.dtype
     shape: tuple[int | str, ...]
 
+    def describe(self) -> str:
+        """Return the input as ``--input`` takes it."""
+        return f"{self.name}={str(self.dtype).removeprefix('torch.')}[{','.join(map(str, self.shape))}]"
+
 
 @dataclass(frozen=True, slots=True)
 class Signature:

@@ -24,7 +24,7 @@ from .signature import describe_pretrained, observe_signature, parse_signatures
 from .verification import GRAPH, OPSET, Case, summarise_error, verify_graph
 
 with explain_imports():
-    from onnx_ir.passes.common import ClearMetadataAndDocStringPass
+    from onnx_ir.passes.common import ClearMetadataAndDocStringPass, NameFixPass
 
 _LIBRARIES = ("torch.", "transformers.", "peft.")  # their constants follow from a model's config
 
@@ -61,6 +61,7 @@ def write_torch_graph(
     graph = program.model.graph
     for unused in [value for value in graph.inputs if not value.uses() and not value.is_graph_output()]:
         graph.inputs.remove(unused)  # such as the labels in a batch that the module takes whole
+    NameFixPass()(program.model)  # an input may be named like an inner value, such as "cat"
     ClearMetadataAndDocStringPass()(program.model)  # stack traces, with this machine's paths and source lines
     for value in (*graph.inputs, *graph.initializers.values(), *(out for node in graph for out in node.outputs)):
         value.metadata_props.clear()
@@ -74,6 +75,11 @@ def write_torch_graph(
 def _convert(forward: Forward, case: Case) -> Any:
     inputs = forward.signature.inputs
     shapes = tuple({axis: size for axis, size in enumerate(one.shape) if isinstance(size, str)} for one in inputs)
+    for layer in forward.modules():
+        # Tracing max_pool1d fixes the length, but tracing its variant with indices does not.
+        if type(layer) is nn.MaxPool1d and not layer.return_indices:
+            layer.return_indices = True
+            layer.register_forward_hook(lambda _layer, _inputs, output: output[0], prepend=True)
     try:
         with redirect_stderr(StringIO()):  # a failed trace prints its whole graph
             return torch.onnx.export(
@@ -90,6 +96,12 @@ def _convert(forward: Forward, case: Case) -> Any:
         cause: BaseException = error
         while cause.__cause__ is not None:
             cause = cause.__cause__
+        if any(sign in str(cause) for sign in ("user-specified ranges", "Constraints violated")):
+            options = " ".join(f"--input '{one.describe()}'" for one in inputs)
+            raise ConfigError(
+                "PyTorch cannot convert the model to ONNX, because tracing fixes the size of a dynamic dimension",
+                hint=f"replace that dimension's name by its size in {options}",
+            ) from error
         raise ConfigError(
             f"PyTorch cannot convert the model to ONNX: {summarise_error(cause)}",
             hint="forward must pass torch.export, so it cannot branch on a tensor's values or leave PyTorch",

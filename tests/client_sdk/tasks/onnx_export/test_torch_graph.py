@@ -114,6 +114,35 @@ def test_a_dict_batch_has_dynamic_lengths(encoder, tmp_path):
     assert_same(tmp_path / "out", module(batch), **{name: batch[name] for name in shapes})
 
 
+class Signals(nn.Module):
+    def __init__(self, pool):
+        super().__init__()
+        self.conv, self.pool, self.codes = nn.Conv1d(12, 4, 7), pool, nn.Embedding(3, 4)
+        self.head = nn.Linear(8, 2)
+
+    def forward(self, signal, cat):  # the traced graph also has a value named "cat"
+        return self.head(torch.cat([self.pool(self.conv(signal)).mean(2), self.codes(cat)], 1))
+
+
+def make_signal(generator):
+    return torch.randn(12, 1000, generator=generator), 2, 0
+
+
+def test_pooled_signals_have_a_dynamic_length(tmp_path):
+    module, report = export(make_task(lambda: Signals(nn.MaxPool1d(4)), make_signal), tmp_path / "out")
+    assert report["inputs"] == {"signal": "float32[batch,12,sequence]", "cat": "int64[batch]"}
+    inputs = {"signal": torch.randn(4, 12, 777), "cat": torch.tensor([0, 1, 2, 2])}
+    assert_same(tmp_path / "out", module(**inputs), **inputs)
+
+
+def test_a_length_that_tracing_fixes_can_be_given(tmp_path):
+    task = make_task(lambda: Signals(lambda x: functional.max_pool1d(x, 4)), make_signal)
+    with pytest.raises(ConfigError, match="tracing fixes the size") as raised:
+        export(task, tmp_path / "out")
+    assert "--input 'signal=float32[batch,12,sequence]' --input 'cat=int64[batch]'" in raised.value.hint
+    export(task, tmp_path / "out", inputs={"signal": "float32[batch,12,1000]", "cat": "int64[batch]"})
+
+
 class Remembers(nn.Linear):
     """Keeps its first input, as a layer with data-dependent initialisation does."""
 
