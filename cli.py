@@ -98,6 +98,10 @@ def main() -> None:
         _fail(error)
     except BrokenPipeError:
         sys.exit(1)
+    except MemoryError:
+        _fail(
+            FoedusError("the command ran out of memory", hint="raise its memory limit, or use a smaller model or table")
+        )
     except Exception as error:  # noqa: BLE001  (top-level handler)
         if diagnosis := diagnose_import(error):
             _fail(diagnosis)

@@ -309,6 +309,15 @@ def test_mistakes_at_the_keyboard(tmp_path, monkeypatch, capsys):
     assert "PLAN" in usage("run", "submit")
 
 
+def test_a_lack_of_memory_is_no_bug(monkeypatch, capsys, tmp_path):
+    monkeypatch.setattr(sys, "argv", ["foedus", "server", "status", "--operator", str(tmp_path)])
+    monkeypatch.setattr("foedus.server.commands.server.ask_server", lambda *_: bytearray(1 << 60))
+    with pytest.raises(SystemExit) as caught:
+        cli.main()
+    assert caught.value.code == 1
+    assert "ran out of memory" in capsys.readouterr().err
+
+
 def test_a_bug_is_admitted_and_exits_70(monkeypatch, capsys, tmp_path):
     monkeypatch.setattr(sys, "argv", ["foedus", "server", "status", "--operator", str(tmp_path)])
     monkeypatch.setenv("TMPDIR", str(tmp_path))
