@@ -21,7 +21,8 @@ Ladder: TypeAlias = dict[str, int]  # the bytes of a transfer by codec, in decre
 
 FULL: Final = "none"
 CODECS: Final = ("bf16", "int8", "int4")
-FAST_BYTES_PER_SECOND: Final = 50e6 / 8  # a link this fast does not count as congested
+# A link this fast does not count as congested. Busy machines can measure a link of 100 Mbit/s at half of its speed.
+FAST_BYTES_PER_SECOND: Final = 25e6 / 8
 MIN_BUDGET_SECONDS: Final = 1.0
 TRAINING_SHARE: Final = 0.25  # of the sites' median training time, which a transfer may take
 # The hysteresis: a more precise codec must have fitted this share of the budget in all but one of the latest transfers.

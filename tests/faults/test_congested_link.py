@@ -36,6 +36,7 @@ def test_transfers_shrink_while_a_link_is_slow_and_then_return_to_full_precision
     assert (np.diff(counts, axis=0)[2] < 1.2 * SIZE).all()
     assert any("the slowest link, of a, carries 0." in text for text in notices)
     assert sum("return to full precision" in text for text in notices) == 2
+    assert not any(event in trial.fed.log("a") for event in ("site_state_lost", "patch_failed"))
     expected_D = initial.trainable_D
     for _ in range(ROUNDS):
         expected_D = expected_D + np.average([compressed_task.step(expected_D, i) for i in range(3)], 0, [1, 2, 3])

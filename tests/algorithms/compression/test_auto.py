@@ -59,11 +59,11 @@ def test_one_slow_transfer_compresses_and_three_fast_ones_restore_full_precision
 
 
 def test_the_codec_is_the_most_precise_that_fits():
-    assert [follow([rate])[0] for rate in (51, 49, 24, 12, 0.1)] == ["none", "bf16", "int8", "int4", "int4"]
+    assert [follow([rate])[0] for rate in (26, 24, 12, 6, 0.1)] == ["none", "bf16", "int8", "int4", "int4"]
 
 
 def test_a_fluctuating_link_keeps_its_codec():
-    assert set(follow([48, *np.random.default_rng(0).uniform(42, 60, 200)])) == {"bf16"}
+    assert set(follow([24, *np.random.default_rng(0).uniform(20, 30, 200)])) == {"bf16"}
     assert set(follow([5, 100] * 20)) == {"int4"}
 
 
