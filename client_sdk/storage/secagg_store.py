@@ -113,6 +113,8 @@ class SecAggStore:
     _path: Path
     _db: sqlite3.Connection
     _lock: threading.Lock = field(default_factory=threading.Lock)
+    # The last state written, with its text. Parsing takes time in proportion to the sites, for every message.
+    _written: tuple[str, SiteState] | None = field(default=None, repr=False)
 
     @staticmethod
     def open(folder: Path) -> SecAggStore:
@@ -294,13 +296,18 @@ class SecAggStore:
         with self._locked(), transaction(self._db):
             self._db.execute("UPDATE sums SET state = '' WHERE run = ? AND round < ? AND state != ''", (run, through))
             state = self._load_state(run, through)
+            self._written = None  # its secrets may just have been erased
             if state is not None and state != state.to_tombstone():
                 self._put(state.to_tombstone())
 
     def _load_state(self, run: str, round: int) -> SiteState | None:
         query = "SELECT state FROM sums WHERE run = ? AND round = ? AND state != ''"
         row = self._db.execute(query, (run, round)).fetchone()
-        return deserialise_state(Secret(row["state"])) if row else None
+        if row is None:
+            return None
+        if self._written and self._written[0] == row["state"]:
+            return self._written[1]
+        return deserialise_state(Secret(row["state"]))
 
     def _record_training(self, state: SiteState) -> None:
         """Permanently record that an update from a model was sent and, once known, the sites in its sum."""
@@ -319,11 +326,9 @@ class SecAggStore:
         )
 
     def _put(self, state: SiteState) -> None:
-        session = state.descriptor
-        self._db.execute(
-            "INSERT OR REPLACE INTO sums VALUES (?, ?, ?)",
-            (session.run, session.round, serialise_state(state).reveal()),
-        )
+        session, text = state.descriptor, serialise_state(state).reveal()
+        self._db.execute("INSERT OR REPLACE INTO sums VALUES (?, ?, ?)", (session.run, session.round, text))
+        self._written = text, state
 
     @contextmanager
     def _locked(self) -> Iterator[None]:

@@ -194,6 +194,14 @@ class StudyGate:
                 _refuse_unsigned(run, _find_repetition(history, plan, policy, _EVALUATED, round, model_sha256))
             self._record.append(sent)
 
+    def stamp_files(self) -> tuple[tuple[int, int, int], ...] | None:
+        """Return a cheap value that changes with the files behind ``list_decisions``, or None if one is missing."""
+        try:
+            found = [path.stat() for path in (self._home.policy, self._record.path)]
+        except OSError:
+            return None
+        return tuple((one.st_ino, one.st_size, one.st_ctime_ns) for one in found)
+
     def list_decisions(self) -> list[StudyDecision]:
         """Return the site's position on each open run and query that needs approval or has been decided on."""
         policy, decisions = load(Policy, self._home.policy), []

@@ -81,12 +81,14 @@ class StudyLiaison:
 
     async def run(self) -> None:
         """Act on new decisions until cancelled."""
+        seen = None
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            try:
-                self._report()
-            except FoedusError:  # the gate refuses all work with this error, which the operator then sees
-                continue
+            stamp = self.gate.stamp_files()
+            if stamp is None or stamp != seen:
+                with suppress(FoedusError):  # the gate refuses all work with this error, which the operator then sees
+                    self._report()
+                    seen = stamp
 
     def _report(self) -> None:
         for decision in self.gate.list_decisions():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from ..home import SiteHome
 from ..storage.hash_chain import ChainedFile
@@ -43,6 +44,11 @@ class StudyRecord:
         """Durably append an entry. Call this inside ``held``."""
         self._file.append(format_entry(entry))
         self._apply()
+
+    @property
+    def path(self) -> Path:
+        """The record's file."""
+        return self._file.path
 
     @property
     def sha256(self) -> str:

@@ -69,6 +69,11 @@ def pld_epsilon(events: Iterable[Event], delta: float, interval: float) -> float
         return 0.0
     if len(steps) == 1 and steps[0][0][1] == 1:
         return gaussian_epsilon(1 / steps[0][0][0], delta)
+    return _compute_epsilon(tuple(steps), delta, interval)
+
+
+@lru_cache(maxsize=4096)  # a site asks for one history several times per round: to check, charge and report it
+def _compute_epsilon(steps: tuple[tuple[tuple[float, float], int], ...], delta: float, interval: float) -> float:
     parts = [_step_pld(z, q, interval) if count == 1 else _compose(z, q, count, interval) for (z, q), count in steps]
     return float(reduce(lambda left, right: left.compose(right), parts).get_epsilon_for_delta(delta))
 

@@ -26,8 +26,8 @@ def share(secret: Secret, threshold: int, num_holders: int) -> tuple[Secret, ...
 def _evaluate(coefficients: Sequence[int], x: int) -> int:
     value = 0
     for coefficient in coefficients:
-        value = (value * x + coefficient) % PRIME
-    return value
+        value = value * x + coefficient  # x is small, so one reduction at the end is cheaper than one per term
+    return value % PRIME
 
 
 def is_share(given: Secret) -> bool:
