@@ -26,6 +26,7 @@ EXTRAS: Final = {
     "onnx_ir": "onnx",
     "onnxruntime": "onnx",
     "onnxscript": "onnx",
+    "simple_icd_10_cm": "hundred",
     "sklearn": "sklearn",
     "charset_normalizer": "tables",
     "pandas": "tables",

@@ -19,6 +19,7 @@ def demo() -> None:
 
     \b
     foedus demo heart
+    foedus demo hundred
     foedus demo notes
     foedus demo shakespeare
     """
@@ -35,6 +36,9 @@ json_option = click.option(
     type=click.Path(path_type=Path, dir_okay=False),
     envvar="DEMO_JSON",
     help="Also write the result here as JSON.",
+)
+model_option = click.option(
+    "--model", metavar="NAME|FOLDER", help="BERT model to fine-tune. Default: all-MiniLM-L6-v2, from the Hub."
 )
 dashboard_option = click.option(
     "--dashboard", is_flag=True, help="Show the run in a browser, and keep the federation running until Ctrl-C."
@@ -99,14 +103,51 @@ def heart(
 
 
 @demo.command()
+@click.option("--sites", type=click.IntRange(10, 100), default=100, show_default=True, help="Number of hospitals.")
+@click.option(
+    "--attackers", type=click.IntRange(min=0), default=0, show_default=True, help="How many of them are Byzantine."
+)
+@click.option("--aggregator", metavar="NAME", help="Aggregation rule. Default: mean, or robust with --attackers.")
+@model_option
+@rounds_option
+@keep_option
+@json_option
+def hundred(
+    sites: int,
+    attackers: int,
+    aggregator: str | None,
+    model: str | None,
+    rounds: int | None,
+    keep: Path | None,
+    json_file: Path | None,
+) -> None:
+    """Fine-tune a pretrained model at 100 hospitals.
+
+    The hospitals hold non-IID diagnoses from ICD-10-CM, and train LoRA adapters with FedProx, masks and DP-SGD at
+    ε = 8. In every round a tenth of them drop out. With --attackers, the committee computes a robust rule instead. The
+    demo compares the model with one hospital alone and with pooled training, and prints the cost of each round.
+    """
+    with _explain_missing_extras("hundred"):
+        from .hundred.demo import run
+
+        run(
+            num_sites=sites,
+            num_attackers=attackers,
+            aggregator=aggregator,
+            model=model,
+            rounds=rounds,
+            keep=keep,
+            json_file=json_file,
+        )
+
+
+@demo.command()
 @click.option(
     "--data",
     type=click.Path(path_type=Path, file_okay=False),
     help="Read the MTS-Dialog CSV files from this folder instead of downloading them.",
 )
-@click.option(
-    "--model", metavar="NAME|FOLDER", help="BERT model to fine-tune. Default: all-MiniLM-L6-v2, from the Hub."
-)
+@model_option
 @click.option(
     "--adapter",
     type=click.Path(path_type=Path, file_okay=False),

@@ -242,6 +242,10 @@ class LocalFederation:
         """Start a site that was added. ``command`` is a launcher to use instead of ``python -m foedus``."""
         self._spawn(site, [*(command or FOEDUS), "site", "up", "--home", str(self.folder / site)])
 
+    def start_process(self, name: str, command: list[str]) -> None:
+        """Start another program, such as one that serves several sites. It is logged and stopped like a site."""
+        self._spawn(name, command)
+
     def terminate(self, name: str) -> int:
         """Send SIGTERM to "server" or a site, and return its exit status."""
         self.processes[name].send_signal(signal.SIGTERM)

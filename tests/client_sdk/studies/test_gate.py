@@ -404,6 +404,18 @@ def test_withdrawal_by_name_stops_the_running_study(tmp_path):
     assert [study.state for study in list_studies(site.home)] == ["withdrawn", "waiting"]
 
 
+def test_stamp_changes_only_with_a_decision_or_the_policy(tmp_path):
+    site = make_site(tmp_path)
+    site.approve(make_plan())
+    approved = site.gate.stamp_files()
+    site.gate.list_decisions()
+    assert site.gate.stamp_files() == approved
+    CliRunner().invoke(root, ["site", "studies", "withdraw", "trial", "--home", str(tmp_path)])
+    withdrawn = site.gate.stamp_files()
+    site.home.policy.write_text(TASK)
+    assert len({None, approved, withdrawn, site.gate.stamp_files()}) == 4
+
+
 def test_reader_parses_the_record_without_locking_out_the_site(tmp_path, monkeypatch):
     site, parsed = make_site(tmp_path), []
     site.approve(make_plan())
