@@ -23,7 +23,8 @@ NUM_ALONE = 10  # sites that are trained alone, evenly spaced by size
 def encode(base: SharedBase, diagnoses: Sequence[Diagnosis]) -> TensorDataset:
     """Return the frozen encoder's outputs and the chapters."""
     encoder, (tokens_NT, mask_NT, chapters_N) = base.build().encoder, base.tokenize(diagnoses).tensors
-    pooled_NH = torch.cat([encoder(*batch) for batch in zip(tokens_NT.split(128), mask_NT.split(128), strict=True)])
+    batches = zip(torch.split(tokens_NT, 128), torch.split(mask_NT, 128), strict=True)
+    pooled_NH = torch.cat([encoder(*batch) for batch in batches])
     return TensorDataset(pooled_NH, chapters_N)
 
 

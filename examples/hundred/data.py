@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 import zlib
 from collections.abc import Sequence
 from typing import Literal, TypeAlias
@@ -24,7 +25,9 @@ def load_diagnoses() -> dict[Split, list[Diagnosis]]:
 
     The texts of a category, such as E11, resemble each other, so each category lies in one split.
     """
-    import simple_icd_10_cm as icd  # parses 10 MB of XML, which the sites' processes do not need
+    # The import parses 10 MB of XML, which the sites do not need, and reads it with a deprecated function.
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        import simple_icd_10_cm as icd
 
     splits: dict[Split, list[Diagnosis]] = {"train": [], "validation": [], "test": []}
     seen: set[str] = set()

@@ -80,7 +80,7 @@ class SharedBase:
             if config.model_type != "bert":
                 raise ConfigError(f"{model} is a {config.model_type} model, expected a BERT model such as {MODEL}")
             config.hidden_dropout_prob = config.attention_probs_dropout_prob = 0.0
-            bert = transformers.BertModel.from_pretrained(model, config=config, add_pooling_layer=False).float()
+            bert: Any = transformers.BertModel.from_pretrained(model, config=config, add_pooling_layer=False)
             self._tokenizer = transformers.AutoTokenizer.from_pretrained(model)
         except (OSError, ValueError) as error:
             raise ConfigError(
@@ -90,7 +90,7 @@ class SharedBase:
         lora = peft.LoraConfig(r=LORA_RANK, lora_alpha=LORA_ALPHA, target_modules=["dense"])
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(0)  # every process must draw the same frozen A
-            classifier = Classifier(bert.requires_grad_(False).encoder.layer[-1], config.hidden_size)
+            classifier = Classifier(bert.float().requires_grad_(False).encoder.layer[-1], config.hidden_size)
             freeze_lora_a(peft.inject_adapter_in_model(lora, classifier))
         classifier.head.requires_grad_(True)
         self._template = ChapterModel(Encoder(bert), classifier)
