@@ -53,7 +53,9 @@ def describe(content: bytes) -> UploadHeader:
 def fed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr("foedus.server.protection.plain.uploads.scan_upload", lambda *_: None)
     monkeypatch.setattr(uploads, "limit_report", lambda _, header: header)
-    plan = SimpleNamespace(protection="none", gossip=None, upload_compression=None, algorithm=None)
+    plan = SimpleNamespace(
+        protection="none", gossip=None, upload_compression=None, adapts_uploads=False, algorithm=None
+    )
     part, fed = SimpleNamespace(verdict=Verdict.ASKED), Mock(inbox=Inbox(tmp_path, SlowFiles()))
     fed.participations.find.return_value = part
     fed.participations.settle = lambda *args, upload, **_: vars(part).update(verdict=args[2], sha256=upload.sha256)

@@ -34,7 +34,9 @@ class Server:
 
     def __init__(self, folder: Path, protection: str, sums: Any = None) -> None:
         self.inbox, self.held = Inbox(folder), []
-        plan = SimpleNamespace(protection=protection, gossip=None, upload_compression=None, algorithm=None)
+        plan = SimpleNamespace(
+            protection=protection, gossip=None, upload_compression=None, adapts_uploads=False, algorithm=None
+        )
         run = SimpleNamespace(id="spring", plan=plan, initial_sha256="", state=SimpleNamespace(terminal=False))
         round = SimpleNamespace(
             protection=protection, state=RoundState.COLLECTING, attempt=1, number=3, base_sha256="0" * 64
