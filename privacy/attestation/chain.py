@@ -23,6 +23,7 @@ MAX_CERTIFICATES: Final = 5
 MAX_CERTIFICATE_BYTES: Final = 8192
 ENDORSEMENT_USAGE: Final = x509.ObjectIdentifier("2.23.133.8.1")  # tcg-kp-EKCertificate
 ATTESTATION_USAGE: Final = x509.ObjectIdentifier("2.23.133.8.3")  # tcg-kp-AIKCertificate
+TPM_MANUFACTURER: Final = x509.ObjectIdentifier("2.23.133.2.1")  # tcg-at-tpmManufacturer
 
 _UNREADABLE = (
     ValueError,
@@ -46,12 +47,19 @@ def verify_chain(chain: Sequence[bytes], roots: Sequence[x509.Certificate], now:
     leaf, *intermediates = map(parse_certificate, chain)
     moment, current, depth = datetime.fromtimestamp(now, UTC), leaf, 0
     while True:
-        issuers = [one for one in (*roots, *intermediates) if _has_issued(one, current, depth)]
-        if not issuers:
+        signers = [one for one in (*roots, *intermediates) if _has_issued(one, current)]
+        if not signers:
             raise AttestationFailed(
                 f"the TPM's certificate does not lead to a trusted root: the issuer {_name(current.issuer)} is unknown",
                 hint="ask the operator to add the TPM vendor's root to attestation.roots in server.toml; "
                 "name any intermediate certificates in attestation.intermediates in site.toml",
+            )
+        issuers = [one for one in signers if not _find_flaw(one, current, depth)]
+        if not issuers:
+            raise AttestationFailed(
+                f"the TPM's certificate does not lead to a trusted root: the issuer {_name(current.issuer)} "
+                f"{_find_flaw(signers[0], current, depth)}",
+                hint="get other certificates from the TPM's vendor, or ask the operator to exempt the site",
             )
         issuer = next((one for one in issuers if _is_current(one, moment)), issuers[0])
         for one in (current, issuer):
@@ -97,8 +105,12 @@ def read_endorsement_key(certificate: x509.Certificate) -> rsa.RSAPublicKey:
     """Return a certificate's key, or raise AttestationFailed unless it is an RSA 2048 endorsement key."""
     key = certificate.public_key()
     purposes, usage = _find(certificate, x509.ExtendedKeyUsage), _find(certificate, x509.KeyUsage)
-    # The TCG's profile requires the key usage, but the extended one is optional.
-    is_endorsement = ENDORSEMENT_USAGE in purposes if purposes else bool(usage and usage.key_encipherment)
+    if purposes:
+        is_endorsement = ENDORSEMENT_USAGE in purposes
+    else:
+        # The TCG's profile makes the extended usage optional. The key usage alone would also fit a software key
+        # that the vendor has certified for another purpose, so the certificate must name a TPM.
+        is_endorsement = bool(usage and usage.key_encipherment) and _names_tpm(certificate)
     if (
         not is_endorsement
         or _is_authority(certificate)
@@ -112,19 +124,33 @@ def read_endorsement_key(certificate: x509.Certificate) -> rsa.RSAPublicKey:
     return key
 
 
-def _has_issued(issuer: x509.Certificate, certificate: x509.Certificate, num_intermediates: int) -> bool:
-    constraints, usage = _find(issuer, x509.BasicConstraints), _find(issuer, x509.KeyUsage)
-    if constraints is None or not constraints.ca or (usage is not None and not usage.key_cert_sign):
-        return False
-    if constraints.path_length is not None and constraints.path_length < num_intermediates:
-        return False
-    if any(one.critical and not isinstance(one.value, _UNDERSTOOD) for one in issuer.extensions):
-        return False
+def _has_issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-        return not isinstance(certificate.signature_hash_algorithm, hashes.MD5 | hashes.SHA1)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
+    return True
+
+
+def _find_flaw(issuer: x509.Certificate, certificate: x509.Certificate, num_intermediates: int) -> str:
+    """Return why an issuer's signature on a certificate does not count, or ""."""
+    constraints, usage = _find(issuer, x509.BasicConstraints), _find(issuer, x509.KeyUsage)
+    if constraints is None or not constraints.ca or (usage is not None and not usage.key_cert_sign):
+        return "is not a certificate authority"
+    if constraints.path_length is not None and constraints.path_length < num_intermediates:
+        return f"allows at most {constraints.path_length} intermediate certificates"
+    for extension in issuer.extensions:
+        if extension.critical and not isinstance(extension.value, _UNDERSTOOD):
+            return f"has the unsupported critical extension {extension.oid.dotted_string:.60}"
+    if isinstance(certificate.signature_hash_algorithm, hashes.MD5 | hashes.SHA1):
+        return "has signed with SHA-1 or MD5"
+    return ""
+
+
+def _names_tpm(certificate: x509.Certificate) -> bool:
+    alternatives = _find(certificate, x509.SubjectAlternativeName)
+    names = alternatives.get_values_for_type(x509.DirectoryName) if alternatives else []
+    return any(name.get_attributes_for_oid(TPM_MANUFACTURER) for name in names)
 
 
 def _is_current(certificate: x509.Certificate, moment: datetime) -> bool:

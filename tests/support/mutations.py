@@ -54,6 +54,12 @@ MUTATIONS = {
         "certificate.verify_directly_issued_by(issuer)",
         "pass",
     ),
+    "endorsement-key-outside-a-tpm": Mutation(
+        "chain.read_endorsement_key",
+        "test_without_an_extended_usage_an_endorsement_certificate_must_name_a_tpm",
+        " and _names_tpm(certificate)",
+        "",
+    ),
     "unrestricted-attestation-key": Mutation(
         "parse_restricted_key",
         "test_a_key_that_could_sign_a_forged_quote_gets_no_challenge",

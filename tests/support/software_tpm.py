@@ -47,8 +47,11 @@ class Vendor:
         return self.certificate.public_bytes(Encoding.DER)
 
     def certify(self, key, usage, days=(-1, 30)):
+        return self.issue(key, [x509.ExtendedKeyUsage([x509.ObjectIdentifier(usage)])], days)
+
+    def issue(self, key, extensions, days=(-1, 30)):
         """A DER certificate with an empty subject, as the TCG's profiles have."""
-        extensions = [x509.BasicConstraints(False, None), x509.ExtendedKeyUsage([x509.ObjectIdentifier(usage)])]
+        extensions = [x509.BasicConstraints(False, None), *extensions]
         return _issue(x509.Name([]), key, self.certificate.subject, self.key, extensions, days).public_bytes(
             Encoding.DER
         )

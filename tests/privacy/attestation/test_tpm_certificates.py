@@ -4,7 +4,7 @@ import time
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from foedus.errors import AttestationFailed
 from foedus.privacy.attestation.chain import read_attestation_key, read_endorsement_key, verify_chain
 from software_tpm import ATTESTATION, ENDORSEMENT, TLS_SERVER, Vendor
@@ -34,9 +34,9 @@ def test_a_root_with_the_trusted_name_but_another_key_is_unknown():
 @pytest.mark.parametrize(
     ("of_root", "of_intermediate", "message"),
     [
-        ({}, {"ca": False}, "trusted root"),
-        ({"path_length": 0}, {}, "trusted root"),
-        ({}, {"extensions": [CONSTRAINTS]}, "trusted root"),
+        ({}, {"ca": False}, "Intermediate' is not a certificate authority"),
+        ({"path_length": 0}, {}, "Root' allows at most 0 intermediate"),
+        ({}, {"extensions": [CONSTRAINTS]}, "Intermediate' has the unsupported critical extension 2.5.29.30"),
         ({}, {"days": (-9, -1)}, "Intermediate.* valid only"),
         ({"days": (-9, -1)}, {}, "Root.* valid only"),
     ],
@@ -63,6 +63,18 @@ def test_another_certificate_of_the_vendor_does_not_certify_an_attestation_key(u
         read_attestation_key(leaf)
     with pytest.raises(AttestationFailed, match="not for an RSA 2048 endorsement key"):
         read_endorsement_key(leaf)
+
+
+def test_without_an_extended_usage_an_endorsement_certificate_must_name_a_tpm():
+    root, key = Vendor.create(), rsa.RSAPublicNumbers(65537, (1 << 2047) + 1).public_key()
+    encipherment = x509.KeyUsage(False, False, True, *[False] * 6)
+    manufacturer = x509.NameAttribute(x509.ObjectIdentifier("2.23.133.2.1"), "id:00001014")
+    tpm = x509.SubjectAlternativeName([x509.DirectoryName(x509.Name([manufacturer]))])
+    host = x509.SubjectAlternativeName([x509.DNSName("example.org")])
+    assert read_endorsement_key(verify(root, root.issue(key, [encipherment, tpm]))) == key
+    for extensions in ([encipherment], [encipherment, host], [tpm]):
+        with pytest.raises(AttestationFailed, match="not for an RSA 2048 endorsement key"):
+            read_endorsement_key(verify(root, root.issue(key, extensions)))
 
 
 def test_malformed_and_oversized_chains_are_refused():
