@@ -114,9 +114,13 @@ async def _wait_for_sites(stub: Stub, cohort: Cohort, seconds: float, warn: Repo
         await asyncio.sleep(POLL_SECONDS)
     ready = sorted(site.name for site in sites if site.connected and TASK_NAME in site.tasks)
     lacking = [site.name for site in sites if site.connected and site.name not in ready]
-    absent = [
-        f"{', '.join(names)}: {why}" for names, why in ((offline, "not connected"), (lacking, "no table")) if names
-    ]
+    refused = [name for name in offline if known[name].attestation == "refused"]
+    reasons = {
+        "not connected": [name for name in offline if name not in refused],
+        "attestation refused": refused,
+        "no table": lacking,
+    }
+    absent = [f"{', '.join(names)}: {why}" for why, names in reasons.items() if names]
     if len(ready) < MIN_MASKED_SITES:
         raise TooFewSites(
             "; ".join([f"{len(ready)} connected sites have a table, expected {MIN_MASKED_SITES} or more", *absent]),

@@ -14,7 +14,7 @@ from ..monitoring.notice_sources.metrics import format_choices
 from ..protection.interface import Attempt
 from ..rounds.membership import describe_revoked, drop_backing_off, list_optional
 from ..rounds.peers import find_cyclic_holder
-from ..rounds.shortfall import describe_silence, format_reasons
+from ..rounds.shortfall import describe_attestation_refusals, describe_silence, format_reasons
 from ..storage.records import Run
 from ..studies.consent import list_missing
 
@@ -61,6 +61,7 @@ def find_pool(fed: Federation, run: Run, attempt: Attempt) -> Pool:
         available = sorted(set(eligible) - fed.participations.list_contributors(run.id, range(number - rest, number)))
     if plan.split is not None and not fed.sessions.has_split_worker(plan.split.worker):
         obstacle = f"waiting for the split worker {plan.split.worker!r} (see 'foedus site join --split-worker')"
+        obstacle += describe_attestation_refusals(fed, [plan.split.worker])
     reference = plan.aggregator.reference or find_cyclic_holder(fed, run, number)
     remaining = drop_backing_off(fed, run, number, available)
     if (reference is None or reference in remaining) and len(remaining) >= request.minimum:

@@ -18,6 +18,7 @@ from ..rounds.attendance import choose_reconnect_seconds
 from ..rounds.compression.choices import adapt_uploads
 from ..rounds.membership import is_starting, list_sites, record_opening
 from ..rounds.retries import announce_wait
+from ..rounds.shortfall import describe_attestation_refusals
 from ..rounds.whole_models import choose_start
 from ..sessions import FEW_SITES
 from ..storage.records import Round, Run, with_protection
@@ -27,7 +28,14 @@ from ..studies.consent import EVENTS as DECISION_EVENTS
 from .asynchronous import cancel_outdated
 from .cohort import Pool, describe_shortage, explain_ineligible, find_pool, sample_cohort
 
-_SITE_EVENTS = ("site_connected", "site_disconnected", "site_revoked", "site_suspended", "roster_published")
+_SITE_EVENTS = (
+    "site_connected",
+    "site_disconnected",
+    "site_revoked",
+    "site_suspended",
+    "attestation_refused",
+    "roster_published",
+)
 _RUN_EVENTS = ("run_amended", "retry_requested", *DECISION_EVENTS)
 
 
@@ -110,7 +118,7 @@ async def _wait_for_cohort(
             awaited, until = wait.find_awaited(fed, run)
             if not awaited or now >= until or skips:
                 return pool, selection
-            announce_wait(fed, run, attempt.number, _describe_awaited(run, awaited, until - wait.since))
+            announce_wait(fed, run, attempt.number, _describe_awaited(fed, run, awaited, until - wait.since))
             skips = await _wait_skippably(fed, run_id, until - now, len(awaited))
             continue
         wait, text = None, describe_shortage(fed, run, attempt, pool)
@@ -169,12 +177,12 @@ class _ReconnectWait:
         return awaited, until
 
 
-def _describe_awaited(run: Run, awaited: Collection[str], seconds: float) -> str:
+def _describe_awaited(fed: Federation, run: Run, awaited: Collection[str], seconds: float) -> str:
     more = f" and {len(awaited) - FEW_SITES} more" if len(awaited) > FEW_SITES else ""
     names = ", ".join(sorted(awaited)[:FEW_SITES])
     return (
         f"waiting for {names}{more} to reconnect, for up to {round(seconds)} s; "
-        f"'foedus run resume {run.id}' goes on without waiting"
+        f"'foedus run resume {run.id}' goes on without waiting{describe_attestation_refusals(fed, awaited)}"
     )
 
 

@@ -26,6 +26,7 @@ _PERMANENT_ERRORS = (
 # They stand for working hours, and for code or a study that awaits approval.
 _TEMPORARY_VETOES = (" at the site, wh", "changed since the site allowed it", "awaits the approval of")
 _ROUND_RELEASED = "has finished with round"
+_ATTESTATION_REFUSED = "attestation refused; see 'foedus server sites ls'"
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +110,12 @@ def describe_silence(fed: Federation, sites: Collection[str]) -> dict[str, str]:
     return {member.name: _describe_member(fed, member) for member in members if member.name in sites}
 
 
+def describe_attestation_refusals(fed: Federation, sites: Collection[str]) -> str:
+    """Return a clause that starts with "; " about those of the sites that attestation keeps out, or ""."""
+    refused = [site for site in sites if _is_kept_out(fed, site)]
+    return f"; missing: {format_reasons(dict.fromkeys(refused, _ATTESTATION_REFUSED))}" if refused else ""
+
+
 def format_reasons(reasons: Mapping[str, str]) -> str:
     """Format sites with their reasons, such as "anna, bert (not connected)"."""
     named = sorted(reasons.items())[:MAX_NAMED]
@@ -123,4 +130,9 @@ def _describe_member(fed: Federation, member: Member) -> str:
         return "connected, but no response in time"
     if member.certificate_expires is not None and member.certificate_expires <= fed.clock.now():
         return "certificate expired; see 'foedus server sites'"
-    return "not connected"
+    return _ATTESTATION_REFUSED if _is_kept_out(fed, member.name) else "not connected"
+
+
+def _is_kept_out(fed: Federation, site: str) -> bool:
+    gate = fed.attestation
+    return gate is not None and gate.get_result(site).status == "refused" and fed.sessions.get(site) is None

@@ -12,7 +12,7 @@ from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.parameters.colluders import MIN_HONEST
 from ....protos.features import ANALYSES
 from ...federation import Federation
-from ...rounds.shortfall import describe_silence, is_permanent
+from ...rounds.shortfall import describe_attestation_refusals, describe_silence, is_permanent
 from ...storage.queries import StoredQuery
 from ...storage.records import Verdict
 from .approvals import wait_for_approvals
@@ -112,4 +112,4 @@ def _make_shortage_error(fed: Federation, stored: StoredQuery, number: int) -> T
         fits = count_required_sites(stored.query.model_copy(update={"min_sites": number}), number) <= number
         colluders = "" if fits else f" and colluders = {number - MIN_HONEST}"
         message += f"; to ask only these, set min_sites = {number}{colluders} in the query"
-    return TooFewSites(message)
+    return TooFewSites(message + describe_attestation_refusals(fed, list_wanted(fed, stored)))

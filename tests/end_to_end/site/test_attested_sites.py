@@ -15,7 +15,7 @@ from foedus.client_sdk.task_source import code_sha256
 from foedus.errors import FoedusError
 from foedus.models.modelfile import ModelFile
 from release import V0_2
-from release_federation import COMMITTEE, GOSSIP, MASKS, Federation, invoke, reference_committee, reference_model
+from release_federation import COMMITTEE, GOSSIP, MASKS, QUERY, Federation, invoke, reference_committee, reference_model
 from server_pair import Trial, average_by_definition, open_pair
 from software_tpm import BOOT, SoftwareTpm, Vendor, compute_pcrs
 
@@ -141,6 +141,11 @@ def test_sites_that_differ_are_refused_until_the_operator_allows_them(fed, stack
             return await dashboard.read("sites")
 
     assert "site-0 verified image-1 site-1 refused the site matches no reference" in asyncio.run(read_dashboard())
+
+    fed.sign_roster()
+    (fed.folder / "query.toml").write_text(f"deadline_seconds = 1{QUERY}")
+    with pytest.raises(FoedusError, match=r"site-1, site-2, site-3, site-4 \(attestation refused"):
+        fed.json("analytics", "run", fed.folder / "query.toml")
 
     fed.finish(run := fed.submit_plan(sites=1, rounds=2, seed=1))
     np.testing.assert_allclose(fed.last_model(run), reference_model([0], rounds=2, seed=1), atol=1e-6)

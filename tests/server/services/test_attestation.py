@@ -16,13 +16,15 @@ from foedus.client_sdk.config import AttestationEntry, SiteConfig
 from foedus.client_sdk.home import SiteHome
 from foedus.core.clock import ManualClock
 from foedus.core.configuration import validate
-from foedus.errors import AttestationFailed, AttestationRequired, ConfigError, ProtocolError
+from foedus.errors import AttestationFailed, AttestationRequired, ConfigError, ProtocolError, TooFewSites
+from foedus.planning.tabular.plan import TabularPlan
 from foedus.privacy.attestation.evidence import TOKEN_KEY, CodeDigests
 from foedus.privacy.attestation.structures import parse_quote, parse_restricted_key
 from foedus.protos.messages import Hello, TaskOffer
 from foedus.protos.status import CODE_KEY
 from foedus.protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, session_pb2_grpc
 from foedus.protos.wire import site_message_to_pb
+from foedus.server.api.tabular import submit_tabular
 from foedus.server.config import AttestationSettings
 from foedus.server.services.permissions import ALLOWED
 from loopback import CODE, TASK, RawSite, loopback, plan, typed, update_bytes
@@ -268,6 +270,37 @@ async def test_a_server_does_not_drop_the_requirement_by_accident(serve, machine
             "SELECT fields FROM events WHERE name = 'attestation_configured' ORDER BY seq"
         )
         assert [json.loads(row["fields"])["required"] for row in rows] == [True, False]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("minimum", "wait"), [(2, "waiting for 2 sites"), (1, "waiting for berlin to reconnect")])
+async def test_a_waiting_run_names_the_site_whose_attestation_is_refused(serve, machine, minimum, wait):
+    async with serve(exempt=["paris"]) as local:
+        site = Site(local, machine)
+        await local.site("paris").connect()
+        run = await local.submit(plan(cohort={"minimum": minimum, "quorum": minimum, "reconnect_seconds": 600}))
+
+        async def wait_for_reason(text):
+            async with asyncio.timeout(30):
+                while text not in (reason := (await local.show(run)).reason):
+                    await asyncio.sleep(0.05)
+            return reason
+
+        assert "attestation" not in await wait_for_reason(wait)
+        with pytest.raises(AttestationFailed):
+            await site.finish(await site.answer(CodeDigests({TASK: OTHER})))
+        assert wait in await wait_for_reason("missing: berlin (attestation refused; see 'foedus server sites ls')")
+
+
+@pytest.mark.slow
+async def test_a_tabular_plan_names_the_site_whose_attestation_is_refused(serve, machine):
+    async with serve() as local:
+        Site(local, machine, "paris")
+        await Site(local, machine).call(OPEN)
+        model = {"target": "cost", "features": ["days"], "model": "linear"}
+        tabular = validate(TabularPlan, {"name": "costs", "rounds": 1, "tabular": model}, "a test")
+        with pytest.raises(TooFewSites, match="paris: not connected; berlin: attestation refused"):
+            await submit_tabular(local.operator(), tabular, wait_seconds=0)
 
 
 @pytest.mark.slow
