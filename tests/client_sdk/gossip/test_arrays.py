@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import struct
 
+import numpy as np
 import pytest
-from foedus.client_sdk.gossip.arrays import read_arrays
+from foedus.client_sdk.gossip.arrays import read_arrays, write_arrays
 from foedus.errors import Corrupt
 
 
@@ -20,3 +21,10 @@ def test_what_numpy_cannot_hold_is_as_corrupt_as_any_rubbish(tmp_path, dtype, sh
     path.write_bytes(struct.pack("<Q", len(header)) + header + bytes(num_bytes))
     with pytest.raises(Corrupt):
         read_arrays(path)
+
+
+def test_bfloat16_is_refused_although_another_library_has_taught_it_to_numpy(tmp_path):
+    ml_dtypes = pytest.importorskip("ml_dtypes")
+    write_arrays(tmp_path / "parcel", {"values": np.zeros(1, ml_dtypes.bfloat16)})
+    with pytest.raises(Corrupt, match="bfloat16"):
+        read_arrays(tmp_path / "parcel")
