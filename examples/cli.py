@@ -112,6 +112,7 @@ def heart(
 @rounds_option
 @keep_option
 @json_option
+@dashboard_option
 def hundred(
     sites: int,
     attackers: int,
@@ -120,6 +121,7 @@ def hundred(
     rounds: int | None,
     keep: Path | None,
     json_file: Path | None,
+    dashboard: bool,
 ) -> None:
     """Fine-tune a pretrained model at 100 hospitals.
 
@@ -130,15 +132,17 @@ def hundred(
     with _explain_missing_extras("hundred"):
         from .hundred.demo import run
 
-        run(
-            num_sites=sites,
-            num_attackers=attackers,
-            aggregator=aggregator,
-            model=model,
-            rounds=rounds,
-            keep=keep,
-            json_file=json_file,
-        )
+        with _open_dashboard(dashboard) as shown:
+            run(
+                dashboard=shown,
+                num_sites=sites,
+                num_attackers=attackers,
+                aggregator=aggregator,
+                model=model,
+                rounds=rounds,
+                keep=keep,
+                json_file=json_file,
+            )
 
 
 @demo.command()

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from rich.console import Console
@@ -38,6 +38,9 @@ from .meter import CountingProxy, Meter, RoundCost
 from .model import MODEL, SharedBase
 from .task import ATTACK_SCALE, NAME, build_task
 
+if TYPE_CHECKING:
+    from ..dashboard import DemoDashboard
+
 DROPOUT_SHARE, QUORUM_SHARE = 0.1, 0.8
 MAX_HOSTS = 8
 POLL_SECONDS = 0.5
@@ -54,6 +57,7 @@ def run(
     rounds: int | None,
     keep: Path | None,
     json_file: Path | None,
+    dashboard: DemoDashboard | None = None,
 ) -> None:
     """Run the demo and print the results. The arguments are the options of ``foedus demo hundred``.
 
@@ -84,11 +88,13 @@ def run(
         with console.status("enrolling the hospitals"):
             hospitals = _enrol(federation, sites, num_attackers, resolved)
         _start_hosts(federation, hospitals, proxy.address, model, resolved)
-        id, costs = asyncio.run(_train(federation, proxy, plan, initial, console))
+        id, costs = asyncio.run(_train(federation, proxy, plan, initial, console, dashboard))
         finished = federation.show(id)
         federation.fetch(id, "last", folder / "model.safetensors")
         module = base.build()
         load_model(module, ModelFile.open(folder / "model.safetensors").read())
+        if dashboard:
+            dashboard.keep_running(stack)
 
     with console.status("testing the model and training the baselines"):
         test = encode(base, splits["test"])
@@ -170,7 +176,12 @@ def _start_hosts(
 
 
 async def _train(
-    federation: LocalFederation, proxy: CountingProxy, plan: Plan, initial: Model, console: Console
+    federation: LocalFederation,
+    proxy: CountingProxy,
+    plan: Plan,
+    initial: Model,
+    console: Console,
+    dashboard: DemoDashboard | None,
 ) -> tuple[str, list[RoundCost]]:
     """Run the plan once all sites are connected. Return the run's ID and the cost of each round."""
     meter = Meter({name: process.pid for name, process in federation.processes.items()}, proxy)
@@ -181,6 +192,8 @@ async def _train(
                 await asyncio.sleep(POLL_SECONDS)
             id = await asyncio.to_thread(federation.submit, plan, initial)
         meter.end_round()  # discards the start-up
+        if dashboard:
+            await asyncio.to_thread(dashboard.show, federation, id)
         return id, await _follow_rounds(federation, id, meter, console)
 
     running = asyncio.create_task(run_plan())
@@ -193,7 +206,7 @@ async def _train(
 
 async def _watch_processes(federation: LocalFederation) -> None:
     while True:
-        for name, process in federation.processes.items():
+        for name, process in list(federation.processes.items()):  # another thread adds the dashboard
             if process.poll() is not None:
                 raise ConnectionFailed(f"{name} exited with status {process.poll()}: {federation.log(name)[-2000:]}")
         await asyncio.sleep(POLL_SECONDS)
@@ -217,7 +230,7 @@ async def _follow_rounds(federation: LocalFederation, id: str, meter: Meter, con
             if failures >= MAX_FAILURES:
                 raise RoundFailed(f"the run keeps failing: {event.detail}")
             for name, process in federation.processes.items():
-                if name != "server":
+                if name not in ("server", "dashboard"):
                     process.send_signal(signal.SIGUSR1)
         final: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=id))
     if final.state != "finished":
