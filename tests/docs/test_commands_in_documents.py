@@ -21,7 +21,8 @@ DOCUMENTS = [
     *ROOT.glob("examples/templates/*/*.md"),
 ]
 ARGUMENTS = r"(?:'[^'\n]*'|[^\n`|&;)<>])*"  # a shell operator in single quotes does not end the command
-CALL = re.compile(rf"(?:^|[\s(/])foedus ((?:server|site|ledger|roster|run|analytics|demo|new)\b{ARGUMENTS})")
+NOUNS = "|".join(cli.root.list_commands(click.Context(cli.root)))
+CALL = re.compile(rf"(?:^|[\s(/])foedus ((?:{NOUNS})\b{ARGUMENTS})")
 IN_COMPOSE = re.compile(r"compose .*run --rm (?:-T )?\S+ ((?:server|site|run)\b[^\n`|&;)<>]*)")
 
 
@@ -30,13 +31,13 @@ def shown_commands() -> Iterator[tuple[str, str, bool]]:
     for path in DOCUMENTS:
         text = path.read_text()
         name = str(path.relative_to(ROOT))
-        blocks = re.findall(r"^```(\w*)\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+        blocks = re.findall(r"^ *```(\w*)[^\n]*\n(.*?)^ *```", text, re.DOTALL | re.MULTILINE)
         for block in (block for language, block in blocks if language in ("", "sh", "bash", "console", "shell")):
             for line in block.replace("\\\n", " ").splitlines():
                 line = re.sub(r"\s#.*", "", line)
                 for call in [*CALL.findall(line), *IN_COMPOSE.findall(line)]:
                     yield name, call, True
-        for span in re.findall(r"`(foedus [^`\n]+)`", re.sub(r"^```.*?^```", "", text, flags=re.DOTALL | re.M)):
+        for span in re.findall(r"`(foedus [^`\n]+)`", re.sub(r"^ *```.*?^ *```", "", text, flags=re.DOTALL | re.M)):
             for call in CALL.findall(span):
                 yield name, call, False
     for path in ROOT.glob("deploy/*.service"):
@@ -82,7 +83,7 @@ def test_the_command_line_takes_it(where: str, command: str, whole: bool) -> Non
     try:
         given, rest, _ = group.make_parser(context).parse_args(words)
     except click.UsageError as error:
-        if whole or not isinstance(error, click.MissingParameter):
+        if whole or not isinstance(error, click.MissingParameter | click.BadOptionUsage):
             pytest.fail(f"{where}: foedus {command}: {error.format_message()}")
         return
     assert rest == [], f"{where}: foedus {command}: too many arguments"
