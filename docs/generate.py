@@ -1,4 +1,4 @@
-"""Generate the Python, command-line and TOML references, and the table of plan combinations, from the code.
+"""Generate the Python, command-line, TOML and error references, and the table of plan combinations, from the code.
 
 ``python docs/generate.py`` rewrites the pages in ``docs/reference``; with ``--check`` it fails if one is out of date.
 Either way it fails if a key, option or public name has no description.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import importlib
 import importlib.util
+import inspect
 import json
 import re
 import sys
@@ -19,7 +20,7 @@ from pathlib import Path
 from typing import Any, get_args
 
 import click
-from foedus import cli
+from foedus import cli, errors
 from foedus.aggregators.registry import list_rules
 from foedus.algorithms.registry import BUILT_IN
 from foedus.algorithms.tuning.algorithm import AutoTune
@@ -34,7 +35,6 @@ from foedus.planning.effects import CONDITIONS
 from foedus.planning.resolver import fit_plan
 from foedus.planning.tabular.plan import TabularPlan
 from foedus.privacy.analytics.query import Query
-from foedus.privacy.committee.limits import TRUST_MODEL
 from foedus.server.config import ServerConfig
 from foedus.simulations.scenarios.settings import Scenario
 from pydantic import BaseModel
@@ -110,6 +110,15 @@ ALGORITHM_SETTINGS: dict[str, dict[str, Any]] = {  # the rows of the table of al
     "`top-k` uploads": {"compression": {"name": "top-k"}},
     "`random-k` uploads": {"compression": {"name": "random-k"}},
     "`int8` downloads": {"compression": {"download": "int8"}},
+}
+EXIT_STATUSES = {
+    0: "success",
+    errors.EXIT_FAILED: "the run or command failed",
+    errors.EXIT_USAGE: "invalid usage or configuration",
+    errors.EXIT_UNREACHABLE: "connection or authentication failed",
+    errors.EXIT_TIMEOUT: "timeout",
+    errors.EXIT_REFUSED: "refused by policy",
+    errors.EXIT_BUG: "a bug in foedus; please report it with the traceback",
 }
 MAX_COMBINED_SITES = 40  # largest federation in the tables of combinations
 SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises|Examples?):+\n((?:(?:    .*)?(?:\n|\Z))*)", re.MULTILINE)
@@ -328,7 +337,7 @@ def render_combinations() -> Iterator[str]:
         "The plans have the default `[cohort]`, so one site may drop out where the rule allows it. Strict sites "
         "require secure aggregation; they accept any committee round if they train with DP-SGD or consent to "
         "[exposure](../guides/secure-aggregation.md#what-the-result-reveals). For the geometric median, "
-        f"`committee.allow_unequal_weights` is enough. {TRUST_MODEL}"
+        "`committee.allow_unequal_weights` is enough. See also [who can see an update](../who-sees-what.md)."
     )
     yield "## Fewest sites in each mode"
     modes = ("none", "auto", "groups", "sketch", "shares")
@@ -336,7 +345,7 @@ def render_combinations() -> Iterator[str]:
     yield render_table(("Rule", *(f"`{mode}`" for mode in modes)), fewest)
     yield (
         "Sites have the default policy, and no dropout is allowed for. `groups` has groups of 8, and applies the rule "
-        "to their means. `shares` supports [further rules](../design/secagg/shares.md#using-the-mode) if every site "
+        "to their means. `shares` supports [further rules](../appendix/frozen-modes.md) if every site "
         "opts in."
     )
     yield from render_capabilities()
@@ -389,6 +398,27 @@ def render_algorithms() -> Iterator[str]:
         yield from (summary, options if kind.model_fields else "It has no options.")
 
 
+def render_errors() -> Iterator[str]:
+    yield (
+        "An error's code is its class name in `foedus.errors`. It appears as `error` in logs and as `error.code` in "
+        "`--json` output. See also [troubleshooting](../operations/troubleshooting.md)."
+    )
+    yield "## Exit statuses"
+    yield render_table(("Status", "Meaning"), ((str(status), text) for status, text in EXIT_STATUSES.items()))
+    yield "## Error codes"
+    rows = []
+    for name, error in vars(errors).items():
+        if isinstance(error, type) and issubclass(error, errors.FoedusError):
+            cause, _, fix = SECTION.sub("", inspect.getdoc(error) or "").replace("``", "`").partition("\n\n")
+            fix = require_description(" ".join(fix.split()), f"the fix of {name}")
+            rows.append((f"`{name}`", cause, fix, str(error.exit_status), error.grpc_status))
+    yield render_table(("Code", "Cause", "Fix", "Exit", "gRPC status"), rows)
+    yield (
+        "The participation code `LeftOut` is not an error. It marks a valid update that the "
+        "[aggregation rule](../guides/robust-aggregation.md) or a norm bound excluded."
+    )
+
+
 @click.command()
 @click.option("--check", is_flag=True, help="Write nothing, and fail if a page is out of date.")
 @click.option(
@@ -399,6 +429,7 @@ def main(check: bool, out: Path) -> None:
     pages |= {"cli": ("Command line", render_command(cli.root, "foedus")), "python-api": ("Python API", render_api())}
     pages["combinations"] = ("Combinations of settings", render_combinations())
     pages["algorithms"] = ("Algorithms", render_algorithms())
+    pages["errors"] = ("Errors", render_errors())
     for name, (title, blocks) in pages.items():
         text = "\n\n".join([f"# {title}", "<!-- Generated from the code by `make docs`. -->", *blocks]) + "\n"
         path = out / f"{name}.md"

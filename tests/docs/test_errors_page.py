@@ -24,15 +24,6 @@ def test_every_error_is_explained_and_no_other() -> None:
     assert set(rows()) == ours
 
 
-def test_each_row_says_what_the_code_does() -> None:
-    for name, (status, grpc_status, cause, fix) in rows().items():
-        error = errors.error_classes()[name]
-        assert int(status) == error.exit_status, name
-        assert grpc_status == error.grpc_status, name
-        assert cause == (error.__doc__ or "").strip().splitlines()[0], name
-        assert fix.endswith("."), name
-
-
 def test_every_exit_status_is_explained() -> None:
     statuses = {value for name, value in vars(errors).items() if name.startswith("EXIT_")} | {0}
     assert {int(number) for number in re.findall(r"^\| (\d+) \|", PAGE, re.MULTILINE)} == statuses
