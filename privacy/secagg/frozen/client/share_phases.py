@@ -7,6 +7,9 @@ of all inner products, from which the server selects the updates to sum. ``stric
 A quorum signs every list before a site sends a response that depends on it: deals confirm the survivors, agreements
 confirm the deals, and acknowledgements confirm the selection. Otherwise the server could show holders different lists,
 gain an extra equation from each, and learn more than the inner products.
+
+A site that has acknowledged a selection joins no retry. T + K responses, far fewer than a majority, reveal a sum, so
+the server could otherwise select one more site in the retry and subtract.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Secure aggregation in groups: split n sites into groups of at least g, whose sums a robust rule compares.
 
 The partition follows from the offer alone, before any keys are exchanged. Every site computes it locally, so the server
-cannot choose whose acknowledgements and shares a group's sum needs.
+cannot choose whose acknowledgements and shares a group's sum needs. Groups that depended on session keys would
+change every round, and colluders could search over their keys for a grouping that suits them.
 """
 
 from __future__ import annotations

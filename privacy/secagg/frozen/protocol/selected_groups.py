@@ -2,6 +2,9 @@
 
 The server makes the selection, and could try selections until it obtains a grouping that it wants. Every possible group
 must therefore hide its updates: all colluders are assumed to be in the same group.
+
+f Byzantine sites corrupt at most f of the 2f + 1 or more groups. If the honest groups' means lie in [a, b] in a
+coordinate, the result lies in [2a - b, 2b - a]. This differs from Bulyan's published bound, which is on single updates.
 """
 
 from __future__ import annotations

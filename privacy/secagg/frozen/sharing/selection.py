@@ -1,5 +1,8 @@
 """Conversion of a Gram matrix to distances for a robust rule, and of the rule's output to integer weights.
 
+Unequal weights can reveal an update: if one site has weight 1024 and all others 1023, the sum modulo 1023 is that
+site's update modulo 1023. Sites therefore accept only weights of 1, unless their policy sets ``unequal_weights``.
+
 Shape suffixes: N dealers (sites that secret-shared a vector), P = N + 1 points, the last of them the origin.
 """
 

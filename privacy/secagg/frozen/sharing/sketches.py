@@ -5,6 +5,10 @@ with a random sign, to one bucket of each. ⟨Jx, Jy⟩ / 8 estimates ⟨x, y⟩
 about 3% (√(2 / 2048)). By linearity, the sketch of the selected updates' sum must equal the sum of their sketches up to
 rounding, which detects a sketch that does not belong to its update.
 
+The uploads are fixed before J is known, so J nearly preserves the norm of whatever the selected attackers add to the
+sum, with a union bound over the possible selections. They thus achieve only what plain updates at the scored distances
+would. Without a norm proof, a sketch that wraps around modulo p passes against each honest one with probability 2^-23.
+
 Shape suffixes: D values of an update, S = 2,048 rows of J, N sites.
 """
 
