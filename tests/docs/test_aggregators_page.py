@@ -20,7 +20,7 @@ ROWS = {
         [cell.strip() for cell in line.strip("|").split("|")] for line in PAGE.splitlines() if line.startswith("| `")
     )
 }
-BLOCKS = [tomllib.loads(block) for block in re.findall(r"^```toml\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)]
+BLOCKS = [tomllib.loads(block) for block in re.findall(r"^```toml.*?\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE)]
 PLANS = [block for block in BLOCKS if "aggregator" in block]
 
 

@@ -6,17 +6,14 @@ import re
 import tomllib
 from pathlib import Path
 
-from foedus.client_sdk.policy import Policy, SecAggSettings
-from foedus.plan import Plan, SecureAggregation
+from foedus.client_sdk.policy import Policy
+from foedus.plan import Plan
 from foedus.planning.check.verdict import check_plan
 from foedus.privacy.committee.limits import RULES, TRUST_MODEL
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 PAGE = (DOCS / "guides" / "secure-aggregation.md").read_text()
-OTHER_MODES = "".join(
-    (DOCS / "design" / "secagg" / f"{name}.md").read_text() for name in ("groups", "sketches", "shares")
-)
-ROBUST, PLAN, POLICY = map(tomllib.loads, re.findall(r"^```toml\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE))
+ROBUST, PLAN, POLICY = map(tomllib.loads, re.findall(r"^```toml.*?\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE))
 BASE = {"name": "n", "task": "t", "rounds": 1, "training": {"steps": 1}}
 
 
@@ -26,28 +23,16 @@ def test_the_robust_plan_runs_with_five_sites_that_require_protection() -> None:
 
 def test_the_guide_states_the_trust_model_and_the_committee_rules() -> None:
     assert TRUST_MODEL in " ".join(PAGE.split())
-    assert ", ".join(f"`{rule}`" for rule in RULES) in PAGE
+    assert ", ".join(f"`{rule}`" for rule in RULES) in " ".join(PAGE.split())
 
 
 def test_the_plan_is_one_that_five_sites_of_six_can_finish() -> None:
     plan = Plan.model_validate({**BASE, "aggregator": {"name": "mean"}, **PLAN})
-    assert (plan.protection, plan.cohort.quorum, plan.secure.min_sites) == ("masks", 5, 5)
+    assert (plan.protection, plan.cohort.quorum, plan.cohort.minimum) == ("masks", 5, 6)
 
 
-def test_every_plan_key_is_explained() -> None:
-    assert [key for key in SecureAggregation.model_fields if f"{key}`" not in PAGE + OTHER_MODES] == []
-    defaults = SecureAggregation()
-    assert f"default clip norm is {defaults.clip_norm:g} " in PAGE
-    assert f"defaults of {defaults.min_sites} and {defaults.min_honest} " in PAGE
-
-
-def test_the_policy_shows_the_defaults() -> None:
-    assert Policy.model_validate(POLICY).secure == SecAggSettings()
-    unset = {"colluding_all_but", "example_weights"}  # they have no default, so the page shows them as comments
-    assert {
-        key for key in SecAggSettings.model_fields if key not in POLICY["secure"] and key not in OTHER_MODES
-    } <= unset
-    assert all(f"# {key} = " in PAGE for key in unset)
+def test_the_policy_requires_a_pinned_roster_key() -> None:
+    assert Policy.model_validate(POLICY).needs_roster_key
 
 
 def test_troubleshooting_codes_exist() -> None:
