@@ -186,6 +186,8 @@ def encode_metrics(
 
     A metric that is missing, or whose total is too large, gives zeros and so does not count in the pooled mean. So does
     one that follows from the counts: it may be defined at a single site, whose value the mean would reveal.
+
+    A total takes two words, so the sum also reveals the carry between them, a number below the number of sites.
     """
     if counts is not None:
         counted = COUNTED_NAMES.intersection(counts.layout.metrics)

@@ -38,6 +38,11 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
     Classification reports "accuracy", "precision", "recall", "specificity", "f1", "auc" and "ece". Segmentation reports
     "dice", "iou", "precision" and "recall". See docs/guides/evaluation.md.
 
+    The definitions are scikit-learn's, with ``zero_division=0`` and a threshold of 0.5. Several classes give macro
+    averages, which omit the background in segmentation. Multi-label "accuracy" needs every label to be right. "auc" is
+    one-vs-rest, and is omitted beyond 64 classes. "ece" is the expected calibration error over ten equal bins, of the
+    top class if there are several. A NaN score counts as the worst prediction.
+
     Attributes:
         kind: "binary", "multiclass", "multilabel", "segmentation" (one class per pixel; 0 is the background) or
             "multilabel-segmentation" (one mask per channel). Classes lie along dimension 1 of the scores. With two
