@@ -1,16 +1,22 @@
-"""The differential privacy guide lists every dataset budget key with its default."""
+"""The privacy budget guide's table of repeated runs agrees with the accountant."""
 
-import json
 import re
 from pathlib import Path
 
-from foedus.client_sdk.policy import Policy
+import pytest
+from foedus.privacy import epsilon
+from foedus.privacy.accounting.calibration import find_noise_multiplier
+from foedus.privacy.events import Gaussian
 
-PAGE = (Path(__file__).parents[2] / "docs" / "guides" / "differential-privacy.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "guides" / "privacy-budget.md").read_text(encoding="utf-8")
 
 
-def test_budget_table_matches_the_defaults():
-    section = PAGE.split("## The privacy ledger\n")[1].split("\n## ")[0]
-    rows = re.findall(r"^\| `(\w+)` \| (.+?) \| .+ \|$", section, re.M)
-    shown = [(key, None if default == "no limit" else json.loads(default.strip("`"))) for key, default in rows]
-    assert shown == list(Policy().limits_of("any").model_dump().items())
+def read_row(label):
+    (cells,) = re.findall(rf"^\| {label} \| (.+) \|$", PAGE, re.M)
+    return [float(cell) for cell in cells.split("|")]
+
+
+def test_totals_match_the_accountant():
+    run = Gaussian(noise_multiplier=find_noise_multiplier(3.0, 1e-5, 1.0, 1))
+    totals = [epsilon([run] * int(count), delta=1e-5) for count in read_row("Runs")]
+    assert read_row("Total ε") == pytest.approx(totals, abs=0.05)
