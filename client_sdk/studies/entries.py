@@ -13,18 +13,18 @@ from typing import Any, Literal, TypeAlias, get_args
 from ...errors import Corrupt
 
 DisclosureKind: TypeAlias = Literal[
-    "update",
+    "update",  # the number of examples and the training metrics accompany it
     "masked update",
     "encrypted update",
-    "masked ranges",
+    "masked ranges",  # the magnitudes of an update's tensors
     "secret shares",
-    "share message",
-    "peer message",
-    "activations",
+    "share message",  # encrypted shares of an update, or of values computed from it
+    "peer message",  # a model for another site, measured before encryption
+    "activations",  # the stream of one split learning job, whose size and digest are added at its end
     "evaluation activations",
     "metrics",
     "masked metrics",
-    "masked answer",
+    "masked answer",  # the counts and totals of a query, or of one step of an analysis
 ]
 Verdict: TypeAlias = Literal["approved", "declined", "withdrawn"]
 

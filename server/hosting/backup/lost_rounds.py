@@ -2,7 +2,8 @@
 
 A plain run repeats them. Any other run skips their numbers, because masks, noise and the sites' safeguards are bound to
 a round number. Its lost rounds are stored without a model and charged to its privacy account. Unless the run has ended,
-it gets as many new rounds.
+it gets as many new rounds. Under distributed DP, each lost round is charged at the cost of the last known one; the
+sites' ledgers have the exact costs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The server's keys and peer record as a committee member."""
+"""The server's keys and peer record as a committee member.
+
+Its signing key derives from the CA key, so it is part of every backup and is never rotated.
+"""
 
 from __future__ import annotations
 
