@@ -1,35 +1,39 @@
-"""The site page lists every top-level policy key with its default."""
+"""The policies on the site's pages have the effects that the text claims. The reference lists all keys."""
 
 from __future__ import annotations
 
 import re
+import tomllib
 from pathlib import Path
 
-from foedus.client_sdk.policy import Policy, TaskPolicy
-from foedus.plan import PROTECTIONS
+from foedus.client_sdk.policy import Policy
+from foedus.client_sdk.profiles import apply_profile, find_profile
+from foedus.core.configuration import validate
 
-PAGE = (Path(__file__).resolve().parents[2] / "docs" / "operations" / "site.md").read_text()
-SECTION = PAGE.split("## Policy\n")[1].split("\n### Profiles")[0].split("\n## ")[0]
-ROWS = {
-    key: (default, meaning) for key, default, meaning in re.findall(r"^\| `(\w+)` \| (.+?) \| (.+) \|$", SECTION, re.M)
-}
+PAGES = Path(__file__).resolve().parents[2] / "docs" / "operations"
 
 
-def test_every_key_is_there_and_no_other() -> None:
-    assert list(ROWS) == list(Policy.model_fields)
-    assert all(f"`{key}`" in ROWS["tasks"][1] for key in TaskPolicy.model_fields)
+def read_first_policy(page: str) -> Policy:
+    blocks = re.findall(r'^```toml title="policy.toml"\n(.*?)^```', (PAGES / page).read_text(), re.DOTALL | re.M)
+    return validate(Policy, tomllib.loads(blocks[0]), page)
 
 
-def test_the_defaults_are_those() -> None:
-    usual = Policy()
-    assert (ROWS["tasks"][0], usual.tasks) == ("none", {})
-    assert (ROWS["datasets"][0], usual.limits_of("any").limited) == ("no limit", False)
-    assert (ROWS["hours"][0], usual.hours) == ("always", None)
-    assert ROWS["smallest_cohort"][0] == str(usual.smallest_cohort)
-    assert (ROWS["max_rounds"][0], usual.max_rounds) == ("no limit", None)
-    assert (ROWS["evaluate"][0], usual.evaluate) == ("true", True)
-    assert ROWS["protections"][0] == "all but the last"
-    *allowed, last = re.findall(r"`\"(\w+)\"`", ROWS["protections"][1])
-    assert (usual.protections, last) == (PROTECTIONS, "homomorphic") == (tuple(allowed), last)
-    assert (ROWS["committee"][0], usual.committee.candidates) == ("any candidate on the roster", "any")
-    assert (ROWS["analytics"][0], usual.analytics.columns) == ("no queries", ())
+def test_default_policy_allows_no_task_but_plain_updates_without_a_budget() -> None:
+    default = Policy()
+    assert default.tasks == {}
+    assert "none" in default.protections
+    assert not default.limits_of("training").limited
+    assert find_profile(default) == "open"
+
+
+def test_safe_policy_requires_approval_secure_aggregation_and_noise() -> None:
+    policy = read_first_policy("site.md")
+    assert policy.approve_studies
+    assert find_profile(policy) == "secure"
+    assert policy.has_budget("training")
+
+
+def test_competitors_example_is_what_the_profile_writes() -> None:
+    written: dict[str, object] = {}
+    apply_profile(written, Policy(), "competitors")
+    assert read_first_policy("site-policy.md") == validate(Policy, written, "the profile")
