@@ -27,12 +27,14 @@ PY314 := build/python-3.14/bin/python
 .DELETE_ON_ERROR:
 
 help:
-	@echo 'make demo    train one model across four hospitals on this machine'
+	@echo 'make demo    four hospitals train a model with DP-SGD and secure aggregation, despite an attacker'
+	@echo '             These variables run the heart demo instead, which adds only what you ask for:'
 	@echo '               PRIVACY=1                 use DP-SGD'
 	@echo '               ATTACK=ipm                add a Byzantine site'
 	@echo '               AGGREGATOR=multi-krum     use a robust aggregation rule'
 	@echo '               COORDINATOR=asynchronous  aggregate whenever half of the updates have arrived'
 	@echo '               COORDINATOR=gossip        exchange models between the hospitals'
+	@echo '             Other variables:'
 	@echo '               CLUSTER=1                 train a language model, with several processes per site'
 	@echo '               DEMO_JSON=FILE            also write the result as JSON'
 	@echo 'make test    run the quick tests, which cover every feature; ARGS="-k layout" selects some'
@@ -55,7 +57,7 @@ help:
 
 # The command reads DEMO_JSON, ATTACK, AGGREGATOR, PRIVACY and COORDINATOR from the environment; `make demo ATTACK=…` exports them.
 demo: $(VENV)/.installed-demo
-	$(BIN)/foedus demo $(if $(CLUSTER),shakespeare,heart)
+	$(BIN)/foedus demo $(if $(CLUSTER),shakespeare,$(if $(ATTACK)$(AGGREGATOR)$(PRIVACY)$(COORDINATOR),heart,hospitals))
 
 test: $(VENV)/.installed-dev
 	-tests/support/install_services.sh
@@ -145,7 +147,7 @@ $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
 
 $(VENV)/.installed-demo: $(BUILT_FROM) constraints.txt | $(BIN)/python
-	$(INSTALL) -e '.[server,torch]'
+	$(INSTALL) -e '.[server,torch,dashboard]'
 	@touch $@
 
 $(VENV)/.installed-dev: $(BUILT_FROM) constraints.txt | $(BIN)/python

@@ -74,7 +74,7 @@ def root() -> None:
     """Federated learning for sites that must not share their data.
 
     \b
-    foedus demo heart                   try four hospitals on this machine
+    foedus demo hospitals               try four hospitals on this machine
     foedus new FOLDER                   create a project
     foedus server init HOME ...         create a federation
     foedus site join INVITATION ...     join a federation as a site

@@ -7,7 +7,7 @@ DIGESTS = {
     "foedus.examples.heart": (
         "0cefb0be07ba1a1581dd00cbca00abd58f223b9916327f00458c694c694448a4",
         "2710757280b08e401b6a37eb3d9c39847807c1a90c958e13a6e792b0d87a0a74",
-        "7be260ad2215704431e4494cbdb905ea6594dc52f22ee79897f8f742957d920c",
+        "0ead12afe9261d2f6160407efc4fd083f3621dbb71d1e44096e2d9b6df6e599e",
     ),
     "foedus.examples.shakespeare": (
         "dddad3f45416796929ec95bf1a87f2f4f94660d57c10015f93328b2c46348fbf",

@@ -18,6 +18,7 @@ def demo() -> None:
     """Run an example federation on this machine.
 
     \b
+    foedus demo hospitals
     foedus demo heart
     foedus demo hundred
     foedus demo notes
@@ -43,6 +44,30 @@ model_option = click.option(
 dashboard_option = click.option(
     "--dashboard", is_flag=True, help="Show the run in a browser, and keep the federation running until Ctrl-C."
 )
+
+
+@demo.command()
+@click.option(
+    "--report",
+    type=click.Path(path_type=Path, dir_okay=False),
+    default="foedus-demo.html",
+    show_default=True,
+    help="Write the HTML report here.",
+)
+@keep_option
+@json_option
+@dashboard_option
+def hospitals(report: Path, keep: Path | None, json_file: Path | None, dashboard: bool) -> None:
+    """Train privately at four hospitals, despite an attacker.
+
+    The hospitals train a heart disease classifier with DP-SGD at ε = 8, and a fifth site sends poisoned updates. The
+    committee computes a robust rule by secure aggregation. The demo compares the model with an undefended mean, with
+    pooled data and with each hospital alone. To vary the attack, the rule or the privacy, use `foedus demo heart`.
+    """
+    with _explain_missing_extras():
+        from .hospitals.demo import run
+    with _open_dashboard(dashboard) as shown:
+        run(report=report, keep=keep, json_file=json_file, dashboard=shown)
 
 
 @demo.command()

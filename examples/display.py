@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+import os
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -22,6 +22,7 @@ from ..server.api.credentials import OperatorHome
 from ..server.api.operator import operations
 
 MAX_FAILURES = 4  # consecutive failed attempts after which a demo gives up; a deployed run would wait for days
+MAX_LINES = 3  # of progress, when the output is not a terminal
 
 
 @dataclass(slots=True)
@@ -59,7 +60,8 @@ class RunDisplay:
                 self.sites = dict.fromkeys(self.sites, "training")
             case "update_accepted" | "model_trained":
                 self.sites[event.site] = "delivered"
-                self.losses[event.site] = event.metrics.get("loss", math.nan)
+                if "loss" in event.metrics:  # secure aggregation and DP-SGD hide it
+                    self.losses[event.site] = event.metrics["loss"]
             case "round_closed":
                 self.phase = "aggregating"
             case "round_committed":
@@ -71,7 +73,7 @@ class RunDisplay:
     def render(self) -> Group:
         """Render the status line, progress bar and site table."""
         sites = Table(box=None, padding=(0, 2))
-        for heading in (self.kind, "state", "training loss"):
+        for heading in (self.kind, "state", "training loss" if self.losses else ""):
             sites.add_column(heading)
         for site, state in self.sites.items():
             loss = self.losses.get(site)
@@ -84,7 +86,7 @@ class RunDisplay:
 
 async def watch(operator: Path, id: str, progress: RunDisplay, console: Console) -> operations_pb2.Run:
     """Display a run until it ends and return its final state. Raises ``RoundFailed`` unless it finished."""
-    last, failures = operations_pb2.Run(), 0
+    last, failures, num_lines = operations_pb2.Run(), 0, 0
     async with operations(OperatorHome(operator)) as stub:
         with Live(console=console, auto_refresh=False, transient=True) as live:
             async for event in stub.WatchRun(operations_pb2.RunRequest(run=id)):
@@ -93,10 +95,12 @@ async def watch(operator: Path, id: str, progress: RunDisplay, console: Console)
                 failures = 0 if event.name == "round_closed" else failures + ("; retry " in event.detail)
                 if failures >= MAX_FAILURES:
                     raise RoundFailed(f"the run keeps failing: {event.detail}")
+                due = MAX_LINES * event.round // progress.rounds
                 if console.is_terminal:
                     live.update(progress.render(), refresh=True)
-                elif event.name == "round_evaluated" and event.metrics:
+                elif event.name == "round_evaluated" and event.metrics and due > num_lines:
                     console.print(f"round {event.round}/{progress.rounds}  {_format_metrics(event.metrics)}")
+                    num_lines = due
         final: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=id))
     finished = final if final.id else last
     if finished.state != "finished":
@@ -114,6 +118,14 @@ def open_demo_folder(keep: Path | None, prefix: str) -> Iterator[Path]:
     if keep.exists():
         raise ConfigError(f"{keep} exists already", hint="pass a new folder to --keep")
     yield private_folder(keep)
+
+
+def require_writable(*paths: Path | None) -> None:
+    """Refuse now an output file that would otherwise fail after the training."""
+    for path in filter(None, paths):
+        if not (path.parent.is_dir() and os.access(path.parent, os.W_OK)):
+            text = f"cannot write {path}: {path.parent.resolve()} is not a writable folder"
+            raise ConfigError(text, hint="choose another path")
 
 
 def _format_metrics(metrics: Mapping[str, float]) -> str:

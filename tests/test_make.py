@@ -23,7 +23,7 @@ def script(path: Path, body: str) -> Path:
 
 
 def run(folder: Path, *command: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    settings = ("MAKE", "ARGS", "BASE", "REQUIRE_")
+    settings = ("MAKE", "ARGS", "BASE", "REQUIRE_", "ATTACK", "AGGREGATOR", "PRIVACY", "COORDINATOR", "CLUSTER")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(settings)}
     return subprocess.run(
         command, cwd=folder, env=inherited | environment, capture_output=True, text=True, timeout=60, check=False
@@ -47,14 +47,29 @@ def calls(checkout: Path) -> list[str]:
 
 
 def test_demo_makes_the_environment_once(checkout: Path) -> None:
-    install = "pip install --quiet --disable-pip-version-check -c constraints.txt -e .[server,torch]"
-    for expected in ([install, "foedus demo heart"], [install, "foedus demo heart", "foedus demo heart"]):
+    install = "pip install --quiet --disable-pip-version-check -c constraints.txt -e .[server,torch,dashboard]"
+    for expected in ([install, "foedus demo hospitals"], [install, *["foedus demo hospitals"] * 2]):
         made = run(checkout, "make", "PYTHON=./python", "demo")
         assert made.returncode == 0, made.stderr
         assert calls(checkout) == expected
     os.utime(checkout / "constraints.txt", (4e9, 4e9))
     run(checkout, "make", "PYTHON=./python", "demo")
-    assert calls(checkout)[-2:] == [install, "foedus demo heart"]
+    assert calls(checkout)[-2:] == [install, "foedus demo hospitals"]
+
+
+@pytest.mark.parametrize(
+    ("variables", "demo"),
+    [
+        ("ATTACK=ipm", "heart"),
+        ("AGGREGATOR=median", "heart"),
+        ("PRIVACY=0", "heart"),
+        ("COORDINATOR=gossip", "heart"),
+        ("CLUSTER=1 PRIVACY=1", "shakespeare"),
+    ],
+)
+def test_variables_select_the_demo(checkout: Path, variables: str, demo: str) -> None:
+    run(checkout, "make", "PYTHON=./python", "demo", *variables.split())
+    assert calls(checkout)[-1] == f"foedus demo {demo}"
 
 
 @pytest.mark.parametrize("argument", [True, False])
@@ -63,7 +78,7 @@ def test_demo_passes_the_json_path_on(checkout: Path, argument: bool) -> None:
         run(checkout, "make", "PYTHON=./python", "demo", "DEMO_JSON=out.json")
     else:
         run(checkout, "make", "PYTHON=./python", "demo", DEMO_JSON="out.json")
-    assert (checkout / "calls").read_text().splitlines()[-1] == "foedus demo heart DEMO_JSON=out.json"
+    assert (checkout / "calls").read_text().splitlines()[-1] == "foedus demo hospitals DEMO_JSON=out.json"
 
 
 def test_test_passes_arguments_on(checkout: Path) -> None:

@@ -45,6 +45,30 @@ class Quality:
     num_patients: int
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Baselines:
+    """Test metrics of the models that a run is compared with. None has an attacker or differential privacy.
+
+    Attributes:
+        pooled: Trained on the patients of all hospitals together.
+        local: Trained by each hospital alone.
+        without_privacy: Trained with FedAvg, or None if it was not asked for.
+    """
+
+    pooled: Quality
+    local: Mapping[str, Quality]
+    without_privacy: Quality | None
+
+
+def train_baselines(split: int, plan: Plan, *, federated: bool) -> Baselines:
+    """Train and test the baselines with a plan that has no privacy. ``federated`` includes FedAvg."""
+    return Baselines(
+        pooled=evaluate_model(train_centralised(split, plan), split),
+        local={hospital: evaluate_model(train_local(hospital, split, plan), split) for hospital in HOSPITALS},
+        without_privacy=evaluate_model(train_federated(split, plan), split) if federated else None,
+    )
+
+
 def heart_plan(name: str = "plan") -> Plan:
     """Load the example's "plan" or "private_plan", without an initial model."""
     with resources.as_file(resources.files(__package__).joinpath(f"{name}.toml")) as path:

@@ -9,61 +9,43 @@ import asyncio
 import json
 import math
 import time
-from collections import Counter
-from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from ...client_sdk.home import SiteHome
 from ...core import configuration
 from ...core.files import write
 from ...core.name_lookup import nearest
 from ...core.output import table
 from ...errors import ConfigError
-from ...models.modelfile import ModelFile, write_model
-from ...plan import ROBUST, AggregatorPlan, ExamplePrivacy, Plan
+from ...plan import ROBUST, AggregatorPlan, Plan
 from ...planning.rule_choice import choose_rule
 from ...planning.validation import validate_plan
 from ...privacy.committee.limits import RULES, count_fewest_sites
-from ...protos.v1 import common_pb2, operations_pb2
-from ...server.api.credentials import OperatorHome
-from ...server.api.operator import ask, operations, show
 from ...server.commands.report import render
-from ...server.commands.run_format import describe_run
 from ...simulations.local import LocalFederation
 from ..display import RunDisplay, open_demo_folder, watch
 from .attacker import ATTACKS
-from .baseline import Quality, evaluate_model, heart_plan, train_centralised, train_federated, train_local
-from .budget import make_policy, read_epsilon, read_guarantee
+from .baseline import Baselines, Quality, heart_plan, train_baselines
 from .coordinated import remove_masks, switch_coordinator
-from .data import FEATURES, HOSPITALS
+from .data import HOSPITALS
+from .federation import NAMES, read_outcome, start_sites
 from .protection import choose_protection, describe_protection
+from .result import summarise_result
 from .scaling import Scaling, expected_scaling, parse_scaling, scaling_query
 from .task import initial_model
 
 if TYPE_CHECKING:
     from ..dashboard import DemoDashboard
 
-ENTRY = "foedus.examples.heart.task:task_for"
-RECORDS_ENTRY = "foedus.examples.heart.records:records_for"
-ATTACKER_ENTRY = "foedus.examples.heart.attacker:task_for"
-ATTACKER = "attacker"
 PRIVACY_NOTE = (
     "Each hospital trains with DP-SGD, which limits what the models reveal about any one patient. Test metrics are "
     "noised too. Each hospital's privacy budget covers exactly this run."
 )
 CLIP = 0.5  # honest updates have a norm of at most 0.3
 RULES_WITHOUT_NNM = ("mean", "fltrust", "foolsgold")  # these rules need unmixed updates
-NAMES = {
-    "cleveland": "Cleveland",
-    "hungary": "Hungary",
-    "switzerland": "Switzerland",
-    "va-long-beach": "VA Long Beach",
-    ATTACKER: "the attacker",
-}
 
 
 def run(
@@ -92,22 +74,11 @@ def run(
     example = choice.plan
     plan = switch_coordinator(example, coordinator, example.cohort.minimum)
     privacy = plan.example_privacy
-    policy = make_policy(privacy) | ({"peers": {"*": "any"}} if plan.gossip else {})
-    sites = {hospital: (ENTRY, {"hospital": hospital}) for hospital in HOSPITALS}
-    if attack:
-        sites[ATTACKER] = (ATTACKER_ENTRY, {"attack": attack})
     with ExitStack() as stack:
         folder = stack.enter_context(open_demo_folder(keep, "foedus-heart-"))
         federation = stack.enter_context(LocalFederation(folder, name="hospitals"))
         with console.status("starting a server and four hospitals"):
-            federation.start_server()
-            for site, (entry, parameters) in sites.items():
-                federation.add_site(site, entry, {**parameters, "split": split}, policy=policy)
-                if site in HOSPITALS and not privacy:  # exact statistics would break the DP guarantee
-                    analytics = {"columns": FEATURES, "min_sites": len(HOSPITALS)}
-                    federation.open_records(site, RECORDS_ENTRY, {"hospital": site, "split": split}, policy=analytics)
-                federation.start_site(site)
-            federation.sign_roster()
+            sites = start_sites(federation, plan, attack, split)
         scaling = expected_scaling() if privacy else _query_scaling(federation, console)
         candidates = [NAMES[site] for site in federation.list_committee()]
         console.print(describe_protection(plan, len(sites), candidates), soft_wrap=True)
@@ -118,53 +89,28 @@ def run(
         id = federation.submit(plan, initial_model(scaling, plan.seed))
         if dashboard:
             dashboard.show(federation, id)
-        progress = RunDisplay(plan.rounds, {site: NAMES[site] for site in sites}, "hospital")
-        finished = asyncio.run(watch(federation.operator, id, progress, console))
-        path = folder / "model.safetensors"
-        if plan.gossip:
-            sha256 = write_model(path, federation.own_model(HOSPITALS[0], id)).digest()
-        else:
-            sha256 = federation.fetch(id, "last", path)
-        federated = evaluate_model(ModelFile.open(path).read(), split)
-        accepted, excluded = asyncio.run(_count_updates(federation, id))
-        spent = {hospital: read_epsilon(SiteHome(folder / hospital)) for hospital in HOSPITALS} if privacy else {}
-        ledgers = {hospital: read_guarantee(SiteHome(folder / hospital)) for hospital in spent}
-        summary = describe_run(ask(federation.operator, lambda stub: show(stub, id)))
+        finished = asyncio.run(watch(federation.operator, id, RunDisplay(plan.rounds, sites, "hospital"), console))
+        outcome = read_outcome(federation, plan, id, split)
         if keep:
-            write(folder / "report.html", render(summary))
+            write(folder / "report.html", render(outcome.run))
         if dashboard:
             dashboard.keep_running(stack)
     with console.status("training the baselines"):
-        non_private = example.model_copy(update={"privacy": None})
-        without_privacy = evaluate_model(train_federated(split, non_private), split) if privacy else None
-        pooled = evaluate_model(train_centralised(split, non_private), split)
-        local = {hospital: evaluate_model(train_local(hospital, split, non_private), split) for hospital in HOSPITALS}
+        baselines = train_baselines(split, example.model_copy(update={"privacy": None}), federated=bool(privacy))
     seconds = time.monotonic() - start
-    print(_format_comparison(federated, without_privacy, pooled, local))
+    print(_format_comparison(outcome.quality, baselines))
     if plan.buffer:
-        each = ", ".join(f"{NAMES[site]} {num_updates}" for site, num_updates in accepted.items())
+        each = ", ".join(f"{NAMES[site]} {num_updates}" for site, num_updates in outcome.accepted.items())
         print(f"{finished.round} models from buffers of {plan.buffer.size} updates; updates per site: {each}")
-    for site, excluded_rounds in excluded.items():
+    for site, excluded_rounds in outcome.excluded.items():
         print(f"{NAMES[site]} was excluded in {len(excluded_rounds)} of {finished.round} rounds")
     if privacy:
-        print(f"\nrun: {summary['privacy']}")
-        for hospital, guarantee in ledgers.items():
+        print(f"\nrun: {outcome.run['privacy']}")
+        for hospital, guarantee in outcome.ledgers.items():
             print(f"ledger of {NAMES[hospital]}: {guarantee}")
         print("The table is computed from the public data outside the federation, without noise.")
     if json_file:
-        result = _summarise_result(finished.round, federated, pooled, local, sha256, seconds) | {
-            "coordinator": plan.coordinator,
-            "updates": accepted,
-            "protection": plan.protection,
-            "aggregator": plan.aggregator.name,
-            "pre": plan.aggregator.pre,
-            "attack": attack,
-            "attacker": ATTACKER if attack else None,
-            "left_out": excluded,
-            "evaluation": summary["rounds"][-1]["evaluation_metrics"],
-            "privacy": _summarise_privacy(privacy, without_privacy, spent),
-        }
-        write(json_file, json.dumps(result, indent=2) + "\n")
+        write(json_file, json.dumps(summarise_result(plan, attack, outcome, baselines, seconds), indent=2) + "\n")
 
 
 def build_plan(
@@ -203,31 +149,16 @@ def build_plan(
     return changed
 
 
-async def _count_updates(federation: LocalFederation, id: str) -> tuple[dict[str, int], dict[str, list[int]]]:
-    """Return each site's number of accepted updates, and the rounds in which its update was excluded."""
-    accepted: Counter[str] = Counter()
-    excluded: dict[str, list[int]] = {}
-    async with operations(OperatorHome(federation.operator)) as stub:
-        async for round in stub.ListRounds(operations_pb2.RunRequest(run=id)):
-            for part in round.participations:
-                if part.phase == common_pb2.PHASE_TRAIN and part.verdict == "rejected":
-                    excluded.setdefault(part.site, []).append(round.number)
-                accepted[part.site] += part.phase == common_pb2.PHASE_TRAIN and part.verdict == "accepted"
-    return dict(sorted(accepted.items())), excluded
-
-
 def _query_scaling(federation: LocalFederation, console: Console) -> Scaling:
     with console.status("computing feature statistics with secure aggregation"):
         return parse_scaling(federation.ask(scaling_query(len(HOSPITALS))))
 
 
-def _format_comparison(
-    federated: Quality, without_privacy: Quality | None, pooled: Quality, local: Mapping[str, Quality]
-) -> str:
-    rows = [("federated", federated), ("centralised", pooled)]
-    if without_privacy:
-        rows[:1] = [("federated, with privacy", federated), ("federated, without privacy", without_privacy)]
-    rows += [(f"{NAMES[hospital]} alone", scores) for hospital, scores in local.items()]
+def _format_comparison(federated: Quality, baselines: Baselines) -> str:
+    rows = [("federated", federated), ("centralised", baselines.pooled)]
+    if baselines.without_privacy:
+        rows[:1] = [("federated, with privacy", federated), ("federated, without privacy", baselines.without_privacy)]
+    rows += [(f"{NAMES[hospital]} alone", scores) for hospital, scores in baselines.local.items()]
     lines = [
         (
             name,
@@ -240,49 +171,6 @@ def _format_comparison(
     return f"accuracy (AUC) on {federated.num_patients} test patients\n\n{table(headings, lines)}"
 
 
-def _summarise_privacy(
-    privacy: ExamplePrivacy | None, without: Quality | None, spent: Mapping[str, float]
-) -> dict[str, Any] | None:
-    if privacy is None or without is None:
-        return None
-    return {
-        "epsilon": privacy.target_epsilon,
-        "delta": privacy.delta,
-        "clip_norm": privacy.clip_norm,
-        "accuracy_without": without.accuracy,
-        "auc_without": without.auc,
-        "spent": spent,
-    }
-
-
-def _summarise_result(
-    rounds: int, federated: Quality, pooled: Quality, local: Mapping[str, Quality], sha256: str, seconds: float
-) -> dict[str, Any]:
-    return {
-        "rounds": rounds,
-        "accuracy": federated.accuracy,
-        "auc": federated.auc,
-        "centralised_accuracy": pooled.accuracy,
-        "centralised_auc": pooled.auc,
-        "local_accuracy": {hospital: scores.accuracy for hospital, scores in local.items()},
-        "per_site": {
-            hospital: {
-                "accuracy": federated.hospital_accuracy[hospital],
-                "auc": _nan_to_none(federated.hospital_auc[hospital]),
-                "centralised_accuracy": pooled.hospital_accuracy[hospital],
-                "own_model_accuracy": local[hospital].hospital_accuracy[hospital],
-            }
-            for hospital in HOSPITALS
-        },
-        "model_sha256": sha256,
-        "seconds": round(seconds, 2),
-    }
-
-
 def _format_cell(accuracy: float, auc: float) -> str:
     # A hospital whose test patients are all ill has no AUC.
     return f"{accuracy:.3f} ({'  -  ' if math.isnan(auc) else f'{auc:.3f}'})"
-
-
-def _nan_to_none(value: float) -> float | None:
-    return None if math.isnan(value) else value

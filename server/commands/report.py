@@ -50,8 +50,11 @@ class _SiteRow(NamedTuple):
     num_examples: int
 
 
-def render(run: Mapping[str, Any]) -> str:
-    """Render the report from the output of ``foedus run show --json``, escaping all text."""
+def render(run: Mapping[str, Any], *, preface: str = "") -> str:
+    """Render the report from the output of ``foedus run show --json``, escaping all text.
+
+    ``preface`` stands below the title. It is escaped too, unless it is a ``markupsafe.Markup``.
+    """
     plan, rounds, environment = run["plan"], run["rounds"], make_environment(__package__, also=pages.__name__)
     metric = plan["evaluation"]["metric"]
     environment.filters["format_metrics"] = lambda metrics: format_metrics(metrics, metric)
@@ -63,6 +66,7 @@ def render(run: Mapping[str, Any]) -> str:
     last = evaluated[-1] if evaluated else {"evaluation_metrics": {}}
     return environment.get_template("report.html").render(
         run=run,
+        preface=preface,
         outcome=_describe_outcome(run, evaluation.get(metric, ())),
         seconds=max(finished) - rounds[0]["started"] if finished else None,
         account=next((round["account"] for round in reversed(rounds) if round.get("account")), None),

@@ -175,7 +175,7 @@ async def test_demo_gives_up_on_a_broken_task(tmp_path):
         (trial.homes[0].path / "outage").touch()
         run = await trial.submit(default_plan(1))
         with pytest.raises(RoundFailed, match="keeps failing: waiting for site-0"):
-            await watch(trial.local.home.operator, run, Mock(), Console(quiet=True))
+            await watch(trial.local.home.operator, run, Mock(rounds=1), Console(quiet=True))
 
 
 async def test_waiting_does_not_charge_distributed_dp_again(tmp_path):

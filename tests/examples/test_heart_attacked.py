@@ -20,7 +20,8 @@ from foedus.examples.heart.attacker import task_for as attacker_for
 from foedus.examples.heart.baseline import evaluate_model, heart_plan
 from foedus.examples.heart.coordinated import switch_coordinator
 from foedus.examples.heart.data import HOSPITALS, pool_patients, split_patients
-from foedus.examples.heart.demo import ATTACKER, build_plan, run
+from foedus.examples.heart.demo import build_plan, run
+from foedus.examples.heart.federation import ATTACKER
 from foedus.examples.heart.scaling import fit_scaling
 from foedus.examples.heart.task import initial_model, task_for
 from foedus.models.modelfile import Model
