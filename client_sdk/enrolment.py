@@ -203,7 +203,7 @@ def _require_same_member(invitation: Invitation, home: SiteHome, tasks: Mapping[
         raise ConfigError(
             f"the invitation names the roster key {invitation.roster_key.hex()}, "
             f"but {home.path} has pinned {pinned.hex()}",
-            hint="ask the operator by telephone which is right; a site changes its roster key by leaving and joining",
+            hint=f"confirm the new key with the operator by telephone, then delete {home.roster_key} and try again",
         )
     if home.certificate.exists():
         identity = read_identity(home.certificate.read_bytes())
