@@ -221,6 +221,10 @@ def preview(
         if notice["level"] == "warning":
             print_warning(notice["text"])
     emit(data, json.dumps(data, indent=2), as_json=as_json)
+    charge = data.get("charge") or {}
+    if "run_epsilon" in charge and not as_json:
+        cost = f"ε = {charge['run_epsilon']:.3g} at δ = {charge['delta']:g} per {charge['unit']}"
+        echo(f"Training in every round of this plan would cost the dataset {charge['dataset']} {cost}.", err=True)
 
 
 @site.command()

@@ -326,10 +326,12 @@ def _build_privacy_report(use: Use, policy: Policy, plan: Plan) -> dict[str, Any
 
 
 def _compute_training_charge(budgets: PrivacyBudgets, use: Use, task: str, plan: Plan) -> dict[str, Any]:
-    """Return the charge of round 1. That of a tuned run is not typical, so the whole run's ε is added."""
+    """Return the charge of round 1 and, under DP-SGD, the ε of training in every round."""
     charge = _compute_charge(budgets, use)
+    if plan.example_privacy is None or charge["epsilon"] is None:
+        return charge
+    total = charge["run_epsilon"] = budgets.forecast_run_epsilon(task, RUN, plan.rounds, use, plan.example_privacy)
     if plan.is_tuned:
-        total = charge["run_epsilon"] = budgets.forecast_run_epsilon(task, RUN, plan.rounds, use, plan.example_privacy)
         charge["says"] += f"; round 1 only measures and sends a zero update, and all rounds cost ε = {total:.3g}"
     return charge
 

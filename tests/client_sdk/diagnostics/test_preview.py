@@ -4,7 +4,10 @@ from dataclasses import fields
 
 import numpy as np
 import pytest
-from foedus import __version__
+from click.testing import CliRunner
+from dp_accounting import GaussianDpEvent
+from dp_accounting.rdp import RdpAccountant
+from foedus import __version__, cli
 from foedus.client_sdk.diagnostics.preview import preview
 from foedus.client_sdk.task_source import code_sha256
 from foedus.errors import ConfigError, InvalidUpdate, PolicyRefused
@@ -205,6 +208,16 @@ def train(""",
     assert shown["upload"]["metrics"] == {}
     assert shown["evaluation"] is None  # its metrics have no noise
     assert not (home / "ledger").exists()
+
+    plan.write_text(plan.read_text().replace("rounds = 1", "rounds = 20"))
+    reference = RdpAccountant()
+    reference.compose(GaussianDpEvent(5.0), 20)
+    arguments = ["site", "preview", "toy", str(tmp_path / "out"), "--plan", str(plan), "--home", str(home)]
+    printed = CliRunner().invoke(cli.root, arguments)
+    total = json.loads(printed.stdout)["charge"]["run_epsilon"]
+    assert total == pytest.approx(reference.get_epsilon(1e-5), rel=0.01)
+    assert f"the dataset toy ε = {total:.3g} at δ = 1e-05 per example" in printed.stderr
+
     (home / "policy.toml").write_text(policy + "0.7\n")
     with pytest.raises(PolicyRefused, match=r"spent 0\.00 of 0\.70, round costs 0\.79"):
         preview(home, "toy", tmp_path / "out", model=None, plan=plan)
