@@ -1,13 +1,17 @@
 """Benchmark aggregation rules against one read of the updates and against other libraries.
 
     python benchmarks/aggregate.py [--n 20] [--d 1000000] [--threads 1] [--kernel numpy] [--json]
-    python benchmarks/aggregate.py --growth docs/results [--page docs/results/aggregation.md]
-    python benchmarks/aggregate.py --out-of-core
+    python benchmarks/aggregate.py [--out-of-core] --page docs/results/aggregation.md
+    python benchmarks/aggregate.py --growth FOLDER
 
 Times are median CPU seconds, interleaved in one process. The baseline sums the N x D float32 values once, with torch
 if it is installed. ``peak_mb`` is the peak allocation of one call, excluding the updates. ``--growth`` plots the ratio
 to the baseline by N and by D. ``--out-of-core`` compares 20 files of 100 MB with the same updates in memory, and
 reports the peak memory of the whole process.
+
+Flower's message-based Bulyan selects in one step, whereas its legacy version and foedus select iteratively. The
+geometric median runs up to 100 iterations in foedus and 3 in ByzFL, and centered clipping runs 10 in both. Threads work
+on blocks of 131,072 coordinates, so small models and memory-bound rules gain little from ``--threads``.
 """
 
 from __future__ import annotations
@@ -21,9 +25,9 @@ from typing import Any
 
 import numpy as np
 from foedus.aggregators.compute.rows import FLOAT_BYTES, ArrayRows, MappedRows, Rows, Window
-from foedus.simulations.scenarios.chart import log_chart
+from support.charts import draw_lines
 from support.processes import run_isolated
-from support.report import make_parser, make_row, print_json, table, update_page
+from support.report import make_parser, make_row, print_json, publish, table
 from support.rules import RULES, Size, make_update, measure, rule_workload
 from support.timing import machine, time_interleaved
 
@@ -38,7 +42,7 @@ Result = tuple[dict[str, Any], list[dict[str, Any]]]
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--n", type=int, default=20, help="number of updates")
     parser.add_argument(
         "--d", type=lambda text: int(float(text)), help="parameters per update; default 1e6, or 25e6 out of core"
@@ -48,9 +52,8 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=5, help="number of measurements")
     parser.add_argument("--rules", nargs="+", choices=RULES, default=list(RULES), help="measure only these rules")
     parser.add_argument("--without-peers", action="store_true", help="skip other libraries")
-    parser.add_argument("--growth", type=Path, metavar="FOLDER", help="write two scaling charts to this folder")
+    parser.add_argument("--growth", type=Path, metavar="FOLDER", help="write a scaling chart to this folder")
     parser.add_argument("--out-of-core", action="store_true", help="read the updates from files")
-    parser.add_argument("--page", type=Path, help="update the marked tables in this Markdown file")
     options = parser.parse_args()
     d = options.d or (STORED_D if options.out_of_core else 10**6)
     size = Size(options.n, d, options.threads, options.kernel == "numpy", options.repeats)
@@ -60,34 +63,26 @@ def main() -> None:
         params, rows = measure_out_of_core(size, [name for name in STORED_RULES if name in options.rules])
     else:
         params, rows = run_isolated(measure, size, options.rules, not options.without_peers)
-    if options.page:
-        kind = "growth" if options.growth else "out-of-core" if options.out_of_core else f"threads {size.threads}"
-        update_page(options.page, f"{params['kernel'].split()[0]}, {kind}", format_table(rows))
+    kind = "growth" if options.growth else "out-of-core" if options.out_of_core else f"threads {size.threads}"
+    publish(options, f"{params['kernel'].split()[0]}, {kind}", format_table(rows))
     if options.json:
         print_json("aggregate", params, machine(), rows)
-        return
-    for row in rows:
-        print("  ".join(f"{key} {value:.4g}" if isinstance(value, float) else f"{value}" for key, value in row.items()))
 
 
 def measure_growth(size: Size, folder: Path) -> Result:
     """Measure and plot scaling in N and D. Sizes that do not fit in memory give null values."""
     by_n, by_d = [replace(size, n=n) for n in GROWTH_N], [replace(size, d=d) for d in GROWTH_D]
     samples = {point: run_isolated(measure, point, GROWTH_RULES, False)[1] for point in {*by_n, *by_d} if _fits(point)}
-    for file, title, x_title, line in (
-        ("growth-n.svg", f"{size.d:,} parameters", "updates", {point.n: point for point in by_n}),
-        ("growth-d.svg", f"{size.n} updates", "parameters", {point.d: point for point in by_d}),
-    ):
-        points = {
-            name: [
-                (x, row["ratio_to_limit"])
-                for x, point in line.items()
-                for row in samples.get(point, [])
-                if row["name"] == name
-            ]
-            for name in GROWTH_RULES
-        }
-        (folder / file).write_text(log_chart(f"CPU time, {title}", x_title, "times one read of the updates", points))
+    ratios = {point: {row["name"]: row["ratio_to_limit"] for row in rows} for point, rows in samples.items()}
+    lines = {
+        f"Reads, by updates of {size.d:,} parameters": {str(point.n): point for point in by_n},
+        f"Reads, by parameters of {size.n} updates": {f"{point.d:.0e}": point for point in by_d},
+    }
+    panels = {
+        title: {name: {x: ratios.get(point, {}).get(name) for x, point in line.items()} for name in GROWTH_RULES}
+        for title, line in lines.items()
+    }
+    draw_lines(folder / "growth.svg", panels, "", log=True)
     rows = [
         {**row, "name": f"{row['name']}, n {point.n}, d {point.d}"}
         for point in dict.fromkeys([*by_n, *by_d])

@@ -1,6 +1,9 @@
 """Measure how the CPU time of each statistical method grows with the number of rows.
 
 python benchmarks/analyses.py --rows 10000 100000 1000000 --repeats 3
+
+Cells are one site's CPU seconds, without reading the file, masking and the network. The number of sums and the server's
+CPU seconds are those of the largest size. The data is synthetic, with eight numeric and two categorical predictors.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import numpy as np
 from foedus.privacy.analytics.analyses.method import Records
 from foedus.privacy.analytics.query import Query
 from foedus.privacy.analytics.steps import decode_step, encode_step, run_analyses
-from support.report import make_parser, make_row, print_json, table
+from support.report import make_parser, make_row, print_json, publish, table
 from support.timing import machine
 
 NUM_SITES = 3
@@ -70,7 +73,7 @@ def measure(query: Query, sites: list[Columns]) -> tuple[float, float, int]:
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--rows", type=int, nargs="+", default=[10**4, 10**5, 10**6], help="rows per site, ascending")
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--repeats", type=int, default=3, help="runs per method and size, of which the median counts")
@@ -86,13 +89,12 @@ def main() -> None:
         for size in data:
             site, server, num_sums = map(statistics.median, zip(*(run[size] for run in runs), strict=True))
             rows.append(make_row(f"{method}, {size}", site, previous, server_seconds=server, sums=int(num_sums)))
-            cells.append(f"{site:.2g} s" + (f" (×{site / previous:.1f})" if previous else ""))
+            cells.append(f"{site:.2g}")
             previous = site
-        lines.append([f"`{method}`", *cells, f"{num_sums:.0f}", f"{server:.2g} s"])
+        lines.append([f"`{method}`", *cells, f"{num_sums:.0f}", f"{server:.2g}"])
+    publish(options, "analyses", table(["Method", *(f"{size:,} rows" for size in data), "Sums", "Server"], lines))
     if options.json:
         print_json("analyses", {"rows": options.rows, "repeats": options.repeats, "sites": NUM_SITES}, machine(), rows)
-    else:
-        print(table(["Method", *(f"{size:,} rows" for size in data), "Sums", "Server"], lines))
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ from foedus.client_sdk.home import SiteHome
 from foedus.privacy.attestation.evidence import CodeDigests
 from foedus.protos.v1 import enrolment_pb2, enrolment_pb2_grpc
 from foedus.simulations.local import LocalFederation
-from support.report import make_parser, make_row, print_json
+from support.report import make_parser, make_row, print_json, publish, table
 
 sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
 from software_tpm import SoftwareTpm, Vendor, compute_pcrs
@@ -79,7 +79,7 @@ async def measure_call(fed: LocalFederation, entry: AttestationEntry | None) -> 
 
 
 def main() -> None:
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--repeats", type=int, default=50)
     arguments = parser.parse_args()
     vendor, reference = Vendor.create(), {"name": "image", "pcrs": compute_pcrs(BOOT), "tasks": CODE.tasks}
@@ -97,18 +97,22 @@ def main() -> None:
         fed.add_host("site")
         rows = {name: asyncio.run(measure(fed, tpm, entry, arguments.repeats)) for name, entry in entries.items()}
         plain_ms, token_ms = (asyncio.run(measure_call(fed, entry)) for entry in (None, entries["attestation key"]))
+    columns = {
+        "median_ms": "{:.0f} ms",
+        "site_cpu_ms": "{:.0f} ms",
+        "server_cpu_ms": "{:.1f} ms",
+        "bytes": "{:,} bytes",
+    }
+    cells = [[name, *(form.format(row[key]) for key, form in columns.items())] for name, row in rows.items()]
+    text = table(["Certificate", "Median time", "Site and TPM CPU", "Server CPU", "Messages"], cells)
+    call = (
+        f"A minimal call takes the site {plain_ms:.2f} ms of CPU time without a token, and {token_ms:.2f} ms with one."
+    )
+    publish(arguments, "attestation", f"{text}\n\n{call}")
     if arguments.json:
         results = [make_row(name, row["median_ms"] / 1000, **row) for name, row in rows.items()]
         results.append(make_row("call with a token", token_ms / 1000, plain_ms / 1000))
         print_json("attestation", {"repeats": arguments.repeats}, {"platform": platform.platform()}, results)
-        return
-    print("| Certificate of | Median time | Site and TPM CPU | Server CPU | Messages |\n|---|---:|---:|---:|---:|")
-    for name, row in rows.items():
-        print(
-            f"| the {name} | {row['median_ms']:.0f} ms | {row['site_cpu_ms']:.0f} ms | {row['server_cpu_ms']:.1f} ms "
-            f"| {row['bytes']:,} bytes |"
-        )
-    print(f"\nSite CPU for a minimal call: {plain_ms:.2f} ms without a token, and {token_ms:.2f} ms with one.")
 
 
 if __name__ == "__main__":

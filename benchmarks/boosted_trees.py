@@ -1,9 +1,13 @@
 """Compare the held-out AUC of boosted trees, with default settings, with XGBoost on the pooled records.
 
-    python benchmarks/boosted_trees.py --page docs/results/boosted-trees.md
+    python benchmarks/boosted_trees.py --page docs/results/tabular.md
 
 Each data set is cross-validated. The other folds are shared among four unequal sites, and XGBoost scores the exported
 model on the remaining fold.
+
+The sites have 5%, 15%, 30% and 50% of the rows, sorted by the first predictor, and hold out a fifth. XGBoost runs with
+its defaults on all rows. With "like settings", it has the sites' training rows and the federated model's depth,
+learning rate, penalty and numbers of trees and bins. "sums" in the JSON counts the rounds of secure aggregation.
 """
 
 from __future__ import annotations
@@ -25,11 +29,11 @@ from lifelines.datasets import load_gbsg2, load_rossi
 from sklearn.datasets import load_breast_cancer, load_diabetes, load_digits
 from sklearn.metrics import roc_auc_score
 from statsmodels.datasets import anes96, fair, randhie
-from support.report import make_parser, make_row, print_json, table, update_page
+from support.report import make_parser, make_row, print_json, publish, table
 
 SITE_ENDS = np.array([0.05, 0.2, 0.5])
 TEST_SHARE = 0.2
-HEADER = ("Data", "Rows", "foedus", "XGBoost, same rows", "XGBoost, all rows", "XGBoost, like settings", "Sums")
+HEADER = ("Data", "Rows", "foedus", "XGBoost, defaults", "XGBoost, like settings")
 
 
 def load_datasets() -> Iterator[tuple[str, pd.DataFrame, pd.Series]]:
@@ -86,14 +90,13 @@ def fit_pooled(frame: pd.DataFrame, outcomes: np.ndarray, num_trees: int = 100, 
 
 
 def measure(frame: pd.DataFrame, outcomes: np.ndarray, is_new: np.ndarray) -> list[float]:
-    """Return the four models' AUCs on one fold, and the number of sums."""
+    """Return the three models' AUCs on one fold, and the number of sums."""
     known, known_outcomes = frame[~is_new], outcomes[~is_new]
     model, rows, num_sums = fit_federated(known, known_outcomes)
     same = known.iloc[rows], known_outcomes[rows]
     settings = json.loads(model.attr("parameters"))
     models = (
         model,
-        fit_pooled(*same),
         fit_pooled(known, known_outcomes),
         fit_pooled(*same, model.num_boosted_rounds(), **settings),
     )
@@ -102,10 +105,9 @@ def measure(frame: pd.DataFrame, outcomes: np.ndarray, is_new: np.ndarray) -> li
 
 def main() -> None:
     """Cross-validate every data set and print the table."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--folds", type=int, default=5, help="folds of the cross-validation")
     parser.add_argument("--data", nargs="+", help="only these data sets")
-    parser.add_argument("--page", type=Path, help="update the marked table in this Markdown file")
     options = parser.parse_args()
     rows, lines = [], []
     for name, frame, outcomes in load_datasets():
@@ -115,14 +117,11 @@ def main() -> None:
         runs = [measure(frame, outcomes.to_numpy(bool), folds == fold) for fold in range(options.folds)]
         *aucs, num_sums = np.mean(runs, axis=0).tolist()
         rows.append(make_row(name, aucs=aucs, sums=num_sums))
-        lines.append([name, f"{len(frame):,}", *(f"{auc:.3f}" for auc in aucs), f"{num_sums:.0f}"])
-    if options.page:
-        update_page(options.page, "auc", table(HEADER, lines))
+        lines.append([name, f"{len(frame):,}", *(f"{auc:.3f}" for auc in aucs)])
+    publish(options, "auc", table(HEADER, lines))
     if options.json:
         machine = {"python": platform.python_version(), "xgboost": xgboost.__version__}
         print_json("boosted_trees", {"folds": options.folds}, machine, rows)
-    else:
-        print(table(HEADER, lines))
 
 
 if __name__ == "__main__":

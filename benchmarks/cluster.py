@@ -5,7 +5,7 @@
 - hand-over: the extra memory on rank 0 while a model is scattered and gathered, in model copies;
 - planner: the rank correlation between predicted and measured step times of layouts.
 
-    python benchmarks/cluster.py --width 128 --json
+    python benchmarks/cluster.py --page docs/results/cluster.md
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ from foedus.models.modelfile import ModelFile, write_model
 from foedus.plan import LocalTraining
 from support import torch_baselines
 from support.ranks import run_on_ranks
-from support.report import make_parser, make_row, print_json
+from support.report import make_parser, make_row, print_json, publish, table
 from support.timing import machine
 
 BATCH = 16
@@ -179,7 +179,7 @@ def saving_row(width: int, repeats: int) -> dict[str, Any]:
         statistics.median(max(rank[kind][repeat] for rank in ranks) for repeat in range(repeats))
         for kind in ("asynchronous", "synchronous")
     )
-    return make_row("checkpoint: training stands still", seconds=stall, limit_seconds=full_save)
+    return make_row("Pause for a checkpoint / synchronous save", seconds=stall, limit_seconds=full_save)
 
 
 def measure_handover(width: int, folder: str) -> dict[str, float]:
@@ -230,7 +230,9 @@ def handover_row(width: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder:
         write_model(Path(folder) / "received.safetensors", make_task(width).initial(0))
         first, *_ = run_on_ranks(measure_handover, 2, width, folder)
-    return make_row("hand-over: copies of the model on rank 0", ratio_to_limit=first["copies"], peak_mb=first["mb"])
+    return make_row(
+        "Extra memory on rank 0 during export, in model copies", ratio_to_limit=first["copies"], peak_mb=first["mb"]
+    )
 
 
 PLANNED = (
@@ -288,9 +290,8 @@ def planner_row(width: int, steps: int, repeats: int) -> dict[str, Any]:
         json.dumps(layout.model_dump(exclude_defaults=True)): {"predicted": prediction, "measured": seconds}
         for layout, prediction, seconds in zip(PLANNED, predicted, measured, strict=True)
     }
-    return make_row("planner: rank correlation of steps", correlation=_spearman(predicted, measured)) | {
-        "layouts": layouts
-    }
+    name = "Rank correlation of planned and measured step times"
+    return make_row(name, correlation=_spearman(predicted, measured), layouts=layouts)
 
 
 def _spearman(first: Sequence[float], second: Sequence[float]) -> float:
@@ -299,7 +300,7 @@ def _spearman(first: Sequence[float], second: Sequence[float]) -> float:
 
 
 def main() -> None:
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--width", type=int, default=128, help="embedding width of the GPT")
     parser.add_argument("--steps", type=int, default=10, help="steps per measurement")
     parser.add_argument("--repeats", type=int, default=5, help="number of measurements")
@@ -312,8 +313,21 @@ def main() -> None:
     subjects["hand-over"] = partial(handover_row, 8 * options.width)
     subjects["planner"] = partial(planner_row, 2 * options.width, options.steps, options.repeats)
     rows = [measure() for name, measure in subjects.items() if options.only in (None, name)]
-    params = {name: value for name, value in vars(options).items() if name != "json"}
-    print_json("cluster", params, machine(), rows, indent=2)
+    steps, costs = [], []
+    for row in rows:
+        if "cpu_ratio" in row:
+            steps.append(
+                [row["name"].removeprefix("step, "), f"{row['cpu_ratio']:.2f}", f"{row['ratio_to_limit']:.2f}"]
+            )
+        else:
+            costs.append([row["name"], f"{row.get('correlation', row['ratio_to_limit']):.2f}"])
+    if steps:
+        publish(options, "steps", table(["Layout", "CPU time / PyTorch", "Wall time / PyTorch"], steps))
+    if costs:
+        publish(options, "costs", table(["Measurement", "Result"], costs))
+    if options.json:
+        params = {name: value for name, value in vars(options).items() if name != "json"}
+        print_json("cluster", params, machine(), rows, indent=2)
 
 
 if __name__ == "__main__":

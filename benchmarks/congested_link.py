@@ -21,7 +21,7 @@ from foedus.plan import Plan
 from foedus.simulations.local import LocalFederation
 from support import dense_network
 from support.delay_proxy import adjustable_proxy
-from support.report import make_parser, make_row, print_json, table
+from support.report import make_parser, make_row, print_json, publish, table
 
 AUTO = {"compression": {"name": "auto"}}
 CASES = {
@@ -72,7 +72,7 @@ def measure(folder: Path, case: str, options: Any) -> dict[str, Any]:
 
 
 def main() -> None:
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--data", default="fashion-mnist", help="an image dataset of foedus.simulations")
     parser.add_argument("--hidden", type=int, default=3200, help="the network's hidden units")
@@ -85,16 +85,12 @@ def main() -> None:
     for case in options.cases:
         with tempfile.TemporaryDirectory() as folder:
             rows.append(measure(Path(folder), case, options))
+    columns = {"seconds": ".1f", "median_seconds": ".1f", "accuracy": ".3f"}
+    cells = [[row["name"], *(format(row[key], spec) for key, spec in columns.items())] for row in rows]
+    publish(options, "congested-link", table(("Case", "Congested round, mean (s)", "Median (s)", "Accuracy"), cells))
     if options.json:
         print_json("congested_link", vars(options), {"machine": platform.machine()}, rows)
         return
-    header = ("Case", "Before, s", "Congested, mean s", "Median s", "Accuracy at recovery", "Final accuracy")
-    cells = [
-        [row["name"], *(f"{row[key]:.1f}" for key in ("before_seconds", "seconds", "median_seconds"))]
-        + [f"{row[key]:.3f}" for key in ("congested_accuracy", "accuracy")]
-        for row in rows
-    ]
-    print(table(header, cells))
     for row in rows:
         print(*(f"{row['name']}, {notice}" for notice in row["notices"]), sep="\n")
 

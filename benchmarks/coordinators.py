@@ -9,6 +9,8 @@ local models is evaluated, as at the end of a run; ``--own`` uses the mean accur
 
 ``virtual_seconds`` and ``num_bytes`` count until the target is reached, and ``accuracy_of_own`` is the local models'
 accuracy at that point. ``seconds`` is the simulation's CPU time, and ``ratio_to_peer`` the speed-up over synchronous.
+
+Synchronous rounds select 30% more sites than they need, and may finish with half, so that stragglers cost them less.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ from foedus.simulations.virtual.federation import VirtualFederation
 from foedus.simulations.virtual.fleet import CABLE, DSL, MOBILE, Fleet, Line, Machine
 from foedus.simulations.virtual.loop import run_virtually
 from foedus.simulations.virtual.timed_run import count_bytes
-from support.report import make_parser, make_row, print_json
+from support.report import make_parser, make_row, print_json, publish, table
 from support.timing import machine
 
 # Scale bandwidth so that this 650-parameter model transfers as slowly as one with 2.5 million.
@@ -70,26 +72,30 @@ class TargetResult:
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--sites", type=int, nargs="+", default=[10, 100, 1000], help="number of sites")
     parser.add_argument("--target", type=float, default=0.8, help="target accuracy")
     parser.add_argument("--only", nargs="+", choices=COORDINATORS, default=list(COORDINATORS), help="coordinators")
     parser.add_argument("--own", action="store_true", help="evaluate the local models instead of their mean")
     parser.add_argument("--seed", type=int, default=0, help="random seed")
     options = parser.parse_args()
+    if options.own and options.page:
+        parser.error("the page's table scores the mean of the models: leave out --own or --page")
     rows = [row for sites in options.sites for row in compare(sites, options)]
+    cells = {row["name"]: format_cell(row) for row in rows}
+    lines = [[name, *(cells[f"{name}, {sites} sites"] for sites in options.sites)] for name in options.only]
+    header = ["Coordinator", *(f"{sites:,} sites" for sites in options.sites)]
+    publish(options, "coordinators", table(header, lines))
     if options.json:
         params = {name: getattr(options, name) for name in ("sites", "target", "own", "seed")}
         print_json("coordinators", params, machine(), rows)
-        return
-    for row in rows:
-        if row["virtual_seconds"] is None:
-            print(f"{row['name']}: target not reached in {MAX_ROUNDS} rounds")
-            continue
-        print(
-            f"{row['name']}: {row['virtual_seconds']:.0f} s, {row['num_bytes'] / 1e6:.2f} MB, {row['rounds']} models, "
-            f"local accuracy {row['accuracy_of_own']:.0%}, simulated in {row['seconds']:.1f} s"
-        )
+
+
+def format_cell(row: dict[str, Any]) -> str:
+    """Format the virtual time and the traffic until the target."""
+    if row["virtual_seconds"] is None:
+        return f"not in {MAX_ROUNDS} rounds"
+    return f"{row['virtual_seconds']:,.0f} s, {row['num_bytes'] / 1e9:.1f} GB"
 
 
 def compare(sites: int, options: argparse.Namespace) -> list[dict[str, Any]]:

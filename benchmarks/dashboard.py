@@ -5,6 +5,8 @@ python benchmarks/dashboard.py --rounds 1000 --sites 100
 The run is written into the database of a real server, with metrics, scores, timelines, traffic and audit entries for
 every site and round. Each load uses a new dashboard process and browser context, so nothing is cached. It is timed from
 the navigation until the view and its charts are drawn. The CPU time of each process is also reported.
+
+The server's time goes to scans of the run's participations, in two threads outside its event loop.
 """
 
 from __future__ import annotations
@@ -31,9 +33,8 @@ from foedus.server.storage.registry import Registry
 from foedus.server.storage.runs import RunRecords
 from foedus.simulations.local import FOEDUS, LocalFederation
 from playwright.sync_api import Browser, sync_playwright
-from support.report import make_parser, make_row, print_json, table, update_page
+from support.report import make_parser, make_row, print_json, table
 
-LIMIT_SECONDS = 2.0
 RUN, DIGEST = "0123456789ab", "0" * 64
 VIEWS = ("runs", "overview", "learning", "privacy", "updates", "traffic", "sites", "audit")
 FLAGS = [
@@ -146,7 +147,6 @@ def main() -> None:
     parser.add_argument("--sites", type=int, default=100)
     parser.add_argument("--repeats", type=int, default=3, help="loads per view")
     parser.add_argument("--views", nargs="+", choices=VIEWS, default=VIEWS)
-    parser.add_argument("--page", type=Path, help="results page whose table to replace")
     options = parser.parse_args()
     if (chromium := shutil.which("chromium")) is None:
         raise SystemExit("this benchmark needs chromium on PATH: run 'make chromium'")
@@ -160,19 +160,13 @@ def main() -> None:
             for view in options.views:
                 loads = [load_view(browser, federation, view) for _ in range(options.repeats)]
                 seconds, *cpu = map(statistics.median, zip(*loads, strict=True))
-                rows.append(make_row(view, seconds, LIMIT_SECONDS, **dict(zip(list(COLUMNS)[1:], cpu, strict=True))))
+                rows.append(make_row(view, seconds, **dict(zip(list(COLUMNS)[1:], cpu, strict=True))))
     if options.json:
         machine = {"cpus": os.cpu_count(), "platform": platform.platform(), "load": os.getloadavg()[0]}
         print_json("dashboard", {"rounds": options.rounds, "sites": options.sites}, machine, rows)
-        return
-    lines = [[row["name"], *(f"{row[key]:.2f}" for key in COLUMNS)] for row in rows]
-    text = (
-        f"{options.rounds:,} rounds of {options.sites} sites, {options.repeats} load(s) per view, on {os.cpu_count()} "
-        f"cores at a load average of {os.getloadavg()[0]:.1f}:\n\n{table(['View', *COLUMNS.values()], lines)}"
-    )
-    print(text)
-    if options.page:
-        update_page(options.page, "loads", text)
+    else:
+        lines = [[row["name"], *(f"{row[key]:.2f}" for key in COLUMNS)] for row in rows]
+        print(table(["View", *COLUMNS.values()], lines))
 
 
 if __name__ == "__main__":

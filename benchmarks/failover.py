@@ -18,13 +18,12 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from support.report import make_parser, make_row, print_json
+from support.report import make_parser, make_row, print_json, publish, table
 
 sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
 from server_pair import run_pair
 from services import Postgres, SeaweedFS
 
-LIMIT_SECONDS = 15.0
 SIGNALS = {"stop": signal.SIGTERM, "kill": signal.SIGKILL, "freeze": signal.SIGSTOP}
 FAULTS = (*SIGNALS, "database")
 
@@ -60,7 +59,7 @@ def measure(pair: Any, postgres: Any, fault: str) -> tuple[float, float]:
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--sites", type=int, default=4, help="number of sites")
     parser.add_argument("--megabytes", type=float, default=25, help="size of the model")
     parser.add_argument("--repeats", type=int, default=3, help="takeovers per fault")
@@ -71,15 +70,13 @@ def main() -> None:
         with run_pair(Path(folder), *urls, options.sites, int(options.megabytes * 250_000)) as pair:
             for fault in options.faults:
                 ready, connected = zip(*(measure(pair, postgres, fault) for _ in range(options.repeats)), strict=True)
-                row = make_row(fault, statistics.median(ready), limit_seconds=LIMIT_SECONDS)
+                row = make_row(fault, statistics.median(ready))
                 rows.append(row | {"longest_seconds": max(ready), "connected_seconds": statistics.median(connected)})
+    cells = [[row["name"], f"{row['seconds']:.1f} s", f"{row['connected_seconds']:.1f} s"] for row in rows]
+    publish(options, "failover", table(["Fault", "A server is ready", "All sites are connected"], cells))
     if options.json:
         machine = {"cpus": os.cpu_count(), "platform": platform.platform(), "python": platform.python_version()}
         print_json("failover", vars(options), machine, rows)
-        return
-    print(f"{'fault':10}{'ready':>8}{'longest':>10}{'sites connected':>18}")
-    for row in rows:
-        print(f"{row['name']:10}{row['seconds']:7.1f}s{row['longest_seconds']:9.1f}s{row['connected_seconds']:17.1f}s")
 
 
 if __name__ == "__main__":

@@ -5,8 +5,14 @@
 The first round is reported apart. Later rounds come from extending the run. ``written`` is the kernel's count of the
 pages that a process and its workers dirtied, including databases and logs. ``stored`` excludes the pages of files that
 were deleted before they reached the disk. The databases are checkpointed every 15 to 30 rounds, so fewer rounds
-understate both. ``limit_bytes`` applies to each stored copy. ``peak_mb`` is the sum of the peak resident memory of
-a site's processes, and the baseline is one process that trains the same batches with peft alone.
+understate both. ``peak_mb`` is the sum of the peak resident memory of a site's processes, and the baseline is one
+process that trains the same batches with peft alone.
+
+A site writes its update, five outbox transactions, three ledger entries and its log. The server writes each update, the
+next model and its write-ahead log. With the submission, it writes the base twice and keeps one copy. Updates are not
+synced, so they reach the disk only if they outlive the kernel's writeback delay. Other programs' syncs make metadata
+count again, so measure on an idle machine. A site writes more if its outbox needs a rollback journal, as on a network
+file system, if training outlasts the task's ``checkpoint_seconds``, or if the algorithm keeps site state.
 """
 
 from __future__ import annotations
@@ -82,10 +88,9 @@ def measure(folder: Path, name: str, num_sites: int, num_rounds: int, *, dp: boo
         server_mb = read_peak_mb(federation.processes["server"].pid)
     plain_mb = measure_plain(name)
     sizes = {"trained_bytes": initial.layout.update_bytes, "frozen_bytes": sum(map(len, initial.frozen.values()))}
-    limit_bytes = round(1.1 * initial.layout.update_bytes) + 64_000
     return [
         make_row("submission and first round", **sizes, **{key: round(value) for key, value in first.items()}),
-        make_row("later round", limit_bytes=limit_bytes, **{key: round(value) for key, value in later.items()}),
+        make_row("later round", **{key: round(value) for key, value in later.items()}),
         make_row("site", peak_mb=round(peaks["site"]), ratio_to_limit=round(peaks["site"] / plain_mb, 2)),
         make_row("plain peft", peak_mb=round(plain_mb)),
         make_row("server", peak_mb=round(server_mb)),

@@ -1,7 +1,7 @@
 """Time cluster training on a delayed link, with and without adaptation, and compare the trained weights.
 
-Two ranks train a character GPT with AdamW, on four micro-batches each per step. They are profiled every
-``--every-steps`` steps; all other monitoring settings are the defaults. This needs Linux user namespaces and iproute2.
+Two ranks train a character GPT with AdamW, on four micro-batches each per step. Monitoring has its default settings,
+unless ``--every-steps`` shortens the interval between profiled steps. This needs Linux user namespaces and iproute2.
 
     python benchmarks/interconnect.py --delay-ms 5 --mbits 50
 """
@@ -29,13 +29,14 @@ from foedus.examples.shakespeare.task import task_for
 from foedus.plan import LocalTraining
 from support.delayed_link import isolate, join_link, start_link
 from support.ranks import run_on_ranks
-from support.report import make_parser, make_row, print_json, table
+from support.report import make_parser, make_row, print_json, publish, table
 from support.timing import machine
 from torch.distributed.tensor import DTensor
 
 BATCH, MICRO_BATCH = 16, 2
 CPU = torch.device("cpu")
 LAYOUTS = {"dp 2": ParallelLayout(dp=2), "dp 2, sharded": ParallelLayout(dp=2, shard=True)}
+EVERY_STEPS = ObserveSettings().every_steps
 LAST_STEPS = 10  # these give the step time after adaptation
 
 
@@ -109,26 +110,26 @@ def compare_settings(names: list[str], width: int, steps: int, every_steps: int)
 
 
 def main() -> None:
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--delay-ms", type=float, default=5.0, help="delay in each direction")
     parser.add_argument("--mbits", type=float, default=50.0, help="rate in each direction, in Mbit/s")
     parser.add_argument("--width", type=int, default=64, help="embedding width of the GPT")
-    parser.add_argument("--steps", type=int, default=30, help="steps per measurement")
-    parser.add_argument("--every-steps", type=int, default=5, help="interval between profiled steps")
+    parser.add_argument("--steps", type=int, default=6 * EVERY_STEPS, help="steps per measurement")
+    parser.add_argument("--every-steps", type=int, default=EVERY_STEPS, help="interval between profiled steps")
     parser.add_argument("--only", choices=LAYOUTS, help="measure only this layout")
     options = parser.parse_args()
     isolate()
     start_link(options.delay_ms / 1e3, options.mbits * 1e6 / 8)
     arguments = ([options.only] if options.only else list(LAYOUTS), options.width, options.steps, options.every_steps)
     rows, _ = run_on_ranks(compare_settings, 2, *arguments, connect=join_link)
+    columns = {"step_ratio": ".2f", "ratio_to_limit": ".2f", "update_error": ".0e"}
+    cells = [[row["name"], *(format(row[key], spec) for key, spec in columns.items())] for row in rows]
+    caption = f"At {options.mbits:g} Mbit/s, over {options.steps} steps, with a profile every {options.every_steps}:"
+    header = ["Case", f"Time of the last {LAST_STEPS} steps", "Time of all steps", "Relative change of the update"]
+    publish(options, "interconnect", f"{caption}\n\n{table(header, cells)}")
     if options.json:
         params = {name: value for name, value in vars(options).items() if name != "json"}
         print_json("interconnect", params, machine(), rows, indent=2)
-        return
-    columns = {"limit_seconds": ".1f", "ratio_to_limit": ".2f", "step_ratio": ".2f", "update_error": ".1e"}
-    columns["loss_difference"] = "+.1e"
-    header = ["Case", "Seconds without adaptation", "Time ratio", "Step ratio", "Update error", "Loss difference"]
-    print(table(header, [[row["name"], *(format(row[key], spec) for key, spec in columns.items())] for row in rows]))
 
 
 if __name__ == "__main__":

@@ -2,9 +2,12 @@
 
 A proxy on loopback adds the delay and shares an optional bandwidth among all connections. foedus runs real rounds, and
 the site times its transfers. The baseline is bare grpc.aio with the same TLS and its default, automatic windows; it
-discards the bytes. The first transfer on a new connection is reported apart from the median of the later ones.
+discards the bytes. Times are medians after the first transfer on a connection, which only the JSON reports.
 
-    python benchmarks/long_link.py --mb 100 --mbits 100 300 1000 0 --json
+    python benchmarks/long_link.py --mb 100 --mbits 100 300 1000 0 --page docs/results/transport.md
+
+foedus keeps fixed windows and opens further connections instead. Automatic windows apply to every stream of a
+connection, and gRPC's Python API offers no quota that would hold them within the server's memory budget.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from foedus.server.api.operator import ask
 from foedus.simulations.local import LocalFederation
 from support.certificates import Certificates
 from support.delay_proxy import delay_proxy
-from support.report import make_parser, print_json, table
+from support.report import make_parser, print_json, publish, table
 from support.rounds import TASK, status_mb
 
 Times = dict[str, list[float]]  # the seconds of each "upload" and "download"
@@ -142,7 +145,7 @@ def _serve_bare(parent: Connection, certificates: Certificates, num_bytes: int) 
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--mb", type=float, default=100.0, help="model size in MB")
     parser.add_argument("--round-trip", type=float, default=100.0, help="round-trip time in milliseconds")
     parser.add_argument("--mbits", type=float, nargs="+", default=[100, 300, 1000, 0], help="Mbit/s; 0 for no limit")
@@ -166,22 +169,18 @@ def main() -> None:
                     "peak_mb": peak_mb,
                 }
             )
+    by_name = {row["name"]: row for row in rows}
+    links = dict.fromkeys(name.partition(", ")[2] for name in by_name)
+    cells = [
+        [link, f"{by_name[f'upload, {link}']['seconds']:.2f} s"]
+        + [f"{by_name[f'{kind}, {link}']['ratio_to_limit']:.0%}" for kind in ("upload", "download")]
+        for link in links
+    ]
+    header = ("Link", "Upload", "Upload speed / bare gRPC", "Download speed / bare gRPC")
+    publish(options, "long-link", table(header, cells))
     if options.json:
         params = {"mb": options.mb, "round_trip_ms": options.round_trip, "rounds": options.rounds}
         print_json("long_link", params, {"cpus": os.cpu_count(), "platform": platform.platform()}, rows)
-        return
-    cells = [
-        (
-            row["name"],
-            f"{row['seconds']:.2f} s",
-            f"{row['limit_seconds']:.2f} s",
-            f"{row['ratio_to_limit']:.0%}",
-            f"{row['first_ratio_to_limit']:.0%}",
-            f"{row['peak_mb']} MB",
-        )
-        for row in rows
-    ]
-    print(table(("Transfer", "foedus", "Bare gRPC", "Share", "First transfer", "Server memory"), cells))
 
 
 if __name__ == "__main__":

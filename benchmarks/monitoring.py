@@ -1,6 +1,6 @@
 """Compare the link and straggler metrics of real processes with known delays, and time a scrape.
 
-python benchmarks/monitoring.py --page docs/results/monitoring.md
+python benchmarks/monitoring.py
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ from foedus.server.storage.database import Store
 from foedus.simulations.local import LocalFederation
 from prometheus_client.parser import text_string_to_metric_families
 from support.delay_proxy import delay_proxy
-from support.report import make_parser, table, update_page
+from support.report import make_parser, make_row, print_json, table
+from support.timing import machine
 
 SIZE = 1_000_000  # a model of 4 MB
 MEGABITS = (5, 20, 100)
@@ -132,14 +133,15 @@ def measure_scrapes(folder: Path) -> str:
 
 def main() -> None:
     parser = make_parser(__doc__)
-    parser.add_argument("--page", type=Path, help="write the tables into this results page")
-    options = parser.parse_args()
+    options, rows = parser.parse_args(), []
     for name, measure in {"scrapes": measure_scrapes, "stragglers": measure_stragglers, "links": measure_links}.items():
         with tempfile.TemporaryDirectory() as folder:
             text = measure(Path(folder))
-        print(text, end="\n\n", flush=True)
-        if options.page:
-            update_page(options.page, name, text)
+        if not options.json:
+            print(text, end="\n\n", flush=True)
+        rows.append(make_row(name, table=text))
+    if options.json:
+        print_json("monitoring", {}, machine(), rows)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,6 @@
 """Export pretrained models to ONNX, and compare onnxruntime with PyTorch on the export's own checks and on real text.
 
     python benchmarks/onnx_export.py [--cases minilm-lora resnet] [--json]
-    python benchmarks/onnx_export.py --page docs/results/small-devices.md
 
 The models are downloaded from the Hugging Face Hub. New heads and adapters have random, non-zero weights.
 """
@@ -18,7 +17,7 @@ from typing import Any
 import foedus
 import numpy as np
 import torch
-from support.report import make_parser, make_row, print_json, table, update_page
+from support.report import make_parser, make_row, print_json, table
 from support.timing import machine
 
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
@@ -84,7 +83,6 @@ def main() -> None:
     """Run the benchmark and print the results."""
     parser = make_parser(__doc__)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES), help="the models")
-    parser.add_argument("--page", type=Path, help="write the table into this results page")
     options = parser.parse_args()
     torch.manual_seed(0)
     is_installed = all(map(find_spec, ("onnxruntime", "onnxscript", "peft")))
@@ -104,8 +102,6 @@ def main() -> None:
         print_json("onnx_export", {"cases": options.cases}, machine(), rows)
     else:
         print(text)
-    if options.page:
-        update_page(options.page, "onnx", text)
 
 
 if __name__ == "__main__":

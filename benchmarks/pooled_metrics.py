@@ -2,12 +2,13 @@
 
     python benchmarks/pooled_metrics.py --draws 100
 
-The scores are synthetic: standard normal logits, with 1.3 added to that of the true class.
+The scores are synthetic: standard normal logits, with 1.3 added to that of the true class. Exact counts are also
+tried on saturated and on clustered logits, with 200 to 20,000 examples and, for two classes, 1% or 40% positives. With
+noise, the mean error is negative because some pairs share a bin, and outer bins are too small to tell from noise.
 """
 
 from __future__ import annotations
 
-import argparse
 import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -21,6 +22,8 @@ from foedus.plan import Evaluation, EvaluationPrivacy
 from foedus.privacy.evaluation import compute_count_noise
 from scipy.special import logsumexp
 from sklearn.metrics import roc_auc_score
+from support.report import make_parser, make_row, print_json, publish, table
+from support.timing import machine
 
 NUM_SITES = 5
 SHAPES: dict[str, Callable[[Floats, Floats], Floats]] = {
@@ -44,9 +47,9 @@ def compute_reference(logits_NC: Floats, labels_N: Integers) -> float:
     return float(np.mean([roc_auc_score(labels_N == c, odds_N) for c, odds_N in enumerate(odds)]))
 
 
-def measure_exact(rng: np.random.Generator, classes: Sequence[int]) -> None:
-    """Print the largest error over three sizes and two prevalences, and the largest encoding."""
-    print(f"| Classes | {' | '.join(SHAPES)} | Sent in the clear, at most | Sent under masks |\n{'|---' * 7}|")
+def measure_exact(rng: np.random.Generator, classes: Sequence[int]) -> list[list[str]]:
+    """Return the largest error over three sizes and two prevalences, and the largest encoding."""
+    lines = []
     for num_classes in classes:
         pooled, errors, size_bytes = PooledMetrics("multiclass", num_classes), dict.fromkeys(SHAPES, 0.0), 0
         for shape, size, prevalence in itertools.product(SHAPES, (200, 2000, 20_000), (0.01, 0.4)):
@@ -56,13 +59,14 @@ def measure_exact(rng: np.random.Generator, classes: Sequence[int]) -> None:
             counts = Counts(pooled.layout, pooled.compute(logits_NC, labels_N).count(pooled.layout))
             error = summarise(counts.layout, counts.to_floats()).metrics["auc"] - compute_reference(logits_NC, labels_N)
             errors[shape], size_bytes = max(errors[shape], abs(error)), max(size_bytes, len(counts.to_text()))
-        cells = " | ".join(f"{error:.4f}" for error in errors.values())
-        print(f"| {num_classes} | {cells} | {size_bytes / 1e3:.0f} kB | {8 * pooled.layout.size / 1e3:.0f} kB |")
+        sizes = f"{size_bytes / 1e3:.0f} kB", f"{8 * pooled.layout.size / 1e3:.0f} kB"
+        lines.append([str(num_classes), f"{max(errors.values()):.4f}", *sizes])
+    return lines
 
 
-def measure_noisy(rng: np.random.Generator, num_draws: int) -> None:
-    """Print the mean and the standard deviation of the error in one evaluation at five sites."""
-    print(f"\n| Classes | Examples | Positive | ε = 2 | ε = 8 |\n{'|---' * 5}|")
+def measure_noisy(rng: np.random.Generator, num_draws: int) -> list[list[str]]:
+    """Return the mean and the standard deviation of the error in one evaluation at five sites."""
+    lines = []
     for num_classes, size, prevalence in (
         (2, 250, 0.5),
         (2, 1000, 0.3),
@@ -85,16 +89,24 @@ def measure_noisy(rng: np.random.Generator, num_draws: int) -> None:
                     summarise(layout, noisy_K, deviation_K).metrics["auc"] - compute_reference(logits_NC, labels_N)
                 )
             cells.append(f"{np.nanmean(errors):+.3f} ± {np.nanstd(errors):.3f}")
-        print(f"| {num_classes} | {size:,} | {prevalence:.0%} | {' | '.join(cells)} |")
+        lines.append([str(num_classes), f"{size:,}", f"{prevalence:.0%}", *cells])
+    return lines
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--draws", type=int, default=100, help="draws of the scores and the noise")
     parser.add_argument("--classes", type=int, nargs="+", default=(2, 3, 10, 20, 64), help="for the exact counts")
     arguments = parser.parse_args()
-    measure_exact(np.random.default_rng(0), arguments.classes)
-    measure_noisy(np.random.default_rng(0), arguments.draws)
+    exact = measure_exact(np.random.default_rng(0), arguments.classes)
+    publish(
+        arguments, "exact-counts", table(("Classes", "Largest error", "Sent in the clear", "Sent under masks"), exact)
+    )
+    noisy = measure_noisy(np.random.default_rng(0), arguments.draws)
+    publish(arguments, "noisy-counts", table(("Classes", "Examples", "Positive", "ε = 2", "ε = 8"), noisy))
+    if arguments.json:
+        rows = [make_row("exact counts", table=exact), make_row("noisy counts", table=noisy)]
+        print_json("pooled_metrics", {"draws": arguments.draws}, machine(), rows)
 
 
 if __name__ == "__main__":

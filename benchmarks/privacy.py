@@ -1,6 +1,7 @@
 """Benchmark the CPU time and memory of a DP-SGD step against plain SGD and Opacus.
 
     python benchmarks/privacy.py [--only cnn] [--steps foedus hooks] [--repeats 100] [--no-onednn] [--json]
+    python benchmarks/privacy.py --page docs/results/privacy.md
 
 Times are geometric means of forward, backward, clipping, noise and optimizer step, on one thread and interleaved in
 random order. "foedus" is the batched path, and "default" processes one example at a time. Their peer is the fastest
@@ -23,6 +24,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -35,8 +37,9 @@ from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.trainer import Batches
 from foedus.plan import ExamplePrivacy
+from support.charts import draw_bars
 from support.processes import run_isolated
-from support.report import make_parser, make_row, print_json
+from support.report import make_parser, make_row, print_json, table
 from support.timing import Workload, estimate_ratio, machine, sample_cpu_times
 from torch import Tensor, nn
 from torch.nn import functional
@@ -48,6 +51,12 @@ LEARNING_RATE = 0.01
 QUIET = {"KINETO_LOG_LEVEL": "99", "TORCH_CPP_LOG_LEVEL": "ERROR"}  # silences torch's memory profiler
 OPACUS_MODES = ("hooks", "ghost", "functorch")
 STEPS = ("plain", "foedus", "default", "probe", *OPACUS_MODES, "noise")
+CHARTED = {
+    "foedus": "foedus, batched",
+    "default": "foedus, one at a time",
+    "opacus hooks": "Opacus, hooks",
+    "opacus ghost": "Opacus, ghost clipping",
+}
 Sample = tuple[Tensor, Tensor]
 
 
@@ -298,9 +307,34 @@ def measure(name: str, repeats: int, steps: Sequence[str], onednn: bool = True) 
     return [row(work) for work in workloads if work != "torch's noise"]
 
 
+def format_table(rows: list[dict[str, Any]]) -> str:
+    """Format each workload's time and memory relative to its baseline, and its time relative to Opacus."""
+    cells = [
+        [
+            row["name"],
+            *("" if row[key] is None else f"{row[key]:.3g}" for key in ("ratio_to_limit", "memory_to_limit")),
+            "{:.2f} ({:.2f} to {:.2f})".format(row["time_to_peer"], *row["interval_95"]) if row["peer"] else "",
+        ]
+        for row in rows
+    ]
+    return table(["Model and step", "Time / plain", "Memory / plain", "Time / fastest mode of Opacus"], cells)
+
+
+def draw_chart(page: Path, rows: list[dict[str, Any]]) -> None:
+    """Draw the time and memory of the main methods, relative to plain SGD."""
+    panels = {
+        title: {
+            label: {row["name"].split(":")[0]: row[key] for row in rows if row["name"].endswith(f": {work}")}
+            for work, label in CHARTED.items()
+        }
+        for title, key in (("CPU time / plain SGD", "ratio_to_limit"), ("Memory / plain SGD", "memory_to_limit"))
+    }
+    draw_bars(page.with_name("dp-sgd-cost.svg"), panels, ".2g")
+
+
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--only", choices=SUBJECTS, help="measure only this model")
     parser.add_argument("--repeats", type=int, default=9, help="number of measurements")
     parser.add_argument("--steps", nargs="+", choices=STEPS, default=STEPS, help="measure only these workloads")
@@ -310,8 +344,13 @@ def main() -> None:
     names = [options.only] if options.only else SUBJECTS
     settings = options.repeats, options.steps, not options.no_onednn
     rows = [row for name in names for row in run_isolated(measure, name, *settings)]
-    params = {name: value for name, value in vars(options).items() if name != "json"}
-    print_json("privacy", params, machine() | {"torch": torch.__version__}, rows, indent=2)
+    if options.page:
+        draw_chart(options.page, rows)
+    if options.json:
+        params = {name: value for name, value in vars(options).items() if name != "json"}
+        print_json("privacy", params, machine() | {"torch": torch.__version__}, rows, indent=2)
+    else:
+        print(format_table(rows))
 
 
 if __name__ == "__main__":

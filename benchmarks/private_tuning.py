@@ -4,6 +4,10 @@
 
 FOLDER holds MTS-Dialog. Fashion-MNIST comes from Debian's dataset-fashion-mnist, and the encoders from the Hugging Face
 Hub. Encoder outputs and the grid's results stay in --cache, so that a later run repeats only the automatic settings.
+
+Every run has six rounds, local noise and the mean, at δ = 1e-5. The grid has 12 or 60 full-batch steps with linear
+decay, a clip norm of 0.3 or 3, and a learning rate of 0.3 to 30 divided by the clip norm. It does not centre the inputs
+of layers, as the automatic settings do. support/tuning_tasks.py defines the tasks.
 """
 
 from __future__ import annotations
@@ -19,7 +23,8 @@ from typing import Any
 import foedus
 import torch
 from foedus.client_sdk.training.conversion import load_model
-from support.report import make_parser, make_row, print_json, table, update_page
+from support.charts import Series, draw_bars
+from support.report import make_parser, make_row, print_json
 from support.tuning_tasks import PROBLEMS, Problem, Sources, load_problem
 
 EPSILONS, ROUNDS = (2.0, 8.0), 6
@@ -58,12 +63,22 @@ def search_grid(problem: Problem, epsilon: float, seeds: int, path: Path) -> dic
     return json.loads(path.read_text())
 
 
+def summarise(scores: list[float]) -> tuple[float, float]:
+    return statistics.mean(scores), statistics.pstdev(scores)
+
+
 def describe(scores: list[float]) -> str:
-    return f"{statistics.mean(scores):.3f} ± {statistics.pstdev(scores):.3f}"
+    return "{:.3f} ± {:.3f}".format(*summarise(scores))
+
+
+def draw_chart(page: Path, by_epsilon: dict[float, Series]) -> None:
+    """Draw the accuracies by ε, method and task."""
+    panels = {f"Test accuracy at ε = {epsilon:g}": series for epsilon, series in by_epsilon.items()}
+    draw_bars(page.with_name("private-tuning.svg"), panels, ".3f")
 
 
 def main() -> None:
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--notes", type=Path, default=Path("mts-dialog"), help="the folder of MTS-Dialog")
     parser.add_argument("--cache", type=Path, default=Path("build/private-tuning"))
     parser.add_argument("--tasks", nargs="+", choices=list(PROBLEMS), default=list(PROBLEMS))
@@ -72,34 +87,35 @@ def main() -> None:
     parser.add_argument("--rule", default="mean", help="the aggregation rule of the automatic runs")
     parser.add_argument("--no-grid", action="store_true")
     parser.add_argument("--validate", action="store_true", help="test on held-out training records")
-    parser.add_argument("--page", type=Path, help="a results page whose table is replaced")
     arguments = parser.parse_args()
     logging.disable(logging.WARNING)
     torch.set_num_threads(1)
     arguments.cache.mkdir(parents=True, exist_ok=True)
     aggregator = {"name": arguments.rule} | ({"f": 1} if arguments.rule == "trimmed-mean" else {})
-    rows, lines = [], []
+    rows, panels = [], {}
+    if not arguments.json:
+        print("Task | ε | Automatic | Best of the grid, repeated | Its score in the search | Grid median")
     for name, epsilon in product(arguments.tasks, arguments.epsilons):
         problem = load_problem(name, Sources(arguments.notes, arguments.cache, arguments.validate))
         privacy = {"tune": "auto", "target_epsilon": epsilon}
         scores = [train(problem, seed, privacy=privacy, aggregator=aggregator) for seed in range(arguments.seeds)]
         line, grid = [name, f"{epsilon:g}", describe(scores)], None
+        bars = {"Automatic": summarise(scores)}
         if not arguments.no_grid:
             path = arguments.cache / f"{name}-{epsilon:g}-{'validation' if arguments.validate else 'test'}.json"
             grid = search_grid(problem, epsilon, arguments.seeds, path)
-            line += [
-                describe(grid["repeats"]),
-                f"{max(grid['scores']):.3f}",
-                f"{statistics.median(grid['scores']):.3f}",
-            ]
+            median = statistics.median(grid["scores"])
+            line += [describe(grid["repeats"]), f"{max(grid['scores']):.3f}", f"{median:.3f}"]
+            bars |= {"Best of the grid, repeated": summarise(grid["repeats"]), "Median of the grid": median}
         rows.append(make_row(name, epsilon=epsilon, automatic=scores, grid=grid))
-        lines.append(line)
+        for series, value in bars.items():
+            panels.setdefault(epsilon, {}).setdefault(series, {})[name] = value
         if not arguments.json:
             print(" | ".join(line), flush=True)
     if arguments.page:
-        header = ("Task", "ε", "Automatic", "Best of the grid, repeated", "Its score in the search", "Grid median")
-        update_page(arguments.page, "tuning", table(header, lines))
-    print_json("private_tuning", {"seeds": arguments.seeds}, {"platform": platform.platform()}, rows)
+        draw_chart(arguments.page, panels)
+    if arguments.json:
+        print_json("private_tuning", {"seeds": arguments.seeds}, {"platform": platform.platform()}, rows)
 
 
 if __name__ == "__main__":

@@ -6,6 +6,9 @@ FOLDER holds the four IDX files of MNIST or Fashion-MNIST. Without it, a short s
 The table "alike" uses IID data, "dirichlet" non-IID data, and "bucketing" the setup of Karimireddy, He and Jaggi 2022
 with an MLP. "bucketing-cnn" repeats its ALIE column with their CNN at a quarter of the width. For 4 to 10 sites
 and for DP-SGD, see robust_few_sites.py.
+
+With 20 sites, training takes 300 steps with batch size 32, learning rate 0.02 and local momentum 0.9. The published
+setup takes 600 steps with learning rate 0.01. Centered clipping has no default radius, so it gets that of ``CLIP``.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from foedus.errors import TooFewUpdates
 from foedus.simulations.datasets.images import Images
 from foedus.simulations.partitions import dirichlet, iid
 from foedus.simulations.partitions.partitioners import Indices
+from support.charts import draw_heatmap
 from support.images import load_dataset
 from support.processes import make_pool
 from support.report import make_parser, make_row, print_json, table, update_page
@@ -150,7 +154,7 @@ class Run:
 
 def main() -> None:
     """Train every cell of the tables and print."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--data", type=Path, help="a folder with four idx files")
     parser.add_argument("--tables", nargs="+", choices=TABLES, default=list(TABLES), help="tables to compute")
     parser.add_argument("--rules", nargs="+", help="run only these rules")
@@ -158,7 +162,6 @@ def main() -> None:
     parser.add_argument("--steps", type=int, help="training steps per run; default 20 without --data")
     parser.add_argument("--seeds", type=int, help="runs per cell; default 1 without --data")
     parser.add_argument("--processes", type=int, default=os.cpu_count(), help="parallel worker processes")
-    parser.add_argument("--page", type=Path, help="update the marked tables in this Markdown file")
     options = parser.parse_args()
     if not options.data:
         options.steps, options.seeds = options.steps or 20, options.seeds or 1
@@ -171,7 +174,10 @@ def main() -> None:
             print(f"{name}: {row['name']}: {_percent(row['accuracy'])} % in {row['seconds']:.0f} s", flush=True)
     if options.page:
         for name, rows in results.items():
-            update_page(options.page, name, format_table(tables[name], rows))
+            if tables[name].published:
+                update_page(options.page, name, format_table(tables[name], rows))
+            else:
+                draw_chart(options.page, name, tables[name], {row["name"]: row["accuracy"] for row in rows})
     if options.json:
         rows = [{**row, "name": f"{name}: {row['name']}"} for name, table_rows in results.items() for row in table_rows]
         _print_result(images, tables, rows)
@@ -250,6 +256,16 @@ def format_table(spec: Table, rows: list[dict[str, Any]]) -> str:
         return figures[f"{rule_name}, {attack}"] + ("" if reference is None else f" ({reference})")
 
     return table(["", *spec.attacks], [[name, *(cell(name, attack) for attack in spec.attacks)] for name in spec.rules])
+
+
+def draw_chart(page: Path, name: str, spec: Table, accuracies: Mapping[str, float | None]) -> None:
+    """Draw a table without published values as a heatmap. The keys of ``accuracies`` are "rule, attack"."""
+    percent = {cell: accuracy and 100 * accuracy for cell, accuracy in accuracies.items()}
+    rows = {
+        rule_name: {attack: percent[f"{rule_name}, {attack}"] for attack in spec.attacks} for rule_name in spec.rules
+    }
+    title = f"Test accuracy (%) by attack, {'IID' if spec.split == 'alike' else 'non-IID'} data"
+    draw_heatmap(page.with_name(f"rules-{name}.svg"), title, rows, (20, 85))
 
 
 def _percent(accuracy: float | None) -> str:

@@ -4,6 +4,16 @@
 
 FOLDER holds the four IDX files of Fashion-MNIST. Without it, a smoke test runs on scikit-learn's digits. Use
 --validation to tune a rule: it scores held-out training images and uses other seeds.
+
+The sites train an MLP with 32 hidden units at 14 x 14 pixels, in NumPy, and foedus's rules run on plain updates with
+f = 1. ``PLAIN`` and ``PRIVATE`` give the schedules. Each score averages the seeds and the last three rounds, and a
+model that diverges scores 10%.
+
+- Accuracy has no attacker, and labels are partitioned by Dirichlet(0.1).
+- Rare-class recall has no attacker. One site has all images of one class, and the data is otherwise IID.
+- Loss is measured at Dirichlet(0.5), against the mean of the honest sites alone. The attacker sees their updates.
+- The adaptive attacker runs the rule on ten candidates per round, and sends the one that moves the result farthest
+  towards its goal. The loss is that of its best goal for each seed.
 """
 
 from __future__ import annotations
@@ -25,9 +35,10 @@ from foedus.errors import TooFewUpdates
 from foedus.privacy.accounting.calibration import find_noise_multiplier
 from foedus.simulations.datasets.images import Images, LabelledImages
 from support.adaptive_attack import GOALS
+from support.charts import draw_lines
 from support.few_sites import Rule, Scenario, Schedule, train_federation
 from support.images import load_dataset
-from support.report import make_parser, make_row, print_json, table, update_page
+from support.report import make_parser, make_row, print_json, table
 from support.small_network import Floats, LocalSteps
 
 SMOOTHED = "smoothed geometric median"
@@ -68,6 +79,12 @@ PLAIN = Schedule(rounds=50, local=LocalSteps(steps=10, batch=16, learning_rate=0
 PRIVATE = Schedule(rounds=20, local=LocalSteps(steps=5, batch=128, learning_rate=2.0), records=2000)
 EPSILON, DELTA = 4.0, 1e-5
 VALIDATION_SEED = 100
+PANELS = {
+    "accuracy": "Accuracy without an attacker (%)",
+    "recall": "Recall of one site's own class (%)",
+    "loss": "Points lost to the worst fixed attack",
+    "adaptive_loss": "Points lost to the adaptive attacker",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +156,7 @@ class Scores:
 
 def main() -> None:
     """Train every cell of the tables and print."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--data", type=Path, help="a folder with four idx files")
     parser.add_argument("--studies", nargs="+", choices=STUDIES, default=list(STUDIES), help="studies to run")
     parser.add_argument("--sites", nargs="+", type=int, choices=range(3, 11), default=[4, 5, 7, 10], metavar="N")
@@ -147,19 +164,16 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, help="rounds per run; default 50, and 20 with DP-SGD")
     parser.add_argument("--validation", action="store_true", help="score held-out training images, with other seeds")
     parser.add_argument("--cache", type=Path, help="keep each run's score here; delete it after a change to the code")
-    parser.add_argument("--page", type=Path, help="update the marked tables in this Markdown file")
     options = parser.parse_args()
     scores, rows = Scores(options), []
     for title in options.studies:
         study = STUDIES[title]
         summary = {(n, name): summarise(scores, study, n, name) for n in options.sites for name in study.rules}
         rows += [make_row(f"{title}: {n} sites, {name}", **figures) for (n, name), figures in summary.items()]
-        tables = {title: format_summary(summary), f"{title}-attacks": format_attacks(scores, study, options.sites)}
-        for name, text in tables.items():
-            if options.page:
-                update_page(options.page, name, text)
-            if not options.json:
-                print(f"{name}\n\n{text}\n", flush=True)
+        if options.page:
+            draw_chart(options.page, title, summary)
+        if not options.json:
+            print(title, format_summary(summary), format_attacks(scores, study, options.sites), sep="\n\n", flush=True)
     if options.json:
         params = {"data": scores.images.name, "sites": options.sites, "seeds": list(scores.seeds)}
         print_json("robust_few_sites", params, {"cores": os.cpu_count(), "python": platform.python_version()}, rows)
@@ -185,6 +199,16 @@ def format_summary(summary: Mapping[tuple[int, str], Mapping[str, float | None]]
         if figures["accuracy"] is not None
     ]
     return table(header, rows)
+
+
+def draw_chart(page: Path, title: str, summary: Mapping[tuple[int, str], Mapping[str, float | None]]) -> None:
+    """Draw each figure of the summary against the number of sites. The mean's loss is off the scale of the others."""
+    panels: dict[str, dict[str, dict[str, float | None]]] = {heading: {} for heading in PANELS.values()}
+    for (n, name), figures in summary.items():
+        for key, heading in PANELS.items():
+            if figures[key] is not None and not (name == "mean" and key.endswith("loss")):
+                panels[heading].setdefault(name, {})[str(n)] = figures[key]
+    draw_lines(page.with_name(f"{title}.svg"), panels, "Sites", order=list(RULES))
 
 
 def format_attacks(scores: Scores, study: Study, sizes: list[int]) -> str:

@@ -16,13 +16,12 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from foedus.plan import Protection
 from foedus.privacy.homomorphic import cipher
 from support.flower import time_flower_rounds
-from support.report import make_parser, make_row, print_json, table, update_page
+from support.report import make_parser, make_row, print_json, publish, table
 from support.rounds import time_foedus_rounds
 from support.timing import machine
 
@@ -33,10 +32,8 @@ FLOWER_ROUNDS = 2  # its rounds are long, and mostly wait for fixed polling inte
 COLUMNS = (
     ("Plain round", "limit_seconds", "{:.1f} s"),
     ("Protected round", "seconds", "{:.1f} s"),
-    ("Wall time / plain", "ratio_to_limit", "{:.1f}"),
-    ("CPU time / plain", "cpu_ratio_to_limit", "{:.1f}"),
-    ("First upload / plain", "first_upload_ratio", "{:.2f}"),
-    ("Later uploads / plain", "upload_ratio", "{:.2f}"),
+    ("Time / plain", "ratio_to_limit", "{:.1f}"),
+    ("Upload / plain", "upload_ratio", "{:.2f}"),
     ("Relayed per round", "relayed_mb", "{:,.0f} MB"),
     ("Peak memory, site", "peak_mb", "{:.0f} MB"),
     ("Peak memory, server", "server_peak_mb", "{:.0f} MB"),
@@ -45,13 +42,12 @@ COLUMNS = (
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--rules", nargs="*", default=RULES, help="aggregation rules")
     parser.add_argument("--sites", type=int, default=5, help="number of sites")
     parser.add_argument("--mb", type=float, default=25.0, help="model size in MB")
     parser.add_argument("--rounds", type=int, default=4, help="rounds per committee run; at least 2")
     parser.add_argument("--without-peers", action="store_true", help="skip Flower")
-    parser.add_argument("--page", type=Path, help="write the table into this results page")
     options = parser.parse_args()
     if options.rounds < 2:
         parser.error(f"--rounds is {options.rounds}, expected 2 or more because the first round is not timed")
@@ -63,13 +59,10 @@ def main() -> None:
         ["", *(heading for heading, _, _ in COLUMNS)],
         [[row["name"], *(form.format(row[key]) if row.get(key) else "" for _, key, form in COLUMNS)] for row in rows],
     )
+    publish(options, "rounds", text)
     if options.json:
         params = {name: getattr(options, name) for name in ("rules", "sites", "mb", "rounds")}
         print_json("secure_rounds", params, machine(), rows)
-    else:
-        print(text)
-    if options.page:
-        update_page(options.page, "rounds", text)
 
 
 def measure(options: argparse.Namespace) -> Iterator[dict[str, Any]]:

@@ -4,6 +4,10 @@
 
 A linear model classifies scikit-learn's digits, which are split among sites of unequal size. Shared noise runs the
 sites' own clipping, encoding and noise and the server's decoding. It leaves out the masks, which cancel exactly.
+
+The sites' sizes form a geometric series in which the largest is ten times the smallest. Every run takes 30 full-batch
+steps, one per round, with clip norm 1 and learning rate 4. These values were fixed in advance, and all methods share
+them. Shared noise has the default of one colluder among five sites and two among ten, and nobody drops out.
 """
 
 from __future__ import annotations
@@ -27,7 +31,8 @@ from foedus.planning.resolver import resolve
 from foedus.privacy.secagg.crypto.keys import generate_secret
 from foedus.privacy.secagg.parameters.shared_noise import decode_gradient_mean, encode_clipped_sum
 from sklearn.datasets import load_digits
-from support.report import make_parser, make_row, print_json, table, update_page
+from support.charts import Series, draw_lines
+from support.report import make_parser, make_row, print_json, table
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -108,28 +113,40 @@ def measure(method: str, epsilon: float, seed: int) -> float:
     return float(np.mean((pixels @ arrays["weight"].T + arrays["bias"]).argmax(1) == labels))
 
 
+def deviation(values: list[float]) -> float:
+    """Return the sample standard deviation, or 0 for a single run."""
+    return statistics.stdev(values) if len(values) > 1 else 0.0
+
+
+def draw_chart(page: Path, summary: Series) -> None:
+    """Draw each method's accuracy against ε."""
+    draw_lines(page.with_name("shared-noise.svg"), {"Test accuracy (%)": summary}, "ε")
+
+
 def main() -> None:
     """Run every method at every ε, and print the table."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--seeds", type=int, default=6, help="runs per cell, each with its own split")
-    parser.add_argument("--page", type=Path, help="write the table into this results page")
     options = parser.parse_args()
     torch.set_num_threads(1)
     scores = {
         cell: [100 * measure(*cell, seed) for seed in range(options.seeds)] for cell in product(METHODS, EPSILONS)
     }
+    summary = {
+        method: {
+            f"{epsilon:g}": (statistics.mean(scores[method, epsilon]), deviation(scores[method, epsilon]))
+            for epsilon in EPSILONS
+        }
+        for method in METHODS
+    }
+    if options.page:
+        draw_chart(options.page, summary)
     if options.json:
         rows = [make_row(method, epsilon=epsilon, accuracies=values) for (method, epsilon), values in scores.items()]
         print_json("shared_noise", {"seeds": options.seeds}, {"python": platform.python_version()}, rows)
         return
-
-    def describe(values: list[float]) -> str:
-        return f"{statistics.mean(values):.1f}" + (f" ± {statistics.stdev(values):.1f}" if len(values) > 1 else "")
-
-    cells = [[method, *(describe(scores[method, epsilon]) for epsilon in EPSILONS)] for method in METHODS]
-    print(text := table(["", *(f"ε = {epsilon:g}" for epsilon in EPSILONS)], cells))
-    if options.page:
-        update_page(options.page, "shared-noise", text)
+    cells = [[method, *("{:.1f} ± {:.1f}".format(*pair) for pair in row.values())] for method, row in summary.items()]
+    print(table(["", *(f"ε = {epsilon:g}" for epsilon in EPSILONS)], cells))
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from typing import Any
 from foedus.plan import Plan
 from foedus.simulations.local import LocalFederation
 from support import dense_network
-from support.report import make_parser, make_row, print_json, table
+from support.report import make_parser, make_row, print_json, publish, table
 
 CASES: dict[str, dict[str, Any]] = {
     "uncompressed": {},
@@ -81,19 +81,18 @@ def run(federation: LocalFederation, keys: dict[str, Any], sites: int, rounds: i
 
 
 def main() -> None:
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--data", default="fashion-mnist", help="an image dataset of foedus.simulations")
     parser.add_argument("--sites", type=int, default=5)
     parser.add_argument("--rounds", type=int, default=60)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         rows = asyncio.run(measure(Path(folder), options.data, options.sites, options.rounds))
+    cells = [(row["name"], f"{row['accuracy']:.3f}", f"{row['up_mb']:.1f}", f"{row['down_mb']:.1f}") for row in rows]
+    publish(options, "slow-links", table(("Case", "Accuracy", "MB up", "MB down"), cells))
     if options.json:
         params = {"data": options.data, "sites": options.sites, "rounds": options.rounds}
         print_json("slow_links", params, {"machine": platform.machine()}, rows)
-        return
-    cells = [(row["name"], f"{row['accuracy']:.3f}", f"{row['up_mb']:.2f}", f"{row['down_mb']:.2f}") for row in rows]
-    print(table(("Case", "Accuracy", "MB up", "MB down"), cells))
 
 
 if __name__ == "__main__":

@@ -6,6 +6,9 @@
 The server and five sites run as processes. One site runs in a new virtual environment with only the extra that its task
 needs, and each of its processes is limited with RLIMIT_DATA. A case fits if the run finishes and the sum of these
 processes' resident sizes stays within the limit too. Linux only.
+
+Resident sizes are sampled every 20 ms. Training and masking peak at different times, so the sum of the peaks is an
+upper bound. Both count shared libraries once per process, and leave out the page cache. "Installed" excludes Python.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from support.report import make_parser, make_row, print_json, table, update_page
+from support.report import make_parser, make_row, print_json, publish, table
 from support.small_site import run_small_site
 from support.timing import machine
 
@@ -70,26 +73,22 @@ def format_row(row: dict[str, Any]) -> list[str]:
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--limit", type=float, default=512.0, help="memory limit in MB")
     parser.add_argument("--cases", nargs="+", default=CASES, help="numpy:MB:MODE, sklearn:ROWS:MODE or tables:ROWS")
     parser.add_argument(
         "--environments", type=Path, help="keep the virtual environments in this folder, and reuse them"
     )
     parser.add_argument("--no-install", action="store_true", help="run the limited site in the current environment")
-    parser.add_argument("--page", type=Path, help="write the table into this results page")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="foedus-environments-") as name:
         folder = None if options.no_install else (options.environments or Path(name)).resolve()
         rows = [measure(case, folder, options.limit) for case in options.cases]
     header = ["Case", "Installed", "Site process", "Worker", "Sampled total", "Sum of peaks", "Fits"]
     text = table(header, [format_row(row) for row in rows])
+    publish(options, "memory", text)
     if options.json:
         print_json("small_device", {"limit_mb": options.limit}, machine(), rows)
-    else:
-        print(text)
-    if options.page:
-        update_page(options.page, "memory", text)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,12 @@
 """Benchmark the table reader against ``pandas.read_csv``, which is told the file's format.
 
 python benchmarks/tables.py --rows 1000000 --json
+
+The readers alternate in new processes, their imports are excluded, and their results are compared by checksum. foedus
+uses up to four threads for a file above 2 MiB; run under ``taskset -c 0`` to measure one core.
+
+The reader converts plain numbers while it reads. Its slower method, which keeps their text, serves columns with
+--missing or --replace, ``site predict``, queries of frequent values, and a second pass after a doubtful cell.
 """
 
 from __future__ import annotations
@@ -16,7 +22,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from support.report import make_parser, make_row, print_json
+from support.report import make_parser, make_row, print_json, publish, table
 
 COLUMNS = ["id", "age", "sex", "weight", "troponin", "charge", "stage", "diagnosis"]
 PANDAS_OPTIONS: dict[str, dict[str, Any]] = {
@@ -83,7 +89,7 @@ def measure(reader: str, path: Path) -> dict[str, float]:
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--rows", type=int, default=1_000_000, help="rows of eight columns")
     parser.add_argument("--runs", type=int, default=3, help="runs per reader and file, each in a new process")
     parser.add_argument("--measure", nargs=2, metavar=("READER", "FILE"), help="make one measurement")
@@ -114,15 +120,13 @@ def main() -> None:
                     memory_ratio=round(ours["bytes"] / max(theirs["bytes"], 1), 2),
                 )
             )
+    columns = {"seconds": ".2f", "ratio_to_limit": ".2f", "cpu_ratio": ".2f", "peak_mb": ".0f", "memory_ratio": ".2f"}
+    header = ["File", "Seconds", "Time / pandas", "CPU time / pandas", "Peak MB", "Memory / pandas"]
+    cells = [[row["name"], *(format(row[key], spec) for key, spec in columns.items())] for row in rows]
+    publish(options, "reader", table(header, cells))
     if options.json:
         machine = {"cpus": os.cpu_count(), "platform": platform.platform(), "python": platform.python_version()}
         print_json("tables", {"rows": options.rows, "runs": options.runs}, machine, rows)
-        return
-    for row in rows:
-        print(
-            f"{row['name']}: {row['seconds']:.2f} s, {row['ratio_to_limit']:.2f} times pandas "
-            f"({row['cpu_ratio']} in CPU time); {row['peak_mb']:.0f} MB, {row['memory_ratio']} times pandas"
-        )
 
 
 if __name__ == "__main__":

@@ -29,7 +29,7 @@ from sklearn.metrics import accuracy_score, r2_score
 from sklearn.neural_network import MLPClassifier, MLPRegressor
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
-from support.report import make_parser, make_row, print_json, table, update_page
+from support.report import make_parser, make_row, print_json, publish, table
 
 EPSILONS = (None, 8.0, 3.0, 1.0)
 HEADER = ("Data and model", "scikit-learn, pooled", "no DP", "ε = 8", "ε = 3", "ε = 1")
@@ -137,10 +137,9 @@ def format_scores(scores: np.ndarray) -> str:
 
 def main() -> None:
     """Fill every cell of the table and print it."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--seeds", type=int, default=1, help="test sets for each data set")
     parser.add_argument("--data", nargs="+", help="only these data sets")
-    parser.add_argument("--page", type=Path, help="update the marked table in this Markdown file")
     options = parser.parse_args()
     logging.disable(logging.WARNING)
     results = {}
@@ -149,15 +148,11 @@ def main() -> None:
             with tempfile.TemporaryDirectory() as folder:
                 scores = [measure(data, model, seed, Path(folder)) for seed in range(options.seeds)]
             results[f"{data.name}, {model}"] = np.array(scores).T
-    text = table(HEADER, [(name, *map(format_scores, scores)) for name, scores in results.items()])
-    if options.page:
-        update_page(options.page, "accuracy", text)
+    publish(options, "accuracy", table(HEADER, [(name, *map(format_scores, one)) for name, one in results.items()]))
     if options.json:
         rows = [make_row(name, scores=np.where(np.isnan(one), None, one).tolist()) for name, one in results.items()]
         machine = {"python": platform.python_version(), "sklearn": sklearn.__version__}
         print_json("tabular_accuracy", {"seeds": options.seeds, "epsilons": EPSILONS}, machine, rows)
-    else:
-        print(text)
 
 
 if __name__ == "__main__":

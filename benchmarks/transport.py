@@ -3,8 +3,9 @@
 foedus runs as server and site processes with mutual TLS and durable state. The baseline is a bare grpc.aio echo of the
 same bytes with the same processes and TLS. If ``flwr`` is installed, Flower's deployment engine runs too, without TLS
 and with in-memory state. The cost of worker processes is measured against sites that run their task in a thread.
+Flower's memory is that of its SuperLink and ServerApp together.
 
-    python benchmarks/transport.py --sites 4 --mb 25 --rounds 5 --json
+    python benchmarks/transport.py --sites 4 --mb 25 --rounds 5 --page docs/results/transport.md
 """
 
 from __future__ import annotations
@@ -16,12 +17,14 @@ import platform
 import statistics
 import time
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import grpc
 from foedus.protos.channel import CHUNK_BYTES, SERVER_OPTIONS, secure_channel
 from foedus.simulations.local import free_port
 from support.certificates import Certificates
+from support.charts import draw_bars
 from support.flower import time_flower_rounds
 from support.report import make_parser, print_json
 from support.rounds import RoundTimes, status_mb, time_foedus_rounds
@@ -100,9 +103,21 @@ def _echo_client(port: int, certificates: Certificates, num_bytes: int, rounds: 
     asyncio.run(exchange())
 
 
+def draw_chart(page: Path, row: dict[str, Any]) -> None:
+    """Draw the round time and the server's memory beside those of Flower and of the echo."""
+    seconds = {"foedus": row["seconds"], "Flower": row["peer_seconds"], "gRPC echo": row["limit_seconds"]}
+    panels = {
+        f"Seconds per round ({row['name']})": {
+            "": {name: one and float(f"{one:.2g}") for name, one in seconds.items()}
+        },
+        "Peak server memory (MB)": {"": {"foedus": round(row["peak_mb"]), "Flower": row["peer_peak_mb"]}},
+    }
+    draw_bars(page.with_name("round-time.svg"), panels, ".4g")
+
+
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__)
+    parser = make_parser(__doc__, page=True)
     parser.add_argument("--sites", type=int, default=4, help="number of sites")
     parser.add_argument("--mb", type=float, default=25.0, help="model size in MB")
     parser.add_argument("--rounds", type=int, default=5, help="rounds per measurement")
@@ -131,12 +146,15 @@ def main() -> None:
                 "site_peak_mb": ours[0].site_peak_mb,
                 "site_peak_mb_in_thread": threads[0].site_peak_mb,
                 "peer": "flwr deployment engine" if peer else None,
+                "peer_seconds": peer["s_per_round"] if peer else None,
                 "ratio_to_peer": round(peer["s_per_round"] / seconds, 1) if peer else None,
                 "peak_mb": max(m.peak_mb for m in ours if m.peak_mb),
                 "idle_mb": ours[0].idle_mb,
                 "peer_peak_mb": peer["both_peak_mb"] if peer else None,
             }
         )
+    if options.page:
+        draw_chart(options.page, rows[-1])
     if options.json:
         machine = {"cpus": os.cpu_count(), "platform": platform.platform(), "python": platform.python_version()}
         print_json("transport", {"sites": options.sites, "mb": options.mb, "rounds": options.rounds}, machine, rows)

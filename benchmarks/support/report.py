@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 
-def make_parser(description: str | None) -> argparse.ArgumentParser:
-    """Create an argument parser with the ``--json`` flag."""
+def make_parser(description: str | None, *, page: bool = False) -> argparse.ArgumentParser:
+    """Create an argument parser with the ``--json`` flag, and with ``--page`` if the benchmark has a results page."""
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--json", action="store_true", help="print only the JSON result")
+    if page:
+        parser.add_argument("--page", type=Path, help="rewrite this results page's tables, and the charts beside it")
     return parser
 
 
@@ -29,13 +32,22 @@ def print_json(
     name: str, params: dict[str, Any], machine: dict[str, Any], rows: list[dict[str, Any]], indent: int | None = None
 ) -> None:
     """Print a benchmark's result as one JSON object."""
-    print(json.dumps({"benchmark": name, "params": params, "machine": machine, "rows": rows}, indent=indent))
+    result = {"benchmark": name, "params": params, "machine": machine, "rows": rows}
+    print(json.dumps(result, indent=indent, default=os.fspath))
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Format a Markdown table with all columns but the first right-aligned."""
     lines = [header, ["---", *["---:"] * (len(header) - 1)], *rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def publish(options: argparse.Namespace, name: str, text: str) -> None:
+    """Print a table unless ``--json`` is set, and write it into the page that ``--page`` names."""
+    if not options.json:
+        print(text, end="\n\n", flush=True)
+    if options.page:
+        update_page(options.page, name, text)
 
 
 def update_page(page: Path, name: str, text: str) -> None:

@@ -2,6 +2,8 @@
 
 A frozen encoder's outputs are computed once and kept in a folder. LoRA adapts the feed-forward layers of the encoder's
 last block. They act on each token alone, so the first token's state before them is all that a task needs.
+
+The tasks declare ``example_losses``, as ``huggingface_task`` does. Batched clipping changes only speed and rounding.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""SVG line charts with linear or logarithmic axes."""
+"""SVG line charts for the reports of scenarios."""
 
 from __future__ import annotations
 
@@ -14,22 +14,12 @@ COLOURS = ("#4e79a7", "#f28e2b", "#e15759", "#76b7b2", "#59a14f", "#b6992d", "#b
 Points = Sequence[tuple[float, float]]
 
 
-def log_chart(title: str, x_title: str, y_title: str, lines: Mapping[str, Points]) -> str:
-    """Draw named series on log-log axes, with a marker and an x tick at each point."""
-    xs, ys = _split_coordinates(lines)
-    low, high = min(1.0, *ys), max(ys)
-    to_x, to_y = _log_scale(min(xs), max(xs), *X_RANGE), _log_scale(low, high, *Y_RANGE)
-    powers = range(math.floor(math.log10(low)), math.ceil(math.log10(high)) + 1)
-    ticks = [tick for power in powers for step in (1, 2, 3, 5) if low <= (tick := step * 10.0**power) <= high]
-    return _draw(title, x_title, y_title, lines, (to_x, sorted(set(xs))), (to_y, ticks), radius=2.5)
-
-
 def line_chart(title: str, x_title: str, y_title: str, lines: Mapping[str, Points]) -> str:
     """Draw named series on linear axes, with integer x ticks."""
     xs, ys = _split_coordinates(lines)
     to_x, to_y = _linear_scale(min(xs), max(xs), *X_RANGE), _linear_scale(min(ys), max(ys), *Y_RANGE)
     x_axis, y_axis = (to_x, _choose_ticks(min(xs), max(xs), min_step=1)), (to_y, _choose_ticks(min(ys), max(ys)))
-    return _draw(title, x_title, y_title, lines, x_axis, y_axis, radius=0)
+    return _draw(title, x_title, y_title, lines, x_axis, y_axis)
 
 
 X_RANGE, Y_RANGE = (LEFT, WIDTH - RIGHT), (HEIGHT - BOTTOM, TOP)
@@ -37,9 +27,7 @@ X_RANGE, Y_RANGE = (LEFT, WIDTH - RIGHT), (HEIGHT - BOTTOM, TOP)
 Axis = tuple[Callable[[float], float], Iterable[float]]  # value-to-pixel mapping and tick values
 
 
-def _draw(
-    title: str, x_title: str, y_title: str, lines: Mapping[str, Points], x_axis: Axis, y_axis: Axis, *, radius: float
-) -> str:
+def _draw(title: str, x_title: str, y_title: str, lines: Mapping[str, Points], x_axis: Axis, y_axis: Axis) -> str:
     """Draw the chart, with series labels on the right in the order of their final values."""
     (to_x, x_ticks), (to_y, y_ticks) = x_axis, y_axis
     width = max(WIDTH, WIDTH - RIGHT + 10 + LETTER_WIDTH * max(map(len, lines)))
@@ -64,10 +52,6 @@ def _draw(
         colour = colours[name]
         path = " ".join(f"{to_x(x):.1f},{to_y(y):.1f}" for x, y in points)
         parts.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="1.5"/>')
-        if radius:
-            parts += [
-                f'<circle cx="{to_x(x):.1f}" cy="{to_y(y):.1f}" r="{radius}" fill="{colour}"/>' for x, y in points
-            ]
         highest = TOP + (len(lines) - number) * NAME_HEIGHT  # leaves room for the labels above
         label_y = max(min(to_y(points[-1][1]) + 4, label_y - NAME_HEIGHT), highest)
         parts.append(_text(WIDTH - RIGHT + 8, label_y, name, colour=colour))
@@ -76,11 +60,6 @@ def _draw(
 
 def _split_coordinates(lines: Mapping[str, Points]) -> tuple[list[float], list[float]]:
     return [x for points in lines.values() for x, _ in points], [y for points in lines.values() for _, y in points]
-
-
-def _log_scale(low: float, high: float, start: float, stop: float) -> Callable[[float], float]:
-    span = math.log(high / low) or 1.0
-    return lambda value: start + (stop - start) * math.log(value / low) / span
 
 
 def _linear_scale(low: float, high: float, start: float, stop: float) -> Callable[[float], float]:

@@ -11,7 +11,6 @@ from typing import Any
 import huggingface
 import pytest
 from browser import find_chromium
-from release import V0_1
 from services import find_program
 
 pytestmark = pytest.mark.slow
@@ -123,13 +122,10 @@ def test_transfers_are_measured_over_a_long_link() -> None:
         assert min(row["seconds"], row["limit_seconds"]) > 12 * 8 / 1000
 
 
-def test_server_load_is_measured_beside_the_release() -> None:
-    measured = rows("load", "--sites", "12", "--rounds", "5")
-    current = measured["current, 12 sites"]
-    assert current["open_files"] > 12
-    assert min(current["seconds"], current["peak_mb"]) > 0
-    if V0_1.is_in_history():
-        assert current["ratio_to_limit"] == current["seconds"] / measured["0.1.0, 12 sites"]["seconds"]
+def test_server_load_is_measured() -> None:
+    row = rows("load", "--sites", "12", "--rounds", "5")["12 sites"]
+    assert row["open_files"] > 12
+    assert min(row["seconds"], row["peak_mb"]) > 0
 
 
 def test_rounds_survive_reconnection_storms_and_floods() -> None:
@@ -159,35 +155,35 @@ def test_the_next_model_is_measured() -> None:
 
 def test_a_rule_learns_where_the_mean_is_led_astray(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
-    page.write_text("before\n<!-- alike -->\nold\n<!-- /alike -->\nafter\n")
     options = ["--steps", "60", "--tables", "alike", "--rules", "mean", "krum", "--attacks", "none", "IPM 10"]
     trained = rows("robust_accuracy", *options, "--processes", "1", "--page", str(page))
     accuracy = {name.removeprefix("alike: "): row["accuracy"] for name, row in trained.items()}
     assert accuracy["mean, none"] > 0.7
     assert accuracy["mean, IPM 10"] < 0.3
     assert accuracy["krum, IPM 10"] > 0.7
-    line = f"| mean | {100 * accuracy['mean, none']:.1f} | {100 * accuracy['mean, IPM 10']:.1f} |\n"
-    assert line in page.read_text()
-    assert page.read_text().startswith("before\n<!-- alike -->\n|")
-    assert page.read_text().endswith("|\n<!-- /alike -->\nafter\n")
+    assert f">{100 * accuracy['mean, IPM 10']:.1f}</text>" in (tmp_path / "rules-alike.svg").read_text()
 
 
-def test_the_cnn_table_runs() -> None:
+def test_the_cnn_table_is_written_into_its_page(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text("before\n<!-- bucketing-cnn -->\nold\n<!-- /bucketing-cnn -->\nafter\n")
     options = ["--tables", "bucketing-cnn", "--rules", "median", "--steps", "8", "--processes", "1"]
-    assert 0 < rows("robust_accuracy", *options)["bucketing-cnn: median, ALIE"]["accuracy"] < 1
+    accuracy = rows("robust_accuracy", *options, "--page", str(page))["bucketing-cnn: median, ALIE"]["accuracy"]
+    assert 0 < accuracy < 1
+    assert page.read_text().startswith("before\n<!-- bucketing-cnn -->\n|")
+    assert page.read_text().endswith(f"| median | {100 * accuracy:.1f} (9.9) |\n<!-- /bucketing-cnn -->\nafter\n")
 
 
 def test_few_sites_show_what_attacks_cost_each_rule(tmp_path: Path) -> None:
     page, cache = tmp_path / "page.md", tmp_path / "cache.jsonl"
-    tables = ("few-sites", "few-sites-attacks", "few-sites-dp", "few-sites-dp-attacks")
-    page.write_text("".join(f"<!-- {name} -->\n<!-- /{name} -->\n" for name in tables))
     options = ["--sites", "5", "--seeds", "1", "--rounds", "12", "--cache", str(cache)]
     measured = rows("robust_few_sites", *options, "--page", str(page))
     smoothed = measured["few-sites: 5 sites, smoothed geometric median"]
     assert smoothed["accuracy"] > 50
     assert smoothed["loss"] + 20 < measured["few-sites: 5 sites, mean"]["loss"]
     assert measured["few-sites-dp: 5 sites, trimmed mean"]["adaptive_loss"] > 0
-    assert f"| 5, smoothed geometric median | {smoothed['accuracy']:.1f} |" in page.read_text()
+    for study in ("few-sites", "few-sites-dp"):
+        assert ">smoothed geometric median</text>" in (tmp_path / f"{study}.svg").read_text()
     cached = cache.read_text()
     assert rows("robust_few_sites", *options) == measured
     assert cache.read_text() == cached

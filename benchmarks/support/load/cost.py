@@ -21,7 +21,7 @@ def measure_cost(federation: LoadFederation, rounds: int, protection: str = "non
     after, seconds = federation.read_usage(), time.monotonic() - started
     federation.check_model(run, rounds)
     return make_row(
-        f"{federation.server_version.name}, {num_sites} sites",
+        f"{num_sites} sites",
         (after.cpu_seconds - before.cpu_seconds) / rounds / num_sites,
         round_seconds=seconds / rounds,
         peak_mb=after.peak_mb,

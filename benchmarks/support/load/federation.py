@@ -33,11 +33,11 @@ from foedus.simulations.local import FOEDUS, LocalFederation, free_port
 
 from .enrolment import enrol_sites
 from .task import STEP, make_task
-from .versions import CURRENT, Version
 
 HERE = Path(__file__).resolve().parent
 SITES_PER_HOST = 100
 POLL_SECONDS = 0.2
+ENVIRONMENT = {"PYTHONSAFEPATH": "1", "OMP_NUM_THREADS": "1"}
 MEMORY_FOLDER = "/dev/shm"  # noqa: S108  (the sites' homes, so that they do not compete with the server for its disk)
 
 
@@ -60,7 +60,6 @@ class LoadFederation(LocalFederation):
         sites: The names of the enrolled sites.
         values: The number of float32 values of the model.
         task: The file in this folder that defines the sites' ``make_task``. It is not part of a cache's key.
-        server_version, site_version: The code that the server and the hosts run.
         backend: The keys ``database`` and ``storage`` of ``server.toml``, if set.
     """
 
@@ -68,8 +67,6 @@ class LoadFederation(LocalFederation):
     sites: list[str] = field(default_factory=list)
     values: int = 1000
     task: str = "task.py"
-    server_version: Version = CURRENT
-    site_version: Version = CURRENT
     backend: dict[str, str] = field(default_factory=dict)
     _num_runs: int = 0
 
@@ -80,7 +77,7 @@ class LoadFederation(LocalFederation):
 
     def __enter__(self) -> LoadFederation:
         self.port, self.web_port = free_port(), free_port()
-        self.environment = self.server_version.environment
+        self.environment = ENVIRONMENT
         return self
 
     def enrol(self) -> None:
@@ -119,7 +116,7 @@ class LoadFederation(LocalFederation):
                     stdin=subprocess.PIPE,
                     stdout=log,
                     stderr=log,
-                    env=os.environ | self.site_version.environment,
+                    env=os.environ | ENVIRONMENT,
                 )
         return hosts
 
@@ -131,7 +128,6 @@ class LoadFederation(LocalFederation):
         Plan.model_validate(plan)
         model = make_task(self.values).initial(self._num_runs)
         content = write_model(self.folder / "initial.safetensors", model).path.read_bytes()
-        # Only the given keys are sent, because release 0.1.0 refuses the newer ones.
         header = operations_pb2.SubmitHeader(
             plan_json=json.dumps(plan), model_bytes=len(content), model_sha256=hashlib.sha256(content).hexdigest()
         )
@@ -210,7 +206,7 @@ def open_federation(
         tempfile.TemporaryDirectory(prefix="foedus-load-", dir=MEMORY_FOLDER) as homes,
         LoadFederation(Path(folder), homes=Path(homes), sites=sites, **fields) as federation,
     ):
-        name = f"{federation.server_version.name}-{num_sites}-sites-{federation.values}-values"
+        name = f"{num_sites}-sites-{federation.values}-values"
         kept = cache / name if cache and not federation.backend else None
         if kept and kept.exists():
             shutil.copytree(kept / "operator", folder, dirs_exist_ok=True)

@@ -1,4 +1,4 @@
-"""Serve many sites in one process until its standard input closes. This script also runs under release 0.1.0.
+"""Serve many sites in one process until its standard input closes.
 
     python -P host.py ADDRESS HOME...
 
@@ -13,27 +13,24 @@ import tomllib
 from pathlib import Path
 
 from foedus import Site
+from foedus.client_sdk import session
 from foedus.client_sdk import site as site_module
 from foedus.client_sdk.config import SiteConfig
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.loading import load_tasks
-from foedus.protos import channel
 
 IDLE_SECONDS = 3600.0
 
 
 def configure() -> None:
-    """Remove the sites' local polling, which the server never sees, and the 0.5 s connection timeout of 0.1.0."""
-    channel.CHANNEL_OPTIONS = tuple(o for o in channel.CHANNEL_OPTIONS if o[0] != "grpc.min_reconnect_backoff_ms")
-    site_module.STATUS_SECONDS = IDLE_SECONDS
-    if session := sys.modules.get("foedus.client_sdk.session"):
-        session.POLICY_POLL_SECONDS = IDLE_SECONDS
+    """Remove the sites' local polling, which the server never sees."""
+    site_module.STATUS_SECONDS = session.POLICY_POLL_SECONDS = IDLE_SECONDS
 
 
 async def serve(address: str, folders: list[Path]) -> None:
     """Serve the sites, whose homes differ only in their names and keys."""
     values = tomllib.loads(SiteHome(folders[0]).config.read_text())
-    values.pop("devices", None)  # release 0.1.0 refuses this key, and the tasks use no GPU
+    values.pop("devices", None)  # the tasks use no GPU
     config = SiteConfig.model_validate(values)
     tasks = load_tasks(config.tasks, folders[0], config.cluster)
     sites = [Site(SiteHome(f), config.model_copy(update={"name": f.name, "server": address}), tasks) for f in folders]
