@@ -1,4 +1,13 @@
-"""Read a task's source and the local modules that it imports, and compute their digest. No task code runs here."""
+"""Read a task's source and the local modules that it imports, and compute their digest. No task code runs here.
+
+The digest covers the entry's file, or all ``.py`` files in its module's package, and whatever a covered file may load:
+
+- ``import network`` covers ``network.py`` in the task's folder or the site's home.
+- ``import_module(f"models.{name}")`` covers all modules in ``models/``.
+- ``import_module(name)`` covers all modules in the task's folder, including unrelated scripts.
+- ``sys.path.insert(0, FOLDER)`` covers the modules imported from that folder, and ``runpy.run_path(FILE)`` that file,
+  if the path is built from constants and ``__file__``.
+"""
 
 from __future__ import annotations
 

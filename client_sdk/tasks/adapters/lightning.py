@@ -60,10 +60,17 @@ def from_lightning(
     learning rate apply unless the plan states its own. ``task.recipe.not_run`` lists the hooks and callbacks that are
     left out. See docs/guides/porting.md.
 
+    ``self.trainer`` has ``global_step``, ``current_epoch``, ``max_steps``, ``max_epochs``,
+    ``estimated_stepping_batches``, ``num_training_batches``, ``datamodule`` and, at the end of validation,
+    ``callback_metrics``. They count one site's steps over the whole run, and evaluation is always at step 0. Calls of
+    ``self.logger`` and values that ``training_step`` logs are discarded. The learning rate of ``self.optimizers()`` is
+    read-only and NaN.
+
     Args:
         module: The module's class, a function without arguments that builds it, or a module, which is then copied.
         datamodule: A ``LightningDataModule`` in any of these forms, a ``DataLoader``, or a pair of loaders for
-            training and validation. Defaults to the module's own ``train_dataloader`` and ``val_dataloader``.
+            training and validation. Defaults to the module's own ``train_dataloader`` and ``val_dataloader``. An object
+            is set up once. A class or function is set up whenever the site reads its data, so it can find new records.
         trainer: A Lightning ``Trainer``, from which to take ``gradient_clip_val``, ``accumulate_grad_batches`` and
             ``precision``.
         name: Name by which plans refer to the task. Defaults to the module's class name in lower case.

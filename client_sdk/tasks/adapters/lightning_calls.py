@@ -88,7 +88,7 @@ class _TrainerState:
             return self._lengths[name]
         raise ConfigError(
             f"the Lightning code uses self.trainer.{name}, which does not exist when foedus runs the loop",
-            hint="remove that use; docs/guides/porting.md lists the attributes that exist",
+            hint="remove that use; help(foedus.from_lightning) lists the attributes that exist",
         )
 
 

@@ -59,7 +59,8 @@ def from_trainer(trainer: Any, *, name: str = "trainer", **options: Any) -> Torc
 
     Args:
         trainer: A function without arguments that returns the trainer, or the trainer itself. A function is called now
-            for the model, and again whenever the site reads its data.
+            for the model, and again whenever the site reads its data. Passing the trainer avoids loading a slow model
+            again, but fixes the data.
         name: Name by which plans refer to the task.
         options: Fields of ``TorchTask``, such as ``person`` and ``metrics``, which replace the trainer's.
 

@@ -74,8 +74,10 @@ def huggingface_task(
         target: The column with the label, the words' labels or the target text. Defaults to "labels" or "label". For
             "causal-lm" it is optional: if given, ``text`` is a prompt and only the target counts in the loss.
         labels: All class names, in the same order at every site. Defaults to the model's ``id2label``. A row gives
-            its label by name or, unless the names are numbers, by index.
-        max_length: Number of tokens to which texts are truncated. Defaults to the model's limit.
+            its label by name or, unless the names are numbers, by index. A ``ClassLabel`` column is matched by its
+            names. Without ``labels``, it is matched by index if its names differ but it has as many classes.
+        max_length: Number of tokens to which texts are truncated. Defaults to the model's limit. A completion keeps up
+            to half of them if its prompt is long.
         head_only: Freeze the pretrained base, and train the head and any layer that the checkpoint lacks.
         peft_config: Adapters to train instead of all weights, such as a ``peft.LoraConfig``.
         frozen_a: Train only LoRA's B matrices, so that the average of the sites' adapters is exact.
@@ -84,7 +86,8 @@ def huggingface_task(
         loss: Replaces the objective's loss, for instance with ``ClassificationLoss(weight=...)``.
         independent_examples: Declares that model and loss never mix the examples of a batch, which enables batched
             DP-SGD. By default this is assumed only for a built-in loss and a well-known architecture that is given by
-            name or folder.
+            name or folder, without config overrides or remote code, and trained in full or with LoRA or IA³. It is not
+            assumed with LayerDrop, dynamic RoPE scaling, or T5 or BART in float16.
         person: The column with each row's person ID, or a function of the row that returns it. It makes the person the
             unit of differential privacy.
         options: Further fields of ``TorchTask``, such as ``device`` and ``metrics``.

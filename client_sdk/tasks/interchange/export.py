@@ -45,7 +45,8 @@ def export_model(
     ``model.safetensors`` with its whole ``state_dict`` or all of its arrays.
 
     With ``onnx``, the folder instead gets a ``model.onnx``, whose outputs in onnxruntime have been compared with the
-    model's on synthetic inputs of several shapes, and an ``onnx.json`` that describes it.
+    model's on synthetic inputs of several shapes, and an ``onnx.json`` that describes it. The graph uses opset
+    18, and weights over 1.5 GB go to ``model.onnx.data``. An output may differ by 10⁻⁴ of its largest magnitude.
 
     Args:
         model: A model, or a file from ``foedus run fetch``. The task supplies a frozen base that it only names.
