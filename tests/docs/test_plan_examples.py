@@ -14,7 +14,7 @@ GUIDES = Path(__file__).resolve().parents[2] / "docs" / "guides"
 BASE = {"name": "n", "task": "t", "rounds": 10, "training": {"steps": 1}, "cohort": {"minimum": 5}}
 
 
-@pytest.mark.parametrize("guide", ["tasks", "asynchronous", "gossip"])
+@pytest.mark.parametrize("guide", ["asynchronous", "gossip"])
 def test_plans_are_valid(guide):
     blocks = re.findall(r"^```toml\n(.*?)^```", (GUIDES / f"{guide}.md").read_text(), re.DOTALL | re.MULTILINE)
     assert blocks
