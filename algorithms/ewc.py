@@ -8,6 +8,8 @@ single anchor of Schwarz et al. 2018, "Progress & Compress", arXiv 1805.06370. S
 where w* is the first global model that it receives in the current task. When a task ends, Ω_k ← γ·Ω_k + I_k. I_k is
 the diagonal of the empirical Fisher information: the mean of the squared per-example gradients. The site estimates it
 in every round, because the old records may be gone once it learns that the task has ended. Nothing extra is sent.
+The site stores w*, Ω_k and I_k, which is three times the size of the trainable weights.
+
 Shape suffixes: D trainable values.
 """
 

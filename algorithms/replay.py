@@ -7,7 +7,8 @@ the training set are replayed, and the site minimises
 
     (1 − ρ) · F_k(w) + ρ · F_replayed(w),    ρ = min(max_share, their share of the buffer).
 
-With unchanged or growing data, this is FedAvg. Nothing extra is sent.
+With unchanged or growing data, this is FedAvg. Nothing extra is sent, and replayed examples do not add to the site's
+weight. Examples are stored as the dataset returns them, with one fixed draw of any augmentation.
 """
 
 from __future__ import annotations

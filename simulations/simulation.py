@@ -97,7 +97,8 @@ def simulate(
         plan: A ``Plan``, a dictionary of its keys or a TOML file, as for ``Client.submit``. Arguments that are passed,
             such as ``rounds``, replace its top-level keys.
         sites: The number of sites for an equal IID split, or each site's example indices as a list or by name, such as
-            ``foedus.simulations.partitions.dirichlet(labels, 10, rng, alpha=0.1)``.
+            ``foedus.simulations.partitions.dirichlet(labels, 10, rng, alpha=0.1)``. Unnamed sites are numbered, such as
+            "site-01" to "site-10".
         rounds: The number of rounds.
         aggregator: The name of an aggregation rule, "robust" to have one selected, or a rule with its parameters.
         training: The local training settings, such as ``{"epochs": 1, "parameters": {"gamma": 2.0}}``.

@@ -4,6 +4,9 @@
 
 Each stage collects one contribution per site and then fixes its set of uploads. From then on only the committee can
 fail, and substitutes reuse the same uploads.
+
+A retry keeps the revealed ranges. It also keeps the accepted uploads, unless the roster, the candidates or the quorum
+have changed or the run is asynchronous. A site that missed the first stage may join the second in a retry.
 """
 
 from __future__ import annotations

@@ -62,6 +62,11 @@ def from_flower(
     no effect. The plan's ``[training.parameters]`` override ``config``, ``evaluate_config`` and ``run_config``. See
     docs/guides/flower.md.
 
+    ``training.proximal_mu`` is passed on in the config, for a client that implements FedProx. A metric such as
+    "eval_loss" is also reported as "loss". A training reply must have one ``ArrayRecord``, with the shapes that were
+    sent. Changes to ``context.state`` during evaluation are discarded. There are no checkpoints within a round, and a
+    cancelled call runs to its end.
+
     Args:
         client: A ``ClientApp``, a ``client_fn``, or a ``NumPyClient`` or its class.
         name: Name by which plans refer to the task.
