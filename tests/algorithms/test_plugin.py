@@ -19,8 +19,8 @@ from foedus.simulations.local import LocalFederation
 from foedus.simulations.virtual.fleet import Fleet
 
 PAGE = (Path(foedus.__file__).parent / "docs/guides/custom-algorithms.md").read_text()
-(SOURCE,) = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
-PROJECT, TABLE, POLICY = map(tomllib.loads, re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL))
+(SOURCE,) = re.findall(r"```python.*?\n(.*?)```", PAGE, re.DOTALL)
+PROJECT, TABLE, POLICY = map(tomllib.loads, re.findall(r"```toml.*?\n(.*?)```", PAGE, re.DOTALL))
 PLAN = {"name": "guided", "task": "slope", "rounds": 4, "training": {"steps": 5, "learning_rate": 0.02}} | TABLE
 
 

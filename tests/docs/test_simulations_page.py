@@ -16,13 +16,13 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "simulation.md"
 @pytest.mark.slow
 def test_the_code_runs_from_top_to_bottom() -> None:
     names: dict[str, Any] = {}
-    for block in re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL):
-        exec(block.replace("rounds=20", "rounds=2").replace("sites=100,", "sites=100, rounds=2,"), names)  # noqa: S102
+    for block in re.findall(r"```python.*?\n(.*?)```", PAGE.read_text(), re.DOTALL):
+        exec(block.replace("rounds=20", "rounds=2"), names)  # noqa: S102
     assert len(names["history"].rounds) == 2
 
 
 def test_the_scenario_can_be_simulated(tmp_path: Path) -> None:
-    (found,) = re.findall(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    (found,) = re.findall(r"```toml.*?\n(.*?)```", PAGE.read_text(), re.DOTALL)
     path = tmp_path / "mine.toml"
     path.write_text(found)
     scenario = read_scenario(str(path))

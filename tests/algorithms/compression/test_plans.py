@@ -21,7 +21,7 @@ from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.config_digest import config_sha256
 from foedus.protos.messages import Assignment, ModelPatch, Phase, Work
 
-PAGE = Path(__file__).parents[3] / "docs" / "guides" / "compression.md"
+PAGE = Path(__file__).parents[3] / "docs" / "design" / "extending.md"
 PLAN = {"name": "p", "task": "toy", "rounds": 3, "training": {"steps": 1}, "cohort": {"minimum": 5}}
 MEDIAN = {"aggregator": {"name": "median", "f": 1}}
 ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 5}, "cohort": {"quorum": 5}}
@@ -150,8 +150,8 @@ def test_the_preview_masks_the_compressed_update(tmp_path):
 
 def test_the_codec_in_the_guide_trains_once_it_is_installed(tmp_path, monkeypatch):
     text = PAGE.read_text(encoding="utf-8")
-    (tmp_path / "guide_codec.py").write_text(re.findall(r"```python\n(.*?)```", text, re.S)[0])
-    group, line = re.search(r'entry-points\."(.*)"\]\n(.*)', text).groups()
+    (tmp_path / "guide_codec.py").write_text(re.search(r'title="sign.py"\n(.*?)```', text, re.S)[1])
+    group, line = re.search(r'entry-points\."(.*codecs)"\]\n(.*)', text).groups()
     (info := tmp_path / "guide_codec-1.dist-info").mkdir()
     (info / "METADATA").write_text("Name: guide-codec\nVersion: 1\n")
     (info / "entry_points.txt").write_text(

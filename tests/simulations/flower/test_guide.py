@@ -1,0 +1,26 @@
+"""The Python examples in docs/guides/flower.md run in order, with the example client as ``my_app``."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+pytest.importorskip("flwr", reason="make flower installs it beside")
+
+from foedus.examples.porting import flower_client
+
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "guides" / "flower.md"
+
+
+@pytest.mark.slow
+def test_examples_train_the_client(monkeypatch):
+    monkeypatch.setitem(sys.modules, "my_app.client_app", flower_client)
+    monkeypatch.setitem(sys.modules, "my_app.task", SimpleNamespace(Net=flower_client.build_model))
+    names = {}
+    for block in re.findall(r"```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL):
+        exec(block, names)  # noqa: S102  (our own page)
+    assert names["history"].rounds[-1].metrics["accuracy"] > 0.7
