@@ -7,6 +7,7 @@ import gc
 import importlib
 import io
 import json
+import logging
 import platform
 import sys
 import tempfile
@@ -82,9 +83,18 @@ def root() -> None:
     """
 
 
+class LevelPrefix(logging.Formatter):
+    """Prefix a log message with its level, as in "warning: …", for commands that do not configure logging."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return f"{record.levelname.lower()}: {super().format(record)}"
+
+
 def main() -> None:
     """Run the command line, and turn errors into a short message and an exit status."""
     atexit.register(gc.freeze)  # collecting the imported modules at exit takes a fifth of a short command's time
+    if logging.lastResort is not None:
+        logging.lastResort.setFormatter(LevelPrefix())
     try:
         root.main(standalone_mode=False)
     except click.ClickException as error:

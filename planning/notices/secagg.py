@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ...core.notice import Notice
+from ...core.parameters import STATISTICS
 from ...plan import DEFAULT_MIN_SITES, Plan
 from ...privacy.secagg.frozen.protocol.share_sizes import UNEQUAL_RULES
 from ...privacy.secagg.planning.session import is_example_weighted
+from ..tabular import TASK_NAME
 from .committee import describe_committee
 
 VISIBLE_TO_SERVER = {  # what the server learns about the updates in each mode
@@ -36,7 +38,7 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
             "what example weights reveal if updates take few values, such as each site's gradient signs after one step "
             "of Adam (sites that require secure aggregation can make the run use equal weights)"
         )
-    if plan.privacy is not None and plan.privacy.unit == "example":
+    if _reveals_sizes(plan):
         visible.append("each site's training set size, which can be inferred from its reported ε")
     if plan.evaluation.every and not plan.evaluation.is_pooled:
         kind = "noised" if plan.evaluation.privacy else "exact"
@@ -61,6 +63,12 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
         )
 
 
+def _reveals_sizes(plan: Plan) -> bool:
+    """Return whether a site's ε depends on its size. The tabular task calibrates every site to one noisy average."""
+    is_tabular = plan.task == TASK_NAME and STATISTICS in plan.training.parameters
+    return plan.example_privacy is not None and not is_tabular
+
+
 def _describe_encryption(plan: Plan) -> Iterator[Notice]:
     yield Notice(
         "homomorphic_trust",
@@ -71,7 +79,7 @@ def _describe_encryption(plan: Plan) -> Iterator[Notice]:
         "info",
     )
     visible = ["the initial model, including a decrypted model that is submitted again", "who took part"]
-    if plan.example_privacy is not None:
+    if _reveals_sizes(plan):
         visible.append("each site's training set size, which can be inferred from its reported ε")
     if plan.evaluation.every:
         visible.append("the evaluation metrics of each model (see evaluation.protection and evaluation.every)")

@@ -98,9 +98,9 @@ def _build_values(plan: TabularPlan, statistics: Statistics, query_ids: Sequence
 
 def draft_plan(plan: TabularPlan, num_sites: int) -> dict[str, Any]:
     """Return the keys of the plan for made-up statistics, to check it before any budget is spent."""
-    target, *features = (
-        Numeric(column=name, centre=0, scale=1) for name in (plan.tabular.target, *plan.tabular.features)
-    )
+    tabular = plan.tabular
+    number, *features = (Numeric(column=name, centre=0, scale=1) for name in (tabular.target, *tabular.features))
+    target = Classes(column=tabular.target, labels=tabular.labels) if tabular.labels else number
     preprocessing = Preprocessing(features=tuple(features), target=target, dictionary=plan.used_dictionary)
     return _build_values(plan, Statistics(preprocessing, 1000, num_sites, (), ()), ())[0]
 

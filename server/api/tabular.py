@@ -143,7 +143,8 @@ async def _gather(stub: Stub, plan: TabularPlan, sites: list[str], note: Report)
             shown = await _ask(stub, plan, query, earlier_id, note)
             answers = operator.read_answers(shown)
             reused = " (reused at no cost)" if earlier_id else ""
-            note(f"statistics of {len(query.questions)} columns at {answers.num_sites} sites: query {shown.id}{reused}")
+            num_columns = len({question.column for question in query.questions})
+            note(f"statistics of {num_columns} columns at {answers.num_sites} sites: query {shown.id}{reused}")
             ids.append(shown.id)
             query = survey.send(answers)
     except StopIteration as finished:

@@ -57,8 +57,9 @@ def check(path: Path, sites: int, model: Path | None, values: int | None, as_jso
     if model is not None and values is not None:
         raise click.UsageError("give --model or --values, not both")
     stated = read_toml(path)
-    if "tabular" in stated:  # the statistics affect nothing that is checked
-        stated = draft_plan(validate(TabularPlan, stated, str(path)), sites)
+    tabular = validate(TabularPlan, stated, str(path)) if "tabular" in stated else None
+    if tabular is not None:  # the statistics affect nothing that is checked
+        stated = draft_plan(tabular, sites)
     parsed = validate(Plan, stated, str(path))
     layout = _find_layout(parsed, path.parent, model, values)
     result = check_plan(stated, sites, layout or NOMINAL_LAYOUT)
@@ -73,6 +74,12 @@ def check(path: Path, sites: int, model: Path | None, values: int | None, as_jso
     data["rule"] = result.outline.plan.aggregator.name  # "robust" is resolved
     algorithm = algorithm_for(result.outline.plan.algorithm)
     data["algorithm_needs_consent"] = algorithm is not None and bool(list_needing_consent(algorithm))
+    if tabular is not None and tabular.privacy is not None:  # the draft's noise and bounds rest on made-up statistics
+        data["privacy"] = (
+            f"planned: ε = {tabular.privacy.target_epsilon:g} at δ = {tabular.privacy.delta:g} for the statistics, "
+            "DP-SGD and evaluation together; per person if a site's table names one, otherwise per row"
+        )
+        data["notices"] = describe_notices(one for one in result.notices if one.code != "evaluation_private")
     if parsed.split is not None:  # only a site can compute the size of its activations
         data |= {"split": parsed.split.model_dump(), "bytes_per_round": None, "bytes_per_value": None}
     emit(data, _format_runnable(data), as_json=as_json)

@@ -202,6 +202,7 @@ def _simulate_tables(
     num_sites = len(resolve_files(files))
     lines = [f"{len(history.rounds)} rounds at {num_sites} sites; on held-out rows: {scores or 'no metrics'}"]
     lines += [history.privacy] if history.privacy else []
+    lines += [f"wrote {escape(str(out))}"] if out else []
     _print_notes(notice for notice in history.notices if notice.code != "tabular_privacy")
     emit({"metrics": dict(metrics), "notices": notices, "privacy": history.privacy}, "\n".join(lines), as_json=as_json)
     return history
