@@ -118,14 +118,19 @@ def join(
         if split_worker:
             mark_split_worker(SiteHome(home))
             echo(f'it serves plans with worker = "{identity.name}" in their [split] table')
-        allowed = ", ".join(tasks) or "only serving on a committee; to train, add a task to site.toml and policy.toml"
-        echo(f"allowed by {home / 'policy.toml'}: {allowed}")
+        if tasks:
+            echo(f"allowed by {home / 'policy.toml'}: {', '.join(tasks)}")
         if tasks or profile:
             echo("\n".join(describe_profile(policy)))
         echo(_describe_keys(SiteHome(home)))
-        if not tasks:
-            echo(f"To use a CSV, Excel or Parquet file: foedus site data add FILE --columns A,B,C --home {home}")
-        echo(f"Next: foedus site up --home {home}")
+        if tasks or policy.tasks or policy.data.tables:
+            echo(f"Next: foedus site up --home {home}")
+        else:
+            echo(f"Next, to use a CSV or Excel file: foedus site data add FILE --columns A,B,C --home {home}")
+            echo("(For your own training code, see docs/guides/tasks.md. A committee host needs no data.)")
+            echo(f"Then: foedus site up --home {home}")
+    else:
+        echo(f"Next: pass --operator {home} to commands such as 'foedus run ls', or set FOEDUS_OPERATOR")
 
 
 @site.command()
@@ -363,8 +368,8 @@ def _describe_keys(home: SiteHome) -> str:
     id, roster_key = _read_keys(home)
     if not roster_key:
         return (
-            f"signing key ID: {id}; the invitation has no roster key, which verifies other sites' keys; "
-            "add one with 'foedus site pin-roster-key'"
+            f"signing key ID: {id}; the invitation has no roster key. To verify other sites' keys in secure "
+            "aggregation, analytics and gossip, add one with 'foedus site pin-roster-key'"
         )
     return f"signing key ID: {id}; confirm it with the operator out of band, for example by telephone"
 

@@ -61,7 +61,7 @@ def key(file: Path | None, on_server_anyway: bool, operator: Path, as_json: bool
     public = read_roster_key(path).public_key().public_bytes_raw().hex()
     emit({"file": str(path), "public_key": public, "made": created}, public, as_json=as_json)
     echo(f"created {path}; keep a backup elsewhere" if created else f"using the existing key {path}", err=True)
-    echo(f"sites that joined without this public key can run: foedus site pin-roster-key {public}", err=True)
+    echo(f"a site that has already joined without this key adds it with: foedus site pin-roster-key {public}", err=True)
 
 
 @roster.command()
@@ -174,7 +174,7 @@ def sign(
         return
     parts = (
         _format_draft(pending),
-        format_proposed(pending),
+        format_proposed(pending, is_chosen=request != Request()),
         pending.submitters.format() if pending.submitters else "",
     )
     echo("\n\n".join(filter(None, parts)), err=True)

@@ -14,6 +14,7 @@ from ...privacy.committee.roster import MAX_COMMITTEE_ROSTER_BYTES, NUM_MEMBERS,
 from .roster_signing import Draft, Published, ReportedSite
 
 Rows = list[dict[str, Any]]
+_NO_SUBSTITUTE = "Without a substitute, rounds wait for any member that fails. A host without data can be one."
 
 
 def read_copy(key_file: Path) -> CommitteeRoster | None:
@@ -55,19 +56,24 @@ def describe_proposed(pending: Draft) -> Rows:
     return rows + [_row(old, "", {"change": "gone"}) for old in before if old not in after]
 
 
-def format_proposed(pending: Draft) -> str:
-    """Format the draft's committee for review before signing."""
+def format_proposed(pending: Draft, *, is_chosen: bool = False) -> str:
+    """Format the draft's committee for review before signing.
+
+    Most federations never use the committee, so its limits are stated only if the operator has chosen its candidates.
+    Checking or submitting a plan that uses it states its trust model in any case.
+    """
     if pending.committee is None:
         return "no committee: the server does not support one"
     rows, candidates = describe_proposed(pending), pending.committee.candidates
     lines = [_format_table([row | {"change": row["change"] or "unchanged"} for row in rows], "change")] if rows else []
     if not candidates:
         return "\n".join([*lines, f"no committee: {pending.committee.reason}"])
-    lines.append(TRUST_MODEL)
+    lines.insert(0, 'Committee, only for plans with protection "committee", or with "auto" and a robust rule:')
+    lines.append(TRUST_MODEL if is_chosen else "Before you run such a plan, read its limits in 'foedus roster show'.")
     if any(candidate.is_server for candidate in candidates):
-        lines.append("The server is a candidate: together with any other candidate, it can read every update.")
-    if len(candidates) == NUM_MEMBERS:
-        lines.append("Without a substitute, rounds wait for any member that fails. A host without data can be one.")
+        lines.append("The server is a candidate: in such a plan, it and any other candidate can read every update.")
+    if is_chosen and len(candidates) == NUM_MEMBERS:
+        lines.append(_NO_SUBSTITUTE)
     if unused := sorted(set(pending.hosts) - {candidate.name for candidate in candidates}):
         lines.append(f"The server reports no task at {', '.join(unused)}; --member NAME adds a host to the committee.")
     return "\n".join(lines)
@@ -90,6 +96,8 @@ def format_published(rows: Rows, signature: str) -> str:
     if not rows:
         return "no committee: 'foedus roster sign' proposes one or explains why it cannot"
     lines = [f"committee, {signature}", _format_table(rows, "state"), TRUST_MODEL]
+    if len(rows) == NUM_MEMBERS:
+        lines.append(_NO_SUBSTITUTE)
     if inactive := [row["name"] for row in rows if row["state"] != "active"]:
         lines.append(f"{', '.join(inactive)} cannot serve: run 'foedus roster sign' to update the committee")
     return "\n".join(lines)

@@ -47,9 +47,10 @@ class SubmitterDraft:
         """Format the draft for review before signing."""
         rows = [(row["name"], row["key_sha256"], row["change"] or "unchanged") for row in self.describe()]
         lines = [table(("SUBMITTER", "KEY", "CHANGE"), rows)] if rows else []
+        advice = f"Submit as {next(iter(self.after))}" if self.after else "Invite a researcher"
         lines += [
-            f"{name} is not a submitter, because the server made that key and could sign with it: sites show its "
-            f"studies as unverified. Invite another operator, or pass --submitter {name}."
+            f"Sites show studies from the account {name!r} as unverified, because the server made its key and could "
+            f"sign with it. {advice}, or pass --submitter {name}."
             for name in self.on_server
         ]
         return "\n".join(lines)

@@ -202,11 +202,12 @@ def invite(
     invitation, ends = ask_server(operator, lambda stub: make(stub, request, public))
     data = {"name": name, "invitation": invitation.encode(), "expires": ends, "roster_key": public.hex()}
     emit(data, invitation.encode(), as_json=as_json)
-    command = "foedus site join INVITATION" + (" --home OPERATOR" if as_operator else " --task FILE.py:TASK")
+    command = "foedus site join INVITATION" + (f" --home {name}" if as_operator else "")
     echo(f"valid once, until {format_time(ends)}; {name} runs: {command}", err=True)
     if not as_operator and not public:
         echo(
-            f"there is no roster key, so {name} cannot verify rosters until it pins one: see 'foedus roster key'",
+            f"there is no roster key, so {name} cannot verify rosters until it pins one. "
+            "That matters only for secure aggregation, analytics and gossip: see 'foedus roster key'",
             err=True,
         )
 

@@ -33,6 +33,19 @@ async def published(local):
 
 
 @pytest.mark.slow
+async def test_invite_and_join_name_the_next_step_of_a_table_site_and_a_researcher(tmp_path):
+    async with loopback(tmp_path) as local:
+        shell = Shell(tmp_path, local.home.operator)
+        _, invited, output = await joined(local, shell, "zurich")
+        assert "--task" not in invited
+        assert "add a task" not in output
+        assert output.index("foedus site data add") < output.index("foedus site up")
+        _, invited, output = await joined(local, shell, "ada", "--role", "researcher")
+        assert "--home ada" in invited
+        assert "--operator ada" in output
+
+
+@pytest.mark.slow
 async def test_roster_key_sign_and_show(tmp_path):
     async with loopback(tmp_path) as local:
         shell = Shell(tmp_path, local.home.operator)

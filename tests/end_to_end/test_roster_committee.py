@@ -54,8 +54,9 @@ async def test_a_roster_without_committee_gets_one_from_one_signing(tmp_path):
         rosters.publish(create_roster(operator.key, "hearts", 1, (b"a" * 32, b"b" * 32, b"c" * 32)).to_bytes())
         assert "no committee" in (await operator.run("show")).stdout
         review = (await operator.run("sign", "--yes")).stderr
-        assert TRUST_MODEL in review
+        assert 'only for plans with protection "committee"' in review
         assert "The server is a candidate" in review
+        assert TRUST_MODEL in (await operator.run("show")).stdout
         assert local.fed.identity.record.id.hex() in review
         committee = rosters.latest_committee()
         committee.verify(operator.key.public_key().public_bytes_raw(), rosters.roster(2))
@@ -76,6 +77,17 @@ async def test_a_roster_without_committee_gets_one_from_one_signing(tmp_path):
         assert await operator.sign("--substitute", "@server", "--version", "9") == "a c d e @server"
         with pytest.raises(ConfigError, match="'b' cannot serve"):
             await operator.sign("--member", "b")
+
+
+async def test_signing_warns_of_the_committees_limits_only_if_the_operator_chooses_it(tmp_path):
+    async with loopback(tmp_path) as local:
+        operator = Operator(local, "abcd")
+        proposed = (await operator.run("sign", "--yes")).stderr
+        assert "foedus roster show" in proposed
+        shown = (await operator.run("show")).stdout
+        chosen = (await operator.run("sign", "--yes", *(f"--member={name}" for name in "dcba"))).stderr
+        for warning in (TRUST_MODEL, "Without a substitute"):
+            assert [warning in text for text in (proposed, shown, chosen)] == [False, True, True]
 
 
 async def test_two_sites_get_an_explanation(tmp_path):
