@@ -1,6 +1,7 @@
 """Run a plan in a simulation, in a local federation or in a real one."""
 
 import argparse
+import logging
 from pathlib import Path
 
 import foedus
@@ -51,6 +52,7 @@ if __name__ == "__main__":
     parser.add_argument("--plan", default=HERE / "plan.toml", help="the plan file; plan.toml by default")
     parser.add_argument("--operator", help="folder with the operator's credentials, for a real federation")
     options = parser.parse_args()
+    logging.basicConfig(format="%(levelname)s: %(message)s")
     if options.where == "simulation":
         simulate(options.plan)
     elif options.where == "local":

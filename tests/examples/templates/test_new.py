@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from foedus.cli import root
+from foedus.client_sdk.home import SiteHome
 from foedus.errors import ConfigError, StoreError
 from foedus.examples.templates.cli import TEMPLATES, create_project, derive_name, new
 from foedus.planning.tabular.plan import TabularPlan
@@ -28,6 +30,20 @@ def test_project_is_named_after_its_folder_and_uses_secure_aggregation(tmp_path,
     assert plan["name"] == "sepsis-study"
     assert "analyses" in plan or plan["protection"] in ("auto", "masks")
     assert not [name for name, content in list_contents(folder).items() if b"{{name}}" in content]
+
+
+@pytest.mark.parametrize("template", TEMPLATES)
+def test_readme_deploys_with_a_pinned_roster_key_and_blocks_that_can_be_pasted(tmp_path, template):
+    create_project(tmp_path, template)
+    readme = (tmp_path / "README.md").read_text()
+    assert readme.index("foedus roster key") < readme.index("--roster-key roster.key") < readme.index("site join")
+    assert not re.search(r"^foedus \w+ up\n(?!```)", readme, re.MULTILINE)  # 'up' does not return
+
+
+@pytest.mark.parametrize("template", TEMPLATES)
+def test_git_ignores_the_private_key_of_any_home(tmp_path, template):
+    create_project(tmp_path, template)
+    assert any(SiteHome(tmp_path / "any").key.match(line) for line in (tmp_path / ".gitignore").read_text().split())
 
 
 @pytest.mark.parametrize(("folder", "name"), [('a"b\n', "a-b"), ("研究", "project"), ("x" * 62 + " y", "x" * 62)])
@@ -113,13 +129,25 @@ def test_tabular_plan_is_the_same_with_automatic_settings_stated(tmp_path):
     assert stated == TabularPlan.model_validate(values)
 
 
+def test_plan_check_describes_the_tabular_classifier_and_not_its_draft(tmp_path):
+    create_project(tmp_path, "tabular")
+    result = CliRunner().invoke(root, ["plan", "check", str(tmp_path / "plan.toml"), "--sites", "4"])
+    assert result.exit_code == 0, result.output
+    assert "ε = 3 at δ = 1e-05" in result.output
+    assert "accuracy, auc" in result.output
+    for untrue in ("mae", "noise_multiplier", "training set size"):
+        assert untrue not in result.output
+
+
 @pytest.mark.slow
 def test_tabular_readme_predicts_after_a_simulation_and_a_local_federation(tmp_path):
     create_project(tmp_path, "tabular")
     plan = tmp_path / "plan.toml"
     plan.write_text(f"rounds = 3\n{plan.read_text()}")  # the tutorial's test trains for all rounds
     simulated, local = run_readme(tmp_path)
+    assert "wrote model.safetensors" in simulated
     assert "predictions.csv" in simulated
+    assert "statistics of 10 columns" in local.splitlines()[0]
     assert "uses secure aggregation mode 'masks'" in local
     assert "the weakest of 4 sites' ledgers" in local
     with (tmp_path / "metrics.csv").open() as file:

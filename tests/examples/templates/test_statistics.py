@@ -177,7 +177,7 @@ def test_a_deployment_by_the_readmes_commands_equals_the_pooled_analysis(tmp_pat
     create_project(tmp_path, "statistics")
     simulated = json.loads(run(f"foedus simulate {write_all_methods(tmp_path)} --tables tables.toml --json", tmp_path))
     readme = (tmp_path / "README.md").read_text().replace("HOST:8443", f"127.0.0.1:{free_port()}")
-    (init, server_up, key_path, key, invite), site_lines, analyse = map(str.splitlines, find_blocks(readme, "console"))
+    (init, server_up), (key, invite), site_lines, analyse = map(str.splitlines, find_blocks(readme, "console"))
     run(init, tmp_path)
     with (tmp_path / "foedus-server" / "server.toml").open("a") as settings:
         settings.write(f'web = "127.0.0.1:{free_port()}"\n')
@@ -185,7 +185,7 @@ def test_a_deployment_by_the_readmes_commands_equals_the_pooled_analysis(tmp_pat
     deadline = time.monotonic() + 120
     while run("foedus server status > /dev/null || echo down", tmp_path):
         assert time.monotonic() < deadline, (tmp_path / "up.log").read_text()
-    run("\n".join([key_path, key, *(invite.replace("SITE", site) for site in SITES)]), tmp_path)
+    run("\n".join([key, *(invite.replace("SITE", site) for site in SITES)]), tmp_path)
 
     join, columns, *registrations, site_up = site_lines
     for site, register in zip(SITES, registrations, strict=True):
@@ -194,7 +194,7 @@ def test_a_deployment_by_the_readmes_commands_equals_the_pooled_analysis(tmp_pat
             path.rename(folder / path.name)
         run("\n".join([join.replace("SITE", f"../{site}"), columns, register]), folder.parent)
         start(site_up, folder.parent)
-    run("\n".join([key_path, *analyse]), tmp_path, answer="y\n")
+    run("\n".join(analyse), tmp_path, answer="y\n")
     check_report(tmp_path)
 
     real = json.loads(run("foedus analytics run all.toml --json", tmp_path))
