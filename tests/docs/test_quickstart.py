@@ -9,18 +9,20 @@ import signal
 import subprocess
 import sys
 import time
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from foedus.simulations.local import free_port
 
-PAGE = (Path(__file__).parents[2] / "docs" / "quickstart.md").read_text()
+ROOT = Path(__file__).parents[2]
+PAGE = (ROOT / "docs" / "quickstart.md").read_text()
 COMMANDS_PER_SITE = 2
 
 
 def blocks(language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
+    return re.findall(rf"^```{language}(?: [^\n]*)?\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 
 
 def commands() -> list[str]:
@@ -48,42 +50,65 @@ def test_the_page_counts_its_commands_rightly() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 def test_the_page_works(shell: tuple[Path, dict[str, str], list[subprocess.Popen[bytes]]]) -> None:
     folder, environment, running = shell
     (folder / "training.py").write_text(blocks("python")[0])
     (folder / "plan.toml").write_text(blocks("toml")[0])
-    ports = {"8443": free_port(), "8444": free_port()}
-    last = ""
-    for line in commands():
-        line = line.replace("8443", str(ports["8443"]))
-        if shlex.split(line)[2] == "up":
-            if "server" in line:
-                settings = folder / "foedus-server" / "server.toml"
-                settings.write_text(settings.read_text() + f'web = "127.0.0.1:{ports["8444"]}"\n')
-            log = (folder / f"{len(running)}.log").open("wb")
+    port = free_port()
+
+    def run(line: str) -> subprocess.CompletedProcess[str]:
+        done = subprocess.run(
+            ["bash", "-c", line], cwd=folder, env=environment, input="y\n", capture_output=True, text=True, timeout=300
+        )
+        assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
+        return done
+
+    def start(line: str) -> Path:
+        with (path := folder / f"{len(running)}.log").open("wb") as log:
             running.append(subprocess.Popen(shlex.split(line), cwd=folder, env=environment, stdout=log, stderr=log))
-            log.close()
-            if "server" in line:
-                _wait_until_up(folder, environment)
-            continue
-        done = subprocess.run(
-            ["bash", "-c", line], cwd=folder, env=environment, capture_output=True, text=True, timeout=120
-        )
-        assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
-        last = done.stdout
-    assert "round evaluated  round 5" in last
-    assert "run finished" in last
-    losses = [float(loss) for loss in re.findall(r"round evaluated.*loss=(\S+)", last)]
-    assert len(losses) == 5
-    assert losses[-1] < 0.5 * losses[0]
-    # The researcher on another machine.
-    (remote,) = (block for block in blocks("console") if "operator" in block)
-    for line in remote.splitlines():
-        done = subprocess.run(
-            ["bash", "-c", line], cwd=folder, env=environment, capture_output=True, text=True, timeout=120
-        )
-        assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
-    assert "finished" in done.stdout
+        return path
+
+    outputs, run_id = [], ""
+    for line in "".join(blocks("(?:sh|console)")).replace("8443", str(port)).splitlines():
+        if line == "foedus server up":
+            settings = folder / "foedus-server" / "server.toml"
+            settings.write_text(settings.read_text() + f'web = "127.0.0.1:{free_port()}"\n')
+            start(line)
+            _wait_until_up(folder, environment)
+        elif line.startswith("foedus site up"):
+            start(line)
+        elif line == "foedus dashboard":
+            log, deadline = start(f"{line} --no-browser"), time.monotonic() + 120
+            while "http://127.0.0.1" not in log.read_text():
+                assert time.monotonic() < deadline, log.read_text()
+                time.sleep(0.1)
+        elif line.startswith("foedus run submit"):
+            done = run(line)
+            outputs.append(done.stdout + done.stderr)
+            run_id = re.findall(r"run (\w+) \(first\)", done.stderr)[0]
+        elif line.startswith("foedus plan check"):  # after the edit that the page describes
+            secure = 'protection = "auto"\n' + blocks("toml")[0].replace("minimum = 2", "minimum = 3")
+            (folder / "plan.toml").write_text(secure)
+            assert "can run with 3 sites" in run(line).stdout
+        elif line.startswith("foedus run ls"):
+            assert run(line).stdout.count("finished") == 2
+        else:
+            run(line.replace(" ID", f" {run_id}"))
+
+    plain, masked = ([float(loss) for loss in re.findall(r"round evaluated.*loss=(\S+)", one)] for one in outputs)
+    assert len(plain) == 5
+    assert plain[-1] < 0.01 * plain[0]
+    assert masked == pytest.approx(plain, abs=0.02 * plain[0])
+    assert 'selected "masks"' in outputs[1]
+    assert (folder / "model.safetensors").exists()
+
+
+def test_the_page_lists_every_extra_for_users() -> None:
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    listed = {name for cell in re.findall(r"^\| (`.*?) \|", PAGE, re.MULTILINE) for name in cell.split("`")}
+    assert extras.keys() - {"dev", "bench", "docs"} <= listed
+    assert "dashboard" in blocks("bash")[0]
 
 
 def _wait_until_up(folder: Path, environment: dict[str, str]) -> None:

@@ -33,7 +33,7 @@ COMMANDS = [line for block in blocks("sh") for line in block.replace("\\\n", " "
 
 
 class Terminal:
-    """Runs lines of bash, keeping the folder and exported variables. Long commands run in the background."""
+    """Runs each line of bash as in a new terminal in the project's folder. Long commands run in the background."""
 
     def __init__(self, folder):
         self.folder, self.running = folder, []
@@ -43,8 +43,6 @@ class Terminal:
         words = shlex.split(line)
         if words[0] == "cd":
             self.folder /= words[1]
-        elif words[0] == "export":
-            self.environment.update([words[1].split("=")])
         elif words[2:3] in (["up"], ["dashboard"]) or "--watch" in words:
             with (self.folder / f"{len(self.running)}.log").open("wb") as log:
                 self.running.append(
@@ -140,6 +138,9 @@ def test_four_hospitals_get_a_private_model_and_predictions(terminal):
     (summary,) = client.runs()
     run = client.show(summary).to_json()
 
+    signing = output["foedus roster sign --file roster.key"].stderr
+    assert "Submit as ada" in signing
+    assert "can read every update" not in signing
     assert "ada (verified)" in output["foedus site studies --home homes/budapest"].stdout
     assert (run["state"], len(run["rounds"])) == ("finished", 50)
     assert (run["plan"]["protection"], run["plan"]["evaluation"]["protection"]) == ("masks", "masks")
