@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
 import torch
 
 README = (Path(__file__).resolve().parents[2] / "README.md").read_text()
@@ -14,11 +15,14 @@ def test_readme_is_short():
     assert len(README.split()) <= 900
 
 
-def test_example_trains_a_model():
+@pytest.mark.slow
+def test_example_trains_a_private_model():
     (example,) = re.findall(r"^```python\n(.*?)^```", README, re.DOTALL | re.MULTILINE)
-    assert len(example.splitlines()) <= 10
+    assert len(example.splitlines()) <= 25
     torch.manual_seed(0)
     names = {}
     exec(example, names)  # noqa: S102
-    first, *_, last = names["history"].rounds
-    assert last.metrics["loss"] < 0.1 * first.metrics["loss"]
+    history = names["history"]
+    assert history.rounds[-1].metrics["loss"] < 0.3  # guessing gives 0.69
+    assert history.spec.plan.protection == "committee"
+    assert 7.9 < history.privacy_loss.epsilon <= 8
