@@ -8,6 +8,7 @@ endif
 PYTHON ?= python3
 BASE ?= $(shell git rev-parse --verify --quiet origin/main || echo main)
 STOP_AFTER ?= 600
+PORT ?= 8000
 VENV := .venv
 BIN := $(VENV)/bin
 BUILT_FROM := pyproject.toml $(wildcard aggregators/compute/*.c privacy/committee/mpc/*.c)
@@ -22,7 +23,7 @@ FLOOR_TESTS := tests/huggingface tests/models tests/client_sdk/adapters tests/cl
 SMOKE_TESTS := tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
 PY314 := build/python-3.14/bin/python
 
-.PHONY: help demo test test-changed test-slow test-mutations test-gpu test-floors test-py314 smoke-py314 test-all services slurm chromium flower check format docs protos baseline bench wheel clean
+.PHONY: help demo test test-changed test-slow test-mutations test-gpu test-floors test-py314 smoke-py314 test-all services slurm chromium flower check format docs docs-serve protos baseline bench wheel clean
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
@@ -48,9 +49,10 @@ help:
 	@echo 'make slurm   install Slurm with apt-get, so that the slow tier does not skip its tests'
 	@echo 'make chromium  install Chromium with apt-get, so that the slow tier does not skip the browser tests'
 	@echo 'make flower  run the tests that need Flower'
-	@echo 'make check   check formatting, lint, types, import rules and generated files'
+	@echo 'make check   check formatting, lint, types, import rules, generated files and the links of the manual'
 	@echo 'make bench   run every benchmark, printing one JSON object each'
-	@echo 'make docs    regenerate the reference pages'
+	@echo 'make docs    regenerate the reference pages, and build the manual as a web site'
+	@echo '             docs-serve: also serve it on this machine, so that its search works'
 	@echo 'make protos  regenerate the protobuf modules'
 	@echo 'make wheel   build dist/foedus-*.whl'
 	@echo 'make clean   remove everything that was built'
@@ -109,6 +111,7 @@ check: $(VENV)/.installed-dev
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 	$(BIN)/python docs/generate.py --check
+	$(BIN)/python docs/build_site.py
 	PYTHON='$(PYTHON)' protos/check.sh
 
 format: $(VENV)/.installed-dev
@@ -117,6 +120,10 @@ format: $(VENV)/.installed-dev
 
 docs: $(VENV)/.installed-dev
 	$(BIN)/python docs/generate.py
+	$(BIN)/python docs/build_site.py
+
+docs-serve: docs
+	$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/manual/site $(PORT)
 
 protos:
 	PYTHON='$(PYTHON)' protos/generate.sh
