@@ -229,7 +229,7 @@ def preview(
     charge = data.get("charge") or {}
     if "run_epsilon" in charge and not as_json:
         cost = f"ε = {charge['run_epsilon']:.3g} at δ = {charge['delta']:g} per {charge['unit']}"
-        echo(f"Training in every round of this plan would cost the dataset {charge['dataset']} {cost}.", err=True)
+        echo(f"In total, training in all rounds would cost the dataset {charge['dataset']} {cost}.", err=True)
 
 
 @site.command()
