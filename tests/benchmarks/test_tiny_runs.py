@@ -283,3 +283,11 @@ def test_a_masked_round_with_dropouts_gives_the_mean_of_the_survivors() -> None:
     (row,) = rows("load_masks", "--sites", "20", "--deadline-seconds", "15").values()
     assert row["name"] == "masks, 20 sites, 2 dropouts"
     assert row["relative_error"] < 1e-4  # omitting one of the 18 survivors would give about 0.2
+
+
+def test_a_long_run_is_sampled_at_the_server_and_every_site() -> None:
+    measured = rows("long_run", "--rounds", "5", "--sites", "3", "--hidden", "4")
+    assert list(measured) == ["server", "site-1", "site-2", "site-3"]
+    assert measured["site-1"]["memory_mb"]["late"] > measured["server"]["memory_mb"]["late"] > 0  # it counts the worker
+    assert measured["server"]["files_mb"]["state/foedus.db"] > 0
+    assert all(row["open_files"]["late"] > 0 and row["disk_mb"]["after"] > 0 for row in measured.values())
