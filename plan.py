@@ -903,8 +903,8 @@ class Plan(_AdaptiveSettings):
             The server sees every update ("none"), their sum ("masks"), or the rule's result and, for distance rules,
             the distances ("committee", beta: two colluding members can read every update). Under "homomorphic" it
             sees neither updates nor trained models, but any site or submitter who colludes with it reads every update.
-            For "groups", "sketch" and "shares", see docs/design/secagg/. A result can still reveal an update: run
-            ``foedus plan check``.
+            For "groups", "sketch" and "shares", see docs/appendix/frozen-modes.md. A result can still reveal an update:
+            run ``foedus plan check``.
         secure: Secure aggregation settings.
         retry_seconds: Time for which a round that misses its quorum is retried, with backoff, before the run fails. The
             default is seven days.

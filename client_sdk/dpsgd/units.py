@@ -2,7 +2,9 @@
 
 A person's examples may differ in shape and need several forward passes. The gradients of a small group of people are
 therefore summed in memory, one row per person, and clipped when the group is complete. A person with a single example
-needs no such row. Shape suffixes: B examples, G people in a group, P the shape of a parameter.
+needs no such row. On a cluster, a person stays on one replica, which holds their whole gradient even with sharding.
+
+Shape suffixes: B examples, G people in a group, P the shape of a parameter.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Evaluation batches for a run with DP-SGD, in which each example looks as it does when collated alone.
 
 DP-SGD never pads an example to the length of another, so a model without an attention mask has not learnt to ignore
-such padding.
+such padding. Evaluation therefore keeps the examples' order, and starts a new batch wherever their shape changes.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 An output is stored under a digest of the whole example, the encoder's arguments and the encoder itself. It is therefore
 returned only for an identical example, and no example can change the gradient of a different one through the cache.
+Outputs are taken from a batch only if the task has declared its examples independent.
 """
 
 from __future__ import annotations
