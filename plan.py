@@ -295,7 +295,8 @@ class LocalTraining(Settings):
         max_gradient_norm: L2 norm to which the batch gradient is clipped, including the proximal term.
         schedule: Learning rate schedule after warm-up. "linear" and "cosine" decay to 0 over ``schedule_span``.
         warmup_steps: Steps of linear warm-up at the start of ``schedule_span``.
-        schedule_span: "round" restarts warm-up and schedule in every round. "run" stretches them over all rounds.
+        schedule_span: "round" restarts warm-up and schedule in every round. "run" stretches them over all rounds,
+            and rounds that are added later repeat the last round's rates.
         parameters: The task's own hyperparameters, which it reads as ``job.training.parameters``: at most 64 booleans,
             numbers, short strings or flat lists of these. A site's policy may restrict them.
         keep_optimizer_state: Continue from the site's optimizer state of its last aggregated update, such as momentum

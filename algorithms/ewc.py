@@ -38,7 +38,8 @@ class Ewc(Algorithm):
     """Elastic weight consolidation, which holds back the weights that mattered for a site's earlier data.
 
     Attributes:
-        strength: Strength λ of the penalty. Higher values forget less and learn new data more slowly.
+        strength: Strength λ of the penalty. Higher values forget less and learn new data more slowly. The pull on a
+            weight is capped at 1 / ``learning_rate``, so no value makes SGD diverge.
         rounds_per_task: The number of rounds of every task, or of each in turn, the last of which repeats. By default,
             a site starts a new task when more than half of the examples with which it began the last one are gone.
         decay: Factor γ by which the penalty of all earlier tasks shrinks when another task ends.

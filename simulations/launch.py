@@ -157,7 +157,8 @@ def local_federation(
         person: The column of ``tables`` with the person ID.
         allow_exact: Whether the sites allow exact analyses of ``tables``, such as regressions.
         folder: A new or empty folder in which to keep the homes and logs. By default they are deleted on closing.
-        policy: Top-level keys for each site's ``policy.toml``, such as ``{"protections": ["masks"]}``.
+        policy: Top-level keys for each site's ``policy.toml``, such as ``{"protections": ["masks"]}``. Gossip needs
+            ``{"peers": {"*": "any"}}``.
         split_worker: For an entry point: also start a split worker with this name and the first site's arguments. The
             sites then allow split learning. A plan's ``split.worker`` defaults to "split-worker".
 

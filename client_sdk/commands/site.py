@@ -127,7 +127,7 @@ def join(
             echo(f"Next: foedus site up --home {home}")
         else:
             echo(f"Next, to use a CSV or Excel file: foedus site data add FILE --columns A,B,C --home {home}")
-            echo("(For your own training code, see docs/guides/tasks.md. A committee host needs no data.)")
+            echo("(For your own training code, see docs/guides/porting.md. A committee host needs no data.)")
             echo(f"Then: foedus site up --home {home}")
     else:
         echo(f"Next: pass --operator {home} to commands such as 'foedus run ls', or set FOEDUS_OPERATOR")

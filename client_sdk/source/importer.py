@@ -3,6 +3,7 @@
 The task's folder is not put on ``sys.path``. An import hook serves its modules from a ``TaskCode``, so later edits and
 cached bytecode have no effect, and refuses the folder's other modules. A module keeps its name unless an installed
 module or another task's module has it. It then gets a unique name, to which the task's own imports are redirected.
+A pickle that was written outside foedus cannot refer to such a module.
 """
 
 from __future__ import annotations

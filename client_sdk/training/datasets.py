@@ -1,4 +1,9 @@
-"""Interpret the data that a task returns: a map-style dataset, an ``IterableDataset`` or a ``DataLoader``."""
+"""Interpret the data that a task returns: a map-style dataset, an ``IterableDataset`` or a ``DataLoader``.
+
+A loader's sampler is seeded for each epoch, and its ``set_epoch`` is called. A sampler that repeats examples does not
+raise the site's weight above the size of its dataset. ``drop_last`` applies unless the site has less than one batch.
+Evaluation uses the loader's own batch size and sampler, and never drops a batch.
+"""
 
 from __future__ import annotations
 

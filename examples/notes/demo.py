@@ -1,4 +1,9 @@
-"""The notes demo: four hospitals and a Byzantine site fine-tune a pretrained model, privately and robustly."""
+"""The notes demo: four hospitals and a Byzantine site fine-tune a pretrained model, privately and robustly.
+
+In the JSON result, ``accuracy`` is that of the exported adapter on the public test sets, without noise. ``epsilon`` is
+the largest ε in the hospitals' ledgers. ``download_bytes_per_round`` is the size of a round's model file, and
+``total_download_bytes_per_round`` counts all that the server sent per site and round, including committee traffic.
+"""
 
 from __future__ import annotations
 

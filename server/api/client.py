@@ -102,6 +102,8 @@ class Client:
     Methods block, and also work inside a running event loop. Each call opens its own connection, so a client needs no
     closing, survives server restarts and can be shared between threads. An argument ``run`` is a run, its id or a
     unique prefix of its id. Failures raise subclasses of ``FoedusError``.
+
+    To keep an event loop responsive, call a method as in ``await asyncio.to_thread(client.show, run)``.
     """
 
     def __init__(self, operator_home: str | os.PathLike[str]) -> None:

@@ -47,6 +47,9 @@ def client_app(
     The app uses the message format of Flower's built-in strategies: it receives ``arrays`` and ``config`` (including
     FedProx's ``proximal-mu``) and replies with ``arrays`` and ``metrics`` (including ``num-examples``).
 
+    For cluster training, give a ``TaskEntry`` a ``layout``, load it with ``foedus.client_sdk.loading.load_tasks``, and
+    pass the ``task`` of the result.
+
     Args:
         task: The task, or a function that builds it from the node's context, e.g. from ``node_config["partition-id"]``.
         training: The local training settings.

@@ -6,6 +6,9 @@ Three rules make this safe across crashes and takeovers:
 - A key is never reused, so an object never changes.
 - An object is deleted only once the removal of its catalog entry is durable. A server that has lost its database can
   commit no removal, and so deletes nothing that its successor needs.
+
+The server's committee locks are recorded before it reveals anything, so no two servers compute one stage on different
+inputs. Members' outputs are not stored, because an interrupted job is repeated.
 """
 
 from __future__ import annotations
