@@ -21,6 +21,8 @@ TEST_TOOLS := hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 FLOOR_TESTS := tests/huggingface tests/models tests/client_sdk/adapters tests/client_sdk/cluster tests/client_sdk/dpsgd \
     tests/client_sdk/tasks/huggingface tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
 SMOKE_TESTS := tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
+NEED_DATA := private_tuning robust_accuracy robust_few_sites
+BENCHMARKS ?= $(filter-out $(NEED_DATA),$(basename $(notdir $(wildcard benchmarks/*.py))))
 PY314 := build/python-3.14/bin/python
 
 .PHONY: help demo test test-changed test-slow test-mutations test-gpu test-floors test-py314 smoke-py314 test-all services slurm chromium flower check format docs docs-serve protos baseline bench wheel clean
@@ -50,7 +52,7 @@ help:
 	@echo 'make chromium  install Chromium with apt-get, so that the slow tier does not skip the browser tests'
 	@echo 'make flower  run the tests that need Flower'
 	@echo 'make check   check formatting, lint, types, import rules, generated files and the links of the manual'
-	@echo 'make bench   run every benchmark, printing one JSON object each'
+	@echo 'make bench   run the benchmarks, which takes hours; BENCHMARKS="aggregate transport" selects some'
 	@echo 'make docs    regenerate the reference pages, and build the manual as a web site'
 	@echo '             docs-serve: also serve it on this machine, so that its search works'
 	@echo 'make protos  regenerate the protobuf modules'
@@ -132,8 +134,10 @@ protos:
 baseline: $(VENV)/.installed-dev
 	$(BIN)/python -m foedus.protos.compatibility --update
 
-bench: .venv-bench/.installed
-	@for file in benchmarks/*.py; do .venv-bench/bin/python "$$file" --json || exit 1; done
+# ByzFL's aggregation rules need none of its other dependencies.
+bench: .venv-flower/.installed
+	.venv-flower/bin/pip install --quiet --disable-pip-version-check -c benchmarks/constraints.txt --no-deps byzfl
+	@for name in $(BENCHMARKS); do .venv-flower/bin/python "benchmarks/$$name.py" $(or $(ARGS),--json) || exit 1; done
 
 wheel: $(VENV)/.installed-dev
 	$(BIN)/python -m build --wheel
@@ -181,10 +185,4 @@ $(PY314):
 .venv-smoke/.installed: $(BUILT_FROM) constraints.txt | $(PY314)
 	$(PY314) -m venv .venv-smoke
 	.venv-smoke/bin/pip install --quiet --disable-pip-version-check --no-compile -c constraints.txt $(TEST_TOOLS) -e '.[server]'
-	@touch $@
-
-.venv-bench/.installed: $(BUILT_FROM) benchmarks/constraints.txt | $(BIN)/python
-	$(PYTHON) -m venv .venv-bench
-	.venv-bench/bin/pip install --quiet --disable-pip-version-check -c benchmarks/constraints.txt -e '.[server,torch,sklearn,bench,huggingface,tables]'
-	.venv-bench/bin/pip install --quiet --disable-pip-version-check -c benchmarks/constraints.txt --no-deps byzfl
 	@touch $@
