@@ -32,6 +32,17 @@ FORMATS = {
     "tabular.toml": (TabularPlan, {"name": "n"}),
 }
 FEDERATION_SIZES = (5, 10, 20, 100)
+# Guides whose first example needs a server, a model or files, with the test module that runs it.
+TESTED_ELSEWHERE = {
+    "dashboard.md": "docs/test_monitoring_pages.py",
+    "tracking.md": "docs/test_monitoring_pages.py",
+    "huggingface.md": "docs/test_huggingface_page.py",
+    "tables.md": "docs/test_table_pages.py",
+    "input-files.md": "docs/test_table_pages.py",
+    "statistics.md": "examples/templates/test_statistics.py",
+    "flower.md": "simulations/flower/test_guide.py",
+}
+OPENING_LINES = 30
 
 
 class Example(NamedTuple):
@@ -74,6 +85,17 @@ def require_runnable_plan(text):
         except ConfigError as error:
             refusals.append(error)
     raise refusals[0]
+
+
+@pytest.mark.parametrize("guide", sorted(DOCS.glob("guides/*.md")), ids=lambda guide: guide.name)
+def test_guide_opens_with_a_tested_example(guide):
+    if test := TESTED_ELSEWHERE.get(guide.name):
+        assert guide.name in (DOCS.parent / "tests" / test).read_text(encoding="utf-8")
+        return
+    text = guide.read_text(encoding="utf-8")
+    first = TITLED.search(text)
+    assert first is not None
+    assert text.count("\n", 0, first.start()) < OPENING_LINES
 
 
 @select(lambda title: title == "plan.toml")
