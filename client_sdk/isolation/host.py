@@ -16,7 +16,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
 
-from ...core.memory import trim_heap
 from ...errors import FoedusError, TaskFailed
 from ...protos.bounds import MAX_EXAMPLES
 from ..supervision.stacks import dump_stacks_on_signal
@@ -26,6 +25,7 @@ from .call import Control, Interrupted, decode_call, encode_result
 from .channel import Channel, Message, Slot, map_slots
 from .environment import apply_changes
 from .failures import encode_error, redact_error
+from .garbage import GarbageLimit
 from .gpu_memory import release_gpu_memory
 from .log_forwarding import ForwardingHandler
 from .task_spec import LoadTask
@@ -47,7 +47,7 @@ class Host:
         """Perform calls until the site closes the channel or SIGTERM arrives."""
         watch_reads(self._note_example)
         self._handle_sigterm()
-        pid = os.getpid()
+        pid, garbage = os.getpid(), GarbageLimit()
         with suppress(EOFError, ConnectionError):
             while not self._terminated:
                 for message in self._channel.receive():
@@ -58,7 +58,7 @@ class Host:
                     if os.getpid() != pid:  # a child that the task forked has returned here
                         os._exit(0 if "result" in reply else 1)
                     _release_resources()
-                    trim_heap()  # freed activations would otherwise add to the next call's peak
+                    garbage.release()
                     with cast("Any", self._log_handler.lock):  # the task's threads may be logging
                         self._channel.send({"terminated": True} if self._terminated else reply)
                     self._busy = False

@@ -445,3 +445,19 @@ def test_the_log_names_an_unreadable_example(new_bench, caplog, name, code):
         bench.train(code, method="")
     assert "17" not in str(caught.value)
     assert '"example": 17' in logged(caplog)
+
+
+# As in a long job, a collection moves the model to the oldest generation.
+CYCLIC_MODEL = """
+import gc, weakref
+model = type("Model", (), {})()
+model.weights, model.hook = np.ones(1 << 20, "f4"), model
+models = vars(sys).setdefault("models", weakref.WeakSet())
+models.add(model)
+gc.collect(1)
+metrics["alive"] = len(models)
+"""
+
+
+def test_the_models_of_past_rounds_do_not_pile_up_in_reference_cycles(bench):
+    assert max(bench.train(CYCLIC_MODEL).metrics["alive"] for _ in range(12)) <= 5
