@@ -126,8 +126,16 @@ def _asked(what: Callable[..., Any], *args: Any) -> Any:
     server = _server()
     assert server.stdin is not None
     assert server.stdout is not None
-    _send(server.stdin, (what.__name__, args))
-    return _receive(server.stdout)
+    try:
+        _send(server.stdin, (what.__name__, args))
+        return _receive(server.stdout)
+    except BaseException:
+        # After a test's timeout the answer would still arrive, and every later launch would get its predecessor's.
+        _server.cache_clear()
+        atexit.unregister(_end)
+        server.kill()
+        server.communicate()
+        raise
 
 
 @functools.cache
