@@ -140,10 +140,12 @@ def test_released_sites_refuse_a_data_dictionary(federation, monkeypatch):
 def test_analyses_name_the_released_sites_and_ask_a_released_operator_to_upgrade(federation):
     with pytest.raises(RoundFailed, match=r"site-0, site-2, site-3 \(needs foedus 0\.3\.0"):
         federation.client.analyse(ANALYSIS)
+    federation.terminate("server")  # a running server must be its database's only writer
     with closing(Store(ServerHome(federation.folder / "server").database)) as store:
         queries = QueryRecords(store, SystemClock())
         id = queries.create(Query.model_validate(ANALYSIS)).id
         queries.save_results(id, Results(name="costs", results=(), sites=()))
+    federation.start_server()
     assert "is answered: reading the results of analyses needs foedus 0.3.0" in federation.invoke(
         "analytics", "show", id
     )
