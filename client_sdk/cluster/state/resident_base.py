@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 
@@ -89,7 +89,12 @@ def identify_base(file: ModelFile) -> str:
 
 def _take_fingerprints(shards: Mapping[str, Sequence[LocalShard]], names: Sequence[str]) -> dict[str, Fingerprint]:
     """Return the region and checksums of each local shard of these tensors, waiting for the device only once."""
-    sums = {name: [(one.region, list(_checksums(one.tensor))) for one in shards.get(name, ())] for name in names}
+    # Reuse one buffer. Otherwise each small sum can split a freed block, and the heap grows by twice the shards' size.
+    get_buffer = cache(lambda device: torch.empty(BLOCK, dtype=torch.int64, device=device))
+    sums = {
+        name: [(one.region, _checksums(one.tensor, get_buffer(one.tensor.device))) for one in shards.get(name, ())]
+        for name in names
+    }
     flat = [value for copies in sums.values() for _, values in copies for value in values]
     numbers = iter(torch.stack(flat).tolist() if flat else ())
     return {
@@ -97,15 +102,16 @@ def _take_fingerprints(shards: Mapping[str, Sequence[LocalShard]], names: Sequen
     }
 
 
-def _checksums(tensor: Tensor) -> Iterator[Tensor]:
-    """Yield a weighted sum, modulo 2⁶⁴, of each block of words. A plain sum would miss a permutation."""
+def _checksums(tensor: Tensor, buffer: Tensor) -> list[Tensor]:
+    """Return a weighted sum, modulo 2⁶⁴, of each block of words. A plain sum would miss a permutation."""
     if not tensor.numel():
-        return
+        return []
     words = as_bytes(tensor.contiguous())
     if not len(words) % 4:
         words = (words.clone() if words.storage_offset() % 4 else words).view(torch.int32)
-    for block in words.split(BLOCK):  # type: ignore[no-untyped-call]
-        yield block.to(torch.int64).mul_(_draw_weights(tensor.device)[: len(block)]).sum()
+    weights = _draw_weights(tensor.device)
+    blocks = words.split(BLOCK)  # type: ignore[no-untyped-call]
+    return [buffer[: len(block)].copy_(block).mul_(weights[: len(block)]).sum() for block in blocks]
 
 
 @cache
