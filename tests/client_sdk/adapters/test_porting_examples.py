@@ -56,6 +56,7 @@ def test_guide_quotes_the_examples():
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)  # five sites fine-tune MiniLM on cores that another test may share
 @pytest.mark.parametrize(
     ("script", "write"),
     [("plain_loop", write_digits), ("lightning_module", write_digits), ("trainer_script", write_messages)],

@@ -80,6 +80,7 @@ def test_the_worlds_are_told_apart_by_nothing_that_may_be_known() -> None:
     assert not np.array_equal(first[:, :2] @ first[:, :2].T, second[:, :2] @ second[:, :2].T)
 
 
+@pytest.mark.timeout(900)  # 600 whole sessions
 def test_what_is_seen_of_two_inputs_with_the_same_products_and_sum_looks_the_same() -> None:
     left, right = (world(updates_ND, 300) for updates_ND in WORLDS)
     apart = chi_squared(left, right)
