@@ -157,7 +157,7 @@ def record_failures(fed: Federation, run: Run, round: Round, shortfall: Shortfal
     """
     dispensable, records, changed = are_dispensable(fed, run, shortfall), fed.run_sites.all(run.id), []
     is_progress = False
-    for site, reason in shortfall.sites.items():
+    for site, reason in shortfall.culprits.items():
         record = records.get(site) or RunSite(site, SiteStatus.OPTIONAL, round.number)
         if record.status is SiteStatus.EXPECTED:  # it has joined an asynchronous round
             record = attendance.note_available(record, starting=False)

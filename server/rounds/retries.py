@@ -91,7 +91,7 @@ async def wait_to_retry(
         count=before.count + 1,
         permanent=before.permanent + (not shortfall.recoverable),
         charged=before.charged + bool(paying),
-        sites=tuple(shortfall.sites),
+        sites=tuple(shortfall.culprits),
         epsilons={**before.epsilons, **epsilons},
     )
     save_retry_state(fed.runs.store, now, run.id, round.number, state)

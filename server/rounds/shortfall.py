@@ -38,17 +38,24 @@ class Shortfall:
         permanent: The reason for each site that is expected to refuse again.
         recoverable: Whether the round can finish once the temporarily unavailable sites are back.
         refusing: The sites in ``permanent`` whose policy refuses the work, or whose budget is spent.
+        waiting: The sites in ``temporary`` that refuse only until an absent site is back.
     """
 
     temporary: Mapping[str, str]
     permanent: Mapping[str, str]
     recoverable: bool
     refusing: frozenset[str] = frozenset()
+    waiting: frozenset[str] = frozenset()
 
     @property
     def sites(self) -> dict[str, str]:
         """The reason for each missing site, sorted by name."""
         return dict(sorted({**self.temporary, **self.permanent}.items()))
+
+    @property
+    def culprits(self) -> dict[str, str]:
+        """The same for the sites that a retry should avoid. Without a waiting site, it would be too small again."""
+        return {site: reason for site, reason in self.sites.items() if site not in self.waiting}
 
 
 def is_permanent(code: str, reason: str) -> bool:

@@ -204,14 +204,14 @@ def _await_offline(fed: Federation, run: Run, round: Round, shortfall: Shortfall
     offline = (list_sites(fed, run).keys() & fed.registry.active_sites()) - {*round.available}
     reachable = run.plan.cohort.count or len(round.available) + len(offline)
     wanted = {site: parse_cohort_needed(reason) for site, reason in shortfall.permanent.items()}
-    waiting = {site for site, size in wanted.items() if size is not None and size <= reachable}
+    waiting = frozenset(site for site, size in wanted.items() if size is not None and size <= reachable)
     if not (offline and waiting):
         return shortfall
     permanent = {site: reason for site, reason in shortfall.permanent.items() if site not in waiting}
     end_backoff(fed, run, round.number, offline)  # or the next attempt would be too small again
     absent = format_reasons(describe_silence(fed, offline))
     temporary = {site: f"its limits need {wanted[site]} sites, and the round lacks {absent}" for site in waiting}
-    return Shortfall({**shortfall.temporary, **temporary}, permanent, True, shortfall.refusing - waiting)
+    return Shortfall({**shortfall.temporary, **temporary}, permanent, True, shortfall.refusing - waiting, waiting)
 
 
 async def _compute_ranges(fed: Federation, run: Run, round: Round, stage: CommitteeStage) -> CommitteeStage:

@@ -58,6 +58,19 @@ async def test_five_strict_sites_wait_for_one_that_is_offline(tmp_path):
         assert_close((await made.finished(run)).trainable_D, follow(trimmed_mean, 1, range(5), (1,)))
 
 
+@pytest.mark.quick
+async def test_site_that_waited_for_an_offline_one_is_in_the_retry(tmp_path):
+    async with consortium(tmp_path) as made:
+        await made.set_up(5)
+        home = made.homes["s0"]
+        home.policy.write_text("secure.min_survivors = 5\n" + home.policy.read_text())
+        await made.stop(4)
+        run = await made.submit(make_plan(evaluation={"every": 0}, cohort={"reconnect_seconds": 0}))
+        await made.waits(run, "s0 (its limits need 5 sites")
+        await made.start([4])
+        assert_close((await made.finished(run)).trainable_D, follow(trimmed_mean, 1, range(5), (1,)))
+
+
 async def test_site_whose_limits_are_not_met_is_left_out(tmp_path):
     async with consortium(tmp_path) as made:
         await made.set_up(6, range(4))
