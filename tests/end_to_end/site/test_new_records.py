@@ -166,6 +166,7 @@ def test_a_target_epsilon_holds_while_the_dataset_grows(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)  # 60 rounds with five site processes
 def test_a_replaced_table_is_read_again_and_replay_keeps_its_rows(tmp_path):
     """Between a run and its extension, every table is replaced with cheaper patients from other wards."""
     patients, test = make_patients(1500), make_patients(500, seed=1)
