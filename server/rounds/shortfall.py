@@ -54,7 +54,7 @@ class Shortfall:
 
     @property
     def culprits(self) -> dict[str, str]:
-        """The same for the sites that a retry should avoid. Without a waiting site, it would be too small again."""
+        """The reason for each site that a retry should avoid. A retry needs the waiting sites, so they are omitted."""
         return {site: reason for site, reason in self.sites.items() if site not in self.waiting}
 
 
