@@ -69,7 +69,7 @@ def test_killed_while_uploading_it_sends_only_the_rest(trial, proxy):
     trial.hold("train", "a")
     run = trial.submit(trial.plan(rounds=1))
     trial.journalled("a train 1")
-    proxy.bytes_per_second = LINE_BYTES_PER_SECOND
+    proxy.up_to = proxy.num_up + UPDATE_BYTES * 3 // 4
     trial.let_go("train", "a")
     trial.until(lambda: trial.partial(run, 1, "a") > UPDATE_BYTES // 3, "a third of the update has arrived")
     # As when the machine dies: what the line still holds is lost.
@@ -79,7 +79,7 @@ def test_killed_while_uploading_it_sends_only_the_rest(trial, proxy):
     trial.logged("server", "site_disconnected")
     received, sent = trial.partial(run, 1, "a"), proxy.num_up
     assert UPDATE_BYTES // 3 < received < UPDATE_BYTES
-    proxy.bytes_per_second, proxy.refuse = None, False
+    proxy.up_to, proxy.refuse = float("inf"), False
     trial.start("a")
     trial.finished(run)
     assert proxy.num_up - sent < UPDATE_BYTES - received + OVERHEAD_BYTES

@@ -136,10 +136,11 @@ def test_a_site_that_dies_in_mid_stream_leaves_nothing_in_the_sum(trial, proxy):
     cohort = Cohort(minimum=3, quorum=2, deadline_seconds=2 * SHORT_SECONDS)
     run = trial.submit(trial.plan(rounds=2, cohort=cohort, evaluation=NO_EVALUATION, max_failed_rounds=0))
     trial.journalled("c train 1")
-    proxy.bytes_per_second = 1_000_000
+    proxy.up_to = proxy.num_up + 3 * size  # the update has four bytes per value
     trial.let_go("train", "c")
     trial.until(lambda: trial.partial(run, 1, "c") > size, "a part of the update of c has arrived")
     trial.fed.kill("c")
+    proxy.cut()
     trial.until(lambda: trial.fed.show(run).round == 1, "round 1 is committed without c")
     assert set(trial.model(run)) == {3.0}
     assert not list((trial.folder / "server/state/inbox" / run / "1").glob("*")), "nothing of it is kept"

@@ -37,12 +37,14 @@ def test_killed_in_mid_upload(trial, proxy):
     trial.hold("train", "a")
     run = trial.submit(trial.plan(rounds=1))
     trial.journalled("a train 1")
-    proxy.bytes_per_second = LINE_BYTES_PER_SECOND
+    proxy.up_to = proxy.num_up + UPDATE_BYTES * 3 // 4
     trial.let_go("train", "a")
     trial.until(lambda: trial.partial(run, 1, "a") > UPDATE_BYTES // 3, "a third of the update has arrived")
     trial.fed.kill("server")
+    proxy.cut()
     received, sent = trial.partial(run, 1, "a"), proxy.num_up
-    proxy.bytes_per_second = None
+    assert received < UPDATE_BYTES
+    proxy.up_to = float("inf")
     trial.fed.start_server()
     trial.finished(run)
     assert proxy.num_up - sent < UPDATE_BYTES - received + OVERHEAD_BYTES
