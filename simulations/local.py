@@ -50,7 +50,7 @@ from ..server.commands.roster_signing import (
 )
 from ..server.config import URL_VARIABLES, ServerHome
 
-START_SECONDS = 60.0  # longest wait for the server to respond
+START_SECONDS = 180.0  # longest wait for the server to respond; on a crowded machine its imports take over a minute
 STOP_SECONDS = 30.0  # longest wait for a process to exit after SIGTERM
 POLL_SECONDS = 0.05
 
