@@ -53,6 +53,8 @@ MAX_CATEGORIES = 100  # inputs per categorical column
 MAX_ROWS = 100_000_000  # per site
 TEXT_SHARE = 0.2  # a column with more text among its values is categorical
 MISSING_SHARE = 0.15  # the operator is warned of more missing values, which may all be at one site
+# Statistics of fewer rows than ten deviations of the noise are unreliable. The noisy row count needs a margin of three.
+ROUGH_DEVIATIONS = 13
 _SYNONYMS = (
     "male m man männlich homme masculino",
     "female f w woman weiblich femme femenino",
@@ -167,7 +169,7 @@ def gather_statistics(plan: TabularPlan, sites: Sequence[str]) -> Generator[Quer
     warnings += filter(None, (_describe_synonyms(name, hashed[name]) for name in text if name not in plan.dictionary))
     encoded = {name: _encode_column(tabular, name, first[name], bins, hashed, num_rows) for name in names}
     warnings += filter(None, (_describe_weakness(encoded[name]) for name in tabular.features))
-    if num_rows < 10 * deviation:
+    if num_rows < ROUGH_DEVIATIONS * deviation:
         warnings.append(
             f"the statistics are rough: their noise of ±{deviation:.0f} is large for about {num_rows:.0f} rows; "
             "use fewer features, give their ranges, or raise target_epsilon"

@@ -224,3 +224,14 @@ def test_the_statement_includes_the_statistics_and_excluded_sites_take_no_part(f
     assert history.spec.num_sites == history.spec.plan.cohort.minimum == len(files)
     assert re.search(r"together cost each record ε = ([\d.]+)", history.privacy)
     assert "secagg_protected" in [notice.code for notice in history.notices]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("num_rows", "is_rough"), [(320, True), (600, False)])
+def test_the_warning_of_rough_statistics_does_not_depend_on_luck(tmp_path, caplog, num_rows, is_rough):
+    # The counts have noise of ±33. With some seeds, it lifts 320 rows above ten times that.
+    files = write_sites(tmp_path, TRAIN[:num_rows])
+    for seed in range(8):
+        caplog.clear()
+        foedus.simulate_tabular(make_plan("cost", "linear", 1, seed=seed, rounds=1), files)
+        assert ("the statistics are rough" in caplog.text) == is_rough, seed
