@@ -55,7 +55,7 @@ def find_magnitudes(counts_B: Floats, deviation: float) -> list[Bin]:
         for index in np.flatnonzero(kept[sign] & (scores_B > 0)):
             low, high = sorted((sign * _POWERS[index], sign * _POWERS[index + 1]))
             bins.append(_make_bin(low, high, scores_B[index] * deviation, deviation))
-    return _drop_stray(sorted(bins, key=lambda one: one.low))
+    return _drop_stray(sorted(_drop_noisy_tail(bins), key=lambda one: one.low))
 
 
 def find_gap(bins: Sequence[Bin]) -> tuple[float, float] | None:
@@ -144,6 +144,19 @@ def is_resolved(bins: Sequence[Bin]) -> bool:
 
 def _make_bin(low: float, high: float, count: float, deviation: float) -> Bin:
     return Bin(low, high, float(count), bool(count > (SIGNIFICANT + 0.5) * deviation))
+
+
+def _drop_noisy_tail(bins: Sequence[Bin]) -> list[Bin]:
+    """Keep at most one bin of the first histogram above the certain ones or, if none is certain, the fullest.
+
+    A run of bins with positive noise looks like a long tail, and each of them would quadruple the column's scale.
+    """
+    nonzero = [one for one in bins if one.low < one.high]
+    if not nonzero:
+        return list(bins)
+    trusted = [one for one in nonzero if one.certain] or [max(nonzero, key=lambda one: one.count)]
+    limit = 4 * max(max(-one.low, one.high) for one in trusted)
+    return [one for one in bins if max(-one.low, one.high) <= limit]
 
 
 def _drop_stray(bins: Sequence[Bin]) -> list[Bin]:

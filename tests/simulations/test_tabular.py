@@ -3,6 +3,7 @@
 import csv
 import json
 import re
+from types import SimpleNamespace
 
 import foedus
 import numpy as np
@@ -12,8 +13,10 @@ from click.testing import CliRunner
 from foedus.cli import root
 from foedus.errors import ConfigError
 from foedus.models.modelfile import write_model
+from foedus.planning.tabular.histograms import MAGNITUDES, compute_moments, find_magnitudes
 from foedus.planning.tabular.model import TabularModel
 from loopback import toy_model
+from sklearn.datasets import load_diabetes
 from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.metrics import accuracy_score, r2_score
 from sklearn.pipeline import make_pipeline
@@ -228,10 +231,23 @@ def test_the_statement_includes_the_statistics_and_excluded_sites_take_no_part(f
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("num_rows", "is_rough"), [(320, True), (600, False)])
-def test_the_warning_of_rough_statistics_does_not_depend_on_luck(tmp_path, caplog, num_rows, is_rough):
-    # The counts have noise of ±33. With some seeds, it lifts 320 rows above ten times that.
+def test_the_warning_of_rough_statistics_does_not_depend_on_luck(tmp_path, caplog, monkeypatch, num_rows, is_rough):
+    # The counts have noise of ±33. In some trials, it lifts 320 rows above ten times that.
     files = write_sites(tmp_path, TRAIN[:num_rows])
-    for seed in range(8):
+    monkeypatch.setattr("foedus.simulations.tabular.os", SimpleNamespace(urandom=np.random.default_rng(0).bytes))
+    for trial in range(8):
         caplog.clear()
-        foedus.simulate_tabular(make_plan("cost", "linear", 1, seed=seed, rounds=1), files)
-        assert ("the statistics are rough" in caplog.text) == is_rough, seed
+        foedus.simulate_tabular(make_plan("cost", "linear", 1, rounds=1), files)
+        assert ("the statistics are rough" in caplog.text) == is_rough, trial
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+@pytest.mark.parametrize("num_rows", [330, 700])
+def test_noise_in_empty_bins_does_not_inflate_the_scale(sign, num_rows):
+    values, rng = sign * load_diabetes().target, np.random.default_rng(0)
+    shares = np.histogram(values, [-np.inf, *MAGNITUDES, np.inf])[0] / len(values)
+    found = [find_magnitudes(rng.normal(num_rows * shares, 40), 40) for _ in range(400)]
+    ratios = [compute_moments(bins)[1] / values.std() for bins in found if bins]
+    assert len(ratios) > 350
+    assert max(ratios) < 20  # the first histogram's bins are coarse
+    assert np.median(ratios) == pytest.approx(1, abs=0.2)
