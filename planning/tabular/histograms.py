@@ -147,9 +147,10 @@ def _make_bin(low: float, high: float, count: float, deviation: float) -> Bin:
 
 
 def _drop_noisy_tail(bins: Sequence[Bin]) -> list[Bin]:
-    """Keep at most one bin of the first histogram above the certain ones or, if none is certain, the fullest.
+    """Drop the bins of the first histogram that lie more than one bin beyond the outermost certain one.
 
     A run of bins with positive noise looks like a long tail, and each of them would quadruple the column's scale.
+    If no bin is certain, the fullest one sets the limit.
     """
     nonzero = [one for one in bins if one.low < one.high]
     if not nonzero:
