@@ -12,9 +12,9 @@ SWEEP = """
 import pytest
 pytestmark = pytest.mark.slow
 def test_long(): pass
-@pytest.mark.quick
+@pytest.mark.sample
 def test_short(): pass
-@pytest.mark.quick("{case}")
+@pytest.mark.sample("{case}")
 @pytest.mark.parametrize("n", [1, 2])
 def test_sweep(n): pass
 """

@@ -16,7 +16,7 @@ def update(value, buffers, counter):
     return np.array([value, 0, 0, 0, buffers, buffers], np.float32).tobytes() + np.int64(counter).tobytes()
 
 
-@pytest.mark.quick("krum", "multi-krum", "mda")
+@pytest.mark.sample("krum", "multi-krum", "mda")
 @pytest.mark.parametrize(
     "aggregator",
     [

@@ -182,7 +182,7 @@ def test_sklearn_fisher_and_replay_with_labels_of_other_lengths():
     assert intercepts[1] < intercepts[0]
 
 
-@pytest.mark.quick("replay")
+@pytest.mark.sample("replay")
 @pytest.mark.parametrize("name", ["ewc", "replay"])
 def test_both_simulators_agree_under_partial_participation(name):
     def sequence(seed):

@@ -36,7 +36,7 @@ def test_fedavg_misses_the_optimum(training):
     assert error(train(None, training=training, rounds=20)) > 0.1
 
 
-@pytest.mark.quick("steps-scaffold", "steps-feddyn", "steps-fedsplit")
+@pytest.mark.sample("steps-scaffold", "steps-feddyn", "steps-fedsplit")
 @pytest.mark.parametrize("name", EXACT)
 @pytest.mark.parametrize("training", [STEPS, EPOCHS], ids=["steps", "epochs"])
 def test_defaults_reach_the_optimum_with_unequal_sites(name, training):
@@ -64,7 +64,7 @@ def test_optimum_under_other_settings(name, keys, weights):
 
 
 @pytest.mark.slow
-@pytest.mark.quick("scaffold")
+@pytest.mark.sample("scaffold")
 @pytest.mark.parametrize("name", EXACT)
 def test_optimum_follows_growing_and_empty_sites(name):
     sizes = [lambda round: 40 if round < 6 else 900, 100, lambda round: 0 if round < 4 else 300, 0]

@@ -57,7 +57,7 @@ def compute_reference(sites=range(3), beta=0.8):
     return w_D
 
 
-@pytest.mark.quick("in-process")
+@pytest.mark.sample("in-process")
 @pytest.mark.parametrize("fleet", [None, Fleet()], ids=["in-process", "virtual-time"])
 def test_simulation_matches_the_reference(installed, fleet):
     history = foedus.simulate(slope_task.make_sites(3), PLAN, fleet=fleet)

@@ -39,7 +39,7 @@ class Federation:
 
 
 @pytest.mark.slow
-@pytest.mark.quick("scaffold")
+@pytest.mark.sample("scaffold")
 @pytest.mark.parametrize("name", ["scaffold", "feddyn", "fedsplit"])
 def test_optimum_after_a_site_joins_loses_its_state_and_leaves(name):
     federation, rounds = Federation(name), 25 if name == "scaffold" else 60

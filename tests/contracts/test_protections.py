@@ -123,7 +123,7 @@ def test_a_mode_is_unknown_until_it_is_registered():
 
 
 @pytest.mark.slow
-@pytest.mark.quick("none", "masks", "committee", trial_mode.NAME)
+@pytest.mark.sample("none", "masks", "committee", trial_mode.NAME)
 @each_mode
 async def test_the_model_equals_the_reference_and_no_upload_remains(tmp_path, trial, mode):
     async with consortium(tmp_path) as made:
@@ -154,7 +154,7 @@ async def test_a_restart_in_mid_round_changes_nothing_and_repeats_no_training(tm
 
 
 @pytest.mark.slow
-@pytest.mark.quick(trial_mode.NAME)
+@pytest.mark.sample(trial_mode.NAME)
 @each_mode
 async def test_a_site_trains_only_for_the_modes_that_its_policy_lists(tmp_path, trial, mode):
     async with consortium(tmp_path) as made:

@@ -105,7 +105,7 @@ async def run(folder, wanted, source=ARRAYS, policy=""):
         return shown, model, downloaded
 
 
-@pytest.mark.quick("masks")
+@pytest.mark.sample("masks")
 @pytest.mark.parametrize("protection", ["none", "masks"])
 async def test_scaffold_with_a_frozen_base_matches_the_simulation(tmp_path, protection):
     wanted = make_plan({"name": "scaffold"}, protection=protection)

@@ -59,7 +59,7 @@ async def hold_after_uploads(world, run, num_uploads):
     await world.until(has_uploads)
 
 
-@pytest.mark.quick("new-attempt")
+@pytest.mark.sample("new-attempt")
 @pytest.mark.parametrize(
     ("cohort", "attempt"), [({"minimum": 4}, 2), ({"minimum": 4, "quorum": 3}, 1)], ids=["new-attempt", "dropout"]
 )

@@ -120,7 +120,7 @@ async def test_the_text_of_a_tasks_error_stays_at_the_site(tmp_path):
         assert "patient" not in str(raised.value)
 
 
-@pytest.mark.quick("other")
+@pytest.mark.sample("other")
 @pytest.mark.parametrize("first", [OTHER.to_json(), "{", "silent", None], ids=["other", "invalid", "silent", "gone"])
 async def test_the_majority_decides(tmp_path, first):
     async with loopback(tmp_path) as local:

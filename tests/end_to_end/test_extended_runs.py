@@ -92,7 +92,7 @@ def gaussian_epsilon(mu, delta=1e-5):
 
 
 @pytest.mark.slow
-@pytest.mark.quick("fedadam")
+@pytest.mark.sample("fedadam")
 @pytest.mark.parametrize(
     "settings",
     [

@@ -76,7 +76,7 @@ def list_sizes(folder):
     return sorted(path.stat().st_size for path in folder.iterdir() if path.is_file())
 
 
-@pytest.mark.quick("other-head")
+@pytest.mark.sample("other-head")
 @pytest.mark.parametrize(
     ("pretrained_seed", "seed", "fetched_bytes"),
     [(0, 0, 0), (0, 7, HEAD_BYTES), (1, 7, EMBEDDING_BYTES + HEAD_BYTES)],
@@ -215,7 +215,7 @@ async def test_site_may_download_only_the_base_of_its_own_assignment(case):
             await site.download(foreign)
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_older_site_gets_a_whole_file_that_the_server_never_stores(case):
     initial = case.task.initial(0)
     whole = write_model(case.folder / "whole", initial).path.read_bytes()

@@ -111,7 +111,7 @@ def count_charges(home):
     return sum(json.loads(line.partition(" ")[2])["entry"] == "Charge" for line in lines)
 
 
-@pytest.mark.quick("plain")
+@pytest.mark.sample("plain")
 @pytest.mark.parametrize(
     ("values", "settings"),
     [
@@ -261,7 +261,7 @@ async def test_dp_sgd_retries_that_are_charged_pause_the_run(tmp_path, monkeypat
     assert (count_charges(anna), count_charges(bert)) == (3 + 4, 3)
 
 
-@pytest.mark.quick("plain")
+@pytest.mark.sample("plain")
 @pytest.mark.parametrize(
     ("values", "policy", "settings"),
     [

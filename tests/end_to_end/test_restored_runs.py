@@ -79,7 +79,7 @@ def assert_no_reuse(sent):
     assert len(set(keys)) == len(keys), "two sessions share their mask keys"
 
 
-@pytest.mark.quick("in-mid-run")
+@pytest.mark.sample("in-mid-run")
 @pytest.mark.parametrize(
     ("backup_after", "lose_after", "copy"),
     [

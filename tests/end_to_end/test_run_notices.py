@@ -106,7 +106,7 @@ def rewrite_as_schema_9(path):
         db.execute("UPDATE main.runs SET plan_json = json_set(plan_json, '$.evaluation.goal', NULL)")
 
 
-@pytest.mark.quick("None-before0-after0-3-reset to that of round 3")
+@pytest.mark.sample("None-before0-after0-3-reset to that of round 3")
 @pytest.mark.parametrize(
     ("target", "before", "after", "best", "text"),
     [

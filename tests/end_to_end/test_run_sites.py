@@ -48,7 +48,7 @@ async def test_misspelt_name_is_refused(trial, key):
     assert "'dora'" in caught.value.hint
 
 
-@pytest.mark.quick("masks-refuses")
+@pytest.mark.sample("masks-refuses")
 @pytest.mark.parametrize("trouble", ["none", "refuses", "fails"])
 @pytest.mark.parametrize("settings", [{}, MASKS], ids=["plain", "masks"])
 async def test_latecomer_takes_part_or_is_named(trial, settings, trouble):

@@ -62,7 +62,7 @@ def list_uses(home):
     return [entry["use"] for entry in entries if entry["entry"] == "Charge"]
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_reported_epsilon_covers_statistics_and_training(tmp_path):
     async with federation(tmp_path) as trial:
         run = await trial.submit(make_plan(epsilon=6, rounds=2))

@@ -46,7 +46,7 @@ def cosine(a_D: Any, b_D: Any) -> float:
     return float(a_D @ b_D / np.linalg.norm(a_D) / np.linalg.norm(b_D))
 
 
-@pytest.mark.quick("alie", "ipm")
+@pytest.mark.sample("alie", "ipm")
 @pytest.mark.parametrize("name", ATTACKS)
 def test_every_attack_is_a_site_like_the_others(name: str) -> None:
     task: Task = attacker_for(attack=name)
@@ -59,7 +59,7 @@ def test_every_attack_is_a_site_like_the_others(name: str) -> None:
     assert result.num_examples == (10**12 if name == "weight-inflation" else NUM_TRAINING)
 
 
-@pytest.mark.quick("ipm")
+@pytest.mark.sample("ipm")
 @pytest.mark.parametrize("name", ["ipm", "sign-flip", "label-flip", "scaled-backdoor", "weight-inflation"])
 def test_these_push_the_model_back(name: str) -> None:
     honest_D = np.mean([trained(task, site=site)[1] for site, task in TASKS.items()], axis=0)

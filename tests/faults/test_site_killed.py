@@ -29,7 +29,7 @@ def charged(trial, site):
     return [one for one in said if one != "evaluation"]
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_killed_while_training_it_goes_on_from_its_checkpoint(trial):
     trial.add("a", 2.0, steps=4)
     trial.add("b", 4.0)

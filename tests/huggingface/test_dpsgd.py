@@ -50,7 +50,7 @@ def step_error(task, caplog):
     return relative_error({name: (before[name] - after[name]) / rate for name in expected}, expected), path
 
 
-@pytest.mark.quick("gpt2", "t5")
+@pytest.mark.sample("gpt2", "t5")
 @pytest.mark.parametrize("name", hf.NAMES)
 def test_batched(name, caplog):
     error, path = step_error(private_task(name), caplog)

@@ -93,7 +93,7 @@ def train(task):
 
 
 @both_routes
-@pytest.mark.quick("vit-code", "vit-sites")
+@pytest.mark.sample("vit-code", "vit-sites")
 @pytest.mark.parametrize("name", hf.FULL)
 def test_a_sharded_folder_is_imported(name, route, tmp_path):
     saved, task, warned = perturb(hf.build(name)), hf.task(name), []
@@ -128,7 +128,7 @@ def test_a_base_checkpoint_starts_a_lora_task(name, route, tmp_path):
     assert ["lora_A" in line for line in warned] == [True]
 
 
-@pytest.mark.quick("t5")
+@pytest.mark.sample("t5")
 @pytest.mark.parametrize("name", hf.FULL)
 def test_an_exported_model_loads_with_from_pretrained(name, tmp_path):
     task = hf.task(name)

@@ -44,7 +44,7 @@ def encode(frame):
 
 
 @pytest.mark.slow
-@pytest.mark.quick("cost-linear-4")
+@pytest.mark.sample("cost-linear-4")
 @pytest.mark.parametrize("epsilon", [None, 4])
 @pytest.mark.parametrize(
     ("target", "model"),

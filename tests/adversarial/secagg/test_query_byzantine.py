@@ -128,7 +128,7 @@ async def test_words_beside_another_message_are_not_kept(trial):
     assert honest(await trial.ended(id)) == ("refused", "SiteVeto")
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_a_site_can_lie_about_its_own_records_and_no_others(trial):
     """Within what the query takes of a site. Nobody can see that it does."""
     eve = await eve_of(trial, trial.homes[5])

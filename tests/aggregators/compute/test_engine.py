@@ -134,7 +134,7 @@ def test_combinations_are_what_they_say(combination: Combination) -> None:
     )
 
 
-@pytest.mark.quick("1-sum", "1-middle", "1-some", "1-closest", "1-mixed")
+@pytest.mark.sample("1-sum", "1-middle", "1-some", "1-closest", "1-mixed")
 @pytest.mark.parametrize("combination", COMBINATIONS, ids=KINDS)
 @pytest.mark.parametrize("block", [1, 7, 1000, 1024, 5000])
 def test_no_combination_depends_on_block_threads_or_kernel(combination: Combination, block: int) -> None:

@@ -27,7 +27,7 @@ def test_a_tenth_of_the_values_is_enough_where_compressing_models_is_not() -> No
     assert 0.2 < np.linalg.norm(plain_ND - mean_D) / before < 0.4
 
 
-@pytest.mark.quick("full-0.02")
+@pytest.mark.sample("full-0.02")
 @pytest.mark.parametrize(("topology", "share"), [("full", 0.02), ("full", 0.2), ("torus", 0.1), ("ring", 0.5)])
 def test_models_come_together_by_the_default_step(topology: str, share: float) -> None:
     plan = Gossip.model_validate({"topology": topology, "mixing": "choco", "compression": share})

@@ -153,7 +153,7 @@ def test_medians_on_a_ring_never_agree_and_clipped_means_do() -> None:
     np.testing.assert_allclose(models_of(states), 0.5, atol=1e-4)
 
 
-@pytest.mark.quick("average-ring")
+@pytest.mark.sample("average-ring")
 @pytest.mark.parametrize(("name", "topology"), [("average", "ring"), ("push-sum", "random-peer"), ("choco", "torus")])
 def test_training_between_rounds_comes_near_the_common_optimum(name: str, topology: str) -> None:
     """f_i(x) = ½ ‖x - c_i‖²: one's own optimum is c_i, that of all their mean."""

@@ -27,7 +27,7 @@ def _found(updates_ND: np.ndarray, shares_N: np.ndarray, rule: GeometricMedian |
     return combined(decision.combination, updates_ND)
 
 
-@pytest.mark.quick("0")
+@pytest.mark.sample("0")
 @pytest.mark.parametrize("seed", range(5))
 def test_it_is_the_median_of_the_rows(seed: int) -> None:
     generator = np.random.default_rng(seed)

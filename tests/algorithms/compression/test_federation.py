@@ -35,7 +35,7 @@ def simulate(count, rounds, frozen=0, **keys):
     return foedus.simulate(tasks, rounds=rounds, **keys)
 
 
-@pytest.mark.quick("round-files")
+@pytest.mark.sample("round-files")
 @pytest.mark.parametrize("frozen", [0, 100, 100_000], ids=["no-base", "small-base", "round-files"])
 async def test_sites_rebuild_each_model_from_a_patch_as_in_simulate(group, frozen, caplog):
     await set_up(group, 2, frozen=frozen)
@@ -126,7 +126,7 @@ async def test_an_update_that_misses_its_round_leaves_the_residual_unchanged(gro
     assert count_differing(model.trainable_D, run_top_k(INITIAL_D, [[0, 1], [0], [0, 1]])) <= 10
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_masks_give_the_weighted_mean_of_the_sampled_updates_in_a_quarter_of_the_bytes(group):
     await set_up(group, 3)
     run = await submit(group, 2, 3, protection="auto", compression=RANDOM_K)

@@ -117,7 +117,7 @@ def are_same(case: Case) -> bool:
     return all(np.array_equal(first, other) for first, *others in pieces(case).values() for other in others)
 
 
-@pytest.mark.quick(*map(str, BY_TWO))
+@pytest.mark.sample(*map(str, BY_TWO))
 @pytest.mark.parametrize("case", [*BY_TWO, *BY_FOUR, *MORE_NOISE, *OTHERS], ids=str)
 def test_clipped_sums_are_those_of_one_process_and_the_same_bits_on_all_ranks(case: Case) -> None:
     assert far(case) < 1e-6
@@ -132,7 +132,7 @@ def test_the_comparison_notices_wrong_sums(case: Case) -> None:
     assert far(case) > 1e-3
 
 
-@pytest.mark.quick(*map(str, BY_TWO))
+@pytest.mark.sample(*map(str, BY_TWO))
 @pytest.mark.parametrize("case", [*BY_TWO, *BY_FOUR, *MORE_NOISE], ids=str)
 def test_noise_is_the_same_on_replicas_and_has_its_deviation(case: Case) -> None:
     assert are_same(case)
@@ -143,7 +143,7 @@ def test_noise_is_the_same_on_replicas_and_has_its_deviation(case: Case) -> None
         assert np.sqrt(np.square(noise).mean()) == pytest.approx(MUCH * CLIP_NORM, rel=4 / np.sqrt(noise.size))
 
 
-@pytest.mark.quick(*map(str, BY_TWO))
+@pytest.mark.sample(*map(str, BY_TWO))
 @pytest.mark.parametrize("case", [*BY_TWO, *BY_FOUR, *MORE_NOISE], ids=str)
 def test_no_rank_bucket_step_or_resume_repeats_noise(case: Case) -> None:
     drawn = np.concatenate([noise.flatten() for noise, *_ in pieces(case).values()])
@@ -153,7 +153,7 @@ def test_no_rank_bucket_step_or_resume_repeats_noise(case: Case) -> None:
     assert len(points) - len(np.unique(points.round())) < 15  # about one pair is equal by chance
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_the_comparison_notices_noise_by_rank() -> None:
     assert not are_same(WRONG_NOISE)
 
@@ -200,7 +200,7 @@ def test_a_site_goes_on_by_dp_sgd_after_a_rank_was_killed_and_tells_no_loss(tmp_
     assert np.all(result.model.trainable_D != received.trainable_D)
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 @pytest.mark.parametrize(
     ("layout", "cluster", "words"),
     [

@@ -53,7 +53,7 @@ def test_ranks_evaluate_a_run_with_dp_sgd_without_padding(tmp_path):
     assert task.task.evaluate(model).metrics["loss"] != pytest.approx(alone, rel=1e-3)
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_a_task_that_cannot_learn_is_refused_before_ranks_start(tmp_path):
     task = on_cluster(tmp_path, "shard", batched=False, faults=[])
     cox = replace(task.task, loss=lambda model, batch: -model(batch[0])[:, 0].log_softmax(0)[0])

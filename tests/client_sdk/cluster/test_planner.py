@@ -75,7 +75,7 @@ def test_parameters_are_the_published_ones(row: tuple[float, ...]) -> None:
     assert gpus * tflops / 1e3 == pytest.approx(petaflops, rel=0.01)
 
 
-@pytest.mark.quick("76.1e9")
+@pytest.mark.sample("76.1e9")
 @pytest.mark.parametrize("row", MEGATRON[5:], ids=lambda row: f"{row[0]}e9")
 def test_the_search_finds_the_published_layout(row: tuple[float, ...]) -> None:
     _, heads, hidden, layers, tp, pp, gpus, batch, _, _ = row

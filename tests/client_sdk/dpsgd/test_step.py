@@ -112,7 +112,7 @@ def test_the_optimizer_and_the_proximal_term_know_the_noised_gradient_alone() ->
     assert np.isfinite(pulled).all()
 
 
-@pytest.mark.quick("0.1")
+@pytest.mark.sample("0.1")
 @pytest.mark.parametrize("start", [0.1, 10.0])
 def test_the_adaptive_bound_finds_the_norms(start: float, monkeypatch: pytest.MonkeyPatch) -> None:
     """With all norms 1 it ends near 1, from above and from below (flower#5905 runs to nought)."""

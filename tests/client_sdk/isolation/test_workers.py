@@ -158,7 +158,7 @@ def test_the_worker_has_no_grpc_no_thread_and_no_open_file_of_the_site(new_bench
 
 
 @pytest.mark.slow
-@pytest.mark.quick("fork")
+@pytest.mark.sample("fork")
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_pools(bench, method):
     code = f"with multiprocessing.get_context({method!r}).Pool(2) as p: metrics['sum'] = sum(p.map(square, range(10)))"
@@ -172,7 +172,7 @@ def test_signal_handlers(bench):
 
 
 @pytest.mark.slow
-@pytest.mark.quick("segfault")
+@pytest.mark.sample("segfault")
 @pytest.mark.parametrize(
     ("code", "told", "detail"),
     [

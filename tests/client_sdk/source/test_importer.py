@@ -210,7 +210,7 @@ print(load_attribute(sys.argv[1], pathlib.Path("study"))(*sys.argv[2:]))
 
 
 @pytest.mark.slow
-@pytest.mark.quick("pool-spawn")
+@pytest.mark.sample("pool-spawn")
 @pytest.mark.parametrize(
     "case", ["pool-spawn", "pool-fork", "executor-forkserver", "nested-spawn", "joblib-spawn", "loader-spawn"]
 )

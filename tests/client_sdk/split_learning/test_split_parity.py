@@ -51,7 +51,7 @@ def assert_same_training(task, split, training=MOMENTUM, tolerance=1e-6):
     return wire, initial
 
 
-@pytest.mark.quick("momentum-plain", "adamw-u-shaped", "clipping-fedprox-u-shaped")
+@pytest.mark.sample("momentum-plain", "adamw-u-shaped", "clipping-fedprox-u-shaped")
 @SHAPES
 @pytest.mark.parametrize(
     "training",
@@ -101,7 +101,7 @@ def frozen_model(names):
     return model
 
 
-@pytest.mark.quick("functional-plain", "two-calls-u-shaped", "frozen-site-u-shaped")
+@pytest.mark.sample("functional-plain", "two-calls-u-shaped", "frozen-site-u-shaped")
 @pytest.mark.parametrize("split", [{"cut": "second"}, {"cut": "second", "head": "last"}], ids=["plain", "u-shaped"])
 @pytest.mark.parametrize(
     "options",

@@ -39,7 +39,7 @@ def read(path, columns=None, **options):
     return {name: [None if one != one else one for one in table.values(name).tolist()] for name in table.columns}
 
 
-@pytest.mark.quick("dta118")
+@pytest.mark.sample("dta118")
 @pytest.mark.parametrize("format", WRITERS)
 def test_values_are_read_as_written(path, format):
     WRITERS[format](FRAME, path)
@@ -102,7 +102,7 @@ def test_value_labels(path):
     }
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_codes_that_contradict_their_labels_are_not_numbers(path):
     pd.DataFrame({"x": [1, 2]}).to_stata(path, write_index=False, value_labels={"x": {1: "yes", 2: "no"}})
     with pytest.raises(ConfigError, match="codes that differ"):
@@ -179,7 +179,7 @@ def test_text_whose_encoding_is_not_stated(path, format):
     assert read(path, encoding="cp1251") == {"x": ["Москва", "b"]}
 
 
-@pytest.mark.quick("xpt5")
+@pytest.mark.sample("xpt5")
 @pytest.mark.parametrize("format", WRITERS)
 def test_a_truncated_file_is_refused(path, format):
     WRITERS[format](pd.concat([FRAME] * 30, ignore_index=True), path)

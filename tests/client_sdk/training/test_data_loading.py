@@ -67,7 +67,7 @@ RANDOM_DATA = {"dataset": lambda: Records(noise=0.1), "stream": lambda: Stream(n
 
 
 @pytest.mark.slow
-@pytest.mark.quick("None-dataset")
+@pytest.mark.sample("None-dataset")
 @pytest.mark.parametrize("kind", RANDOM_DATA)
 @pytest.mark.parametrize("micro_batch_size", [None, 5])
 def test_results_depend_on_neither_workers_nor_interruptions(kind, micro_batch_size, tmp_path):

@@ -149,7 +149,7 @@ def twelve():
 
 
 @pytest.mark.slow
-@pytest.mark.quick("False-all")
+@pytest.mark.sample("False-all")
 @pytest.mark.parametrize("feature", [*FEATURES, "workers"])
 @pytest.mark.parametrize("batched", [False, True])
 def test_feature_matches_a_plain_dp_sgd_loop_and_resumes(feature, batched, tmp_path):

@@ -127,7 +127,7 @@ REFUSING = {
 }
 
 
-@pytest.mark.quick("no policy")
+@pytest.mark.sample("no policy")
 @pytest.mark.parametrize(("policy", "words"), REFUSING.values(), ids=REFUSING)
 async def test_a_site_whose_policy_forbids_it_is_left_out(tmp_path, policy, words):
     async with query_trial(tmp_path, 6, policies=[policy]) as trial, serving(trial.local, *trial.homes):
@@ -148,7 +148,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.quick("text")
+@pytest.mark.sample("text")
 @pytest.mark.parametrize(("body", "code", "words"), FAULTS.values(), ids=FAULTS)
 async def test_records_that_cannot_be_read_do_not_end_a_site_and_are_told_to_nobody(tmp_path, body, code, words):
     async with query_trial(tmp_path, 6) as trial:
@@ -190,7 +190,7 @@ async def test_people_are_counted_once(tmp_path):
     assert values(shown) == [[sum(-(-len(ages_of(place)) // 2) for place in range(5))]]
 
 
-@pytest.mark.quick("skellam")
+@pytest.mark.sample("skellam")
 @pytest.mark.parametrize("kind", ["skellam", "discrete-gaussian"])
 async def test_with_noise_the_answer_says_how_far_off_it_may_be_and_what_it_costs(tmp_path, kind):
     query = asked(

@@ -90,7 +90,7 @@ async def start(group, job, **options):
     return task, next(iter(jobs.values()))
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_three_sites_and_the_server_compute_through_the_relay_and_keep_uploads_until_released(tmp_path):
     async with committee(tmp_path, "abc") as group:
         job = group.make_job(50_000)
@@ -107,7 +107,7 @@ async def test_three_sites_and_the_server_compute_through_the_relay_and_keep_upl
         await until(lambda: not any(map(list_files, group.homes.values())))
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_members_bypass_the_relay_if_one_of_each_pair_listens(tmp_path):
     async with committee(tmp_path, peers=dict.fromkeys("abd", LISTEN)) as group:
         job = group.make_job(100_000)
@@ -337,7 +337,7 @@ async def test_a_storage_failure_at_the_server_blames_no_member(tmp_path):
             await group.run(group.make_job())
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_only_members_reach_a_job_and_only_its_uploads_while_it_runs(tmp_path):
     async with committee(tmp_path, "abcde", peers={"a": LISTEN}) as group:
         other, job = group.make_job(round=2), group.make_job()

@@ -58,7 +58,7 @@ async def test_five_strict_sites_wait_for_one_that_is_offline(tmp_path):
         assert_close((await made.finished(run)).trainable_D, follow(trimmed_mean, 1, range(5), (1,)))
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_site_that_waited_for_an_offline_one_is_in_the_retry(tmp_path):
     async with consortium(tmp_path) as made:
         await made.set_up(5)

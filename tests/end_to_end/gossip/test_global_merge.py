@@ -46,7 +46,7 @@ async def finished(local, plan):
     return run
 
 
-@pytest.mark.quick("settings0")
+@pytest.mark.sample("settings0")
 @pytest.mark.parametrize(
     "settings",
     [{"topology": "ring"}, {"topology": "random-peer", "mixing": "push-sum"}, {"topology": "ring", "mixing": "choco"}],
@@ -69,7 +69,7 @@ async def test_all_end_with_the_very_same_model(tmp_path, settings):
         assert "cut-off" in {found["fault"] for found in audited(homes, run, "--server", str(tmp_path / "run.json"))[0]}
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_under_a_leader_any_rule_merges_what_all_have_trained(tmp_path):
     settings = {"gossip": {"topology": "leader"}, "aggregator": {"name": "median"}, "cohort": {"minimum": 4}}
     async with loopback(tmp_path) as local, gossiping(local, STEPS, listening="ab") as (homes, _):
@@ -82,7 +82,7 @@ async def test_under_a_leader_any_rule_merges_what_all_have_trained(tmp_path):
         assert audited(homes, run)[0] == []
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_one_model_goes_round_and_everybody_has_it_in_the_end(tmp_path):
     async with loopback(tmp_path) as local, gossiping(local, STEPS, listening="ab") as (homes, _):
         plan = gossip(rounds=4, cohort={"minimum": 4}, gossip={"topology": "cyclic"})

@@ -73,7 +73,7 @@ def count_evaluations(home):
     return sum(one.get("use", {}).get("purpose") == "evaluation" for one in ledger(home, "export", "--json"))
 
 
-@pytest.mark.quick("private")
+@pytest.mark.sample("private")
 @pytest.mark.parametrize(
     ("first_held_out", "evaluation", "expected"),
     [(20, {}, (2, None)), (19, {}, (None, None)), (20, PRIVATE, (2, 2)), (0, PRIVATE, (2.953, 2.953))],
@@ -94,7 +94,7 @@ async def test_run_report_and_ledger_agree(tmp_path, first_held_out, evaluation,
     assert describe_run(shown)["privacy_by_site"] == {"site-0": None}
 
 
-@pytest.mark.quick("exact", "private")
+@pytest.mark.sample("exact", "private")
 @pytest.mark.parametrize(
     ("evaluation", "settings"),
     [(MASKED, {}), (MASKED | PRIVATE, MASKED), (MASKED, {"coordinator": "asynchronous", "buffer": {"size": 2}})],

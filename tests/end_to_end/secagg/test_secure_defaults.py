@@ -32,7 +32,7 @@ async def assert_mean(trial, run, values):
     return {notice.code: notice.text for notice in shown.notices}
 
 
-@pytest.mark.quick("3-settings0")
+@pytest.mark.sample("3-settings0")
 @pytest.mark.parametrize(
     ("num_sites", "settings"),
     [

@@ -75,7 +75,7 @@ def clip(updates_ND, norm):
     return updates_ND * np.minimum(1, norm / np.linalg.norm(updates_ND, axis=1, keepdims=True))
 
 
-@pytest.mark.quick("examples0-1000.0-10-settings0")
+@pytest.mark.sample("examples0-1000.0-10-settings0")
 @pytest.mark.parametrize(
     ("examples", "norm", "d", "settings"),
     [

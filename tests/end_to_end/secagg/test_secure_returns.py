@@ -62,7 +62,7 @@ async def test_a_site_that_reconnects_before_each_answer_is_told_again_what_it_h
         await trial.is_the_mean_of(run, *VALUES, 1.25)
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_dropped_site_is_released_on_reconnect(trial):
     homes = trial.homes[:5]
     trial.hold(*homes)

@@ -113,7 +113,7 @@ async def test_default_plan_withstands_all_but_three_sites_for_a_competitor(tria
 
 
 @pytest.mark.slow
-@pytest.mark.quick("exact")
+@pytest.mark.sample("exact")
 @pytest.mark.parametrize("noise", [None, {"multiplier": 1.0}], ids=["exact", "noisy"])
 async def test_default_query_withstands_all_but_three_sites_for_a_competitor(tmp_path, noise):
     async with query_trial(tmp_path, policies=[POLICY + "[secure]\ncolluding_all_but = 3\n"]) as trial:

@@ -128,7 +128,7 @@ async def test_a_proxy_that_passes_tls_through_is_fine(tmp_path):
         assert await failures(home) == {}
 
 
-@pytest.mark.quick("foreign certificate-O=inspection")
+@pytest.mark.sample("foreign certificate-O=inspection")
 @pytest.mark.parametrize(
     ("kind", "cause"),
     [
@@ -179,7 +179,7 @@ async def test_the_probe_follows_https_proxy(tmp_path, monkeypatch):
     assert [find_proxy(host) is None for host in ("fed.example.org", "127.0.0.1", "example.com")] == [True, True, False]
 
 
-@pytest.mark.quick("3600-behind")
+@pytest.mark.sample("3600-behind")
 @pytest.mark.parametrize(("server_lead", "side"), [(3600, "behind"), (-3.5 * WEEK, "ahead of")])
 async def test_a_wrong_clock_is_not_taken_for_expiry(tmp_path, server_lead, side):
     async with loopback(tmp_path) as local:

@@ -90,7 +90,7 @@ def assert_nothing_personal(updates, initial, personal):
             assert np.array_equal(sent[tensor.name], initial.arrays()[tensor.name]) == personal(tensor.name)
 
 
-@pytest.mark.quick("none-fedbn")
+@pytest.mark.sample("none-fedbn")
 @pytest.mark.parametrize("algorithm", ["fedbn", "fedper", "ditto"])
 @pytest.mark.parametrize("protection", ["none", "masks", "committee"])
 async def test_sites_keep_report_and_export_their_models(trial, algorithm, protection):

@@ -63,7 +63,7 @@ async def test_an_evaluation_that_cannot_be_sent_is_a_refusal(tmp_path):
         assert "num_examples is -1" in part.reason
 
 
-@pytest.mark.quick("worker-raises")
+@pytest.mark.sample("worker-raises")
 @pytest.mark.parametrize("end", ["raises", "is cancelled", "returns"])
 @pytest.mark.parametrize("part", ["worker", "certificate"])
 async def test_site_stops_when_a_background_task_ends(tmp_path, monkeypatch, caplog, part, end):

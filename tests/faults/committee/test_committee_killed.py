@@ -76,7 +76,7 @@ def mortal(module_trial, secure, tmp_path_factory):
     return MortalServer(module_trial(tmp_path_factory.mktemp("committee")), secure)
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_server_killed_between_the_result_and_the_commit(mortal, secure):
     assert_close(mortal.undisturbed, follow(reference.trimmed_mean, 1, range(3), (1,)))
     mortal.survives(secure.numbered(mortal.steps, "recording a committee job", "after")[-1])

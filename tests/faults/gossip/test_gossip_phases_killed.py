@@ -25,7 +25,7 @@ def gossiping(module_trial, tmp_path_factory):
     return trial
 
 
-@pytest.mark.quick("train-2-server")
+@pytest.mark.sample("train-2-server")
 @pytest.mark.parametrize("killed", ["server", "b"])
 @pytest.mark.parametrize(("phase", "rounds"), [("train", 2), ("evaluate", 2), ("evaluate", 1)])
 def test_killed_and_back(gossiping, phase, rounds, killed):

@@ -110,7 +110,7 @@ def require_silence(watched, least):
     return text, secrets, numbers
 
 
-@pytest.mark.quick("masks")
+@pytest.mark.sample("masks")
 @pytest.mark.parametrize("protection", RULES)
 def test_a_round_under(watched, protection):
     before, known = watched.noted()

@@ -71,7 +71,7 @@ def test_the_steps_are_those_of_a_masked_round(sweep):
     assert all(any(name in step for step in sweep.steps) for name in OTHERS)
 
 
-@pytest.mark.quick("recording a message of-16-after")
+@pytest.mark.sample("recording a message of-16-after")
 @pytest.mark.parametrize("side", ["before", "after"])
 @pytest.mark.parametrize(("name", "which"), CASES)
 def test_killed_around(sweep, name, which, side):

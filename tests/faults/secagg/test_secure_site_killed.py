@@ -44,7 +44,7 @@ def six(tmp_path_factory, module_trial, secure):
     return Six(secure.Mortal(module_trial(tmp_path_factory.mktemp("six"))), secure)
 
 
-@pytest.mark.quick("MASKED-after")
+@pytest.mark.sample("MASKED-after")
 @pytest.mark.parametrize("side", ["before", "after"])
 @pytest.mark.parametrize("stage", STAGES)
 def test_started_again_it_goes_on_where_it_was(six, stage, side):

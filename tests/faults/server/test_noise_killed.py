@@ -60,7 +60,7 @@ def sweep(tmp_path_factory, module_trial, secure):
     return Sweep(secure.Mortal(module_trial(tmp_path_factory.mktemp("noise"))), secure)
 
 
-@pytest.mark.quick("model-replace")
+@pytest.mark.sample("model-replace")
 @pytest.mark.parametrize(("name", "side"), [("closing round", "after"), ("model", "replace"), ("committing", "before")])
 def test_the_same_noise_comes_again(sweep, name, side):
     number = sweep.secure.numbered(sweep.steps, name, side)[-1]

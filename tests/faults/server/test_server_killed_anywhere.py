@@ -102,7 +102,7 @@ def test_the_steps_are_all_tried(sweep):
     assert sum("committing round" in step for step in sweep.steps) == 2 * ROUNDS
 
 
-@pytest.mark.quick("10", "31")
+@pytest.mark.sample("10", "31")
 @pytest.mark.parametrize("step", range(1, MOST_STEPS + 1))
 def test_killed_at_step(sweep, step):
     if step > len(sweep.steps):

@@ -32,7 +32,7 @@ def save(model, folder, **options):
     return folder
 
 
-@pytest.mark.quick("bert")
+@pytest.mark.sample("bert")
 @pytest.mark.parametrize("name", ["bert", "llama-tied"])
 def test_task_init_takes_the_weights_of_a_sharded_checkpoint(tmp_path, name):
     pretrained = hf.build(name).eval()
@@ -58,7 +58,7 @@ def test_task_init_names_a_head_of_another_size_and_can_skip_it(tmp_path):
     np.testing.assert_array_equal(arrays["bert.pooler.dense.weight"], pretrained.bert.pooler.dense.weight.detach())
 
 
-@pytest.mark.quick("folder")
+@pytest.mark.sample("folder")
 @pytest.mark.parametrize("form", ["folder", "bfloat16-file", "adapter", "task-init"])
 def test_plan_check_counts_the_values_of_a_checkpoint(tmp_path, form):
     model = hf.build("gpt2+lora" if form in ("adapter", "task-init") else "bert")

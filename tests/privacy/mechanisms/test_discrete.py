@@ -62,7 +62,7 @@ def exact(name: str, variance: Fraction, reach: int) -> list[Fraction]:
     return [half[abs(k)] / scale for k in range(-reach, reach + 1)]
 
 
-@pytest.mark.quick("skellam-variance0", "discrete-gaussian-variance1")
+@pytest.mark.sample("skellam-variance0", "discrete-gaussian-variance1")
 @pytest.mark.parametrize("variance", [Fraction(1, 7), Fraction(1), Fraction(10), Fraction(400, 3)])
 @pytest.mark.parametrize("name", MAKERS)
 def test_every_probability_is_that_of_the_definition(name: str, variance: Fraction) -> None:

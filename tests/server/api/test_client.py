@@ -56,7 +56,7 @@ async def test_run_from_submission_to_deletion_inside_a_running_loop(client, tas
         client.show(run)
 
 
-@pytest.mark.quick("file-named")
+@pytest.mark.sample("file-named")
 @pytest.mark.slow
 @pytest.mark.parametrize("case", ["file-named", "object-model", "dict-file", "file-checkpoint", "resubmitted"])
 def test_plan_and_model_forms(client, task, tmp_path, case):

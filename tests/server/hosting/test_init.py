@@ -161,7 +161,7 @@ def test_a_copied_prefix_is_accepted(tmp_path, seaweedfs, storage_url):
     assert server("audit", home.folder)["entries"] == 1
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 @pytest.mark.parametrize(
     "line",
     ['database = ["{}"]', 'databse = "{}"', "database = {}", 'database = "{}', 'log_level = "{}"', 'limits = "{}"'],
@@ -174,7 +174,7 @@ def test_errors_in_the_configuration_do_not_show_a_password(tmp_path, line):
     assert_no_secret(raised.value)
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 @pytest.mark.parametrize(
     ("words", "text"),
     [

@@ -33,7 +33,7 @@ def both(database_url, storage_url):
     return "--database", database_url, "--storage", storage_url
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_a_home_moves_there_and_back(home, both, tmp_path):
     home.config.write_text(text := home.config.read_text() + COMMENTS)
     before, digest = read_state(home), server("audit", home.folder)["digest"]

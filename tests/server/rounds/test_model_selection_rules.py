@@ -42,7 +42,7 @@ def select(plan, evaluations, members=None, offline=False):
     return state.best and state.best.round, None, notices
 
 
-@pytest.mark.quick("ab-f=1", "ab-median")
+@pytest.mark.sample("ab-f=1", "ab-median")
 @pytest.mark.parametrize("aggregator", [TRIMMED, {"name": "median"}], ids=["f=1", "median"])
 @pytest.mark.parametrize("honest", ["ab", "abc", "abcd"])
 def test_no_strategy_of_one_site_changes_the_best_model_or_meets_the_target(aggregator, honest):

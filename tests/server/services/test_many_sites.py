@@ -24,7 +24,7 @@ async def test_waiting_run_does_not_examine_all_sites_after_each_connection(tmp_
     assert 0 < len(scans) < NUM_SITES / 3
 
 
-@pytest.mark.quick("200-True")
+@pytest.mark.sample("200-True")
 @pytest.mark.parametrize(("hard", "warns"), [(2048, False), (200, True)])
 def test_server_raises_its_open_file_limit_or_warns(tmp_path, hard, warns):
     program = f"import resource as r; r.setrlimit(r.RLIMIT_NOFILE, (100, {hard})); from foedus.cli import main; main()"

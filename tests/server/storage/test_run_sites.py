@@ -52,7 +52,7 @@ def write_released_run(db):
         insert(db, "participations", round=round, site=site, verdict=verdict, **blank, **rest)
 
 
-@pytest.mark.quick("sqlite")
+@pytest.mark.sample("sqlite")
 @pytest.mark.parametrize("backend", ["sqlite", "postgres"])
 def test_released_run_gets_its_sites(backend, tmp_path, request, monkeypatch):
     url = request.getfixturevalue("postgres").create_database() if backend == "postgres" else None

@@ -29,7 +29,7 @@ PARTITIONS: dict[str, Callable[[npt.NDArray[np.int64], int, np.random.Generator]
 }
 
 
-@pytest.mark.quick("iid")
+@pytest.mark.sample("iid")
 @pytest.mark.parametrize("name", PARTITIONS)
 @given(labels=st.lists(st.integers(0, 3), min_size=40, max_size=80), sites=st.integers(1, 8), seed=st.integers(0, 99))
 def test_every_example_goes_to_one_site_and_a_seed_gives_the_same(

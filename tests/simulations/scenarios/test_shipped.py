@@ -89,7 +89,7 @@ def test_compression_keeps_the_accuracy() -> None:
     assert min(compressed) > whole - 0.03
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_each_is_tried() -> None:
     assert list_bundled() == [
         "algorithms-fashion",

@@ -82,7 +82,7 @@ def test_what_lacks_its_data_is_told_and_the_rest_simulated(tmp_path: Path, monk
         CliRunner().invoke(simulate, ["b"], catch_exceptions=False)
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_a_case_that_fails_takes_no_other_with_it(tmp_path: Path) -> None:
     (tmp_path / "half.toml").write_text(
         FILE.replace("plan.evaluation.target = 1.0", "plan.training.learning_rate = 1e30")
@@ -96,7 +96,7 @@ def test_a_case_that_fails_takes_no_other_with_it(tmp_path: Path) -> None:
     assert "half.toml &#39;--set=plan.rounds = 1&#39; &#39;--set=repeats = 1&#39;</code>" in page.read_text()
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_a_metric_that_no_site_measures_is_told_as_such(tmp_path: Path) -> None:
     (tmp_path / "half.toml").write_text(FILE)
     options = ["--case", "hopeless", "--set", 'measure = "acuracy"']
@@ -104,7 +104,7 @@ def test_a_metric_that_no_site_measures_is_told_as_such(tmp_path: Path) -> None:
     assert ran.stdout.splitlines()[1].split() == ["half", "hopeless", "acuracy", "not", "measured"]
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_without_a_name_it_lists_them() -> None:
     ran = CliRunner().invoke(simulate, [])
     assert "fed-heart " in ran.stdout

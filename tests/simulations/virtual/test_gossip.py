@@ -31,7 +31,7 @@ def test_sites_end_with_the_mean_of_what_all_have_trained() -> None:
     np.testing.assert_allclose(history.model.trainable_D, np.full(SIZE, 0.1 * (0 + 1 + 2 + 3) / 4), rtol=1e-6)
 
 
-@pytest.mark.quick("gossip0")
+@pytest.mark.sample("gossip0")
 @pytest.mark.parametrize(
     "gossip",
     [

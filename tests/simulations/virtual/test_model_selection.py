@@ -98,7 +98,7 @@ def notices(result):
 
 
 @pytest.mark.parametrize("coordinator", ["synchronous", "asynchronous"])
-@pytest.mark.quick("synchronous")
+@pytest.mark.sample("synchronous")
 def test_failed_evaluation_is_retried(coordinator):
     sites = Sites(fails(lambda number, call: number in (1, 5) and call == 1))
     result = run(sites, make_plan(5, 0.9, **COORDINATORS[coordinator]))
@@ -107,7 +107,7 @@ def test_failed_evaluation_is_retried(coordinator):
 
 
 @pytest.mark.parametrize("settings", COORDINATORS.values(), ids=COORDINATORS)
-@pytest.mark.quick("synchronous", "gossip")
+@pytest.mark.sample("synchronous", "gossip")
 def test_round_without_a_site_is_neither_best_nor_last(settings):
     sites = Sites(lambda site, number, _: float("nan") if (site, number) == ("dora", 2) else None)
     result = run(sites, make_plan(6, 0.9, **settings))
@@ -129,7 +129,7 @@ def test_retries_are_limited_across_restarts():
     assert (sites.calls["dora", 2], best_round(result)) == (3, 5)
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_private_evaluation_is_not_retried():
     sites = Sites(fails(lambda number, call: (number, call) == (2, 1)))
     privacy = {"bounds": {"loss": [0, 5]}, "noise_multiplier": 0.3}
@@ -164,7 +164,7 @@ def test_models_are_compared_on_the_sites_that_remain(optimum, best):
     assert "no longer covers dora" in notices(result)["metric_sites_changed_1"]
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_removed_site_is_not_waited_for():
     async def remove(federation, id):
         await after_round(federation, id, 2)
@@ -193,7 +193,7 @@ def test_extension_keeps_a_target_that_only_an_incomplete_evaluation_met():
     assert (result.run.plan.evaluation.target, best_round(result)) == (0.9, 5)
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_incomparable_best_model_of_an_earlier_release_is_replaced():
     async def downgrade(federation, id):
         await after_round(federation, id, 2)

@@ -130,7 +130,7 @@ def test_explicit_max_failed_rounds_counts_attempts(limit):
     assert len(outage.failures) == limit + 1
 
 
-@pytest.mark.quick("synchronous", "gossip")
+@pytest.mark.sample("synchronous", "gossip")
 @every_coordinator
 def test_permanent_refusal_fails_promptly_and_resume_continues(settings):
     plan, outage = pulling(3, cohort=ALL, **settings), Outage(100, BudgetExhausted)

@@ -74,7 +74,7 @@ def kill_in_round_2(*sites):
     return kill
 
 
-@pytest.mark.quick("in-synchronous", "out-asynchronous")
+@pytest.mark.sample("in-synchronous", "out-asynchronous")
 @every_coordinator
 @pytest.mark.parametrize("names", [{"sites": ("anna", "bert", "carl")}, {"exclude": ("dora",)}], ids=["in", "out"])
 def test_plan_selects_its_sites(settings, names):
@@ -91,7 +91,7 @@ def test_sites_that_return_within_minutes_miss_nothing(at_start):
     assert (study.value, study.warning, result.run.reason) == (3 * 4.0, "", "")
 
 
-@pytest.mark.quick("synchronous", "asynchronous")
+@pytest.mark.sample("synchronous", "asynchronous")
 @every_coordinator
 def test_run_waits_once_and_then_names_the_missing_sites(settings):
     study = Study()
@@ -152,7 +152,7 @@ def test_capable_latecomer_takes_part_even_if_it_is_slow():
     assert study.records["dora"].status == "member"
 
 
-@pytest.mark.quick("synchronous")
+@pytest.mark.sample("synchronous")
 @every_coordinator
 def test_latecomer_that_fails_holds_up_nobody(settings):
     study = Study(away=15, fails=lambda _: OSError("no data"))
@@ -198,7 +198,7 @@ def test_site_whose_budget_ends_leaves_the_others_to_finish():
     assert result.run.reason == "went on without dora (3 of 5 rounds: BudgetExhausted: max_rounds is 2)"
 
 
-@pytest.mark.quick("synchronous")
+@pytest.mark.sample("synchronous")
 @pytest.mark.parametrize(
     "settings",
     [{"cohort": Cohort(quorum=3)}, COORDINATORS["asynchronous"], COORDINATORS["gossip"]],

@@ -52,7 +52,7 @@ def test_without_adapt_the_work_stays_as_it_is() -> None:
     assert (calls, slow_calls) == (40, 40)
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_looking_closely_is_rare_where_it_costs_much() -> None:
     settings = ObserveSettings(every_steps=2, max_overhead=1e-9)
     (seen, *_), _ = launch(watched, 2, ParallelLayout(dp=2), None, settings)

@@ -59,13 +59,13 @@ def compare(cases: list[Case]) -> None:
             assert result.mean_loss == pytest.approx(expected.mean_loss, abs=LIMIT)
 
 
-@pytest.mark.quick("transformer")
+@pytest.mark.sample("transformer")
 @pytest.mark.parametrize("model", ["transformer", "tied", "adapted", "cnn"])
 def test_one_process_does_what_a_loop_by_hand_does(model: Any) -> None:
     assert distance(by_hand(Case(model)), single(model)) < LIMIT
 
 
-@pytest.mark.quick("dp=2 tp=1 pp=1 shard=False", "dp=2 tp=1 pp=1 shard=True", "dp=1 tp=2 pp=1 shard=False")
+@pytest.mark.sample("dp=2 tp=1 pp=1 shard=False", "dp=2 tp=1 pp=1 shard=True", "dp=1 tp=2 pp=1 shard=False")
 @pytest.mark.parametrize("layout", [L(dp=2), L(dp=3), L(dp=2, shard=True), L(dp=3, shard=True), L(tp=2)], ids=str)
 def test_replicas_shards_and_shared_layers(layout: ParallelLayout) -> None:
     check(layout)
@@ -81,7 +81,7 @@ def test_layers_shared_by_sequence() -> None:
     check(L(tp=2), models=("tied-dropout",), by_sequence=True)
 
 
-@pytest.mark.quick("1f1b")
+@pytest.mark.sample("1f1b")
 @pytest.mark.parametrize(
     "schedule",
     ["gpipe", "1f1b", "interleaved-1f1b", "interleaved-zero-bubble", "zbv-zero-bubble", "dualpipe-v"],

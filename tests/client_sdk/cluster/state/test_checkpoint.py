@@ -36,7 +36,7 @@ def damaged(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     return launch(faults.all_damaged, 2, str(tmp_path_factory.mktemp("damaged")))
 
 
-@pytest.mark.quick("replicas-2-adamw")
+@pytest.mark.sample("replicas-2-adamw")
 @pytest.mark.parity
 @pytest.mark.parametrize(
     ("how", "num_ranks", "optimizer"),
@@ -154,7 +154,7 @@ def test_a_checkpoint_that_lacks_something_is_refused_by_its_name(tmp_path: Path
     assert first["a weight's state"] == "restored"  # as if no gradient had reached it
 
 
-@pytest.mark.quick("1")
+@pytest.mark.sample("1")
 @pytest.mark.parametrize("num_ranks", [1, 2])
 def test_checkpoints_behind_a_url(num_ranks: int, tmp_path: Path) -> None:
     url = f"file://{tmp_path}/bucket"

@@ -40,7 +40,7 @@ def test_every_way_to_spread_a_model_gives_it_back(how: str, num_ranks: int, tmp
         assert all(held.values()), held
 
 
-@pytest.mark.quick("shards-dtype0")
+@pytest.mark.sample("shards-dtype0")
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
 @pytest.mark.parametrize("how", ["replicas", "shards", "pipeline"])
 def test_rounding_to_the_models_own_dtype_is_no_update(how: str, dtype: torch.dtype, tmp_path: Path) -> None:

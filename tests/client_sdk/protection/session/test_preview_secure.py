@@ -91,7 +91,7 @@ def previewed(home, wanted):
     return shown, (home / "out" / "update.bin").read_bytes()
 
 
-@pytest.mark.quick("wanted0-messages0-34")
+@pytest.mark.sample("wanted0-messages0-34")
 @pytest.mark.parametrize(
     ("wanted", "messages", "num_values"),
     [
@@ -138,7 +138,7 @@ def test_an_asynchronous_plan_is_shown_by_one_of_its_sums(home):
     assert len(Shares.from_bytes(SignedMessage.from_bytes(bytes.fromhex(shown["secure"][1]["hex"])).body).sealed) == 5
 
 
-@pytest.mark.quick("wanted0")
+@pytest.mark.sample("wanted0")
 @pytest.mark.parametrize("wanted", [MASKED, NOISY, IN_GROUPS, SKETCHED])
 def test_under_the_masks_is_this_update(home, wanted, monkeypatch):
     _, words = previewed(home, wanted)

@@ -420,7 +420,7 @@ def test_adapter_holds_every_layer_without_pretrained_weights(folders, tmp_path,
     torch.testing.assert_close(run_alone(loaded, expected[0]).logits, run_alone(model, expected[0]).logits)
 
 
-@pytest.mark.quick("True")
+@pytest.mark.sample("True")
 @pytest.mark.parametrize("frozen_a", [True, False])
 def test_average_of_frozen_a_adapters_is_the_average_of_the_merged_weights(folders, frozen_a):
     config = peft.LoraConfig(r=2, target_modules=["q_proj", "v_proj", "embed_tokens"])

@@ -104,7 +104,7 @@ def test_deviations_in_each_kind_of_step_are_caught_and_attributed():
 
 
 @pytest.mark.slow
-@pytest.mark.quick("0-altered")
+@pytest.mark.sample("0-altered")
 @pytest.mark.parametrize("kind", ATTACKS)
 @pytest.mark.parametrize("culprit", range(4))
 def test_six_candidates_finish_despite_a_cheater_who_also_forges_its_reports(culprit, kind, monkeypatch):
@@ -340,7 +340,7 @@ def test_a_site_and_the_server_cannot_isolate_an_update_by_changing_the_admissio
 
 
 @pytest.mark.slow
-@pytest.mark.quick("False-spoiled0", "True-spoiled1")
+@pytest.mark.sample("False-spoiled0", "True-spoiled1")
 @pytest.mark.parametrize("spoiled", [(0, 4, 5), (0,), (0, 1), (0, 4), (0, 1, 4), (4, 5)])
 @pytest.mark.parametrize("votes_no", [True, False])
 def test_substitutes_keep_the_admission_of_a_cheater_with_a_malformed_upload(spoiled, votes_no):

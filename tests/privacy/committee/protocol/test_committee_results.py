@@ -71,7 +71,7 @@ def draw_realistic(kind, rng, n=7):
 
 
 @pytest.mark.slow
-@pytest.mark.quick("trimmed-mean-adam-1e30", "multi-krum-lora-1e30")
+@pytest.mark.sample("trimmed-mean-adam-1e30", "multi-krum-lora-1e30")
 @pytest.mark.parametrize("attack", ["honest", "1e30"])
 @pytest.mark.parametrize("kind", ["heavy-tails", "sparse-embeddings", "adam", "lora", "many-tensors"])
 @pytest.mark.parametrize("name", ["trimmed-mean", "median", "krum", "multi-krum", "bulyan"])
@@ -188,7 +188,7 @@ def test_a_site_counts_its_saturated_values_and_refuses_invalid_ones():
 
 
 @pytest.mark.slow
-@pytest.mark.quick("trimmed-mean")
+@pytest.mark.sample("trimmed-mean")
 @pytest.mark.parametrize("name", FEWEST_SITES)
 def test_traffic_estimates_match_a_round_of_several_blocks(name):
     rng, plan = np.random.default_rng(6), plan_for(name)

@@ -43,7 +43,7 @@ def draw_uneven(rng):
 
 
 @pytest.mark.slow
-@pytest.mark.quick("trimmed-mean-0", "bulyan-0")
+@pytest.mark.sample("trimmed-mean-0", "bulyan-0")
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("name", REFERENCES)
 def test_every_tensor_that_is_over_one_percent_off_is_reported(name, seed):
@@ -60,7 +60,7 @@ def test_every_tensor_that_is_over_one_percent_off_is_reported(name, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.quick("trimmed-mean")
+@pytest.mark.sample("trimmed-mean")
 @pytest.mark.parametrize("name", REFERENCES)
 def test_ordinary_updates_raise_no_notice(name):
     rng = np.random.default_rng(0)

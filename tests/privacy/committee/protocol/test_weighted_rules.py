@@ -237,7 +237,7 @@ def test_caps_of_different_ranks_all_hold():
 
 
 @pytest.mark.slow
-@pytest.mark.quick("1")
+@pytest.mark.sample("1")
 @pytest.mark.parametrize("position", range(4))
 def test_a_corrupt_member_is_caught_at_any_step_and_a_substitute_gets_the_same_result(position):
     case, receiver = WeightedRound(RULES["clip"][0], draw_updates(size=70) * 10), (position + 1) % 4

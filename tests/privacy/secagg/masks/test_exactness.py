@@ -35,7 +35,7 @@ def loose_session(n: int, **changes: Any) -> Any:
     return made, session(made, **(LOOSE | {"min_survivors": max(2, -(-n // 2)), "num_coordinates": 7} | changes))
 
 
-@pytest.mark.quick("2", "3")
+@pytest.mark.sample("2", "3")
 @pytest.mark.parametrize("n", [2, 3, 4, pytest.param(5, marks=pytest.mark.slow)])
 def test_every_pattern_of_leaving_that_the_thresholds_allow(n: int) -> None:
     made, described = loose_session(n)
@@ -48,7 +48,7 @@ def test_every_pattern_of_leaving_that_the_thresholds_allow(n: int) -> None:
         assert not run.refusals
 
 
-@pytest.mark.quick("6")
+@pytest.mark.sample("6")
 @pytest.mark.parametrize("n", [6, 7, 8, 9, 10, 11, 12, 20])
 def test_sums_of_more_sites(n: int) -> None:
     made = federation(n)

@@ -72,7 +72,7 @@ def measure_error(found_D, expected_D):
     return np.linalg.norm(found_D - expected_D) / np.linalg.norm(expected_D)
 
 
-@pytest.mark.quick("10-3", "10-10")
+@pytest.mark.sample("10-3", "10-10")
 @pytest.mark.parametrize("n", [3, 10, 100])
 @pytest.mark.parametrize("d", [10, 10**6, 10**8])
 def test_defaults_match_the_plain_mean_at_every_corner(n, d):

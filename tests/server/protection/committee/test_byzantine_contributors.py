@@ -66,7 +66,7 @@ DAMAGE = {
 }
 
 
-@pytest.mark.quick("update-signature")
+@pytest.mark.sample("update-signature")
 @pytest.mark.parametrize("damage", DAMAGE)
 @STAGES
 async def test_invalid_contribution_does_not_stop_the_round(world, stage, damage):

@@ -17,7 +17,7 @@ async def change(world, run, action):
     await world.local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run, action=action))
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_trimmed_mean_with_an_attacker_and_server_momentum(world):
     await world.set_up(5, scales={4: -1000.0})
     optimizer = {"name": "fedavgm", "momentum": 0.9, "learning_rate": 1.0}

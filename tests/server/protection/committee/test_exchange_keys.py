@@ -51,7 +51,7 @@ async def hold_second_round(world, jobs):
     return run, hold
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_keys_are_erased_when_their_round_is_over_and_not_before(world, jobs):
     run, hold = await hold_second_round(world, jobs)
     second = world.fed.committee.current(run, 2).descriptor

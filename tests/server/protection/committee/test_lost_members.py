@@ -46,7 +46,7 @@ def list_states(world, run):
     return [round.state for round in world.fed.rounds.all(run)]
 
 
-@pytest.mark.quick("update")
+@pytest.mark.sample("update")
 @pytest.mark.parametrize("stage", Stage, ids=lambda stage: stage.name.lower())
 async def test_run_continues_once_the_server_replaces_a_revoked_member(world, before_job, stage):
     await world.set_up(4)
@@ -90,7 +90,7 @@ async def test_strict_sites_continue_if_only_their_ranges_were_shared(world, bef
     assert_close((await world.finished(run)).trainable_D, follow(reference.trimmed_mean, 1, (0, 1, 2, 4, 5), (2,)))
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_run_ends_if_a_strict_site_has_shared_its_update(world, before_job):
     await world.set_up(7, range(4))
     make_strict(world, [5])

@@ -33,7 +33,7 @@ def list_warnings(world, run):
     return [code for code, notice in world.notices(run).items() if notice.level != "info"]
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_five_unequal_sites_with_default_policies(world):
     await world.set_up(5, scales=SCALES)
     run = await world.submit(make_median_plan(2))

@@ -84,7 +84,7 @@ def list_warnings(group, run):
     return [notice.code for notice in group.fed.runs.list_notices(run) if notice.code.startswith("secagg")]
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_default_masks_upload_as_many_bytes_as_plain_rounds_from_the_first_on(group):
     await set_up(group, 3)
     run = await submit(group, 2, 3)
@@ -93,7 +93,7 @@ async def test_default_masks_upload_as_many_bytes_as_plain_rounds_from_the_first
     assert list_warnings(group, run) == []
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 async def test_int8_uploads_a_quarter_and_keeps_residuals_until_the_run_ends(group):
     await set_up(group, 3)
     gate = hold(group, 0, 4)

@@ -39,7 +39,7 @@ def init(folder, url):
     return initialise(folder, federation="f", address="127.0.0.1:1", listen=None, clock=SystemClock(), database=url)
 
 
-@pytest.mark.quick("transaction")
+@pytest.mark.sample("transaction")
 @pytest.mark.parametrize(
     ("mode", "rotates", "num_idle"),
     [
@@ -116,7 +116,7 @@ async def test_url_with_two_hosts_follows_the_primary():
                 assert verify_audit_log(store)[0] == 1
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 @pytest.mark.parametrize("hosts", ["{up},{down}", "{down},{up}"])
 def test_host_that_is_down_hides_no_wrong_password_and_is_waited_for(postgres, shared_database, hosts):
     with ExitStack() as stack:

@@ -426,7 +426,7 @@ def within(value_D: npt.NDArray[np.float64], range_GD: npt.NDArray[np.float64]) 
     return bool(np.all((range_GD.min(axis=0) <= value_D) & (value_D <= range_GD.max(axis=0))))
 
 
-@pytest.mark.quick("1073741824")
+@pytest.mark.sample("1073741824")
 @pytest.mark.parametrize("value", [2**30, -(2**30), 5000])
 def test_two_attackers_do_not_move_the_median_out_of_the_honest_groups_range(value: int) -> None:
     """Wherever they are: in two groups, or together in one."""

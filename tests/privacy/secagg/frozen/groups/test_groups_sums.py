@@ -29,7 +29,7 @@ from secure_groups import Groups, grouped, groups, loose, policy, relaxed
 TEN = federation(10)
 
 
-@pytest.mark.quick("2-2", "3-2")
+@pytest.mark.sample("2-2", "3-2")
 @pytest.mark.parametrize(
     ("n", "g"), [(2, 2), (3, 2), (5, 2), (7, 3), (8, 4), (11, 5), (13, 3), (21, 4), (34, 8), (64, 16)]
 )
@@ -43,7 +43,7 @@ def test_sums_of_every_group(n: int, g: int) -> None:
     assert not run.refusals
 
 
-@pytest.mark.quick("4-2", "4-4")
+@pytest.mark.sample("4-2", "4-4")
 @pytest.mark.parametrize("stage", STAGES)
 @pytest.mark.parametrize("size", [4, 5])
 def test_one_leaves_every_group_at_any_stage(stage: MaskingPhase, size: int) -> None:

@@ -57,7 +57,7 @@ def everything_off(_run: ShareServer, by: int) -> Callable[[bytes], bytes]:
     return lambda body: add(np.frombuffer(body, "<u8").astype(np.uint64), np.uint64(by)).astype("<u8").tobytes()
 
 
-@pytest.mark.quick("products_off")
+@pytest.mark.sample("products_off")
 @pytest.mark.parametrize("lie", [products_off, everything_off])
 def test_liars_and_drop_outs_are_named_and_everything_else_is_exact(
     lie: Callable[[ShareServer, int], Callable[[bytes], bytes]],

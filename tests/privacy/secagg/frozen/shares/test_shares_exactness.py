@@ -80,7 +80,7 @@ def test_multi_krum_selects_exactly_what_it_selects_in_the_clear(d: int, f: int,
     np.testing.assert_array_equal(run.collection.candidates.squared_PP, geometry(rows_ND).squared_PP)  # type: ignore[union-attr]
 
 
-@pytest.mark.quick("rule0")
+@pytest.mark.sample("rule0")
 @pytest.mark.parametrize("rule", [GeometricMedian(f=1), CenteredClipping(clip=10.0 * 4096, iterations=3, f=1)])
 def test_rules_with_weights_give_what_they_give_in_the_clear_up_to_the_rounding_of_weights(rule: DistanceRule) -> None:
     described = shared(TEN, num_coordinates=200, rule="weighing")
@@ -99,7 +99,7 @@ def test_rules_with_weights_give_what_they_give_in_the_clear_up_to_the_rounding_
     assert len(set(run.collection.weights.values())) > 2
 
 
-@pytest.mark.quick("14")
+@pytest.mark.sample("14")
 @pytest.mark.parametrize("phase", PHASES)
 def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: MaskingPhase) -> None:
     run = share_server(TEN, shared(TEN))
@@ -114,7 +114,7 @@ def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: Mas
         assert gone not in found.survivors
 
 
-@pytest.mark.quick("14")
+@pytest.mark.sample("14")
 @pytest.mark.parametrize("phase", PHASES)
 def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase: MaskingPhase) -> None:
     run = share_server(TEN, shared(TEN))
@@ -165,7 +165,7 @@ def lying(place: int) -> Callable[[bytes], bytes]:
     return lambda body: (int.from_bytes(body[:8], "little") ^ (1 << place)).to_bytes(8, "little") + body[8:]
 
 
-@pytest.mark.quick("10-2")
+@pytest.mark.sample("10-2")
 @pytest.mark.parametrize(("n", "packing"), [(7, 1), (10, 2), (20, 4), pytest.param(64, 11, marks=pytest.mark.slow)])
 def test_as_many_blocks_as_there_can_be(n: int, packing: int) -> None:
     made = federation(n)

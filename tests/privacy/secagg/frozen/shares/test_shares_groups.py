@@ -64,7 +64,7 @@ def alike(sites: Collection[bytes]) -> Selection:
 # what comes of it
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_each_groups_sum_is_exact_and_the_groups_are_of_those_that_bulyan_selects() -> None:
     run = grouped()
     run.run()
@@ -154,7 +154,7 @@ def test_two_that_lie_where_one_may_leave_no_sum() -> None:
 # the groups
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 @settings(max_examples=60)
 @given(st.integers(12, 17), st.randoms(use_true_random=False), st.integers(0, 3))
 def test_whoever_is_selected_is_in_one_group_of_enough(count: int, random: Any, round: int) -> None:
@@ -315,7 +315,7 @@ def found_with(described: SessionDescriptor, victim: bytes, colluding: Collectio
 # what a session must be like
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 @pytest.mark.parametrize(
     ("changes", "policy", "code", "reason"),
     [

@@ -64,7 +64,7 @@ def one_more(victim: bytes, usual: int) -> dict[bytes, int]:
     return dict.fromkeys(TEN.ids, usual) | {victim: usual + 1}
 
 
-@pytest.mark.quick("weights0")
+@pytest.mark.sample("weights0")
 @pytest.mark.parametrize("weights", [one_more(TEN.ids[3], 1023), one_more(TEN.ids[3], 1), dict.fromkeys(TEN.ids, 2)])
 def test_updates_that_do_not_weigh_the_same_are_not_summed(weights: dict[bytes, int]) -> None:
     run = at(MaskingPhase.PRODUCTS)

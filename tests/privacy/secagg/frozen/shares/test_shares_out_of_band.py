@@ -69,7 +69,7 @@ def test_sites_may_leave_at_any_step() -> None:
         run.require_exact()
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_what_travels_apart_follows_from_what_a_message_may_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     assert MESSAGE_BYTES == SECURE_BYTES

@@ -45,7 +45,7 @@ def require_exact(run: ShareServer) -> None:
         np.testing.assert_array_equal(found.sum_D, sum(run.plain[site] for site in found.survivors))
 
 
-@pytest.mark.quick("14-one_sum")
+@pytest.mark.sample("14-one_sum")
 @either
 @pytest.mark.parametrize("phase", PHASES)
 def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(
@@ -64,7 +64,7 @@ def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(
         assert not any((ended.held, ended.seal_key, ended.mask_key, ended.seed, ended.rounding))
 
 
-@pytest.mark.quick("one_sum")
+@pytest.mark.sample("one_sum")
 @either
 def test_every_message_repeated_gets_the_very_same_bytes(begun: Callable[[], ShareServer]) -> None:
     """Killed after the state was stored and before the answer left, or before the server had it."""
@@ -151,7 +151,7 @@ def test_a_site_keeps_no_longer_than_it_needs() -> None:
     assert revealed is None
 
 
-@pytest.mark.quick("14-sums_of_groups")
+@pytest.mark.sample("14-sums_of_groups")
 @either
 @pytest.mark.parametrize("killed_in", PHASES)
 def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(

@@ -194,7 +194,7 @@ def seen() -> tuple[ShareServer, set[bytes], str]:
     return run, {secret for secret in secrets if secret}, log.getvalue()
 
 
-@pytest.mark.quick
+@pytest.mark.sample
 def test_nothing_that_prints_shows_a_secret_an_update_or_a_product(seen: tuple[ShareServer, set[bytes], str]) -> None:
     run, secrets, text = seen
     assert len(secrets) > 10 * (4 + 3) + 9 * 10

@@ -65,7 +65,7 @@ def chosen(gram_NN: np.ndarray, f: int) -> tuple[int, ...]:
     return selected
 
 
-@pytest.mark.quick("300")
+@pytest.mark.sample("300")
 @pytest.mark.parametrize("columns", [1, 300, 65_536])
 def test_a_sketch_is_the_product_with_its_matrix(columns: int) -> None:
     update = np.random.default_rng(0).integers(-(2**31), 2**31, columns).astype(np.int32)
@@ -163,7 +163,7 @@ def test_an_honest_sketch_for_another_update_does_not_agree_with_the_sum() -> No
     )
 
 
-@pytest.mark.quick("from the uploads-False")
+@pytest.mark.sample("from the uploads-False")
 @pytest.mark.adversarial
 @pytest.mark.parametrize(("drawn", "works"), [("known in advance", True), ("from the uploads", False)])
 def test_a_vector_in_the_kernel_of_a_guessed_matrix_is_seen_by_one_drawn_later(drawn: str, works: bool) -> None:

@@ -72,7 +72,7 @@ def matrix(columns: int, draw: Stream) -> np.ndarray:
     return found
 
 
-@pytest.mark.quick("True")
+@pytest.mark.sample("True")
 @pytest.mark.parametrize("known", [True, False])
 def test_a_vector_hidden_from_a_guessed_matrix_is_seen_by_one_drawn_from_the_uploads(
     known: bool, monkeypatch: pytest.MonkeyPatch

@@ -90,7 +90,7 @@ def test_a_proof_that_one_holder_got_otherwise_is_a_contradiction(monkeypatch: p
     run.require_exact()
 
 
-@pytest.mark.quick("True")
+@pytest.mark.sample("True")
 @pytest.mark.parametrize("strict", [True, False])
 def test_a_sketch_that_wraps_around_has_no_proof_and_is_implausible_without(
     strict: bool, monkeypatch: pytest.MonkeyPatch

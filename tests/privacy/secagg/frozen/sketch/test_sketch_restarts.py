@@ -29,7 +29,7 @@ def at(phase: MaskingPhase, *, strict: bool = False) -> SketchServer:
     return run
 
 
-@pytest.mark.quick("14-True")
+@pytest.mark.sample("14-True")
 @pytest.mark.parametrize(("phase", "strict"), EVERY_PHASE)
 def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(phase: MaskingPhase, strict: bool) -> None:
     for site in at(phase, strict=strict).sites.values():
@@ -42,7 +42,7 @@ def test_a_state_is_read_as_it_was_stored_and_ends_without_a_secret(phase: Maski
         assert not any((ended.held, ended.seal_key, ended.mask_key, ended.seed, ended.rounding))
 
 
-@pytest.mark.quick("False")
+@pytest.mark.sample("False")
 @pytest.mark.parametrize("strict", [False, True])
 def test_every_message_repeated_gets_the_very_same_bytes(strict: bool) -> None:
     """Killed after the state was stored and before the answer left, or before the server had it."""
@@ -121,7 +121,7 @@ def test_a_site_keeps_no_longer_than_it_needs() -> None:
     assert not revealed.held
 
 
-@pytest.mark.quick("14-False")
+@pytest.mark.sample("14-False")
 @pytest.mark.parametrize(("killed_in", "strict"), EVERY_PHASE)
 def test_a_server_that_stored_messages_and_closes_goes_on_with_the_same_bytes(
     killed_in: MaskingPhase, strict: bool

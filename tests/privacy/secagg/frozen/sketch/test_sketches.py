@@ -46,7 +46,7 @@ def test_the_sum_of_the_selected_is_exact_and_everybody_is_judged(strict: bool) 
 EVERY_PHASE = [(phase, False) for phase in PHASES] + [(phase, True) for phase in PROVED_PHASES[3:]]
 
 
-@pytest.mark.quick("14-False")
+@pytest.mark.sample("14-False")
 @pytest.mark.parametrize(("phase", "strict"), EVERY_PHASE)
 def test_a_site_that_leaves_before_any_message_does_not_spoil_the_sum(phase: MaskingPhase, strict: bool) -> None:
     run = sketch_server(TEN, sketched(TEN, strict=strict))
@@ -66,7 +66,7 @@ def finish(run: SketchServer, leaves: dict[bytes, MaskingPhase]) -> UnmaskedSum:
     return run.result()
 
 
-@pytest.mark.quick("14-True")
+@pytest.mark.sample("14-True")
 @pytest.mark.parametrize(("phase", "strict"), EVERY_PHASE)
 def test_more_leaving_than_may_ends_the_session_before_anything_is_opened(phase: MaskingPhase, strict: bool) -> None:
     run = sketch_server(TEN, sketched(TEN, strict=strict))
@@ -142,7 +142,7 @@ def opposing(rows_ND: Rows, f: int) -> Rows:
     return -0.5 * rows_ND[f:].mean(axis=0)
 
 
-@pytest.mark.quick("0-scaled")
+@pytest.mark.sample("0-scaled")
 @pytest.mark.parametrize("attack", [None, scaled, little_is_enough, opposing])
 @pytest.mark.parametrize("seed", [0, 1, 3])
 def test_multi_krum_selects_as_by_the_updates_themselves(attack: Callable[[Rows, int], Rows] | None, seed: int) -> None:
