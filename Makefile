@@ -47,7 +47,7 @@ help:
 	@echo '             test-gpu: the GPU tests on real GPUs, which test-slow runs on an emulated one'
 	@echo '             test-floors: with the oldest supported libraries'
 	@echo '             test-py314: on Python 3.14; smoke-py314: only a few federations, without PyTorch'
-	@echo 'make services  install PostgreSQL, SeaweedFS, Prometheus, Helm and Kubernetes for tests; make test also tries to'
+	@echo 'make services  install PostgreSQL, SeaweedFS, Prometheus, Helm and Kubernetes for tests'
 	@echo 'make slurm   install Slurm with apt-get, so that the slow tier does not skip its tests'
 	@echo 'make chromium  install Chromium with apt-get, so that the slow tier does not skip the browser tests'
 	@echo 'make flower  run the tests that need Flower'
@@ -64,15 +64,12 @@ demo: $(VENV)/.installed-demo
 	$(BIN)/foedus demo $(if $(CLUSTER),shakespeare,$(if $(ATTACK)$(AGGREGATOR)$(PRIVACY)$(COORDINATOR),heart,hospitals))
 
 test: $(VENV)/.installed-dev
-	-tests/support/install_services.sh
 	$(PYTEST) --tier=quick $(ARGS)
 
 test-changed: $(VENV)/.installed-dev
-	-tests/support/install_services.sh
 	$(PYTEST) --tier=slow '--changed=$(BASE)' --stop-after=$(STOP_AFTER) $(ARGS)
 
 test-slow: $(VENV)/.installed-dev
-	-tests/support/install_services.sh
 	$(PYTEST) --tier=slow $(ARGS)
 
 test-mutations: $(VENV)/.installed-dev
