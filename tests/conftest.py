@@ -6,7 +6,18 @@ from hypothesis import HealthCheck, settings
 
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # other libraries, such as MONAI, import onnxruntime if it is installed
 
-pytest_plugins = ["on_postgres", "overhead", "pytester", "seeding", "selection", "services", "tiers"]
+# A plugin comes after those that it imports.
+pytest_plugins = [
+    "services",
+    "forking",
+    "on_postgres",
+    "overhead",
+    "pytester",
+    "results",
+    "seeding",
+    "selection",
+    "tiers",
+]
 
 # A property still fails if all of its inputs are rejected.
 settings.register_profile(

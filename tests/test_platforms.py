@@ -21,6 +21,8 @@ from foedus.core import files
 from foedus.errors import StoreError
 from foedus.server.monitoring.open_files import raise_open_file_limit
 
+pytestmark = pytest.mark.no_fork
+
 ROOT = Path(__file__).resolve().parents[1]
 MACOS = ROOT / "tests" / "support" / "macos"
 F_FULLFSYNC = 51

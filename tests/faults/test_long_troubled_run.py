@@ -9,7 +9,7 @@ import pytest
 from foedus.plan import Cohort
 from troubled_sites import SITES, TRAIN, add, mean_update, submit, troubled_pids
 
-pytestmark = [pytest.mark.faults, pytest.mark.slow]
+pytestmark = [pytest.mark.faults, pytest.mark.slow, pytest.mark.no_fork]
 
 
 @pytest.mark.timeout(1800)

@@ -16,10 +16,17 @@ def list_descendants():
     return found
 
 
+def _is_running(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.status() != psutil.STATUS_ZOMBIE
+    return False
+
+
 @contextmanager
 def no_process_left():
     """Fail if a process that starts inside the block outlives it."""
     before = list_descendants()
     yield
-    left = list_descendants() - before
+    # While this process adopts a program from the fork server, it may also adopt an orphan that nobody waits for.
+    left = {process for process in list_descendants() - before if _is_running(process)}
     assert not left, f"processes are left: {left}"

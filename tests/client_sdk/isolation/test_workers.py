@@ -27,6 +27,8 @@ from foedus.models.modelfile import Model, write_model
 from foedus.plan import LocalTraining
 from leaks import no_process_left
 
+pytestmark = pytest.mark.no_fork
+
 SITE = 'name = "a"\nfederation = "f"\nserver = "127.0.0.1:1"\n{settings}\n[tasks.toy]\nentry = "{entry}"\n'
 ARRAYS = """
 import ctypes, multiprocessing, os, resource, signal, subprocess, sys, threading, time

@@ -10,6 +10,8 @@ import pytest
 from foedus.client_sdk.supervision import process_tree
 from foedus.client_sdk.supervision.process_tree import ProcessTree, describe_exit
 
+pytestmark = pytest.mark.no_fork
+
 # A child, a child in its own session, and a daemon whose parent has exited. All ignore SIGTERM.
 FAMILY = """
 trap '' TERM

@@ -8,7 +8,7 @@ import psutil
 import pytest
 from foedus.plan import Evaluation
 
-pytestmark = [pytest.mark.faults, pytest.mark.slow]
+pytestmark = [pytest.mark.faults, pytest.mark.slow, pytest.mark.no_fork]
 
 ROUNDS = 100
 SIZE = 25_000_000 // 4
