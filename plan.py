@@ -555,6 +555,15 @@ class SecureAggregation(_AdaptiveSettings):
     noise: Literal["none", "skellam", "discrete-gaussian"] = "none"
     noise_multiplier: NonNegative = 0.0
 
+    _derived: dict[str, int] = PrivateAttr(default_factory=dict)  # limits that follow from the plan's cohort
+
+    def __eq__(self, other: object) -> bool:
+        """Ignore which limits were derived, because serialisation does not keep that."""
+        return isinstance(other, SecureAggregation) and dict(self) == dict(other)
+
+    def __hash__(self) -> int:
+        return hash(tuple(self))
+
     @property
     def explicit_clip_norm(self) -> float | None:
         """``clip_norm`` if the plan sets it."""
@@ -1082,7 +1091,7 @@ class Plan(_AdaptiveSettings):
 
     def resolve_secure_defaults(self) -> SecureAggregation:
         """Return ``secure`` with its unset limits lowered to fit masked rounds of three or four sites."""
-        secure, cohort = self.secure, self.cohort
+        secure, cohort = drop_derived_limits(self).secure, self.cohort
         has_one_sum = self.mode.reveals_only_sum or self.mode.hides_model
         if not (has_one_sum if self.mode.hides_updates else self.evaluation.is_pooled):
             return secure
@@ -1097,7 +1106,9 @@ class Plan(_AdaptiveSettings):
         has_masks = self.mode.reveals_only_sum or self.evaluation.is_pooled
         if "min_honest" not in secure.model_fields_set and sums_of_three and secure.colluders != 0 and has_masks:
             lowered["min_honest"] = 2
-        return secure.model_copy(update=lowered)
+        resolved = secure.model_copy(update=lowered)
+        resolved._derived = secure._derived | lowered
+        return resolved
 
     @property
     def fewest_updates(self) -> int:
@@ -1175,3 +1186,18 @@ class Plan(_AdaptiveSettings):
     def site_privacy(self) -> SitePrivacy | None:
         """Central DP settings, if the plan uses central DP."""
         return self.privacy if isinstance(self.privacy, SitePrivacy) else None
+
+
+def drop_derived_limits(plan: Plan) -> Plan:
+    """Unset the limits that ``resolve_secure_defaults`` derived, if secure aggregation has since been turned off.
+
+    They would otherwise count as the author's, and be refused for having no effect.
+    """
+    if plan.mode.hides_updates or plan.evaluation.is_pooled:
+        return plan
+    secure = plan.secure
+    derived = {key for key, value in secure._derived.items() if getattr(secure, key) == value}
+    if not derived:
+        return plan
+    stated = {key: getattr(secure, key) for key in secure.model_fields_set - derived}
+    return plan.model_copy(update={"secure": SecureAggregation(**stated)})

@@ -11,7 +11,7 @@ from ..core.conflict import raise_conflicts
 from ..core.notice import Notice
 from ..errors import ConfigError
 from ..models.layout import Layout
-from ..plan import Plan
+from ..plan import Plan, drop_derived_limits
 from ..privacy.mechanisms.central_dp import calibrate_plan
 from ..privacy.secagg.parameters.fixed_point import supports_fixed_point
 from .effects import check_protective_keys, list_stated_keys, record_stated_defaults, warn_of_other_keys
@@ -98,6 +98,7 @@ def resolve(
         ConfigError: The plan cannot be run. The message lists every conflict, and ``rules`` identifies them.
     """
     raise_conflicts(check_counts(plan))
+    plan = drop_derived_limits(plan)
     stated = list_stated_keys(plan).union(stated)
     num_sites = len(plan.cohort.sites) or num_sites
     fitting = Fitting(_transmit(plan), num_sites, stated)

@@ -13,7 +13,7 @@ import grpc
 from ...core.files import sha256_file
 from ...errors import ConfigError, ConnectionFailed, CorruptTransfer
 from ...models.modelfile import ModelFile
-from ...plan import Plan
+from ...plan import Plan, drop_derived_limits
 from ...planning.effects import list_stated_keys
 from ...protos.chunks import serialise_upload
 from ...protos.link import find_estimate
@@ -49,7 +49,7 @@ async def upload_submission(
     """Submit a plan with the model file ``model``, and return the new run."""
     layout, size = await asyncio.to_thread(lambda: (ModelFile.open(model).layout, model.stat().st_size))
     sha256 = await asyncio.to_thread(sha256_file, model)
-    stated = sorted(list_stated_keys(plan))
+    stated = sorted(list_stated_keys(drop_derived_limits(plan)))
     plan = plan.model_copy(update={"secure": plan.resolve_secure_defaults()})  # a copied plan was not validated
     plan_json, signer = plan.model_dump_json(exclude={"model"}), find_signer(stub)
     signature = await signer.sign_run(plan_json, stated, layout, tabular_json) if signer else b""

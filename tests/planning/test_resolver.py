@@ -53,6 +53,28 @@ def test_protection_without_effect_is_refused(changes, rule):
     assert rule in refuse(changes).rules
 
 
+@pytest.mark.parametrize(
+    "turn_off",
+    [
+        lambda plan: plan.model_copy(update={"protection": "none"}),
+        lambda plan: Plan(**dict(plan) | {"protection": "none"}),
+    ],
+    ids=["copied", "validated"],
+)
+def test_turning_masks_off_drops_only_the_derived_limits(turn_off):
+    masked = {"protection": "masks", "cohort.minimum": 3}
+    derived = make_plan(masked)
+    assert (derived.secure.min_sites, derived.secure.min_honest) == (3, 2)
+    assert derived == Plan.model_validate_json(derived.model_dump_json())
+    assert resolve(turn_off(derived), 3) == resolve(make_plan({"cohort.minimum": 3}), 3)
+
+    stated = make_plan(masked | {"secure.min_sites": 3})
+    edited = derived.model_copy(update={"secure": derived.secure.model_copy(update={"min_sites": 4})})
+    for plan in (stated, edited):
+        with pytest.raises(ConfigError, match=r"secure\.min_sites would have no effect"):
+            resolve(turn_off(plan), 3)
+
+
 def test_other_keys_without_effect_get_a_warning():
     spec = resolve(make_plan(ASYNCHRONOUS | {"buffer.mixing": 0.6}), NUM_SITES)
     assert "buffer.mixing has no effect" in list_warnings(spec)["keys_without_effect"]
