@@ -52,7 +52,7 @@ def main() -> int:
     parser.add_argument("--gpus", type=int, default=8, help="GPUs per machine")
     parser.add_argument("--cpus", type=int, default=32, help="CPUs per machine")
     args = parser.parse_args()
-    ray.init()
+    ray.init(address="auto")  # never start a head, which would contact cloud metadata services
     bundles = [{"CPU": args.cpus, "GPU": args.gpus}] * args.machines
     gang = placement_group(bundles, strategy="STRICT_SPREAD")
     ray.get(gang.ready())

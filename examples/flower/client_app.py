@@ -7,7 +7,9 @@ from foedus import TorchTask
 from foedus.examples.heart.baseline import heart_plan
 from foedus.examples.heart.data import HOSPITALS
 from foedus.examples.heart.task import task_for
-from foedus.simulations.flower import client_app
+from foedus.simulations.flower import client_app, guard_ray_start
+
+guard_ray_start()  # otherwise Ray contacts cloud metadata services
 
 plan = heart_plan()  # heart_plan("private_plan") trains by DP-SGD, for ten rounds
 

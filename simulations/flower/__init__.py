@@ -5,14 +5,21 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-__all__ = ["FoedusStrategy", "arrays_of", "client_app", "model_of"]
+__all__ = ["FoedusStrategy", "arrays_of", "client_app", "guard_ray_start", "model_of"]
 
 if TYPE_CHECKING:
     from .client import client_app
+    from .ray_guard import guard_ray_start
     from .records import arrays_of, model_of
     from .strategy import FoedusStrategy
 
-_HOMES = {"FoedusStrategy": ".strategy", "arrays_of": ".records", "client_app": ".client", "model_of": ".records"}
+_HOMES = {
+    "FoedusStrategy": ".strategy",
+    "arrays_of": ".records",
+    "client_app": ".client",
+    "guard_ray_start": ".ray_guard",
+    "model_of": ".records",
+}
 
 
 def __getattr__(name: str) -> Any:

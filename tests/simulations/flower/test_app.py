@@ -14,6 +14,7 @@ pytest.importorskip("flwr", reason="make flower installs it beside")
 
 from flwr.app import Context, RecordDict
 from flwr.clientapp import ClientApp
+from foedus.core.ray_start import quiet_ray_start
 from foedus.examples.flower import client_app, server_app
 from foedus.examples.heart.baseline import evaluate_model, heart_plan
 from foedus.models.modelfile import ModelFile
@@ -51,7 +52,9 @@ def flwr(tmp_path: Path) -> Iterator[Command]:
     (tmp_path / "config.toml").write_text(
         f'[superlink]\ndefault = "here"\n\n[superlink.here]\naddress = "127.0.0.1:{port}"\ninsecure = true\n'
     )
-    environment = os.environ | {
+    with quiet_ray_start():  # keeps this test safe even if the app loses its own guard
+        environment = dict(os.environ)
+    environment |= {
         "PATH": f"{binaries}{os.pathsep}{os.environ['PATH']}",
         "FLWR_HOME": str(tmp_path),
         "FLWR_TELEMETRY_ENABLED": "0",
