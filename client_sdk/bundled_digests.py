@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-# The digests of each package: those of 0.1.0 and 0.2.0, then the current one if the package was edited since.
+# The digests of each package: those of releases 0.1.0 to 0.3.0, then the current one if it differs.
 DIGESTS = {
     "foedus.examples.heart": (
         "0cefb0be07ba1a1581dd00cbca00abd58f223b9916327f00458c694c694448a4",
         "2710757280b08e401b6a37eb3d9c39847807c1a90c958e13a6e792b0d87a0a74",
         "0ead12afe9261d2f6160407efc4fd083f3621dbb71d1e44096e2d9b6df6e599e",
+        "35b4cb7ecf899b40f5a0bd1c4dadd1392a5a69dbf38e570a2a4a805c9ca3bde0",
     ),
     "foedus.examples.shakespeare": (
         "dddad3f45416796929ec95bf1a87f2f4f94660d57c10015f93328b2c46348fbf",
