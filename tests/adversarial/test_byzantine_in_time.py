@@ -12,7 +12,7 @@ import pytest
 from foedus.core.clock import ManualClock
 from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import common_pb2, transfer_pb2
-from loopback import loopback, plan
+from loopback import loopback, plan, until
 
 pytestmark = pytest.mark.adversarial
 
@@ -39,12 +39,6 @@ def in_two_halves(site, order, data, go_on):
     yield transfer_pb2.UploadMessage(chunk=common_pb2.Chunk(offset=0, data=data[:half]))
     assert go_on.wait(60)
     yield transfer_pb2.UploadMessage(chunk=common_pb2.Chunk(offset=half, data=data[half:]))
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 async def test_a_late_update_and_a_worthless_one_after_it_disarm_nothing(tmp_path):

@@ -7,7 +7,7 @@ import committee_task
 import numpy as np
 import pytest
 import trial_mode
-from committee_federation import consortium
+from committee_federation import Consortium
 from foedus.client_sdk.protection.registry import SITE_PROTECTIONS
 from foedus.core.configuration import validate
 from foedus.core.protections import MODES, Access
@@ -126,7 +126,7 @@ def test_a_mode_is_unknown_until_it_is_registered():
 @pytest.mark.sample("none", "masks", "committee", trial_mode.NAME)
 @each_mode
 async def test_the_model_equals_the_reference_and_no_upload_remains(tmp_path, trial, mode):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await set_up(made, mode)
         run = await made.submit(make_plan(mode))
         assert_equals_reference(await made.finished(run), mode, tmp_path)
@@ -142,7 +142,7 @@ async def test_the_model_equals_the_reference_and_no_upload_remains(tmp_path, tr
 @pytest.mark.slow
 @each_mode
 async def test_a_restart_in_mid_round_changes_nothing_and_repeats_no_training(tmp_path, trial, mode):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await set_up(made, mode)
         held, run = made.hold(0), await made.submit(make_plan(mode))
         await made.until(lambda: all(made.trained(run)[1:-1]))
@@ -157,7 +157,7 @@ async def test_a_restart_in_mid_round_changes_nothing_and_repeats_no_training(tm
 @pytest.mark.sample(trial_mode.NAME)
 @each_mode
 async def test_a_site_trains_only_for_the_modes_that_its_policy_lists(tmp_path, trial, mode):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await set_up(made, mode, protections=["masks" if mode == "none" else "none"])
         run = await made.submit(make_plan(mode))
         await made.until(lambda: "policy" in made.fed.runs.find(run).reason)

@@ -13,8 +13,8 @@ from foedus.algorithms import validation as algorithm_validation
 from foedus.algorithms.interface import Algorithm, Contribution, Extra
 from foedus.client_sdk.home import SiteHome
 from loopback import plan
-from real_sites import enrolled, serving
-from secure_trial import secure_trial
+from real_sites import serving
+from secure_trial import SecureTrial
 from threaded_federation import load_toy
 
 pytestmark = pytest.mark.slow
@@ -88,11 +88,10 @@ def make_plan(algorithm, num_sites=3, **keys):
 
 async def run(folder, wanted, source=ARRAYS, policy=""):
     """Return the finished or failed run, its last model, and the bytes that the sites downloaded."""
-    async with secure_trial(folder) as trial:
-        key = trial.operator.public_key().public_bytes_raw()
+    async with SecureTrial(folder) as trial:
         for site in range(wanted.cohort.minimum):
             code = source.replace("SITE", str(site))
-            trial.homes.append(await enrolled(trial.local, f"s{site}", source=code, policy=policy, roster_key=key))
+            trial.homes.append(await trial.add_site(f"s{site}", source=code, policy=policy))
         trial.sign()
         async with serving(trial.local, *trial.homes):
             shown = await trial.local.ended(await trial.local.submit(wanted, make_tasks(source)["s0"].initial(0)))

@@ -6,7 +6,7 @@ import random
 import committee_task
 import numpy as np
 import pytest
-from committee_federation import consortium, make_plan
+from committee_federation import Consortium, make_plan
 from foedus.errors import ConfigError, RunStateError
 from foedus.plan import Plan
 from foedus.privacy.committee.protocol.descriptor import Stage
@@ -17,7 +17,7 @@ from foedus.server.api.operator import amend
 from foedus.server.rounds.retries import pause_run
 from loopback import plan, typed
 from real_sites import serving
-from secure_trial import secure_trial
+from secure_trial import SecureTrial
 
 pytestmark = pytest.mark.slow
 
@@ -64,7 +64,7 @@ async def hold_after_uploads(world, run, num_uploads):
     ("cohort", "attempt"), [({"minimum": 4}, 2), ({"minimum": 4, "quorum": 3}, 1)], ids=["new-attempt", "dropout"]
 )
 async def test_masks_leave_out_a_removed_site_that_has_not_uploaded(tmp_path, cohort, attempt):
-    async with consortium(tmp_path) as world:
+    async with Consortium(tmp_path) as world:
         await world.set_up(4)
         world.hold(3)
         run = await world.submit(masked(cohort=cohort))
@@ -77,7 +77,7 @@ async def test_masks_leave_out_a_removed_site_that_has_not_uploaded(tmp_path, co
 
 
 async def test_a_session_keeps_a_masked_update_and_its_deadline_across_a_restart(tmp_path):
-    async with consortium(tmp_path) as world:
+    async with Consortium(tmp_path) as world:
         await world.set_up(4)
         held = world.hold(0)
         run = await world.submit(masked(cohort={"minimum": 4}))
@@ -95,7 +95,7 @@ async def test_a_session_keeps_a_masked_update_and_its_deadline_across_a_restart
 
 
 async def test_a_session_that_is_unmasking_is_never_restarted(tmp_path, monkeypatch):
-    async with consortium(tmp_path) as world:
+    async with Consortium(tmp_path) as world:
         await world.set_up(4)
         sessions, close = type(world.fed.secagg), type(world.fed.secagg).close
 
@@ -116,7 +116,7 @@ async def test_a_session_that_is_unmasking_is_never_restarted(tmp_path, monkeypa
 
 
 async def test_a_lower_quorum_ends_the_wait_of_a_session(tmp_path):
-    async with consortium(tmp_path) as world:
+    async with Consortium(tmp_path) as world:
         await world.set_up(4)
         world.hold(3)
         run = await world.submit(masked(cohort={"minimum": 4}))
@@ -127,7 +127,7 @@ async def test_a_lower_quorum_ends_the_wait_of_a_session(tmp_path):
 
 
 async def test_a_site_refuses_an_amendment_that_its_policy_forbids(tmp_path):
-    async with consortium(tmp_path) as world:
+    async with Consortium(tmp_path) as world:
         await world.set_up(4)
         policy = world.homes["s0"].policy
         policy.write_text("smallest_cohort = 4\n" + policy.read_text())
@@ -149,7 +149,7 @@ async def test_a_site_refuses_an_amendment_that_its_policy_forbids(tmp_path):
 async def test_an_asynchronous_run_drops_the_prepared_update_of_a_removed_site(tmp_path, protection):
     settings = {"coordinator": "asynchronous", "buffer": {"size": 5}, "cohort": {"minimum": 5}}
     wanted = masked(**settings) if protection == "masks" else make_plan(rounds=2, server_optimizer=MOMENTUM, **settings)
-    async with consortium(tmp_path) as world:
+    async with Consortium(tmp_path) as world:
         await world.set_up(5, range(4))
         held = world.hold(0)
         run = await world.submit(wanted)
@@ -163,7 +163,7 @@ async def test_an_asynchronous_run_drops_the_prepared_update_of_a_removed_site(t
 
 
 async def test_a_committee_round_leaves_out_a_removed_site_until_its_uploads_are_fixed(tmp_path):
-    async with consortium(tmp_path) as world:
+    async with Consortium(tmp_path) as world:
         await world.set_up(5, range(4))
         held = world.hold(0)
         run = await world.submit(make_plan(rounds=2, server_optimizer=MOMENTUM, cohort={"minimum": 5, "quorum": 5}))
@@ -176,7 +176,7 @@ async def test_a_committee_round_leaves_out_a_removed_site_until_its_uploads_are
 
 @pytest.mark.parametrize("stage", list(Stage))
 async def test_a_committee_finishes_with_its_fixed_uploads(tmp_path, monkeypatch, stage):
-    async with consortium(tmp_path) as world:
+    async with Consortium(tmp_path) as world:
         await world.set_up(5, range(4))
         records, fix_uploads = type(world.fed.committee), type(world.fed.committee).fix_uploads
 
@@ -200,7 +200,7 @@ async def test_a_committee_finishes_with_its_fixed_uploads(tmp_path, monkeypatch
 async def test_a_site_can_leave_and_return_at_any_moment(tmp_path, protection):
     settings = {"rounds": 8, "server_optimizer": MOMENTUM, "cohort": {"minimum": 5, "quorum": 5}}
     rule = committee_task.trimmed_mean if protection == "committee" else mean
-    async with consortium(tmp_path) as world:
+    async with Consortium(tmp_path) as world:
         await world.set_up(5, range(4))
         name = "trimmed-mean" if protection == "committee" else "mean"
         wanted = make_plan(**settings).model_dump(exclude={"aggregator", "secure"}) | {"protection": protection}
@@ -231,7 +231,7 @@ async def test_a_site_can_leave_and_return_at_any_moment(tmp_path, protection):
 
 
 async def test_a_site_outside_the_roster_cannot_be_added(tmp_path):
-    async with consortium(tmp_path) as world:
+    async with Consortium(tmp_path) as world:
         await world.set_up(3, started=[0])
         run = await world.submit(masked(cohort={"minimum": 3}))
         world.local.site("new")
@@ -249,7 +249,7 @@ async def test_a_site_outside_the_roster_cannot_be_added(tmp_path):
     ids=["sketch", "shares", "groups"],
 )
 async def test_other_modes_go_on_without_a_removed_site(tmp_path, num_sites, settings):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         local, policy = trial.local, "secure = { colluding_percent_in_groups = 13 }\n"
         *homes, last = await trial.enrol(*[0.5] * (num_sites - 1), 3.0, policy=policy)
         trial.sign()

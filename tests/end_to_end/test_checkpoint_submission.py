@@ -3,22 +3,18 @@
 import asyncio
 from contextlib import asynccontextmanager
 
-import foedus
 import numpy as np
 import pytest
 from foedus import __version__
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.enrolment import join
-from foedus.client_sdk.home import SiteHome
-from foedus.core.clock import SystemClock
 from foedus.errors import ConfigError, LayoutMismatch
 from foedus.models.interchange.schema import ModelSchema, TensorRule
 from foedus.protos.messages import Hello, TaskOffer, TaskSchema
-from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.api.initial_model import choose_schema
 from foedus.server.api.operator import submit
 from loopback import CODE, TASK, loopback, plan, toy_model
+from real_sites import enrolled, start_site, stop_sites
 from safetensors.numpy import save_file
 
 ARRAYS = {"w": np.arange(4, dtype=np.float16), "running": np.array([5.0, 6.0]), "seen": np.array([7], np.int32)}
@@ -48,17 +44,13 @@ def save(folder, arrays=ARRAYS):
 @asynccontextmanager
 async def run_site(local, code=TASK_FILE, edit_policy=str):
     (local.folder / "task.py").write_text(code)
-    request = operations_pb2.InviteRequest(name="real", role="site", lifetime_seconds=3600, approved=True)
-    invitation = local.invitation((await local.operator().Invite(request)).invitation)
-    home, entry = SiteHome(local.folder / "real"), TaskEntry(entry=f"{local.folder}/task.py:task")
-    await join(invitation, home, clock=SystemClock(), tasks={TASK: entry})
+    home = await enrolled(local, "real", tasks={TASK: TaskEntry(entry=f"{local.folder}/task.py:task")})
     home.policy.write_text(edit_policy(home.policy.read_text()))
-    serving = asyncio.create_task(foedus.Site.from_home(home.path, isolate=False).serve())
+    serving = start_site(home)
     try:
         yield
     finally:
-        serving.cancel()
-        await asyncio.gather(serving, return_exceptions=True)
+        await stop_sites(serving)
 
 
 async def connect(local, name):

@@ -14,7 +14,7 @@ from foedus.server.storage.blobs import Blobs
 from foedus.server.storage.records import RunState
 from loopback import loopback, plan, typed, update_bytes
 from real_sites import serving
-from secure_trial import VALUES, secure_plan, secure_trial
+from secure_trial import VALUES, SecureTrial, secure_plan
 
 STATEFUL = {
     "cohort": {"count": 1},
@@ -116,7 +116,7 @@ async def test_interrupted_deletion_is_completed_at_start_up(tmp_path, monkeypat
 
 @pytest.mark.slow
 async def test_deleted_masked_run_still_counts_as_an_earlier_start(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         local, store = trial.local, trial.local.fed.runs.store
         await trial.enrol(*VALUES)
         trial.sign()

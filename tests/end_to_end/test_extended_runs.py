@@ -27,7 +27,7 @@ from loopback import loopback, plan, typed, update_bytes
 from real_sites import enrolled, serving
 from scipy.optimize import brentq
 from scipy.stats import norm
-from secure_trial import VALUES, secure_plan, secure_trial
+from secure_trial import VALUES, SecureTrial, secure_plan
 
 TORCH_TASK = """
 import torch
@@ -355,7 +355,7 @@ async def test_max_rounds_of_a_site_counts_all_rounds(tmp_path):
     ids=["synchronous", "asynchronous", "distributed-dp"],
 )
 async def test_masked_run(tmp_path, settings):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await trial.enrol(*VALUES)
         trial.sign()
         async with serving(trial.local, *trial.homes):

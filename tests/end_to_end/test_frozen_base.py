@@ -9,18 +9,14 @@ import numpy as np
 import pytest
 import release_frozen_task
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.enrolment import join
 from foedus.client_sdk.frozen import list_seed_independent, with_own_base
-from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.rounds import download
-from foedus.core.clock import SystemClock
 from foedus.errors import AccessDenied, BaseUnavailable, CorruptTransfer, MessageTooLarge, ServerUnreachable
 from foedus.models.modelfile import ModelFile, model_sha256, round_bytes, write_model
-from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import delete, extend, fetch, submit
 from foedus.server.monitoring.metrics import Metrics
 from loopback import loopback, plan, typed
-from real_sites import serving
+from real_sites import enrolled, serving
 from release_frozen_task import BOUND_BYTES, EMBEDDING_BYTES, HEAD_BYTES, reference, save_pretrained, task_for
 
 pytestmark = pytest.mark.slow
@@ -44,12 +40,9 @@ def case(tmp_path, monkeypatch):
 @asynccontextmanager
 async def one_site(case, *, pretrained_seed=0, **settings):
     async with loopback(case.folder, **settings) as local:
-        request = operations_pb2.InviteRequest(name="a", role="site", lifetime_seconds=3600, approved=True)
-        invitation = local.invitation((await local.operator().Invite(request)).invitation)
-        case.home = SiteHome(case.folder / "a")
         parameters = {"pretrained": str(save_pretrained(case.own, pretrained_seed))}
         tasks = {"toy": TaskEntry(entry="release_frozen_task:task_for", parameters=parameters)}
-        await join(invitation, case.home, clock=SystemClock(), tasks=tasks)
+        case.home = await enrolled(local, "a", tasks=tasks)
         async with serving(local, case.home):
             yield local
 

@@ -2,32 +2,22 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 from foedus.client_sdk.diagnostics.doctor import examine
-from foedus.client_sdk.enrolment import join
 from foedus.client_sdk.home import SiteHome
 from foedus.core.clock import SystemClock
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
-from foedus.protos.v1 import operations_pb2
 from loopback import plan
 from query_federation import asked, query_trial
-from real_sites import serving
-from secure_federation import enrolled, sign_roster
+from real_sites import enrolled, make_adder, serving, sign_roster
 
 ARRAYS = {"w": np.zeros(3, np.float32)}
 
 
 async def add_host(trial) -> SiteHome:
-    local, home = trial.local, SiteHome(trial.local.folder / "host")
-    request = operations_pb2.InviteRequest(name="host", role="site", lifetime_seconds=3600, approved=True)
-    invitation = local.invitation((await local.operator().Invite(request)).invitation)
-    roster_key = trial.operator.public_key().public_bytes_raw()
-    await join(replace(invitation, roster_key=roster_key), home, clock=SystemClock())
-    return home
+    return await enrolled(trial.local, "host", trial.operator, tasks={})
 
 
 async def test_a_host_is_not_asked_to_answer_a_query(tmp_path):
@@ -47,7 +37,10 @@ async def test_three_sites_and_a_host_train_with_default_settings(tmp_path, rule
     """The committee has exactly four candidates, so the median needs the host as a member."""
     async with query_trial(tmp_path, 0, signed=False) as trial:
         local, host = trial.local, await add_host(trial)
-        sites = [await enrolled(local, trial.operator, f"site-{n}", x) for n, x in enumerate((-0.25, 0.25, 1.5))]
+        sites = [
+            await enrolled(local, f"site-{n}", trial.operator, source=make_adder(x))
+            for n, x in enumerate((-0.25, 0.25, 1.5))
+        ]
         sign_roster(local, trial.operator)
         assert local.fed.rosters.latest_committee().names == ("host", "site-0", "site-1", "site-2")
         wanted = plan(protection="auto", aggregator={"name": rule}, cohort={"minimum": 3}, rounds=1)

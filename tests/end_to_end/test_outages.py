@@ -20,9 +20,9 @@ from foedus.protos.messages import Phase
 from foedus.protos.v1 import operations_pb2
 from foedus.server.rounds import retries
 from loopback import typed
-from real_sites import enrolled, serving
+from real_sites import serving
 from rich.console import Console
-from secure_trial import secure_trial
+from secure_trial import SecureTrial
 
 pytestmark = pytest.mark.slow
 
@@ -70,13 +70,10 @@ NOISE = {"clip_norm": 4.0, "scale": 256.0, "noise": "skellam", "noise_multiplier
 
 @asynccontextmanager
 async def federation(folder, values, policy="", task=TASK, **settings):
-    async with secure_trial(folder, **settings) as trial:
-        key = trial.operator.public_key().public_bytes_raw()
+    async with SecureTrial(folder, **settings) as trial:
         for number, value in enumerate(values):
             source = task.replace("VALUE", str(value))
-            trial.homes.append(
-                await enrolled(trial.local, f"site-{number}", source=source, policy=policy, roster_key=key)
-            )
+            trial.homes.append(await trial.add_site(f"site-{number}", source=source, policy=policy))
         trial.sign()
         yield trial
 
@@ -164,7 +161,7 @@ async def test_waiting_session_continues_after_a_restart(tmp_path):
             run = await trial.submit(default_plan(5, protection="masks"))
             await retried(trial, run, 3)
     (homes[0].path / "outage").unlink()
-    async with secure_trial(tmp_path, listen=f"127.0.0.1:{port}") as trial, serving(trial.local, *homes):
+    async with SecureTrial(tmp_path, listen=f"127.0.0.1:{port}") as trial, serving(trial.local, *homes):
         await assert_finishes(trial, run, 9.0)
         assert trial.attempt(run, 2) == 1
     assert [trial.trained(home) for home in homes] == [["1", "2", "3"]] * 5
@@ -294,7 +291,7 @@ async def test_failed_run_resumes_after_a_restart_without_training_again(tmp_pat
             assert (shown.state, shown.round) == ("failed", 1)
         port = trial.local.server.port
     (first.path / "outage").unlink()
-    async with secure_trial(tmp_path, listen=f"127.0.0.1:{port}") as trial, serving(trial.local, *homes):
+    async with SecureTrial(tmp_path, listen=f"127.0.0.1:{port}") as trial, serving(trial.local, *homes):
         await resume(trial, run)
         await assert_finishes(trial, run, 3 * np.mean(values))
         assert trial.attempt(run, 2) == 2

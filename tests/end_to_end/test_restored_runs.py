@@ -21,8 +21,7 @@ from loopback import plan
 from peer_sites import EVERYBODY
 from query_federation import POLICY, QueryTrial, add_records, asked
 from real_sites import enrolled
-from restored_server import restore_trial
-from secure_federation import sign_roster
+from restored_server import RestoreTrial
 from shell import Shell
 
 pytestmark = pytest.mark.slow
@@ -53,7 +52,7 @@ def last_account(shown):
 
 @pytest.fixture
 async def trial(tmp_path, monkeypatch):
-    async with restore_trial(tmp_path, monkeypatch) as trial:
+    async with RestoreTrial(tmp_path, monkeypatch) as trial:
         yield trial
 
 
@@ -276,7 +275,7 @@ async def test_no_sum_is_unmasked_without_a_strict_site_of_the_lost_one(trial, s
         make_plan(5, 2, protection="masks", cohort={"deadline_seconds": 10, "reconnect_seconds": 0})
     )
     await trial.lose(run)
-    await trial.sites.aclose()
+    await trial.disconnect()
     unmasked = sum(kind is Kind.UNMASK for _, _, kind in sent)
     await trial.restore()
     await trial.connect(trial.homes[1:])
@@ -422,7 +421,7 @@ async def test_members_and_rosters_from_after_the_backup_are_added_again(trial, 
     await trial.connect()
     key = tmp_path / "roster.key"
     key.write_bytes(trial.operator.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
-    trial.after("opening round 2", lambda: (trial.backup(), sign_roster(trial.local, trial.operator)))
+    trial.after("opening round 2", lambda: (trial.backup(), trial.sign()))
     run = await trial.submit(make_plan(3, 3, protection="masks"))
     await trial.ended(run)
     late = await enrolled(trial.local, "late")

@@ -8,15 +8,14 @@ from contextlib import AsyncExitStack
 import committee_task
 import numpy as np
 import pytest
-from committee_federation import SkippingClock, consortium, make_plan
-from foedus.client_sdk.site import Site
+from committee_federation import Consortium, SkippingClock, make_plan
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.messages import Phase, Work
 from loopback import plan, typed
-from real_sites import serving
-from secure_trial import secure_trial
+from real_sites import serving, start_site, stop_sites
+from secure_trial import SecureTrial
 
 MASKS = {"protection": "masks", "aggregator": {"weighting": "uniform"}}
 THREE = {"minimum": 3, "deadline_seconds": 30}
@@ -24,7 +23,7 @@ THREE = {"minimum": 3, "deadline_seconds": 30}
 
 @pytest.fixture
 async def trial(tmp_path):
-    async with secure_trial(tmp_path) as made:
+    async with SecureTrial(tmp_path) as made:
         yield made
 
 
@@ -33,11 +32,6 @@ async def finish(trial, run):
     shown = await trial.local.ended(run)
     assert shown.state == "finished", shown.reason
     return shown, trial.local.model(shown.last_sha256).trainable_D[0]
-
-
-async def cancel(task):
-    task.cancel()
-    await asyncio.wait([task])
 
 
 @pytest.mark.parametrize("key", ["sites", "exclude"])
@@ -61,7 +55,7 @@ async def test_latecomer_takes_part_or_is_named(trial, settings, trouble):
     async with serving(trial.local, *first), AsyncExitStack() as stack:
         run = await trial.submit(plan(rounds=4, cohort=THREE, retry_seconds=0, **settings))
         await trial.until(lambda: trial.verdicts(run), "round 1")
-        stack.push_async_callback(cancel, asyncio.create_task(Site.from_home(late.path, isolate=False).serve()))
+        stack.push_async_callback(stop_sites, start_site(late))
         await trial.until(lambda: trial.local.fed.sessions.get("late"), "the latecomer")
         trial.let_go(*first)
         shown, value = await finish(trial, run)
@@ -131,14 +125,14 @@ async def test_excluded_site_is_no_reason_to_abandon_a_masking_session(trial):
 @pytest.mark.slow
 async def test_masked_round_waits_for_a_slow_latecomer(tmp_path):
     clock = SkippingClock()
-    async with secure_trial(tmp_path, clock=clock) as trial, AsyncExitStack() as stack:
+    async with SecureTrial(tmp_path, clock=clock) as trial, AsyncExitStack() as stack:
         fed, (*first, late) = trial.local.fed, await trial.enrol(*[2.0] * 7, 10.0)
         trial.sign()
         trial.hold(*first, late)
         await stack.enter_async_context(serving(trial.local, *first))
         run = await trial.submit(plan(rounds=2, cohort={"minimum": 7}, evaluation={"every": 0}, **MASKS))
         await trial.until(lambda: trial.verdicts(run), "round 1")
-        stack.push_async_callback(cancel, asyncio.create_task(Site.from_home(late.path, isolate=False).serve()))
+        stack.push_async_callback(stop_sites, start_site(late))
         await trial.until(lambda: fed.sessions.get("site-7"), "the latecomer")
         trial.let_go(*first)
         await trial.until(lambda: [*trial.verdicts(run, 2).values()].count("accepted") == 7, "the other updates")
@@ -155,7 +149,7 @@ async def test_masked_round_waits_for_a_slow_latecomer(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "num_counted"), [(3000, 5), (4000, 4)])
 async def test_committee_waits_an_hour_for_a_slow_site(tmp_path, seconds, num_counted):
-    async with consortium(tmp_path) as sites:
+    async with Consortium(tmp_path) as sites:
         await sites.set_up(5)
         hold = sites.hold(4)
         run = await sites.submit(make_plan(cohort={"minimum": 5}, evaluation={"every": 0}))

@@ -21,7 +21,7 @@ from foedus.protos.v1 import operations_pb2
 from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.operator import operations
 from foedus.server.config import ServerConfig
-from loopback import loopback
+from loopback import loopback, until
 from real_sites import enrolled, serving
 from services import reserve_port
 
@@ -38,12 +38,6 @@ def frozen():
     """An address that accepts connections and never answers."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         yield f"127.0.0.1:{listener.getsockname()[1]}"
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.02)
 
 
 async def test_enrolled_members_learn_of_a_standby_and_keep_it(tmp_path, addresses):

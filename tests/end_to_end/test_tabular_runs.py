@@ -27,8 +27,7 @@ from foedus.server.api.operator import extend, run_query
 from foedus.server.api.tabular import submit_tabular
 from foedus.server.dashboard.pages.budgets import list_spending
 from loopback import loopback, typed
-from real_sites import serving
-from secure_federation import enrolled, sign_roster
+from real_sites import enrolled, make_adder, serving, sign_roster
 from sklearn.metrics import r2_score
 from tabular_data import FEATURES, WARDS, make_patients, make_plan, write_sites
 
@@ -41,7 +40,8 @@ async def federation(folder, budget="8", bystanders=0, policy=""):
     async with loopback(folder) as local:
         key = Ed25519PrivateKey.generate()
         homes = [
-            await enrolled(local, key, f"site-{index}", 0.0, policy=policy) for index in range(len(shares) + bystanders)
+            await enrolled(local, f"site-{index}", key, source=make_adder(0.0), policy=policy)
+            for index in range(len(shares) + bystanders)
         ]
         sign_roster(local, key)
         for home, file in zip(homes, write_sites(folder, make_patients(3000), shares), strict=False):

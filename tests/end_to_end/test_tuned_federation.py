@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 import safetensors.numpy
 import tuning_site
-from committee_federation import consortium
+from committee_federation import Consortium
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.ledger.entries import Charge
 from foedus.client_sdk.rounds.budget import open_ledger
@@ -35,18 +35,18 @@ async def test_run_learns_despite_a_restart_and_a_late_site(tmp_path, monkeypatc
         "training": {"steps": 5},
         "privacy": {"target_epsilon": EPSILON, "tune": "auto"},
     }
-    async with consortium(tmp_path) as world:
+    async with Consortium(tmp_path) as world:
         arguments = {1: {"byzantine": protection == "committee"}}
         await world.set_up(6, range(4), started=range(5), arguments=arguments, policies=dict.fromkeys(range(6), STRICT))
         hold = world.hold("round-2")
         run = await world.local.submit(validate(Plan, values, "a test"), tuning_site.make().initial(0))
-        await world.until(lambda: len(list(tmp_path.glob("held-*"))) == 5, 400)
+        await world.until(lambda: len(list(tmp_path.glob("held-*"))) == 5, seconds=400)
         await world.server.aclose()
         await world.start_server()
         await world.until(lambda: all(world.fed.sessions.get(f"s{index}") for index in range(5)))
         await world.start([5])
         hold.unlink()
-        await world.until(lambda: world.fed.runs.find(run).state != "running", 400)
+        await world.until(lambda: world.fed.runs.find(run).state != "running", seconds=400)
         model = await world.finished(run)
 
         assert world.fed.runs.find(run).plan.protection == protection

@@ -22,7 +22,7 @@ from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.parameters.staleness import to_round_plan
 from foedus.protos.status import from_rpc_error
 from loopback import loopback, toy_model
-from secure_trial import secure_trial
+from secure_trial import SecureTrial
 
 BASE = {"name": "study", "task": "toy", "rounds": 2, "training": {"epochs": 1}}
 DP_SGD = {"privacy": {"unit": "example", "target_epsilon": 8.0}}
@@ -68,7 +68,7 @@ def codes(result: Runnable) -> set[str]:
     ("plans", "num_sites"), [(SAMPLE, 5), *(pytest.param(GRID, n, marks=pytest.mark.slow) for n in (3, 10))]
 )
 async def test_submission_agrees(plans, num_sites, tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         local = trial.local
         await trial.enrol(*range(num_sites))
         trial.sign()

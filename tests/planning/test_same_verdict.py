@@ -18,7 +18,7 @@ from foedus.protos.status import from_rpc_error
 from foedus.server.api.privacy import describe_privacy
 from foedus.simulations.resolution import resolve_for_tasks
 from ordinary_settings import BASE, NUM_SITES, combine, list_plans
-from secure_trial import secure_trial
+from secure_trial import SecureTrial
 
 TASK = """
 import torch
@@ -107,7 +107,7 @@ async def test_all_tools_agree(names, tmp_path):
     (home / "site.toml").write_text(SITE)
     SiteHome(home).signing_key.write_bytes(new_signing_key_pem())
     task, refused = runpy.run_path(str(home / "sweep.py"))["task"], 0
-    async with secure_trial(tmp_path / "server") as trial:
+    async with SecureTrial(tmp_path / "server") as trial:
         await trial.enrol(*range(NUM_SITES))
         trial.sign()
         for name in names:

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.privacy.analytics.query import Query
 from loopback import loopback
 from query_federation import QueryTrial
-from secure_federation import enrolled, sign_roster
+from real_sites import enrolled, make_adder, sign_roster
 
 SIZES = (400, 90, 1200, 250, 150)
 DICTIONARY = {
@@ -66,7 +66,7 @@ async def analysis_trial(folder, num_sites=3, *, policies=None, **settings):
     async with loopback(folder, **settings) as local:
         operator, homes = Ed25519PrivateKey.generate(), []
         for place in range(num_sites):
-            homes.append(await enrolled(local, operator, f"site-{place}", 0.0))
+            homes.append(await enrolled(local, f"site-{place}", operator, source=make_adder(0.0)))
             add_table(homes[-1], place, (policies or {}).get(place, EXACT))
         sign_roster(local, operator)
         yield QueryTrial(local, operator, homes)

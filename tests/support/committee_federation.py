@@ -2,22 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import io
 import json
 import time
-from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import replace
 
 import committee_task
 import numpy as np
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus import __version__
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.enrolment import join
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.site import Site
-from foedus.core.clock import SystemClock
 from foedus.core.configuration import validate
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
@@ -26,14 +18,12 @@ from foedus.privacy.committee.protocol.descriptor import RoundDescriptor
 from foedus.privacy.pki.certificates import key_sha256, read_identity
 from foedus.privacy.pki.signing_keys import read_signing_key
 from foedus.protos.messages import COMMITTEE_VERSION, Hello, Phase, TaskOffer, Work
-from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.operator import fetch, operations
-from foedus.simulations.local import free_port
 from load_clock import LoadCompensatedClock
-from loopback import CODE, Credentials, RawSite, loopback
-from secure_federation import sign_roster
+from loopback import CODE, Credentials, RawSite
+from real_sites import LoopbackFederation, stop_sites
 
 
 class SkippingClock(LoadCompensatedClock):
@@ -51,32 +41,24 @@ def make_plan(rule="trimmed-mean", rounds=1, aggregator=(), **fields):
     return validate(Plan, values | {"aggregator": {"name": rule, "f": 1, **dict(aggregator)}} | fields, "a test")
 
 
-class Consortium:
-    """Sites are named s0, s1 and so on. ``local`` is the current server."""
+class Consortium(LoopbackFederation):
+    """Sites are named s0, s1 and so on, and methods take their indices."""
 
     def __init__(self, folder):
-        self.folder, self.operator, self.clock = folder, Ed25519PrivateKey.generate(), SkippingClock()
-        self.homes, self.running, self.server = {}, {}, AsyncExitStack()
-        self._listen = f"127.0.0.1:{free_port()}"
+        self.homes, self.clock = {}, SkippingClock()
+        super().__init__(folder, clock=self.clock)
 
-    @property
-    def fed(self):
-        return self.local.fed
-
-    async def start_server(self, **settings):
-        server = loopback(self.folder, self.clock, listen=self._listen, **settings)
-        self.local = await self.server.enter_async_context(server)
+    async def __aexit__(self, *error):
+        for path in self.folder.glob("hold-*"):
+            path.unlink()
+        await super().__aexit__(*error)
 
     async def enrol(self, count, *, scales=None, policies=None, arguments=None):
         for index in range(count):
-            home = self.homes[f"s{index}"] = SiteHome(self.folder / f"s{index}")
-            request = operations_pb2.InviteRequest(name=f"s{index}", role="site", lifetime_seconds=3600, approved=True)
-            invitation = self.local.invitation((await self.local.operator().Invite(request)).invitation)
-            invitation = replace(invitation, roster_key=self.operator.public_key().public_bytes_raw())
             parameters = {"index": index, "folder": str(self.folder), "scale": (scales or {}).get(index, 1.0)}
             task = TaskEntry(entry=committee_task.ENTRY, parameters=parameters | (arguments or {}).get(index, {}))
-            await join(invitation, home, clock=SystemClock(), tasks={"toy": task})
-            home.policy.write_text(home.policy.read_text() + (policies or {}).get(index, ""))
+            policy = (policies or {}).get(index, "")
+            self.homes[f"s{index}"] = await self.add_site(f"s{index}", tasks={"toy": task}, policy_tables=policy)
 
     @property
     def submitter(self):
@@ -88,19 +70,14 @@ class Consortium:
         if lists_submitter:
             self.submitter.pinned_roster_key.write_text(self.operator.public_key().public_bytes_raw().hex())
             submitters = {read_identity(self.submitter.read_certificate()).name: key_sha256(self.submitter.read_key())}
-        sign_roster(self.local, self.operator, members=names[:4], substitutes=names[4:], submitters=submitters)
+        super().sign(members=names[:4], substitutes=names[4:], submitters=submitters)
         self.fed.feed.publish("roster_published")
 
     async def start(self, indices):
-        for name in (names := [f"s{index}" for index in indices]):
-            self.running[name] = asyncio.create_task(Site.from_home(self.homes[name].path, isolate=False).serve())
-        await self.until(lambda: all(map(self.fed.sessions.get, names)))
+        await self.start_sites(self.homes[f"s{index}"] for index in indices)
 
     async def stop(self, *indices):
-        tasks = [self.running.pop(f"s{index}") for index in indices]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop_sites(*(self.running.pop(f"s{index}") for index in indices))
 
     async def set_up(self, count, candidates=(), *, started=None, **options):
         await self.enrol(count, **options)
@@ -125,14 +102,6 @@ class Consortium:
             return await self.local.submit(plan, committee_task.initial_model(seed))
         async with operations(self.submitter) as stub:  # it signs the plan and creates the key
             return await self.local.submit(plan, committee_task.initial_model(seed), stub=stub)
-
-    async def until(self, condition, seconds=90):
-        try:
-            async with asyncio.timeout(seconds):
-                while not condition():
-                    await asyncio.sleep(0.02)
-        except TimeoutError:
-            raise AssertionError([(run.state, run.reason) for run in self.fed.runs.recent(3)]) from None
 
     async def waits(self, run, text):
         """Wait until the run's reason contains a text, and return the reason."""
@@ -205,16 +174,3 @@ class RawContributor(RawSite):
         """Answer the next assignment as an honest site would."""
         order, descriptor = await self.next_offer()
         assert (await self.deliver(order, *self.contribute(descriptor, allowed))).accepted
-
-
-@asynccontextmanager
-async def consortium(folder):
-    made = Consortium(folder)
-    await made.start_server()
-    try:
-        yield made
-    finally:
-        for path in folder.glob("hold-*"):
-            path.unlink()
-        await made.stop(*(int(name[1:]) for name in list(made.running)))
-        await made.server.aclose()

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 from io import BytesIO
 
 import numpy as np
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from foedus.client_sdk.site import Site
 from foedus.models.layout import infer_layout
 from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.member.locks import StageLocks
@@ -21,38 +17,24 @@ from foedus.privacy.committee.protocol.output import combine_update
 from foedus.privacy.committee.protocol.ranges import encode_ranges_record
 from foedus.privacy.peers.records import SERVER_NAME, PeerRecord
 from foedus.server.protection.committee.jobs import run_job
-from loopback import Loopback, loopback
-from secure_federation import enrolled, sign_roster
+from real_sites import LoopbackFederation, make_adder
 
 EXPONENT = -3  # updates lie within ±2^-3
 STEP = 2.0 ** (EXPONENT - 15)
 
 
-@dataclass
-class Committee:
+class Committee(LoopbackFederation):
     """Running sites, whose names are the keys of ``homes``, and their latest uploads."""
 
-    local: Loopback
-    operator: Ed25519PrivateKey
-    homes: dict
-    sites: dict = field(default_factory=dict)
-    uploads: dict = field(default_factory=dict)
-    updates_ND: np.ndarray | None = None
-
-    @property
-    def fed(self):
-        return self.local.fed
+    def __init__(self, folder, **settings):
+        super().__init__(folder, **settings)
+        self.homes, self.uploads = {}, {}
 
     async def start(self, *names):
-        for name in names:
-            self.sites[name] = asyncio.create_task(Site.from_home(self.homes[name].path, isolate=False).serve())
-        while not all(self.fed.sessions.get(name) for name in names):
-            await self.fed.sessions.wait_for_change()
+        await self.start_sites(self.homes[name] for name in names)
 
     async def stop(self, *names):
-        for name in names:
-            self.sites[name].cancel()
-        await asyncio.gather(*(self.sites.pop(name) for name in names), return_exceptions=True)
+        await self.disconnect(*names)
         while any(self.fed.sessions.get(name) for name in names):
             await self.fed.sessions.wait_for_change()
 
@@ -122,15 +104,10 @@ class Committee:
 @asynccontextmanager
 async def committee(folder, names="abcd", peers=None, **settings):
     """Connected sites, the first six of which are candidates. ``peers`` holds the ``[peers]`` tables of some."""
-    async with loopback(folder, **settings) as local:
-        operator = Ed25519PrivateKey.generate()
-        group = Committee(local, operator, {name: await enrolled(local, operator, name, 1.0) for name in names})
-        for name, table in (peers or {}).items():
-            config = group.homes[name].config
-            config.write_text(f"{config.read_text()}\n[peers]\n{table}\n")
-        sign_roster(local, operator)
-        try:
-            await group.start(*names)
-            yield group
-        finally:
-            await group.stop(*group.sites)
+    configs = {name: f"\n[peers]\n{table}\n" for name, table in (peers or {}).items()}
+    async with Committee(folder, **settings) as group:
+        for name in names:
+            group.homes[name] = await group.add_site(name, source=make_adder(1.0), config=configs.get(name, ""))
+        group.sign()
+        await group.start(*names)
+        yield group

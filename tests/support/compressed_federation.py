@@ -1,26 +1,20 @@
-"""Runs of ``compressed_task`` in a ``committee_federation.consortium``."""
-
-from dataclasses import replace
+"""Runs of ``compressed_task`` in a ``committee_federation.Consortium``."""
 
 import compressed_task
 from compressed_task import make
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.enrolment import join
-from foedus.client_sdk.home import SiteHome
-from foedus.core.clock import SystemClock
 from foedus.core.configuration import validate
 from foedus.plan import Plan
-from foedus.protos.v1 import operations_pb2
+
+
+async def enrol(group, count, **task):
+    for index in range(count):
+        entry = TaskEntry(entry=compressed_task.ENTRY, parameters={"index": index, "gates": str(group.folder), **task})
+        group.homes[f"s{index}"] = await group.add_site(f"s{index}", tasks={"toy": entry})
 
 
 async def set_up(group, count, **task):
-    for index in range(count):
-        home = group.homes[f"s{index}"] = SiteHome(group.folder / f"s{index}")
-        request = operations_pb2.InviteRequest(name=f"s{index}", role="site", lifetime_seconds=3600, approved=True)
-        invitation = group.local.invitation((await group.local.operator().Invite(request)).invitation)
-        invitation = replace(invitation, roster_key=group.operator.public_key().public_bytes_raw())
-        entry = TaskEntry(entry=compressed_task.ENTRY, parameters={"index": index, "gates": str(group.folder), **task})
-        await join(invitation, home, clock=SystemClock(), tasks={"toy": entry})
+    await enrol(group, count, **task)
     group.sign()
     await group.start(range(count))
 

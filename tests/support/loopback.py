@@ -349,3 +349,11 @@ async def typed(call):
         return await call
     except grpc.aio.AioRpcError as error:
         raise from_rpc_error(error) from None
+
+
+async def until(condition, seconds=60):
+    """Wait until ``condition()`` is true, and return its value."""
+    async with asyncio.timeout(seconds):
+        while not (result := condition()):
+            await asyncio.sleep(0.01)
+    return result

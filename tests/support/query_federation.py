@@ -17,7 +17,7 @@ from foedus.privacy.analytics.query import Query
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import show_query
 from loopback import Loopback, loopback
-from secure_federation import enrolled, sign_roster
+from real_sites import enrolled, make_adder, sign_roster
 
 # While there is a file "hold" beside it, the records are not there yet; half a minute at most, should a test fail.
 RECORDS = """
@@ -82,10 +82,9 @@ async def query_trial(
     async with loopback(folder, **settings) as local:
         operator, homes = Ed25519PrivateKey.generate(), []
         for place in range(num_sites):
-            home = await enrolled(local, operator, f"site-{place}", 0.0)
+            policy = policies[place] if place < len(policies) else POLICY
+            home = await enrolled(local, f"site-{place}", operator, source=make_adder(0.0), policy_tables=policy)
             add_records(home, ages_of(place), sexes_of(place))
-            with home.policy.open("a") as file:
-                file.write(policies[place] if place < len(policies) else POLICY)
             homes.append(home)
         if signed:
             sign_roster(local, operator)

@@ -5,20 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import contextmanager
 
 import numpy as np
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.core.clock import SystemClock
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.server.hosting.backup.restore import restore_backup
 from foedus.server.hosting.backup.snapshot import create_backup
 from foedus.server.storage.database import Store
-from foedus.simulations.local import free_port
-from loopback import loopback
-from real_sites import enrolled, serving
-from secure_federation import sign_roster
+from real_sites import LoopbackFederation
 
 # Training adds the site's value. With SEEDED, the step also depends on the round's seed and on the model.
 TASK = """
@@ -50,13 +46,10 @@ toy = Task(
 """
 
 
-class Trial:
-    """``local`` is the current server."""
-
+class RestoreTrial(LoopbackFederation):
     def __init__(self, folder, monkeypatch):
-        self.folder, self.archive, self.homes = folder, folder / "backup.tar", []
-        self.operator, self.sites, self.server = Ed25519PrivateKey.generate(), AsyncExitStack(), AsyncExitStack()
-        self._listen, self._hooks = f"127.0.0.1:{free_port()}", []
+        super().__init__(folder)
+        self.archive, self.homes, self._hooks = folder / "backup.tar", [], []
         transaction = Store.transaction
 
         @contextmanager
@@ -68,25 +61,15 @@ class Trial:
 
         monkeypatch.setattr(Store, "transaction", hooked)
 
-    @property
-    def fed(self):
-        return self.local.fed
-
-    async def start(self):
-        self.local = await self.server.enter_async_context(loopback(self.folder, listen=self._listen))
-
     async def enrol(self, values, *, seeded=False, policies=(), extra=""):
         """Enrol a site for each value and sign a roster. ``policies`` are for the first sites, ``extra`` for all."""
-        key = self.operator.public_key().public_bytes_raw()
         for number, value in enumerate(values):
             source, policy = TASK.format(value=value, seeded=seeded), "".join(policies[number : number + 1])
-            home = await enrolled(self.local, f"site-{number}", source=source, policy=policy, roster_key=key)
-            home.policy.write_text(home.policy.read_text() + extra)
-            self.homes.append(home)
-        sign_roster(self.local, self.operator)
+            self.homes.append(await self.add_site(f"site-{number}", source=source, policy=policy, policy_tables=extra))
+        self.sign()
 
     async def connect(self, homes=None):
-        await self.sites.enter_async_context(serving(self.local, *(homes or self.homes)))
+        await self.start_sites(homes or self.homes)
 
     def after(self, transaction, action):
         """Call ``action`` after the next transaction whose name starts so, once the earlier hooks have run."""
@@ -142,16 +125,11 @@ class Trial:
             self.restored = restore_backup(self.archive, home, SystemClock())
         else:
             shutil.copytree(self.folder / "copy", home.folder)
-        await self.start()
+        await self.start_server()
 
     async def ended(self, run):
         await self.until(lambda: self.fed.runs.find(run).state.terminal)
         return await self.local.show(run)
-
-    async def until(self, condition):
-        async with asyncio.timeout(200):
-            while not condition():
-                await asyncio.sleep(0.02)
 
     async def finished_model(self, run):
         shown = await self.ended(run)
@@ -173,11 +151,3 @@ class Trial:
             json.loads(line.partition(" ")[2]) for line in (home.path / "ledger/ledger").read_text().splitlines()
         ]
         return [entry["use"] for entry in entries if entry["entry"] == "Charge" and entry["use"]["purpose"] == purpose]
-
-
-@asynccontextmanager
-async def restore_trial(folder, monkeypatch):
-    trial = Trial(folder, monkeypatch)
-    async with trial.server, trial.sites:
-        await trial.start()
-        yield trial

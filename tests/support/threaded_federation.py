@@ -2,11 +2,10 @@
 
 import asyncio
 import threading
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import contextmanager
 
 from foedus.core.blocking import BackgroundCall
-from loopback import loopback
-from real_sites import TASK, enrolled, serving
+from real_sites import TASK, LoopbackFederation, enrolled
 
 
 def load_toy(source=TASK):
@@ -21,11 +20,8 @@ def serve(folder, sites=("a", "b"), source=TASK, **settings):
     ready = threading.Event()
 
     async def main():
-        async with AsyncExitStack() as stack:
-            local = await stack.enter_async_context(loopback(folder, **settings))
-            await stack.enter_async_context(
-                serving(local, *[await enrolled(local, name, source=source) for name in sites])
-            )
+        async with LoopbackFederation(folder, **settings) as federation:
+            await federation.start_sites([await enrolled(federation.local, name, source=source) for name in sites])
             ready.set()
             await asyncio.Event().wait()
 

@@ -8,7 +8,7 @@ from faulty_sites import deals_shares_of_another_seed, id_of, mask_dealers_spoil
 from foedus.protos.messages import Phase
 from loopback import plan
 from real_sites import serving
-from secure_trial import secure_plan, secure_trial
+from secure_trial import SecureTrial, secure_plan
 
 pytestmark = pytest.mark.adversarial
 
@@ -18,7 +18,7 @@ TRUSTING = "secure = { colluding_percent = 10, trainings_per_model = 2 }\n"
 
 @pytest.fixture
 async def trial(tmp_path):
-    async with secure_trial(tmp_path) as made:
+    async with SecureTrial(tmp_path) as made:
         yield made
 
 

@@ -9,8 +9,8 @@ from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.planning.check.verdict import check_plan
 from loopback import plan
-from real_sites import enrolled, serving
-from secure_trial import secure_trial
+from real_sites import serving
+from secure_trial import SecureTrial
 
 pytestmark = [pytest.mark.adversarial, pytest.mark.slow]
 
@@ -51,13 +51,12 @@ async def test_submission_warns_if_one_site_can_end_the_run(case, tmp_path, monk
         cohort={"minimum": num_sites, "quorum": quorum},
         secure={"group_size": 8} if protection == "groups" else {},
     )
-    async with secure_trial(tmp_path) as trial:
-        key = trial.operator.public_key().public_bytes_raw()
+    async with SecureTrial(tmp_path) as trial:
         for seed in range(num_sites):
             faulty = seed == num_sites - 1  # its update is central, so the rule selects it
             last_round = 1 if faulty and fault is None else 2
             source = TASK.format(seed=seed, size=NUM_VALUES, norm=0.5 if faulty else 1.0, last_round=last_round)
-            trial.homes.append(await enrolled(trial.local, f"site-{seed}", source=source, roster_key=key))
+            trial.homes.append(await trial.add_site(f"site-{seed}", source=source))
         trial.sign()
         if fault is not None:
             fault(monkeypatch, trial.homes[-1], lambda state: state.descriptor.round == 2)

@@ -9,7 +9,7 @@ from foedus.client_sdk.rounds import upload as delivery
 from foedus.protos.messages import Phase
 from foedus.server.coordinators import asynchronous
 from real_sites import serving
-from secure_trial import VALUES, kept, secure_plan, secure_trial
+from secure_trial import VALUES, SecureTrial, kept, secure_plan
 
 pytestmark = pytest.mark.adversarial
 
@@ -25,7 +25,7 @@ async def test_sites_that_were_to_learn_next_to_nothing_are_in_no_sum_with_other
         return dataclasses.replace(order, training=order.training.model_copy(update={"learning_rate": 1e-9}))
 
     monkeypatch.setattr(asynchronous, "build_assignment", lied)
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await trial.enrol(*VALUES, policy="[secure]\nmixed_models = true\nexample_weights = true\n")
         trial.sign()
         async with serving(trial.local, *trial.homes):
@@ -48,7 +48,7 @@ async def test_an_update_that_was_prepared_since_is_not_masked_in_the_place_of_t
         return dataclasses.replace(parcel, header=dataclasses.replace(parcel.header, model_sha256="ab" * 32))
 
     monkeypatch.setattr(delivery, "find_update", newer)
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await trial.enrol(*VALUES, policy="[secure]\nmixed_models = true\nexample_weights = true\n")
         trial.sign()
         async with serving(trial.local, *trial.homes):

@@ -12,7 +12,7 @@ from foedus.privacy.secagg.protocol.messages import Complaint
 from foedus.protos.messages import Phase, Work
 from loopback import plan
 from real_sites import serving
-from secure_trial import VALUES, secure_plan, secure_trial
+from secure_trial import VALUES, SecureTrial, secure_plan
 
 pytestmark = pytest.mark.adversarial
 
@@ -39,7 +39,7 @@ class Trial:
 
 @pytest.fixture
 async def trial(tmp_path):
-    async with secure_trial(tmp_path) as made:
+    async with SecureTrial(tmp_path) as made:
         homes = await made.enrol(*VALUES)
         (home,) = await made.enrol(0.0, names=("eve",))
         made.sign()
@@ -140,7 +140,7 @@ async def test_anothers_signature_on_masked_words_is_denied(trial):
 
 
 async def test_a_masked_update_in_a_plain_run_is_rejected(tmp_path):
-    async with secure_trial(tmp_path) as made:
+    async with SecureTrial(tmp_path) as made:
         (home,) = await made.enrol(0.0, names=("eve",))
         eve = await made.raw(home)
         run = await made.submit(plan(cohort={"count": 1, "deadline_seconds": 30}))

@@ -16,14 +16,14 @@ from foedus.protos.messages import Phase, Refusal, SecureMessage, Work
 from foedus.server.protection.session import collection as secure
 from foedus.server.rounds.assignments import build_assignment
 from real_sites import serving
-from secure_trial import VALUES, kept, secure_trial
+from secure_trial import VALUES, SecureTrial, kept
 
 pytestmark = pytest.mark.adversarial
 
 
 @pytest.fixture
 async def trial(tmp_path):
-    async with secure_trial(tmp_path) as made:
+    async with SecureTrial(tmp_path) as made:
         await made.enrol(*VALUES, policy='protections = ["masks"]\n')
         made.sign()
         yield made

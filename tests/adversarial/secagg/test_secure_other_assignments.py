@@ -12,7 +12,7 @@ from foedus.server.rounds import admission
 from foedus.server.rounds.assignments import build_assignment
 from foedus.server.rounds.uploads import UploadReceiver
 from real_sites import serving
-from secure_trial import VALUES, kept, secure_plan, secure_trial
+from secure_trial import VALUES, SecureTrial, kept, secure_plan
 
 pytestmark = pytest.mark.adversarial
 
@@ -29,7 +29,7 @@ async def test_what_was_trained_for_masks_does_not_leave_without(tmp_path, monke
         said = [record.fields for record in caplog.records if record.msg == "work_refused"]
         return [fields for fields in said if "the run's protection is none" in fields["reason"]]
 
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await trial.enrol(*VALUES, policy='protections = ["masks"]\n')
         (home,) = await trial.enrol(8.0, names=("eve",))  # sends no update, so that the round stays open
         trial.sign()
@@ -65,7 +65,7 @@ async def test_an_update_enters_no_sum_about_another_model(tmp_path, monkeypatch
 
     monkeypatch.setattr(secure, "build_descriptor", describe)
     monkeypatch.setattr(secure, "_send_assignments", ask)
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await trial.enrol(*VALUES)
         trial.sign()
         async with serving(trial.local, *trial.homes):
@@ -93,7 +93,7 @@ async def test_an_update_enters_no_sum_about_another_training(tmp_path, monkeypa
         secure, "build_descriptor", lambda plan, round, order, *rest: honest(plan, round, lied(order), *rest)
     )
     monkeypatch.setattr(secure, "_send_assignments", ask)
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await trial.enrol(*VALUES)
         trial.sign()
         async with serving(trial.local, *trial.homes):

@@ -10,7 +10,7 @@ import pytest
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage, sign
 from foedus.privacy.secagg.frozen.client.share_update import share_update
 from real_sites import serving
-from secure_trial import VALUES, secure_plan, secure_trial
+from secure_trial import VALUES, SecureTrial, secure_plan
 from shared_sums import POLICY
 
 pytestmark = pytest.mark.adversarial
@@ -36,7 +36,7 @@ def another_kind(dealt: bytes) -> bytes:
     ],
 )
 async def test_server_rejects_invalid_deal_upload(tmp_path, change, code, reason):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await trial.enrol(*VALUES)
         await trial.enrol(7.0, names=("eve",))
         trial.sign()

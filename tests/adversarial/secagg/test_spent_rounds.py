@@ -13,7 +13,7 @@ from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.protos.messages import Phase, Work
 from loopback import plan
 from real_sites import serving
-from secure_trial import secure_trial
+from secure_trial import SecureTrial
 
 pytestmark = [pytest.mark.adversarial, pytest.mark.slow]
 
@@ -34,7 +34,7 @@ def sketch_plan(rounds: int = 3, minimum: int = 10, *, f: int = 1, **secure: obj
 
 @pytest.fixture
 async def trial(tmp_path):
-    async with secure_trial(tmp_path) as made:
+    async with SecureTrial(tmp_path) as made:
         await made.enrol(*HONEST, policy=TRUSTING)
         await made.enrol(0.7, policy=TRUSTING, names=("eve",))
         made.sign()
@@ -139,7 +139,7 @@ async def test_groups_as_the_fallback_are_drawn_from_those_that_are_left(tmp_pat
     five = "colluding_percent = 5, colluding_percent_in_groups = 5"
     policy = f"secure = {{ {five}, regrouping = true, trainings_per_model = 2 }}\n"
     values = (*HONEST, *HONEST[:8], 1.5)
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await trial.enrol(*values, policy=policy)  # the last one is left out for being too far off
         (eve,) = await trial.enrol(0.7, policy=policy, names=("eve",))
         trial.sign()

@@ -8,7 +8,7 @@ from faulty_sites import masks_another_update_than_it_sketches
 from foedus.protos.messages import Phase
 from loopback import plan
 from real_sites import serving
-from secure_trial import secure_trial
+from secure_trial import SecureTrial
 
 pytestmark = [pytest.mark.adversarial, pytest.mark.slow]
 
@@ -28,7 +28,7 @@ def plan_for(minimum: int, protection: str, **secure: object):
 @pytest.fixture
 async def spent(tmp_path, monkeypatch):
     """Ten sites that have stopped after the sum of nine of them was opened in vain, and those nine."""
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await trial.enrol(*HONEST, 0.7, policy=POLICY)
         trial.sign()
         masks_another_update_than_it_sketches(monkeypatch, trial.homes[-1], lambda state: True)

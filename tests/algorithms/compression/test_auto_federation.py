@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from committee_federation import consortium
+from committee_federation import Consortium
 from compressed_federation import count_traffic, hold, set_up, submit
 from compressed_task import make, step
 from foedus.server.flow_control.links import LinkMonitor
@@ -18,7 +18,7 @@ SLOW, FAST = 1e5, 1e9
 
 @pytest.fixture
 async def group(tmp_path):
-    async with consortium(tmp_path) as group:
+    async with Consortium(tmp_path) as group:
         yield group
 
 

@@ -5,7 +5,7 @@ import logging
 import foedus
 import numpy as np
 import pytest
-from committee_federation import consortium
+from committee_federation import Consortium
 from compressed_federation import count_traffic, hold, set_up, submit
 from compressed_task import SIZE, count_differing, make, run_top_k, step
 from foedus.algorithms.compression import Block, load_codec
@@ -19,7 +19,7 @@ RANDOM_K = {"name": "random-k"}
 
 @pytest.fixture
 async def group(tmp_path):
-    async with consortium(tmp_path) as group:
+    async with Consortium(tmp_path) as group:
         yield group
 
 

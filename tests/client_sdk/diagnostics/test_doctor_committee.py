@@ -6,8 +6,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.diagnostics.doctor import examine
 from foedus.core.clock import SystemClock
 from foedus.privacy.committee.limits import TRUST_MODEL
-from secure_federation import sign_roster
-from secure_trial import secure_trial
+from secure_trial import SecureTrial
 
 
 async def check(home, policy=None):
@@ -17,10 +16,10 @@ async def check(home, policy=None):
 
 
 async def test_doctor_reports_the_candidates_and_the_sites_role(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         member, *_, other = await trial.enrol(1.0, 1.0, 1.0, 1.0, names=tuple("abcd"))
         assert await check(member) is None  # no roster yet
-        sign_roster(trial.local, trial.operator, members=("a", "b", "c", "@server"))
+        trial.sign(members=("a", "b", "c", "@server"))
 
         found = await check(member)
         assert found.ok

@@ -9,7 +9,6 @@ from dataclasses import replace
 
 import pytest
 from analysis_federation import EXACT, LINEAR, LOGISTIC, analysis_trial, assert_pooled, make_query
-from foedus.client_sdk.site import Site
 from foedus.core.clock import ManualClock
 from foedus.errors import AccessDenied, ConfigError, PolicyRefused, RoundFailed, RunStateError
 from foedus.privacy.analytics.analyses.results import Result, Results
@@ -20,7 +19,7 @@ from foedus.server.api.operator import analyse_query, ask_query, read_results, s
 from foedus.server.services.access import TokenBucket
 from foedus.server.storage.queries import QueryRecords
 from loopback import typed
-from real_sites import serving
+from real_sites import serving, start_site, stop_sites
 from shell import Shell
 
 ONLY_LINEAR = '[analytics]\nexact_methods = ["linear"]\n'
@@ -44,15 +43,6 @@ def after_sum(monkeypatch, number, action):
         return advanced
 
     monkeypatch.setattr(QueryRecords, "advance", advance)
-
-
-def start_site(home):
-    return asyncio.create_task(Site.from_home(home.path, isolate=False).serve())
-
-
-async def stop_site(task):
-    task.cancel()
-    await asyncio.gather(task, return_exceptions=True)
 
 
 async def wait_until(condition):
@@ -196,7 +186,7 @@ async def test_a_site_that_is_lost_in_mid_analysis(tmp_path, monkeypatch, return
         else:
             clock.advance(6)
         results = read_results(await trial.ended(id))
-        await stop_site(site)
+        await stop_sites(site)
     assert_pooled(results.results[0], range(4))
     for result in results.results[1:]:
         if returns:

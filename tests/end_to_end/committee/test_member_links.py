@@ -34,16 +34,11 @@ from foedus.protos.v1.common_pb2 import Chunk
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.protection.committee.jobs import release_rounds
 from foedus.server.protection.committee.relay import RunningJob
-from loopback import RawSite
+from loopback import RawSite, until
 
 pytestmark = pytest.mark.slow
 LISTEN = 'listen = "127.0.0.1:0"'
 FOREVER = 3600.0  # a timeout that no test can wait for
-
-
-async def until(condition):
-    while not condition():
-        await asyncio.sleep(0.01)
 
 
 def replace_program(monkeypatch, position, program):

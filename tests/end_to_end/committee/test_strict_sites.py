@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from committee_federation import consortium, make_plan
+from committee_federation import Consortium, make_plan
 from committee_task import assert_close, follow, trimmed_mean
 
 pytestmark = pytest.mark.slow
@@ -22,7 +22,7 @@ def list_refusals(made, run, rounds):
 
 
 async def test_five_strict_sites_need_consent_only_for_krum(tmp_path):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await made.set_up(5)
         set_policies(made, STRICT)
         model = await made.finished(run := await made.submit(make_plan(rounds=2, evaluation={"every": 0})))
@@ -39,7 +39,7 @@ async def test_five_strict_sites_need_consent_only_for_krum(tmp_path):
 
 
 async def test_strict_sites_that_allow_mixed_models_finish_an_asynchronous_run(tmp_path):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await made.set_up(7)
         set_policies(made, STRICT + "secure.mixed_models = true\n")
         plan = make_plan(rounds=6, coordinator="asynchronous", buffer={"size": 5}, evaluation={"every": 0})
@@ -48,7 +48,7 @@ async def test_strict_sites_that_allow_mixed_models_finish_an_asynchronous_run(t
 
 
 async def test_five_strict_sites_wait_for_one_that_is_offline(tmp_path):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await made.set_up(5)
         set_policies(made, STRICT)
         await made.stop(4)
@@ -60,7 +60,7 @@ async def test_five_strict_sites_wait_for_one_that_is_offline(tmp_path):
 
 @pytest.mark.sample
 async def test_site_that_waited_for_an_offline_one_is_in_the_retry(tmp_path):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await made.set_up(5)
         home = made.homes["s0"]
         home.policy.write_text("secure.min_survivors = 5\n" + home.policy.read_text())
@@ -72,7 +72,7 @@ async def test_site_that_waited_for_an_offline_one_is_in_the_retry(tmp_path):
 
 
 async def test_site_whose_limits_are_not_met_is_left_out(tmp_path):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await made.set_up(6, range(4))
         home = made.homes["s4"]
         home.policy.write_text("secure.min_survivors = 6\n" + home.policy.read_text())

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from committee_federation import consortium
+from committee_federation import Consortium
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.run_keys import has_run_key, store_run_key
 from foedus.client_sdk.studies.gate import StudyGate
@@ -47,7 +47,7 @@ def forge(made, run, home, key_pem):
 
 
 async def test_a_site_takes_no_key_from_the_server(tmp_path):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await enrol(made)
         run, home = await made.submit(make_plan()), made.homes["s0"]
         StudyGate(home).receive(propose(made, run, [forge(made, run, home, new_key_pem())]), lambda _: "")
@@ -60,7 +60,7 @@ async def test_a_site_takes_no_key_from_the_server(tmp_path):
 
 
 async def test_a_submitter_seals_no_key_to_a_roster_that_it_cannot_verify(tmp_path):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await enrol(made)
         made.submitter.pinned_roster_key.write_text(Ed25519PrivateKey.generate().public_key().public_bytes_raw().hex())
         with pytest.raises(ConfigError, match="roster is not signed by the roster key"):
@@ -72,7 +72,7 @@ async def test_a_submitter_seals_no_key_to_a_roster_that_it_cannot_verify(tmp_pa
 
 
 async def test_a_submitter_whom_sites_could_not_verify_is_told_at_once(tmp_path):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await enrol(made, lists_submitter=False)
         made.submitter.pinned_roster_key.write_text(made.operator.public_key().public_bytes_raw().hex())
         with pytest.raises(ConfigError, match="the roster does not list"):
@@ -80,7 +80,7 @@ async def test_a_submitter_whom_sites_could_not_verify_is_told_at_once(tmp_path)
 
 
 async def test_the_key_goes_only_to_the_plans_sites_and_never_into_plain_work(tmp_path):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await enrol(made, 4)
         await made.start(range(4))
         run = await made.submit(make_plan(cohort={"exclude": ["s3"]}))
@@ -109,7 +109,7 @@ async def assign_first_round(made, plan):
 
 
 async def test_the_server_gets_no_metrics_that_the_signed_plan_hides(tmp_path):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         gate, training = await assign_first_round(made, make_plan(evaluation={"every": 0}))
         run = training.work.run
         unsigned = made.fed.runs.find(run).plan.model_copy(update={"evaluation": Evaluation()})
@@ -123,7 +123,7 @@ async def test_the_server_gets_no_metrics_that_the_signed_plan_hides(tmp_path):
 
 @pytest.mark.slow
 async def test_the_server_cannot_have_any_number_of_models_evaluated(tmp_path):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         gate, training = await assign_first_round(made, make_plan())
         run = training.work.run
         for digit in "123":
@@ -137,7 +137,7 @@ async def test_the_server_cannot_have_any_number_of_models_evaluated(tmp_path):
 @pytest.mark.slow
 async def test_a_site_downloads_no_oversized_initial_model(tmp_path, monkeypatch):
     monkeypatch.setattr(mode, "EncryptedHeader", lambda **fields: EncryptedHeader(**fields | {"initial_bytes": 10**9}))
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         await enrol(made)
         await made.start(range(3))
         run = await made.submit(make_plan(rounds=2, evaluation={"every": 0}))

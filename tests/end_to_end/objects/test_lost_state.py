@@ -14,7 +14,7 @@ from foedus.protos.v1.operations_pb2 import RunRequest
 from foedus.server.storage.objects.catalog import Catalog
 from gossip_sites import gossip
 from loopback import plan
-from lost_disks import SIZE, deployment
+from lost_disks import SIZE, Deployment
 from peer_sites import EVERYBODY
 
 pytestmark = pytest.mark.slow
@@ -46,7 +46,7 @@ async def run_with_losses(deployed, monkeypatch, wanted):
                 break
             await deployed.lose_disk()
             due.clear()
-            await deployed.start()
+            await deployed.start_server()
             inherited |= deployed.files.entries.keys()
     shown = await deployed.finish(run)
     assert draining
@@ -69,7 +69,7 @@ def make_plan(count, **changes):
     ids=["optimizer-state", "rule-state", "compression"],
 )
 async def test_plain_run_ends_with_the_same_model(tmp_path, database_url, storage_url, monkeypatch, changes):
-    async with deployment(tmp_path, database_url, storage_url) as deployed:
+    async with Deployment(tmp_path, database_url, storage_url) as deployed:
         await deployed.connect([1, 2, 6])
         undisturbed = await deployed.finish(await deployed.submit(make_plan(3, **changes)))
         await deployed.local.operator().DeleteRun(RunRequest(run=undisturbed.id))  # or the runs would share blobs
@@ -79,7 +79,7 @@ async def test_plain_run_ends_with_the_same_model(tmp_path, database_url, storag
 
 
 async def test_asynchronous_run_counts_each_update_once(tmp_path, database_url, storage_url, monkeypatch):
-    async with deployment(tmp_path, database_url, storage_url) as deployed:
+    async with Deployment(tmp_path, database_url, storage_url) as deployed:
         await deployed.connect([1, 2, 6])
         wanted = plan(coordinator="asynchronous", rounds=3, buffer={"size": 3}, cohort={})
         run, stored, _ = await run_with_losses(deployed, monkeypatch, wanted)
@@ -88,7 +88,7 @@ async def test_asynchronous_run_counts_each_update_once(tmp_path, database_url, 
 
 
 async def test_masked_updates_are_not_sent_again(tmp_path, database_url, storage_url, monkeypatch):
-    async with deployment(tmp_path, database_url, storage_url) as deployed:
+    async with Deployment(tmp_path, database_url, storage_url) as deployed:
         await deployed.connect([0.01, 0.02, 0.06])
         run, stored, _ = await run_with_losses(deployed, monkeypatch, make_plan(3, protection="masks"))
         assert set(stored.values()) == {1}
@@ -97,7 +97,7 @@ async def test_masked_updates_are_not_sent_again(tmp_path, database_url, storage
 
 async def test_deals_and_shares_of_sums_survive(tmp_path, database_url, storage_url, monkeypatch):
     monkeypatch.setattr(share_sizes, "MESSAGE_BYTES", 0)  # all shares travel as files
-    async with deployment(tmp_path, database_url, storage_url) as deployed:
+    async with Deployment(tmp_path, database_url, storage_url) as deployed:
         await deployed.connect([0.01] * 8)
         wanted = make_plan(8, protection="shares", aggregator={"name": "multi-krum", "f": 1})
         run, stored, inherited = await run_with_losses(deployed, monkeypatch, wanted)
@@ -107,7 +107,7 @@ async def test_deals_and_shares_of_sums_survive(tmp_path, database_url, storage_
 
 
 async def test_committee_uploads_and_the_servers_locks_survive(tmp_path, database_url, storage_url, monkeypatch):
-    async with deployment(tmp_path, database_url, storage_url) as deployed:
+    async with Deployment(tmp_path, database_url, storage_url) as deployed:
         await deployed.connect([0.01, 0.02, 0.06])  # the server is the fourth member
         wanted = make_plan(3, protection="committee", aggregator={"name": "median", "f": 1})
         run, stored, _ = await run_with_losses(deployed, monkeypatch, wanted)
@@ -122,7 +122,7 @@ async def test_committee_uploads_and_the_servers_locks_survive(tmp_path, databas
 
 
 async def test_relayed_gossip_messages_survive(tmp_path, database_url, storage_url, monkeypatch):
-    async with deployment(tmp_path, database_url, storage_url) as deployed:
+    async with Deployment(tmp_path, database_url, storage_url) as deployed:
         await deployed.connect([1, 2, 6], EVERYBODY)
         run, _, inherited = await run_with_losses(deployed, monkeypatch, gossip(rounds=3, cohort={"minimum": 3}))
         assert any(name.endswith(".label") for name in inherited)

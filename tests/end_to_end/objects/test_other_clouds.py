@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from foedus.server.api.operator import delete, extend
 from loopback import plan
-from lost_disks import SIZE, deployment
+from lost_disks import SIZE, Deployment
 from object_gateway import GoogleGateway
 from services import Azurite, SeaweedFS
 
@@ -25,7 +25,7 @@ def url(request, tmp_path):
 
 
 async def test_run_continues_from_the_store_alone(tmp_path, database_url, url):
-    async with deployment(tmp_path, database_url, url) as deployed:
+    async with Deployment(tmp_path, database_url, url) as deployed:
         await deployed.connect([1, 3])
         run = await deployed.submit(plan(rounds=2))
         await deployed.finish(run)

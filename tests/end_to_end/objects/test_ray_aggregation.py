@@ -12,7 +12,7 @@ from foedus.aggregators.compute.shipping import Shipment
 from foedus.core.files import sha256_file
 from foedus.server.storage.blobs import WrittenFile
 from loopback import plan
-from lost_disks import SIZE, deployment
+from lost_disks import SIZE, Deployment
 from ray_cluster import ray_cluster
 
 pytestmark = [pytest.mark.parity, pytest.mark.filterwarnings("ignore"), pytest.mark.slow]
@@ -54,7 +54,7 @@ def sent(monkeypatch):
 
 @pytest.mark.parametrize("stored", [True, False], ids=["s3", "local"])
 async def test_models_equal_those_of_threads(cluster, folder, seaweedfs, storage_url, sent, stored):
-    async with deployment(folder, None, storage_url if stored else None) as deployed:
+    async with Deployment(folder, None, storage_url if stored else None) as deployed:
         await deployed.connect([0.01, 0.02, 0.03, 0.04, 0.1])
         plans = {name: plan(rounds=2, cohort=COHORT, **changes) for name, changes in PLANS.items()}
         expected = {
@@ -62,7 +62,7 @@ async def test_models_equal_those_of_threads(cluster, folder, seaweedfs, storage
         }
         assert not sent
         await deployed.server.aclose()
-        await deployed.start(aggregation=RAY)
+        await deployed.start_server(aggregation=RAY)
         assert list(deployed.fed.workers.map(lambda _: folder.exists(), [(0, 1)])) == [False]
         for name, each in plans.items():
             sent.clear()
@@ -77,7 +77,7 @@ async def test_models_equal_those_of_threads(cluster, folder, seaweedfs, storage
 
 @pytest.mark.parametrize("fault", [None, "damaged", "missing"])
 async def test_lost_object_never_changes_the_result(folder, storage_url, sent, caplog, fault):
-    async with deployment(folder, None, storage_url) as deployed:
+    async with Deployment(folder, None, storage_url) as deployed:
         blobs, files, written = deployed.fed.blobs, deployed.files, []
         for index, row_D in enumerate(np.random.default_rng(0).standard_normal((3, 700_001), dtype=np.float32)):
             row_D.tofile(path := blobs.scratch(str(index)))

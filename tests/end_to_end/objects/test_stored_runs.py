@@ -7,9 +7,6 @@ import numpy as np
 import pytest
 import release_frozen_task
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.enrolment import join
-from foedus.client_sdk.home import SiteHome
-from foedus.core.clock import SystemClock
 from foedus.errors import Corrupt
 from foedus.models.modelfile import write_model
 from foedus.protos.v1 import operations_pb2
@@ -18,9 +15,9 @@ from foedus.server.services.gauges import metrics_page
 from foedus.server.storage.objects import client as client_module
 from gossip_sites import gossip
 from loopback import plan, update_bytes
-from lost_disks import SIZE, deployment
+from lost_disks import SIZE, Deployment
 from peer_sites import EVERYBODY
-from real_sites import serving
+from real_sites import enrolled, serving
 from services import SeaweedFS
 
 pytestmark = pytest.mark.slow
@@ -38,7 +35,7 @@ async def connect_again(deployed, site):
 
 
 async def test_finished_run_is_fetched_only_on_demand(tmp_path, database_url, storage_url):
-    async with deployment(tmp_path, database_url, storage_url) as deployed:
+    async with Deployment(tmp_path, database_url, storage_url) as deployed:
         await deployed.connect([1, 3])
         run = await deployed.submit(plan(rounds=2, server_optimizer={"name": "fedavgm"}))
         before = await deployed.finish(run)
@@ -62,12 +59,10 @@ async def test_frozen_base_is_stored_once_and_fetched_on_demand(tmp_path, databa
         pretrained=release_frozen_task.save_pretrained(tmp_path / "operator.npy")
     ).initial(7)
     path, wanted = write_model(tmp_path / "initial", initial).path, plan(rounds=3, cohort={"count": 1}, evaluation={})
-    async with deployment(tmp_path, database_url, storage_url) as deployed:
-        request = operations_pb2.InviteRequest(name="a", role="site", lifetime_seconds=3600, approved=True)
-        invitation = deployed.local.invitation((await deployed.local.operator().Invite(request)).invitation)
+    async with Deployment(tmp_path, database_url, storage_url) as deployed:
         parameters = {"pretrained": str(release_frozen_task.save_pretrained(tmp_path / "own.npy", 1))}  # another base
         tasks = {"toy": TaskEntry(entry="release_frozen_task:task_for", parameters=parameters)}
-        await join(invitation, home := SiteHome(tmp_path / "a"), clock=SystemClock(), tasks=tasks)
+        home = await enrolled(deployed.local, "a", tasks=tasks)
         run = (await submit(deployed.local.operator(), wanted, path)).id
         await deployed.replace_server()
         assert sum(file.stat().st_size for file in deployed.home.blobs.iterdir()) < release_frozen_task.BOUND_BYTES
@@ -87,7 +82,7 @@ async def test_frozen_base_is_stored_once_and_fetched_on_demand(tmp_path, databa
 
 
 async def test_damaged_model_pauses_the_run_until_the_object_is_restored(tmp_path, database_url, storage_url):
-    async with deployment(tmp_path, database_url, storage_url) as deployed:
+    async with Deployment(tmp_path, database_url, storage_url) as deployed:
         run = await deployed.submit(plan())
         client, (key,) = deployed.files.client, deployed.files.list_keys()
         content = client.get_bytes(key)
@@ -105,7 +100,7 @@ async def test_damaged_model_pauses_the_run_until_the_object_is_restored(tmp_pat
 
 
 async def test_site_is_not_told_where_a_lost_model_was_stored(tmp_path, database_url, storage_url, caplog):
-    async with deployment(tmp_path, database_url, storage_url) as deployed:
+    async with Deployment(tmp_path, database_url, storage_url) as deployed:
         site = deployed.local.site("a")
         await site.connect()
         run = await deployed.local.submit(plan(cohort={"count": 1, "quorum": 1}))
@@ -119,7 +114,7 @@ async def test_site_is_not_told_where_a_lost_model_was_stored(tmp_path, database
 
 
 async def test_missing_plain_update_is_requested_again(tmp_path, database_url, storage_url):
-    async with deployment(tmp_path, database_url, storage_url) as deployed:
+    async with Deployment(tmp_path, database_url, storage_url) as deployed:
         sites = [deployed.local.site(name) for name in "abc"]
         for site in sites:
             await site.connect()
@@ -145,7 +140,7 @@ async def test_outage_longer_than_the_deadline_only_delays_the_run(tmp_path, dat
         "gossip": gossip(rounds=2, cohort={"minimum": 3, **cohort}),
     }[mode]
     with SeaweedFS() as store:
-        async with deployment(tmp_path, database_url, store.create_prefix()) as deployed:
+        async with Deployment(tmp_path, database_url, store.create_prefix()) as deployed:
             run = await deployed.submit(wanted)
             monkeypatch.setattr(client_module, "SILENCE_SECONDS", 1)
             deployed.files.client = client_module.ObjectClient(deployed.files.client.location)

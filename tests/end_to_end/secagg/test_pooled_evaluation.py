@@ -6,8 +6,8 @@ from foedus.client_sdk.site import Site
 from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run
 from loopback import plan
-from real_sites import enrolled, serving
-from secure_trial import secure_trial
+from real_sites import serving
+from secure_trial import SecureTrial
 from sklearn.metrics import confusion_matrix, roc_auc_score
 
 TASK = """
@@ -34,11 +34,10 @@ PRIVATE = {"privacy": {"bounds": {"auc": [0, 1]}, "noise_multiplier": 0.2}}
 
 async def run(folder, evaluation, *, policy="", policy_end="", isolate=False, task=TASK):
     """Run one round. The policy texts apply to the last site."""
-    async with secure_trial(folder) as trial:
-        key = trial.operator.public_key().public_bytes_raw()
+    async with SecureTrial(folder) as trial:
         for number, (scores, labels) in enumerate(zip(SCORES, LABELS, strict=True)):
             source = task.format(scores.tolist(), labels.tolist())
-            trial.homes.append(await enrolled(trial.local, f"site-{number}", source=source, roster_key=key))
+            trial.homes.append(await trial.add_site(f"site-{number}", source=source))
         file = trial.homes[-1].policy
         file.write_text(policy + file.read_text() + policy_end)
         trial.sign()

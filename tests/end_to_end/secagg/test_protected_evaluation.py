@@ -15,8 +15,8 @@ from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run
 from foedus.server.services.site_messages import SessionHandler
 from loopback import plan
-from real_sites import enrolled, serving
-from secure_trial import secure_trial
+from real_sites import serving
+from secure_trial import SecureTrial
 
 ARRAY_TASK = """
 import numpy as np
@@ -47,10 +47,9 @@ MASKED = {"protection": "masks"}
 
 @asynccontextmanager
 async def federation(folder, sources=SOURCES):
-    async with secure_trial(folder) as trial:
-        key = trial.operator.public_key().public_bytes_raw()
+    async with SecureTrial(folder) as trial:
         for number, source in enumerate(sources):
-            trial.homes.append(await enrolled(trial.local, f"site-{number}", source=source, roster_key=key))
+            trial.homes.append(await trial.add_site(f"site-{number}", source=source))
         trial.sign()
         yield trial
 
@@ -129,7 +128,7 @@ async def test_pooling_continues_without_a_site_that_cannot_contribute(tmp_path)
 
 
 async def test_masked_evaluation_needs_a_roster(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         with pytest.raises(ConfigError, match="roster"), translate_rpc_errors():
             await trial.submit(plan(evaluation=MASKED))
 

@@ -12,8 +12,7 @@ from foedus.models.modelfile import Model
 from foedus.privacy.secagg.crypto.signing import site_id
 from foedus.server.protection.session import unmasking as secure_sum
 from loopback import loopback, plan
-from real_sites import serving
-from secure_federation import enrolled, sign_roster
+from real_sites import enrolled, make_adder, serving, sign_roster
 
 # What each of 17 sites adds to its values; the last one's lie is in one of them.
 NUM_SITES, NUM_VALUES, LIAR = 17, 60, 16
@@ -38,7 +37,11 @@ async def federated(local, operator, policy):
     """The sites' homes, and their numbers by id."""
     homes = [
         await enrolled(
-            local, operator, f"site-{n}", f"np.array({row_D.tolist()})", num_values=NUM_VALUES, policy=policy
+            local,
+            f"site-{n}",
+            operator,
+            source=make_adder(f"np.array({row_D.tolist()})", num_values=NUM_VALUES),
+            policy=policy,
         )
         for n, row_D in enumerate(ROWS_ND)
     ]

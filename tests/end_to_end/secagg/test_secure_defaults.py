@@ -13,7 +13,7 @@ from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run
 from loopback import plan
 from real_sites import serving
-from secure_trial import VALUES, kept, secure_plan, secure_trial
+from secure_trial import VALUES, SecureTrial, kept, secure_plan
 
 STRICT = 'protections = ["masks"]\n'
 REPEATING = STRICT + 'secure = { repeat_starts = ["same-participants"] }\n'
@@ -21,7 +21,7 @@ REPEATING = STRICT + 'secure = { repeat_starts = ["same-participants"] }\n'
 
 @pytest.fixture
 async def trial(tmp_path):
-    async with secure_trial(tmp_path) as made:
+    async with SecureTrial(tmp_path) as made:
         yield made
 
 

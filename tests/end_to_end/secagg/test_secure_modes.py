@@ -12,8 +12,7 @@ from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.plan import AlgorithmPlan
 from loopback import loopback, plan
-from real_sites import serving
-from secure_federation import enrolled, sign_roster
+from real_sites import enrolled, make_adder, serving, sign_roster
 
 HONEST = (0.5, 0.75, 1.0, 0.625, 0.875, 0.6875, 0.8125, 0.75, 0.5625)
 
@@ -41,7 +40,9 @@ def secure_plan(n, protection, aggregator, **secure):
 async def test_multi_krum_over_sketches_leaves_the_liar_out(tmp_path, operator):
     async with loopback(tmp_path) as local:
         values = (*HONEST, -40.0)
-        homes = [await enrolled(local, operator, f"site-{n}", value) for n, value in enumerate(values)]
+        homes = [
+            await enrolled(local, f"site-{n}", operator, source=make_adder(value)) for n, value in enumerate(values)
+        ]
         sign_roster(local, operator)
         async with serving(local, *homes):
             run = await local.submit(
@@ -68,7 +69,8 @@ async def test_the_trimmed_mean_of_groups_withstands_a_liar(tmp_path, operator, 
     async with loopback(tmp_path) as local:
         values = (*HONEST, *HONEST[:5], -900.0)
         homes = [
-            await enrolled(local, operator, f"site-{n:02}", value, policy=policy) for n, value in enumerate(values)
+            await enrolled(local, f"site-{n:02}", operator, source=make_adder(value), policy=policy)
+            for n, value in enumerate(values)
         ]
         sign_roster(local, operator)
         async with serving(local, *homes):
@@ -97,7 +99,9 @@ async def test_server_half_counts_only_the_groups_that_the_rule_selects(tmp_path
     monkeypatch.setitem(registry.BUILT_IN, "recording", Recording)
     policy = "secure = { colluding_percent_in_groups = 13 }\n"
     async with loopback(tmp_path) as local:
-        homes = [await enrolled(local, operator, f"site-{n:02}", n / 10, policy=policy) for n in range(15)]
+        homes = [
+            await enrolled(local, f"site-{n:02}", operator, source=make_adder(n / 10), policy=policy) for n in range(15)
+        ]
         sign_roster(local, operator)
         wanted = secure_plan(15, "groups", {"name": "krum", "f": 0}, colluders=2)
         wanted = wanted.model_copy(update={"algorithm": AlgorithmPlan(name="recording"), "rounds": 1})

@@ -20,8 +20,7 @@ from foedus.models.modelfile import Model
 from foedus.privacy.secagg.crypto.signing import SignedMessage, site_id
 from foedus.protos.messages import Phase, Work
 from loopback import loopback, plan, typed
-from real_sites import serving
-from secure_federation import enrolled, sign_roster
+from real_sites import enrolled, make_adder, serving, sign_roster
 from secure_trial import kept
 
 NUM_VALUES = 4000
@@ -67,7 +66,7 @@ def noisy_plan(num_sites=5, quorum=5, noise="skellam", **changes):
 
 async def sites_of(local, operator, values, **options):
     homes = [
-        await enrolled(local, operator, f"site-{n:02}", value, num_values=NUM_VALUES, **options)
+        await enrolled(local, f"site-{n:02}", operator, source=make_adder(value, num_values=NUM_VALUES), **options)
         for n, value in enumerate(values)
     ]
     sign_roster(local, operator)
@@ -198,7 +197,11 @@ async def test_a_site_that_demands_more_noise_says_so_in_a_round_as_in_a_preview
     async with loopback(tmp_path) as local:
         homes = await sites_of(local, operator, VALUES)
         strict = await enrolled(
-            local, operator, "strict", 0.1, num_values=NUM_VALUES, policy="[secure]\nmin_noise_multiplier = 1.5\n"
+            local,
+            "strict",
+            operator,
+            source=make_adder(0.1, num_values=NUM_VALUES),
+            policy="[secure]\nmin_noise_multiplier = 1.5\n",
         )
         sign_roster(local, operator)
         async with serving(local, *homes, strict):

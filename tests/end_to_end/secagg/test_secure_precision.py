@@ -9,8 +9,8 @@ from foedus.models.layout import Role, infer_layout
 from foedus.models.modelfile import Model
 from foedus.planning.notices.secagg import check_plan_precision
 from loopback import plan
-from real_sites import enrolled, serving
-from secure_trial import secure_trial
+from real_sites import serving
+from secure_trial import SecureTrial
 
 EXAMPLES = [1100, 2000, 5000, 10_000, 50_000]
 CODES = {"weight_capped"} | {
@@ -54,11 +54,10 @@ async def run(folder, examples, norm, *, d=300, buffers=False, policy="", **sett
     if buffers:
         arrays |= {"variance": np.ones(2, np.float32), "steps": np.array([-1, 3])}
     model = Model.of(infer_layout(arrays, {"variance": Role.BUFFER}), arrays)
-    async with secure_trial(folder) as trial:
-        key = trial.operator.public_key().public_bytes_raw()
+    async with SecureTrial(folder) as trial:
         for site, count in enumerate(examples):
             source = SOURCE.format(site=site, d=d, norm=norm, examples=count, buffers=buffers)
-            trial.homes.append(await enrolled(trial.local, f"s{site}", source=source, policy=policy, roster_key=key))
+            trial.homes.append(await trial.add_site(f"s{site}", source=source, policy=policy))
         trial.sign()
         wanted = plan(**{"protection": "masks", "cohort": {"minimum": len(examples)}} | settings)
         async with serving(trial.local, *trial.homes):
@@ -193,7 +192,7 @@ async def test_old_sites_are_named_if_the_model_has_buffers(tmp_path, monkeypatc
 
 @pytest.mark.slow
 async def test_flattened_staleness_weights_are_reported(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         *_, late = await trial.enrol(1, 2, 3, 4)
         trial.sign()
         trial.hold(late)

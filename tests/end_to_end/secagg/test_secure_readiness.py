@@ -17,7 +17,7 @@ from foedus.protos.messages import Phase, Ready, Work
 from foedus.protos.v1 import common_pb2
 from foedus.protos.wire import site_message_to_pb
 from real_sites import serving
-from secure_trial import VALUES, secure_plan, secure_trial
+from secure_trial import VALUES, SecureTrial, secure_plan
 
 MIXED = "[secure]\nmixed_models = true\nexample_weights = true\n"
 SLOW = 4.0
@@ -74,7 +74,7 @@ def step(values, each):
 
 
 async def test_a_slow_site_holds_nobody_up_and_the_sum_is_the_step_of_the_unmasked_buffer(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         homes = await trial.enrol(*VALUES, SLOW, policy=MIXED)
         trial.sign()
         slow, rounds = homes[-1], 6
@@ -98,7 +98,7 @@ async def test_a_slow_site_holds_nobody_up_and_the_sum_is_the_step_of_the_unmask
 
 
 async def test_dropout_is_excluded_and_trains_again(tmp_path):
-    async with secure_trial(tmp_path, clock=ManualClock(time.time())) as trial:
+    async with SecureTrial(tmp_path, clock=ManualClock(time.time())) as trial:
         await trial.enrol(*VALUES, policy=MIXED)
         (home,) = await trial.enrol(SLOW, names=("eve",))
         trial.sign()
@@ -121,7 +121,7 @@ async def test_dropout_is_excluded_and_trains_again(tmp_path):
 
 
 async def test_an_attempt_that_fails_is_made_again_with_what_lies_ready(tmp_path):
-    async with secure_trial(tmp_path, clock=ManualClock(time.time())) as trial:
+    async with SecureTrial(tmp_path, clock=ManualClock(time.time())) as trial:
         *_, last = await trial.enrol(*VALUES, policy=MIXED)
         (home,) = await trial.enrol(SLOW, names=("eve",))
         trial.sign()
@@ -142,7 +142,7 @@ async def test_an_attempt_that_fails_is_made_again_with_what_lies_ready(tmp_path
 
 @pytest.mark.slow
 async def test_who_is_ready_and_away_is_asked_again_before_a_sum_counts_on_it(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         *_, last = await trial.enrol(*VALUES, policy=MIXED)
         (home,) = await trial.enrol(SLOW, names=("eve",))
         trial.sign()
@@ -169,7 +169,7 @@ async def test_who_is_ready_and_away_is_asked_again_before_a_sum_counts_on_it(tm
 
 @pytest.mark.slow
 async def test_a_sum_does_not_wait_until_a_site_is_done_with_another_run(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         busy, *_, last = await trial.enrol(*VALUES, policy=MIXED)
         trial.sign()
         trial.hold(last)
@@ -193,7 +193,7 @@ async def test_a_sum_does_not_wait_until_a_site_is_done_with_another_run(tmp_pat
 
 @pytest.mark.slow
 async def test_stale_update_is_cancelled_and_site_trains_again(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         homes = await trial.enrol(*VALUES, SLOW, policy=MIXED)
         trial.sign()
         trial.hold(homes[-1])
@@ -212,7 +212,7 @@ async def test_stale_update_is_cancelled_and_site_trains_again(tmp_path):
 
 
 async def test_sites_that_allow_no_sum_over_several_models_train_for_none(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         homes = await trial.enrol(*VALUES, policy='protections = ["masks"]\n')
         trial.sign()
         async with serving(trial.local, *homes):
@@ -224,7 +224,7 @@ async def test_sites_that_allow_no_sum_over_several_models_train_for_none(tmp_pa
 
 @pytest.mark.slow
 async def test_a_rule_over_sketches_leaves_a_liar_out(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await trial.enrol(*(0.5 + n / 16 for n in range(8)), -40.0, policy=MIXED)
         trial.sign()
         async with serving(trial.local, *trial.homes):

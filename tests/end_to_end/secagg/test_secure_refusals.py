@@ -13,12 +13,12 @@ from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from foedus.protos.v1 import operations_pb2
 from loopback import typed
 from real_sites import serving
-from secure_trial import VALUES, kept, secure_plan, secure_trial
+from secure_trial import VALUES, SecureTrial, kept, secure_plan
 
 
 @pytest.fixture
 async def trial(tmp_path):
-    async with secure_trial(tmp_path) as made:
+    async with SecureTrial(tmp_path) as made:
         yield made
 
 

@@ -13,7 +13,7 @@ from foedus.protos.messages import Phase, SecureMessage, Work
 from foedus.server.storage.participations import ParticipationRecords
 from masked_sessions import federation
 from real_sites import serving
-from secure_trial import VALUES, secure_plan, secure_trial
+from secure_trial import VALUES, SecureTrial, secure_plan
 from shared_sums import share_server, shared
 
 
@@ -27,7 +27,7 @@ async def test_an_update_that_comes_again_stands_for_no_acknowledgement(tmp_path
         return settle(self, work, site, verdict, **fields)
 
     monkeypatch.setattr(ParticipationRecords, "settle", forgetful)
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await trial.enrol(*VALUES)
         await trial.enrol(1.25, names=("eve",))
         trial.sign()
@@ -53,7 +53,7 @@ async def test_a_message_of_an_earlier_attempt_does_not_stand_for_the_next(tmp_p
     earlier = share_server(ten, shared(ten))
     earlier.to(SumPhase.AGREEMENTS)
     session, state = earlier.described, earlier.sites[ten.ids[0]].state
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         (home,) = await trial.enrol(1.0)
         store = SecAggStore.open(home.sums)
         store.save(state, None)

@@ -12,7 +12,7 @@ from foedus.protos.v1 import operations_pb2
 from foedus.server.storage.secagg import SecAggRecords
 from loopback import typed
 from real_sites import serving
-from secure_trial import VALUES, secure_plan, secure_trial
+from secure_trial import VALUES, SecureTrial, secure_plan
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +21,7 @@ IMPATIENT = {"minimum": 6, "quorum": 5, "deadline_seconds": 1.0}
 
 @pytest.fixture
 async def trial(tmp_path):
-    async with secure_trial(tmp_path) as made:
+    async with SecureTrial(tmp_path) as made:
         await made.enrol(*VALUES)
         await made.enrol(1.25, 1.5, names=("eve", "fay"))
         made.sign()

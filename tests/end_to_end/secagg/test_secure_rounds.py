@@ -8,8 +8,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from loopback import loopback, plan
-from real_sites import serving
-from secure_federation import enrolled, sign_roster
+from real_sites import enrolled, make_adder, serving, sign_roster
 
 VALUES = (0.5, -1.0, 2.0, 0.25, 1.0)
 
@@ -37,7 +36,9 @@ def operator():
 
 async def test_two_masked_rounds_end_in_the_exact_mean(tmp_path, operator):
     async with loopback(tmp_path) as local:
-        homes = [await enrolled(local, operator, f"site-{n}", value) for n, value in enumerate(VALUES)]
+        homes = [
+            await enrolled(local, f"site-{n}", operator, source=make_adder(value)) for n, value in enumerate(VALUES)
+        ]
         sign_roster(local, operator)
         async with serving(local, *homes):
             run = await local.submit(secure_plan(), initial())
@@ -53,7 +54,9 @@ async def test_two_masked_rounds_end_in_the_exact_mean(tmp_path, operator):
 async def test_twelve_sites_of_whom_three_may_collude_end_in_the_exact_mean(tmp_path, operator):
     values = [n / 8 for n in range(12)]
     async with loopback(tmp_path) as local:
-        homes = [await enrolled(local, operator, f"site-{n}", value) for n, value in enumerate(values)]
+        homes = [
+            await enrolled(local, f"site-{n}", operator, source=make_adder(value)) for n, value in enumerate(values)
+        ]
         sign_roster(local, operator)
         cohort = {"minimum": 12, "quorum": 12, "deadline_seconds": 30}
         async with serving(local, *homes):

@@ -6,7 +6,7 @@ from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.server.state_machine import MaskingPhase as SumPhase
 from real_sites import serving
-from secure_trial import VALUES, secure_plan, secure_trial
+from secure_trial import VALUES, SecureTrial, secure_plan
 
 
 def secrets_of(state):
@@ -26,7 +26,7 @@ def beside(home, run):
 
 
 async def test_no_file_keeps_a_secret(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         homes = await trial.enrol(*VALUES)
         trial.sign()
         trial.hold(*homes)

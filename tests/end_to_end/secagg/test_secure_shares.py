@@ -23,8 +23,7 @@ from foedus.protos.messages import Phase, Work
 from foedus.server.services.access import caller
 from foedus.server.services.transfer import TransferService
 from loopback import loopback, plan
-from real_sites import serving
-from secure_federation import enrolled, sign_roster
+from real_sites import enrolled, make_adder, serving, sign_roster
 
 # What each site adds to three values in each round; the last one's is scaled and flipped.
 HONEST_ND = np.random.default_rng(3).normal(0.5, 0.4, (9, 3)).round(2)
@@ -52,7 +51,8 @@ def shared_plan(aggregator, **changes):
 async def run_of(local, operator, wanted):
     """Ten sites, the last of which lies; a run to its end."""
     homes = [
-        await enrolled(local, operator, f"site-{n}", row_D.tolist(), policy=UNEQUAL) for n, row_D in enumerate(ROWS_ND)
+        await enrolled(local, f"site-{n}", operator, source=make_adder(row_D.tolist()), policy=UNEQUAL)
+        for n, row_D in enumerate(ROWS_ND)
     ]
     sign_roster(local, operator)
     async with serving(local, *homes):
@@ -94,7 +94,10 @@ async def test_other_rules_over_shares_withstand_a_liar(tmp_path, operator, aggr
 @pytest.mark.slow
 async def test_a_site_that_does_not_train_in_time_is_left_out_of_the_sum(tmp_path, operator):
     async with loopback(tmp_path, ManualClock(time.time())) as local:
-        homes = [await enrolled(local, operator, f"site-{n}", row_D.tolist()) for n, row_D in enumerate(ROWS_ND)]
+        homes = [
+            await enrolled(local, f"site-{n}", operator, source=make_adder(row_D.tolist()))
+            for n, row_D in enumerate(ROWS_ND)
+        ]
         (homes[LIAR].path / "hold").touch()
         sign_roster(local, operator)
         cohort = {"minimum": 10, "quorum": 9, "deadline_seconds": 30}
@@ -119,8 +122,12 @@ async def test_a_site_that_does_not_train_in_time_is_left_out_of_the_sum(tmp_pat
 async def test_median_equal_to_one_update_is_not_revealed(tmp_path, operator):
     """On a line, the geometric median gives one update all the weight. Padding would move it off the line."""
     async with loopback(tmp_path) as local:
-        options = {"policy": UNEQUAL, "num_values": PADDING_VALUES}
-        homes = [await enrolled(local, operator, f"site-{n}", n / 10, **options) for n in range(10)]
+        homes = [
+            await enrolled(
+                local, f"site-{n}", operator, source=make_adder(n / 10, num_values=PADDING_VALUES), policy=UNEQUAL
+            )
+            for n in range(10)
+        ]
         sign_roster(local, operator)
         async with serving(local, *homes):
             run = await local.submit(shared_plan({"name": "geometric-median", "f": 1}), initial(PADDING_VALUES))
@@ -131,7 +138,10 @@ async def test_median_equal_to_one_update_is_not_revealed(tmp_path, operator):
 
 async def test_a_site_that_does_not_allow_unequal_weights_says_so_before_it_sends_anything(tmp_path, operator):
     async with loopback(tmp_path) as local:
-        homes = [await enrolled(local, operator, f"site-{n}", row_D.tolist()) for n, row_D in enumerate(ROWS_ND)]
+        homes = [
+            await enrolled(local, f"site-{n}", operator, source=make_adder(row_D.tolist()))
+            for n, row_D in enumerate(ROWS_ND)
+        ]
         sign_roster(local, operator)
         async with serving(local, *homes):
             run = await local.submit(shared_plan({"name": "geometric-median", "f": 1}), initial())
@@ -175,7 +185,9 @@ async def test_an_update_of_150_000_values_is_shared(tmp_path, operator):
     async with loopback(tmp_path) as local:
         values = [f"np.random.default_rng({n}).normal(0.01, 0.01, {num_values})" for n in range(10)]
         homes = [
-            await enrolled(local, operator, f"site-{n}", value, num_values=num_values, policy=UNEQUAL)
+            await enrolled(
+                local, f"site-{n}", operator, source=make_adder(value, num_values=num_values), policy=UNEQUAL
+            )
             for n, value in enumerate(values)
         ]
         sign_roster(local, operator)

@@ -12,7 +12,6 @@ from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.diagnostics.preview import preview
 from foedus.client_sdk.ledger.entries import Charge
 from foedus.client_sdk.rounds.budget import open_ledger
-from foedus.client_sdk.site import Site
 from foedus.errors import SiteVeto
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
@@ -22,8 +21,8 @@ from foedus.server.api.messages import read_run
 from foedus.server.protection.session import collection
 from foedus.server.rounds.assignments import build_assignment
 from loopback import plan
-from real_sites import enrolled, serving
-from secure_trial import kept, secure_trial
+from real_sites import enrolled, serving, start_site
+from secure_trial import SecureTrial, kept
 
 pytestmark = pytest.mark.slow
 
@@ -70,10 +69,10 @@ privacy = { unit = "example", noise = "shared", noise_multiplier = 2.0 }
 
 
 async def enrol(trial, sizes=SIZES, *, policy=CONSENT, pinned=True):
-    key = trial.operator.public_key().public_bytes_raw() if pinned else b""
+    operator = trial.operator if pinned else None
     for size in sizes:
         name, source = f"site-{len(trial.homes)}", TASK.replace("SIZE", str(size))
-        trial.homes.append(await enrolled(trial.local, name, source=source, policy=policy, roster_key=key))
+        trial.homes.append(await enrolled(trial.local, name, operator, source=source, policy=policy))
 
 
 async def submit(trial, **changes):
@@ -100,7 +99,7 @@ def require_noisy_step(trial, shown, deviation):
 
 
 async def test_a_step_has_the_noise_that_each_site_is_charged_for(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await enrol(trial, policy=f'protections = ["masks"]\n{CONSENT}[datasets.toy]\nmax_epsilon = 3.0\n')
         async with serving(trial.local, *trial.homes):
             shown = await trial.local.ended(await submit(trial))
@@ -114,7 +113,7 @@ async def test_a_step_has_the_noise_that_each_site_is_charged_for(tmp_path):
 
 
 async def test_sites_with_different_sampling_rates_all_meet_the_target_and_estimate_the_same_mean(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await enrol(trial, sizes := (100, 200, 400, 400, 400))
         async with serving(trial.local, *trial.homes):
             training = {"steps": 1, "batch_size": 200, "learning_rate": 1.0}
@@ -131,7 +130,7 @@ async def test_sites_with_different_sampling_rates_all_meet_the_target_and_estim
     ("options", "message"), [({"policy": ""}, "shared_noise = true"), ({"pinned": False}, "pinned no roster key")]
 )
 async def test_a_site_takes_part_only_with_consent_and_a_pinned_roster_key(tmp_path, options, message):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await enrol(trial)
         await enrol(trial, (50,), **options)
         async with serving(trial.local, *trial.homes):
@@ -142,12 +141,12 @@ async def test_a_site_takes_part_only_with_consent_and_a_pinned_roster_key(tmp_p
 
 
 async def test_a_second_attempt_draws_a_new_sample_and_is_charged(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await enrol(trial, (*SIZES, 1000))
         *others, lost = trial.homes
         trial.hold(lost)
         async with serving(trial.local, *others):
-            site = asyncio.create_task(Site.from_home(lost.path, isolate=False).serve())
+            site = start_site(lost)
             await trial.until(lambda: len(trial.local.fed.sessions) == 6, "all sites")
             cohort = {"minimum": 5, "deadline_seconds": 8, "reconnect_seconds": 0}
             run = await submit(trial, cohort=cohort, max_failed_rounds=3)
@@ -162,7 +161,7 @@ async def test_a_second_attempt_draws_a_new_sample_and_is_charged(tmp_path):
 
 
 async def test_a_site_that_restarts_before_masking_draws_a_new_sample(tmp_path, monkeypatch):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await enrol(trial)
         first, send = trial.homes[0], trial.local.fed.sessions.send
         held_back = []
@@ -174,7 +173,7 @@ async def test_a_site_that_restarts_before_masking_draws_a_new_sample(tmp_path, 
 
         monkeypatch.setattr(type(trial.local.fed.sessions), "send", send_no_offer_yet)
         async with serving(trial.local, *trial.homes[1:]):
-            site = asyncio.create_task(Site.from_home(first.path, isolate=False).serve())
+            site = start_site(first)
             run = await submit(trial)
             await trial.until(lambda: list(first.outbox.glob("*.update")), "the first sample")
             site.cancel()
@@ -209,7 +208,7 @@ async def test_a_server_gets_no_clipped_sum_by_another_route(tmp_path, monkeypat
 
     monkeypatch.setattr(collection, "build_descriptor", describe)
     monkeypatch.setattr(collection, "_send_assignments", assign)
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await enrol(trial)
         async with serving(trial.local, *trial.homes):
             shown = await trial.local.ended(run := await submit(trial))
@@ -220,7 +219,7 @@ async def test_a_server_gets_no_clipped_sum_by_another_route(tmp_path, monkeypat
 
 
 async def test_a_preview_masks_the_sum_and_needs_consent(tmp_path):
-    async with secure_trial(tmp_path) as trial:
+    async with SecureTrial(tmp_path) as trial:
         await enrol(trial, SIZES[:1])
         await enrol(trial, SIZES[:1], policy="")
     (path := tmp_path / "plan.toml").write_text(PLAN)

@@ -12,9 +12,8 @@ from foedus.protos.messages import Phase, Work
 from foedus.server.protection.session import collection
 from loopback import plan
 from query_federation import POLICY, ages_of, asked, query_trial
-from real_sites import serving
-from secure_federation import enrolled
-from secure_trial import VALUES, secure_trial
+from real_sites import enrolled, make_adder, serving
+from secure_trial import VALUES, SecureTrial
 
 EXAMPLES = (113, 171, 262, 407, 745)
 STRICT = 'protections = ["masks"]\n'
@@ -23,7 +22,7 @@ BY_EXAMPLES, EQUAL = np.average(VALUES, weights=EXAMPLES), np.mean(VALUES)
 
 @pytest.fixture
 async def trial(tmp_path):
-    async with secure_trial(tmp_path) as made:
+    async with SecureTrial(tmp_path) as made:
         yield made
 
 
@@ -31,7 +30,9 @@ async def enrol(trial, *policies):
     """Enrol the five unequal sites. Those without a policy keep the default."""
     for index, (value, examples) in enumerate(zip(VALUES, EXAMPLES, strict=True)):
         policy = policies[index] if index < len(policies) else ""
-        home = await enrolled(trial.local, trial.operator, f"site-{index}", value, examples=examples, policy=policy)
+        home = await enrolled(
+            trial.local, f"site-{index}", trial.operator, source=make_adder(value, examples=examples), policy=policy
+        )
         trial.homes.append(home)
     trial.sign()
 
@@ -294,7 +295,7 @@ async def test_equal_weights_survive_a_restart_of_the_server(tmp_path, monkeypat
         raise asyncio.CancelledError
 
     async with AsyncExitStack() as sites:
-        async with secure_trial(tmp_path) as trial:
+        async with SecureTrial(tmp_path) as trial:
             await enrol(trial, STRICT)
             await sites.enter_async_context(serving(trial.local, *trial.homes))
             trial.hold(trial.homes[1])
@@ -304,7 +305,7 @@ async def test_equal_weights_survive_a_restart_of_the_server(tmp_path, monkeypat
                 run = await trial.submit(plan(protection="masks", cohort={"minimum": 5}, rounds=2))
                 await trial.until(lambda: stopped.is_set() or "site-0" in list_masked(trial, run, 1), stop_at)
             address = trial.local.address
-        async with secure_trial(tmp_path, listen=address) as restarted:
+        async with SecureTrial(tmp_path, listen=address) as restarted:
             trial.let_go(trial.homes[1])
             shown = await restarted.local.ended(run)
             assert (shown.state, shown.reason) == ("finished", "")

@@ -22,10 +22,8 @@ from foedus.server.commands.report import render
 from foedus.server.commands.run_format import format_run
 from loopback import plan
 from personal_task import TRAINING, assert_matches, compute_loss, is_personal, make, run_reference
-from real_sites import enrolled
-from restored_server import restore_trial
+from restored_server import RestoreTrial
 from safetensors.torch import load_file
-from secure_federation import sign_roster
 
 pytestmark = pytest.mark.slow
 
@@ -43,17 +41,16 @@ async def trial(tmp_path, monkeypatch):
         return adopt(outbox, run, round, model_sha256, path, *rest, **options)
 
     monkeypatch.setattr(Outbox, "adopt", record)
-    async with restore_trial(tmp_path, monkeypatch) as trial:
+    async with RestoreTrial(tmp_path, monkeypatch) as trial:
         trial.updates = []
         yield trial
 
 
 async def connect(trial, count=3, task="make({index})", policy=""):
-    key = trial.operator.public_key().public_bytes_raw()
     for index in range(count):
         source = f"{SOURCE}\ntoy = {task.format(index=index)}\n"
-        trial.homes.append(await enrolled(trial.local, f"site-{index}", source=source, roster_key=key, policy=policy))
-    sign_roster(trial.local, trial.operator)
+        trial.homes.append(await trial.add_site(f"site-{index}", source=source, policy=policy))
+    trial.sign()
     await trial.connect()
 
 
@@ -137,7 +134,7 @@ async def test_the_operator_sees_both_models_and_the_site_exports_its_own(trial)
     with pytest.raises(NotFound, match="0 personalised runs"):
         await export(home, "unknown")
 
-    await trial.sites.aclose()
+    await trial.disconnect()
     await trial.server.aclose()
     offline = await export(home, run.id[:4])
     assert_matches(ModelFile.open(offline.path).read(), own)
@@ -189,7 +186,7 @@ async def test_a_lora_model_exports_an_adapter_with_its_own_head(trial):
     task, home = huggingface.task("bert+lora"), trial.homes[0]
     shown = await finish(trial, "fedper", initial := task.initial(0))
     assert_nothing_personal(trial.updates, initial, lambda name: "classifier" in name)
-    await trial.sites.aclose()
+    await trial.disconnect()
     await trial.server.aclose()
     folder = home.path / "adapter"
     await invoke("site", "model", "--home", home.path, "--out", home.path / "own", "--personal", "--export", folder)

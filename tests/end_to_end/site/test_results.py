@@ -7,9 +7,6 @@ import foedus
 import pytest
 import release_frozen_task
 from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.enrolment import join
-from foedus.client_sdk.home import SiteHome
-from foedus.core.clock import SystemClock
 from foedus.errors import AccessDenied, CorruptTransfer, NotApproved, NotFound, RunStateError
 from foedus.models.modelfile import ModelFile, write_model
 from foedus.protos.v1 import operations_pb2, transfer_pb2, transfer_pb2_grpc
@@ -89,13 +86,8 @@ async def test_frozen_base_comes_from_the_nearest_source(tmp_path, monkeypatch, 
     own = release_frozen_task.save_pretrained(tmp_path / "own.npy", int(source == "store"))
     path = write_model(tmp_path / "initial", initial, omit=["embedding"] if source == "nobody" else ()).path
     async with loopback(tmp_path) as local:
-        request = operations_pb2.InviteRequest(name="a", role="site", lifetime_seconds=3600, approved=True)
-        invitation, home = (
-            local.invitation((await local.operator().Invite(request)).invitation),
-            SiteHome(tmp_path / "a"),
-        )
         tasks = {"toy": TaskEntry(entry="release_frozen_task:task_for", parameters={"pretrained": str(own)})}
-        await join(invitation, home, clock=SystemClock(), tasks=tasks)
+        home = await enrolled(local, "a", tasks=tasks)
         async with serving(local, home):
             shown = await local.ended((await submit(local.operator(), plan(cohort=ALONE), path)).id)
         if source in ("server", "nobody"):

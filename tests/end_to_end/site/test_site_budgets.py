@@ -13,9 +13,7 @@ from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from loopback import loopback, plan
 from query_federation import POLICY, asked, query_trial
-from real_sites import TASK, enrolled, serving
-from secure_federation import enrolled as enrolled_for_sums
-from secure_federation import sign_roster
+from real_sites import TASK, enrolled, make_adder, serving, sign_roster
 
 # It says what its noise would cost, and adds none, so that the model tells who has taken part.
 PRIVATE = TASK.replace("toy = ArrayTask", "toy = Private").replace(
@@ -141,7 +139,9 @@ async def test_the_noise_of_a_secure_sum_is_charged_and_a_sum_without_is_refused
     secure = {"scale": 256.0, "noise": "skellam", "noise_multiplier": noise} if noise else {}
     async with loopback(tmp_path) as local:
         homes = [
-            await enrolled_for_sums(local, operator, f"site-{n}", 0.1, num_values=400, policy=budget if n == 0 else "")
+            await enrolled(
+                local, f"site-{n}", operator, source=make_adder(0.1, num_values=400), policy=budget if n == 0 else ""
+            )
             for n in range(6)
         ]
         sign_roster(local, operator)

@@ -12,9 +12,7 @@ from foedus.protos.messages import Phase, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api import operator
 from loopback import plan
-from real_sites import enrolled
-from restored_server import restore_trial
-from secure_federation import sign_roster
+from restored_server import RestoreTrial
 from stateful_task import list_kept, list_marked, to_rounds
 
 SOURCE = Path(stateful_task.__file__).read_text()
@@ -24,18 +22,17 @@ BUFFERED = {"coordinator": "asynchronous", "buffer": {"size": 3}}
 
 @pytest.fixture
 async def trial(tmp_path, monkeypatch):
-    async with restore_trial(tmp_path, monkeypatch) as trial:
+    async with RestoreTrial(tmp_path, monkeypatch) as trial:
         yield trial
 
 
 async def connect(trial, count, first=None, **options):
     """Connect ``count`` sites. ``first`` has further options for the task of site 0."""
-    key = trial.operator.public_key().public_bytes_raw()
     for index in range(count):
         arguments = options | (first or {} if index == 0 else {}) | {"folder": str(trial.folder)}
         source = f"{SOURCE}\ntoy = make({index}, **{arguments!r})\n"
-        trial.homes.append(await enrolled(trial.local, f"site-{index}", source=source, roster_key=key))
-    sign_roster(trial.local, trial.operator)
+        trial.homes.append(await trial.add_site(f"site-{index}", source=source))
+    trial.sign()
     await trial.connect()
 
 

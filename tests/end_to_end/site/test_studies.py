@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from committee_federation import consortium, make_plan
+from committee_federation import Consortium, make_plan
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.cli import root
 from foedus.client_sdk.studies.decisions import approve_study, decline_study, withdraw_study
@@ -19,11 +19,9 @@ from foedus.plan import LocalTraining
 from foedus.protos.messages import Assignment
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import amend, extend
-from loopback import loopback, plan, update_bytes
+from loopback import loopback, plan, until, update_bytes
 from query_federation import asked, query_trial
-from real_sites import enrolled, serving
-from secure_federation import enrolled as enrolled_with_key
-from secure_federation import sign_roster
+from real_sites import enrolled, make_adder, serving, sign_roster
 
 APPROVAL = "approve_studies = true\n"
 SHORT = {"deadline_seconds": 30, "patience_seconds": 0.2}
@@ -32,13 +30,6 @@ SHORT = {"deadline_seconds": 30, "patience_seconds": 0.2}
 def make_model():
     arrays = {"w": np.zeros(3, np.float32)}
     return Model.of(infer_layout(arrays), arrays)
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not (result := condition()):
-            await asyncio.sleep(0.05)
-    return result
 
 
 async def wait_for_state(home, id, state):
@@ -153,7 +144,7 @@ async def test_quorum_allows_for_a_declining_site_with_a_warning(tmp_path):
 async def test_withdrawal_stops_training_without_approval_in_the_policy(tmp_path):
     async with loopback(tmp_path) as local:
         key = Ed25519PrivateKey.generate()
-        homes = [await enrolled_with_key(local, key, name, 1.0) for name in "ab"]
+        homes = [await enrolled(local, name, key, source=make_adder(1.0)) for name in "ab"]
         (homes[0].path / "hold").touch()
         async with serving(local, *homes):
             run = await local.submit(plan(rounds=2, cohort={}), make_model())
@@ -190,7 +181,7 @@ MASKS = {"protection": "masks", "evaluation": {"protection": "masks"}}
 async def test_approved_run_of_each_kind_finishes_and_is_recorded(tmp_path, settings, kinds):
     async with loopback(tmp_path) as local:
         key, policy = Ed25519PrivateKey.generate(), APPROVAL + 'peers = { "*" = "any" }\n'
-        homes = [await enrolled_with_key(local, key, name, 1.0, policy=policy) for name in "abc"]
+        homes = [await enrolled(local, name, key, source=make_adder(1.0), policy=policy) for name in "abc"]
         sign_roster(local, key)
         async with serving(local, *homes):
             run = await local.submit(plan(**{"rounds": 2, "cohort": {}, "evaluation": {}} | settings), make_model())
@@ -207,7 +198,7 @@ async def test_approved_run_of_each_kind_finishes_and_is_recorded(tmp_path, sett
 
 @pytest.mark.slow
 async def test_committee_run_waits_across_a_server_restart_for_an_offline_site(tmp_path):
-    async with consortium(tmp_path) as world:
+    async with Consortium(tmp_path) as world:
         await world.enrol(5)
         for home in world.homes.values():
             home.policy.write_text(APPROVAL + home.policy.read_text())

@@ -7,8 +7,8 @@ from foedus.server.commands.run_format import describe_run, format_run
 from gossip_sites import gossip
 from loopback import loopback, plan, update_bytes
 from peer_sites import EVERYBODY
-from real_sites import enrolled, serving
-from secure_trial import secure_trial
+from real_sites import serving
+from secure_trial import SecureTrial
 
 DICE, MARKUP = "val/Dice (liver)", "<script>\x1b[2J\n精度"
 TASK = """
@@ -40,11 +40,10 @@ AUC, BEST_DICE = (0.6 + 3 * 0.8) / 4, (0.5 + 0.7 + 3 * 0.9) / 5
 
 
 async def finish(folder, wanted, more=0):
-    async with secure_trial(folder) as trial:
-        key = trial.operator.public_key().public_bytes_raw()
+    async with SecureTrial(folder) as trial:
         for name, (count, auc, dice) in SITES.items():
             source = TASK.format(count=count, auc=auc, dice=dice, markup=MARKUP, more=more)
-            trial.homes.append(await enrolled(trial.local, name, source=source, roster_key=key))
+            trial.homes.append(await trial.add_site(name, source=source))
             with trial.homes[-1].policy.open("a") as file:
                 file.write(EVERYBODY)
         trial.sign()

@@ -20,7 +20,7 @@ from foedus.server.api import operator
 from foedus.server.api.credentials import OperatorHome
 from foedus.server.flow_control.stripes import StripeMerger
 from foedus.server.services import permissions
-from loopback import loopback, plan, typed
+from loopback import loopback, plan, typed, until
 
 NUM_VALUES = 3_000_000
 TOKEN = ((TOKEN_KEY, "token"),)
@@ -32,12 +32,6 @@ def make_model(values):
 
 def draw(num_values=NUM_VALUES):
     return np.random.default_rng(0).standard_normal(num_values, np.float32)
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 @asynccontextmanager

@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.config import SiteConfig
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.loading import load_tasks
@@ -22,8 +20,8 @@ from foedus.core.configuration import load
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
 from foedus.privacy.peers.envelopes import ExchangeId
-from loopback import Loopback, loopback, plan
-from secure_federation import enrolled, sign_roster
+from loopback import plan
+from real_sites import LoopbackFederation, make_adder, stop_sites
 
 EVERYBODY = '\n[peers]\n"*" = "any"\n'
 LISTENS = '\n[peers]\nlisten = "127.0.0.1:0"\n'
@@ -47,29 +45,21 @@ async def connected(home: SiteHome) -> AsyncIterator[ServerConnection]:
             serving.result()
         yield line
     finally:
-        serving.cancel()
-        await asyncio.gather(serving, return_exceptions=True)
+        await stop_sites(serving)
         sums.close()
         outbox.close()
 
 
-@dataclass
-class PeerTrial:
-    """A server, the operator's roster key, and sites."""
-
-    local: Loopback
-    operator: Ed25519PrivateKey
-    homes: dict[str, SiteHome] = field(default_factory=dict)
+class PeerTrial(LoopbackFederation):
+    def __init__(self, folder, **settings):
+        super().__init__(folder, **settings)
+        self.homes = {}
 
     async def enrol(self, name: str, *, listens: bool, policy: str = EVERYBODY) -> SiteHome:
         """A site, of which the roster is yet to be signed."""
-        home = self.homes[name] = await enrolled(self.local, self.operator, name, 1.0, num_values=ARRAYS["w"].size)
+        source, config = make_adder(1.0, num_values=ARRAYS["w"].size), LISTENS if listens else ""
+        home = self.homes[name] = await self.add_site(name, source=source, policy_tables=policy, config=config)
         (home.path / "hold").touch()
-        with home.policy.open("a") as file:
-            file.write(policy)
-        if listens:
-            with home.config.open("a") as file:
-                file.write(LISTENS)
         return home
 
     async def exchange(self, *lines: ServerConnection) -> ExchangeId:
@@ -77,8 +67,7 @@ class PeerTrial:
         model = Model.of(infer_layout(ARRAYS), ARRAYS)
         cohort = {"count": len(lines), "quorum": len(lines), "deadline_seconds": 60}
         run = await self.local.submit(plan(cohort=cohort), model)
-        while self.local.fed.rounds.last(run) is None:
-            await asyncio.sleep(0.01)
+        await self.until(lambda: self.fed.rounds.last(run))
         exchange = ExchangeId(run, 1)
         for line in lines:
             self.expect(exchange, line, lines)
@@ -91,9 +80,8 @@ class PeerTrial:
 @asynccontextmanager
 async def peer_trial(folder: Path, *, listening: tuple[str, ...] = (), dialling: tuple[str, ...] = (), **settings):
     """Sites that can be dialled and sites that only dial, all on the roster and open to each other."""
-    async with loopback(folder, **settings) as local:
-        trial = PeerTrial(local, Ed25519PrivateKey.generate())
+    async with PeerTrial(folder, **settings) as trial:
         for name in (*listening, *dialling):
             await trial.enrol(name, listens=name in listening)
-        sign_roster(local, trial.operator)
+        trial.sign()
         yield trial

@@ -2,14 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
-from pathlib import Path
-
 import numpy as np
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.models.layout import infer_layout
@@ -17,9 +10,9 @@ from foedus.models.modelfile import Model
 from foedus.plan import Plan
 from foedus.privacy.secagg.client.state import SiteState
 from foedus.protos.messages import Phase, Work
-from loopback import Loopback, loopback, plan
+from loopback import plan
 from raw_sums import RawMember, raw_member
-from secure_federation import enrolled, sign_roster
+from real_sites import LoopbackFederation, make_adder
 
 VALUES = (0.5, -1.0, 2.0, 0.25, 1.0)
 ARRAYS = {"w": np.zeros(3, np.float32)}
@@ -43,28 +36,23 @@ def initial(value: float = 0.0) -> Model:
     return Model.of(LAYOUT, {"w": np.full(3, value, np.float32)})
 
 
-@dataclass
-class SecureTrial:
-    """A server, its operator and what was enrolled."""
+class SecureTrial(LoopbackFederation):
+    """A federation whose sites add known values. It starts with no sites."""
 
-    local: Loopback
-    operator: Ed25519PrivateKey
-    homes: list[SiteHome] = field(default_factory=list)
+    def __init__(self, folder, **settings):
+        super().__init__(folder, **settings)
+        self.homes = []
 
     async def enrol(self, *values: float, policy: str = "", names: tuple[str, ...] = ()) -> list[SiteHome]:
         """Homes of sites that add these values."""
         first = len(self.homes)
         names = names or tuple(f"site-{first + n}" for n in range(len(values)))
         made = [
-            await enrolled(self.local, self.operator, name, value, policy=policy)
+            await self.add_site(name, source=make_adder(value), policy=policy)
             for name, value in zip(names, values, strict=True)
         ]
         self.homes += made
         return made
-
-    def sign(self) -> None:
-        """Sign a roster of everybody there is."""
-        sign_roster(self.local, self.operator)
 
     async def raw(self, home: SiteHome) -> RawMember:
         """The site as one that speaks by hand."""
@@ -102,15 +90,6 @@ class SecureTrial:
         session = self.local.fed.secagg.find(Work(run, round, Phase.TRAIN))
         return session.state.phase if session else None
 
-    async def until(self, condition, what: str, seconds: float = 60.0) -> None:
-        """Wait for a condition of the server's or a site's state."""
-        try:
-            async with asyncio.timeout(seconds):
-                while not condition():
-                    await asyncio.sleep(0.01)
-        except TimeoutError:
-            raise AssertionError(f"not within {seconds} s: {what}") from None
-
     def hold(self, *homes: SiteHome) -> None:
         """Training begins to wait."""
         for home in homes:
@@ -125,13 +104,6 @@ class SecureTrial:
         """The rounds in which a site has trained, as often as it did."""
         path = home.path / "trained"
         return path.read_text().split() if path.exists() else []
-
-
-@asynccontextmanager
-async def secure_trial(folder: Path, **settings: object) -> AsyncIterator[SecureTrial]:
-    """A server whose operator has a roster key; nobody is enrolled."""
-    async with loopback(folder, **settings) as local:
-        yield SecureTrial(local, Ed25519PrivateKey.generate())
 
 
 def kept(home: SiteHome, run: str, round: int = 1) -> SiteState | None:

@@ -1,8 +1,8 @@
 import pytest
-from committee_federation import consortium
+from committee_federation import Consortium
 
 
 @pytest.fixture
 async def world(tmp_path):
-    async with consortium(tmp_path) as made:
+    async with Consortium(tmp_path) as made:
         yield made

@@ -8,7 +8,7 @@ from committee_task import assert_close, follow
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.v1 import operations_pb2
 from foedus.server.protection.committee import substitution
-from secure_federation import sign_roster
+from real_sites import sign_roster
 
 pytestmark = pytest.mark.slow
 

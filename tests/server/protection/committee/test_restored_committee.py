@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 from committee_federation import make_plan
-from restored_server import restore_trial
+from restored_server import RestoreTrial
 
 pytestmark = pytest.mark.slow
 
@@ -12,7 +12,7 @@ VALUES = (0.5, -1.0, 2.0, 0.25, 0.75)  # their trimmed mean is 0.5
 
 @pytest.fixture
 async def trial(tmp_path, monkeypatch):
-    async with restore_trial(tmp_path, monkeypatch) as trial:
+    async with RestoreTrial(tmp_path, monkeypatch) as trial:
         await trial.enrol(VALUES)
         await trial.connect()
         yield trial

@@ -1,16 +1,10 @@
 """Real servers and sites that agree on ranges, against FedAvg in NumPy."""
 
-from dataclasses import replace
-
-import compressed_task
 import numpy as np
 import pytest
-from committee_federation import consortium
+from committee_federation import Consortium
+from compressed_federation import enrol, hold
 from compressed_task import make, step
-from foedus.client_sdk.config import TaskEntry
-from foedus.client_sdk.enrolment import join
-from foedus.client_sdk.home import SiteHome
-from foedus.core.clock import SystemClock
 from foedus.core.configuration import validate
 from foedus.plan import Plan
 from foedus.protos.messages import Phase, Work
@@ -26,24 +20,14 @@ INITIAL_D = make(size=SIZE).initial(0).trainable_D
 
 @pytest.fixture
 async def group(tmp_path):
-    async with consortium(tmp_path) as group:
+    async with Consortium(tmp_path) as group:
         yield group
 
 
 async def set_up(group, count, policy=""):
-    for index in range(count):
-        home = group.homes[f"s{index}"] = SiteHome(group.folder / f"s{index}")
-        request = operations_pb2.InviteRequest(name=f"s{index}", role="site", lifetime_seconds=3600, approved=True)
-        invitation = group.local.invitation((await group.local.operator().Invite(request)).invitation)
-        invitation = replace(invitation, roster_key=group.operator.public_key().public_bytes_raw())
-        parameters = {"index": index, "gates": str(group.folder), "size": SIZE}
-        await join(
-            invitation,
-            home,
-            clock=SystemClock(),
-            tasks={"toy": TaskEntry(entry=compressed_task.ENTRY, parameters=parameters)},
-        )
-        if policy:
+    await enrol(group, count, size=SIZE)
+    if policy:
+        for home in group.homes.values():
             lines = [line for line in home.policy.read_text().splitlines() if not line.startswith("protections")]
             home.policy.write_text("\n".join(['protections = ["masks"]', *lines, policy]))
     group.sign()
@@ -54,11 +38,6 @@ async def submit(group, rounds, sites, **keys):
     values = {"name": "toy", "task": "toy", "rounds": rounds, "training": {"steps": 1}, "protection": "auto"}
     values |= {"cohort": {"minimum": sites}, "evaluation": {"every": 0}}
     return await group.local.submit(validate(Plan, values | keys, "a test"), make(size=SIZE).initial(0))
-
-
-def hold(group, index, round):
-    (path := group.folder / f"hold-{index}-{round}").touch()
-    return path
 
 
 async def until_ready(group, run, count, round=1):
