@@ -7,7 +7,7 @@ endif
 
 PYTHON ?= python3
 BASE ?= $(shell git rev-parse --verify --quiet origin/main || echo main)
-STOP_AFTER ?= 600
+MINUTES ?= 10
 PORT ?= 8000
 VENV := .venv
 BIN := $(VENV)/bin
@@ -15,7 +15,7 @@ BUILT_FROM := pyproject.toml $(wildcard aggregators/compute/*.c privacy/committe
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check -c constraints.txt
 # Tests start hundreds of interpreters: let them share compiled bytecode, and keep each to one thread.
 TEST_ENV := PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=0 OMP_NUM_THREADS=1
-PYTEST := $(TEST_ENV) $(BIN)/pytest -n logical --maxprocesses 4 --dist loadfile
+PYTEST := $(TEST_ENV) $(BIN)/pytest -n logical --maxprocesses 4 --dist loadfile $(if $(RESUME),'--resume=$(RESUME)')
 TEST_TOOLS := hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 # The tests that depend most on the versions of libraries, and whole federations for the server's dependencies.
 FLOOR_TESTS := tests/huggingface tests/models tests/client_sdk/adapters tests/client_sdk/cluster tests/client_sdk/dpsgd \
@@ -25,7 +25,7 @@ NEED_DATA := private_tuning robust_accuracy robust_few_sites
 BENCHMARKS ?= $(filter-out $(NEED_DATA),$(basename $(notdir $(wildcard benchmarks/*.py))))
 PY314 := build/python-3.14/bin/python
 
-.PHONY: help demo test test-changed test-slow test-mutations test-gpu test-floors test-py314 smoke-py314 test-all services slurm chromium flower check format docs docs-serve protos baseline bench wheel clean
+.PHONY: help demo test test-middle test-changed test-slow test-costs test-mutations test-gpu test-floors test-py314 smoke-py314 test-all services slurm chromium flower check format docs docs-serve protos baseline bench wheel clean
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 
@@ -40,14 +40,17 @@ help:
 	@echo '             Other variables:'
 	@echo '               CLUSTER=1                 train a language model, with several processes per site'
 	@echo '               DEMO_JSON=FILE            also write the result as JSON'
-	@echo 'make test    run the quick tests, which cover every feature; ARGS="-k layout" selects some'
+	@echo 'make test    run the quick tests; ARGS="-k layout" selects some'
+	@echo '             test-middle: the tests that take seconds each or need a service'
 	@echo '             test-changed: the slow tests related to your changes since main, or since BASE=COMMIT'
-	@echo '             test-slow: exhaustive sweeps and long runs; test-all: both tiers, Slurm, Chromium and Flower'
-	@echo '             test-mutations: check that quick tests notice deliberate faults, such as missing noise'
+	@echo '             test-slow: exhaustive sweeps and long runs; SHARD=3 runs one shard, RESUME=HEAD continues'
+	@echo '             test-all: installs the services, Slurm and Chromium, and runs all tiers and Flower'
+	@echo '             test-costs: update the middle tier and the shards from the CPU time of your runs'
+	@echo '             test-mutations: check that the tests notice deliberate faults, such as missing noise'
 	@echo '             test-gpu: the GPU tests on real GPUs, which test-slow runs on an emulated one'
 	@echo '             test-floors: with the oldest supported libraries'
 	@echo '             test-py314: on Python 3.14; smoke-py314: only a few federations, without PyTorch'
-	@echo 'make services  install PostgreSQL, SeaweedFS, Prometheus, Helm and Kubernetes for tests'
+	@echo 'make services  install PostgreSQL, SeaweedFS, Prometheus, Helm and Kubernetes for tests, partly with apt-get'
 	@echo 'make slurm   install Slurm with apt-get, so that the slow tier does not skip its tests'
 	@echo 'make chromium  install Chromium with apt-get, so that the slow tier does not skip the browser tests'
 	@echo 'make flower  run the tests that need Flower'
@@ -66,11 +69,17 @@ demo: $(VENV)/.installed-demo
 test: $(VENV)/.installed-dev
 	$(PYTEST) --tier=quick $(ARGS)
 
+test-middle: $(VENV)/.installed-dev
+	$(PYTEST) --tier=middle $(ARGS)
+
 test-changed: $(VENV)/.installed-dev
-	$(PYTEST) --tier=slow '--changed=$(BASE)' --stop-after=$(STOP_AFTER) $(ARGS)
+	$(PYTEST) --tier=slow '--changed=$(BASE)' --minutes=$(MINUTES) $(if $(SHARD),--shard=$(SHARD)) $(ARGS)
 
 test-slow: $(VENV)/.installed-dev
-	$(PYTEST) --tier=slow $(ARGS)
+	$(PYTEST) --tier=slow $(if $(SHARD),--shard=$(SHARD)) $(ARGS)
+
+test-costs: $(VENV)/.installed-dev
+	$(TEST_ENV) $(BIN)/pytest -p tiers -p results -p costs --collect-only -qq
 
 test-mutations: $(VENV)/.installed-dev
 	$(TEST_ENV) $(BIN)/python tests/support/mutations.py $(MUTATIONS)
@@ -79,13 +88,13 @@ test-gpu: $(VENV)/.installed-dev
 	TEST_DEVICE=cuda $(TEST_ENV) $(BIN)/pytest tests/gpu $(ARGS)
 
 test-floors: .venv-floors/.installed
-	$(TEST_ENV) .venv-floors/bin/pytest -p old_versions -n logical --maxprocesses 4 --dist loadfile --tier=quick $(FLOOR_TESTS) $(ARGS)
+	$(TEST_ENV) .venv-floors/bin/pytest -p old_versions -n logical --maxprocesses 4 --dist loadfile --tier=quick --tier=middle $(FLOOR_TESTS) $(ARGS)
 
 test-py314: | $(PY314)
-	$(MAKE) test VENV=.venv-py314 PYTHON=$(PY314)
+	$(MAKE) test test-middle VENV=.venv-py314 PYTHON=$(PY314)
 
 smoke-py314: .venv-smoke/.installed
-	$(TEST_ENV) .venv-smoke/bin/pytest --tier=quick $(SMOKE_TESTS) $(ARGS)
+	$(TEST_ENV) .venv-smoke/bin/pytest --tier=quick --tier=middle --no-fork $(SMOKE_TESTS) $(ARGS)
 
 test-all: $(VENV)/.installed-dev services slurm chromium
 	REQUIRE_SERVICES=1 REQUIRE_SLURM=1 REQUIRE_CHROMIUM=1 $(PYTEST) $(ARGS)

@@ -9,6 +9,7 @@ os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # other libraries, such as MONAI, imp
 # A plugin comes after those that it imports.
 pytest_plugins = [
     "services",
+    "tiers",
     "forking",
     "on_postgres",
     "overhead",
@@ -16,7 +17,6 @@ pytest_plugins = [
     "results",
     "seeding",
     "selection",
-    "tiers",
 ]
 
 # A property still fails if all of its inputs are rejected.

@@ -10,7 +10,6 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from selection import GRACE_SECONDS
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -23,7 +22,8 @@ def script(path: Path, body: str) -> Path:
 
 
 def run(folder: Path, *command: str, **environment: str) -> subprocess.CompletedProcess[str]:
-    settings = ("MAKE", "ARGS", "BASE", "REQUIRE_", "ATTACK", "AGGREGATOR", "PRIVACY", "COORDINATOR", "CLUSTER")
+    settings = ("MAKE", "ARGS", "BASE", "SHARD", "MINUTES", "RESUME", "REQUIRE_")
+    settings += ("ATTACK", "AGGREGATOR", "PRIVACY", "COORDINATOR", "CLUSTER")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(settings)}
     return subprocess.run(
         command, cwd=folder, env=inherited | environment, capture_output=True, text=True, timeout=60, check=False
@@ -89,6 +89,14 @@ def test_test_passes_arguments_on(checkout: Path) -> None:
     assert calls(checkout)[-1].endswith(" -k layout")
 
 
+@pytest.mark.parametrize("target", ["demo", "test", "test-middle", "test-changed", "test-slow"])
+def test_a_target_runs_only_python_and_the_programs_of_its_environment(checkout: Path, target: str) -> None:
+    made = run(checkout, "make", "PYTHON=./python", target)
+    assert made.returncode == 0, made.stderr
+    programs = {next(word for word in line.split() if "=" not in word) for line in made.stdout.splitlines()}
+    assert programs - {".venv/bin/foedus", ".venv/bin/pytest"} == {"./python", ".venv/bin/pip"}
+
+
 def test_test_gpu_selects_real_gpus(checkout: Path) -> None:
     command = run(checkout, "make", "-n", "test-gpu").stdout.splitlines()[-1].split()
     assert command[0] == "TEST_DEVICE=cuda"
@@ -152,17 +160,17 @@ def ci(checkout: Path):
     return lambda fail, **environment: run(checkout, ".ci/run", FAIL=fail, **environment)
 
 
-def test_ci_runs_the_quick_tier_flower_and_a_part_of_the_slow_tier(checkout: Path, ci) -> None:
+def test_ci_runs_two_tiers_flower_and_a_part_of_the_slow_tier(checkout: Path, ci) -> None:
     ran = ci("nothing")
     assert ran.returncode == 0, ran.stderr
     assert "== all passed" in ran.stdout
-    quick, flower, newest, slow = (call.split() for call in calls(checkout) if re.match("(python -m )?pytest", call))
-    assert "tests/end_to_end/test_one_round.py" in newest
-    assert {"--tier=quick", "services-required"} <= set(quick)
-    assert "tests/simulations/flower" in flower
-    assert {"--tier=slow", "--changed=recent", "--rotate", "browser-required", "services-required"} <= set(slow)
-    [seconds] = (int(word.removeprefix("--stop-after=")) for word in slow if word.startswith("--stop-after="))
-    assert 0 < seconds < 30 * 60 - GRACE_SECONDS
+    quick, middle, *others, slow = (
+        set(call.split()) for call in calls(checkout) if re.match("(python -m )?pytest", call)
+    )
+    assert {"--tier=quick", "services-required"} <= quick
+    assert {"--tier=middle", "services-required"} <= middle
+    assert {"tests/simulations/flower", "tests/end_to_end/test_one_round.py"} <= set.union(*others)
+    assert {"--tier=slow", "--changed=recent", "--shard=next", "browser-required", "services-required"} <= slow
 
 
 def test_ci_takes_the_base_commit_from_the_environment(checkout: Path, ci) -> None:
@@ -177,6 +185,7 @@ def test_ci_takes_the_base_commit_from_the_environment(checkout: Path, ci) -> No
         "mypy",
         "install_services",
         "--tier=quick",
+        "--tier=middle",
         "flwr grpcio",
         "import flwr",
         "test_one_round",
@@ -188,4 +197,5 @@ def test_ci_stops_at_a_failed_install_check_or_test(checkout: Path, ci, fail: st
     ran = ci(fail)
     assert ran.returncode == 2
     assert "all passed" not in ran.stdout
-    assert fail in calls(checkout)[-1]
+    assert any(fail in call for call in calls(checkout))
+    assert any("--tier=slow" in call for call in calls(checkout)) == (fail == "--tier=slow")

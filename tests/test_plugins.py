@@ -7,6 +7,7 @@ from pathlib import Path
 import psutil
 import pytest
 from leaks import no_process_left
+from tiers import read_table
 
 SWEEP = """
 import pytest
@@ -17,6 +18,25 @@ def test_short(): pass
 @pytest.mark.sample("{case}")
 @pytest.mark.parametrize("n", [1, 2])
 def test_sweep(n): pass
+"""
+UNMARKED = """
+import pytest
+def test_plain(): pass
+@pytest.mark.quick("1")
+@pytest.mark.parametrize("n", [1, 2])
+def test_costly(n): pass
+"""
+COSTLY = """
+import subprocess, sys, pytest
+def spin(): subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 1.1: pass"])
+@pytest.fixture(scope="module")
+def shared(): spin()
+def test_first(shared): pass
+def test_second(shared): pass
+def test_cheap(): pass
+def test_not_run(): pass
+@pytest.mark.slow
+def test_long(): spin()
 """
 DRAWS = """
 import os, random, secrets, numpy, pytest
@@ -40,10 +60,23 @@ def selected(pytester, *options):
 
 
 def test_every_test_is_in_one_tier(pytester):
-    pytester.makepyfile(test_a="def test_plain(): pass", test_b=SWEEP.format(case=2))
-    assert selected(pytester, "--tier=quick") == ["test_plain", "test_short", "test_sweep[2]"]
+    pytester.makepyfile(test_a=UNMARKED, test_b=SWEEP.format(case=2))
+    pytester.maketxtfile(**{"tests/costs/middle": "test_a.py::test_costly\ntest_b.py::test_sweep"})
+    assert selected(pytester, "--tier=quick") == ["test_plain", "test_costly[1]", "test_short"]
+    assert selected(pytester, "--tier=middle") == ["test_costly[2]", "test_sweep[2]"]
     assert selected(pytester, "--tier=slow") == ["test_long", "test_sweep[1]"]
-    assert len(selected(pytester)) == 5
+    assert len(selected(pytester, "--tier=quick", "--tier=middle")) == 5
+    assert len(selected(pytester)) == 7
+
+
+def test_costs_include_child_processes_and_shared_fixtures(pytester):
+    pytester.makepyfile(test_a=COSTLY)
+    middle = pytester.maketxtfile(**{"tests/costs/middle": "test_a.py::test_deleted\ntest_a.py::test_not_run"})
+    plugins = ("-p", "tiers", "-p", "results")
+    pytester.runpytest_subprocess(*plugins, "-k", "not not_run").assert_outcomes(passed=4)
+    pytester.runpytest_subprocess(*plugins, "-p", "costs", "--collect-only")
+    assert read_table(middle) == [f"test_a.py::test_{name}" for name in ("first", "not_run", "second")]
+    assert read_table(middle.with_name("slow.tsv")) == ["test_a.py\t2"]
 
 
 def test_unknown_quick_case_is_an_error(pytester):

@@ -1,12 +1,14 @@
-"""CI runs the modules related to a change first, rotates through the others, and says what it left out."""
+"""Shards cover the slow tier, a change selects the related modules, and an interrupted run resumes."""
 
 from pathlib import Path
 
 import pytest
 from changes import changes_since, count_commits, git, recent_changes, score_modules
-from selection import COMMITS_PER_ROTATED, order_modules
+from results import RESULTS, read_results
+from selection import COMMITS_PER_SHARD
+from shards import SHARD_MINUTES, SLOW, divide, read_costs, to_cpu_seconds
 
-PASSES = "def test_it(): pass\n"
+PASSES = "import pytest\npytestmark = pytest.mark.slow\ndef test_it(): pass\n"
 FILES = {
     "plan.py": "",
     "server/hosting/standby/lease.py": "",
@@ -39,7 +41,7 @@ def root(pytester, monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("support")))
     git(pytester.path, "init", "--initial-branch=main")
-    commit(pytester.path, FILES | {".gitignore": "__pycache__\nstdout\nstderr\nrunpytest-*\n"})
+    commit(pytester.path, FILES | {".gitignore": "__pycache__\nbuild\nstdout\nstderr\nrunpytest-*\n"})
     return pytester.path
 
 
@@ -58,23 +60,13 @@ def root(pytester, monkeypatch):
 )
 def test_modules_relate_by_folder_word_import_and_name(tmp_path, file, related):
     write(tmp_path, FILES)
-    assert list(order_modules(MODULES, score_modules(tmp_path, MODULES, {file: 1}), None)) == related
+    assert list(dict(score_modules(tmp_path, MODULES, {file: 1}).most_common())) == related
 
 
 def test_a_file_that_many_modules_import_counts_less_than_one_that_few_do(tmp_path):
     write(tmp_path, FILES | dict.fromkeys([BOOK, GUIDE, LEDGERS], "from foedus.plan import Plan\n"))
     scores = score_modules(tmp_path, MODULES, {"plan.py": 1, "server/hosting/standby/lease.py": 1})
-    assert list(order_modules(MODULES, scores, None)) == [TAKEOVER, LEDGERS, BOOK, GUIDE]
-
-
-def test_the_rotation_keeps_its_share_when_every_module_is_related():
-    order = order_modules(list("abcdefghi"), {name: -ord(name) + 200 for name in "abcdefghi"}, position=7)
-    assert "".join(order) == "abhcdiefg"
-    assert [name for name, reason in order.items() if reason == "rotation"] == ["h", "i"]
-
-
-def test_the_rotation_goes_through_all_modules_in_order():
-    assert ["".join(order_modules(list("cab"), {}, position)) for position in range(4)] == ["abc", "bca", "cab", "abc"]
+    assert list(dict(scores.most_common())) == [TAKEOVER, LEDGERS, BOOK, GUIDE]
 
 
 def test_changes_since_a_base_are_those_of_this_branch_committed_or_not(root):
@@ -100,49 +92,69 @@ def test_recent_changes_weigh_less_with_age_and_end_where_a_shallow_clone_does(r
         assert count_commits(tmp_path / str(depth)) > 4  # follows the date, or the rotation would never advance
 
 
+PLUGINS = ("-p", "tiers", "-p", "results", "-p", "selection")
+
+
 def run(pytester, *options):
-    return pytester.runpytest_inprocess("-p", "selection", *options)
+    return pytester.runpytest_inprocess(*PLUGINS, *options)
 
 
-def ran(result):
-    return [line.split()[1] for line in result.outlines if line.startswith("ran ")]
+def list_recorded(root):
+    return list(dict.fromkeys(test.partition("::")[0] for test in read_results(root)))
 
 
-def test_only_related_modules_run_without_the_rotation(root, pytester):
-    unchanged = run(pytester, "--changed=main")
-    assert (unchanged.ret, ran(unchanged)) == (0, [])
+def ran(pytester, *options):
+    (pytester.path / RESULTS).unlink(missing_ok=True)
+    assert run(pytester, *options).ret == 0
+    return list_recorded(pytester.path)
+
+
+def set_minutes(root, minutes):
+    commit(root, {SLOW: "".join(f"{module}\t{to_cpu_seconds(value):.0f}\n" for module, value in minutes.items())})
+
+
+def test_the_closest_related_modules_that_fit_are_run(root, pytester):
+    set_minutes(root, {TAKEOVER: 3, LEDGERS: 2})
+    assert ran(pytester, "--changed=main") == []
     write(root, {"server/hosting/standby/lease.py": "# changed"})
-    assert ran(run(pytester, "--changed=main")) == [TAKEOVER, LEDGERS]
+    assert ran(pytester, "--changed=main") == [TAKEOVER, LEDGERS]
+    assert ran(pytester, "--changed=main", "--minutes=4") == [TAKEOVER]
+    run(pytester, "--changed=main", "--minutes=2.5").stdout.fnmatch_lines([f"1 more need more minutes*{TAKEOVER}"])
     write(root, {TAKEOVER: "def test_it(): assert False"})
     assert run(pytester, "--changed=main").ret == pytest.ExitCode.TESTS_FAILED
 
 
-def test_an_xdist_worker_runs_the_related_module_and_then_the_rotation(root, pytester):
-    for number in range(COMMITS_PER_ROTATED - 1):
-        commit(root, {"server/hosting/standby/lease.py": f"# {number}"})
-    options = ["-p", "xdist", "-n", "1", "--dist=loadfile", "--changed=recent", "--rotate", "--stop-after=300"]
-    assert ran(pytester.runpytest_subprocess("-p", "selection", *options)) == [TAKEOVER, LEDGERS, GUIDE, BOOK]
+def test_shards_rotate_and_include_unmeasured_modules(root, pytester):
+    set_minutes(root, {BOOK: 4, GUIDE: 6, LEDGERS: 9})
+    assert ran(pytester, "--shard=1") == ran(pytester, "--shard=next") == [GUIDE, BOOK]
+    for _ in range(COMMITS_PER_SHARD):
+        commit(root, {})
+    assert ran(pytester, "--shard=2") == ran(pytester, "--shard=next") == [LEDGERS, TAKEOVER]
+    assert "there is no shard '3': choose 1 to 2" in run(pytester, "--shard=3").stderr.str()
 
 
-def test_no_test_starts_after_the_deadline_or_with_a_timeout_far_beyond_it(root, pytester):
-    late = """
-import pytest, selection
-@pytest.mark.timeout(1800)
-def test_long(): assert False
-def test_uses_up_the_time(request): request.config.stash[selection.SETTINGS]["deadline"] -= 300
-def test_late(): assert False
-"""
-    write(root, {BOOK: late})
-    result = run(pytester, "-o", "markers=timeout", "--changed=main", "--rotate", "--stop-after=300")
-    assert result.ret == 0
-    result.assert_outcomes(passed=1)
-    result.stdout.fnmatch_lines(
-        [
-            f"ran {BOOK} (related, * s, 2 of 3 tests left out)",
-            f"left out {GUIDE} (rotation)",
-            "out of time: left out 6 tests, including 3 whole modules",
-        ]
-    )
+def test_every_module_of_this_suite_is_in_one_shard_of_limited_length():
+    root = Path(__file__).parents[1]
+    costs = read_costs(root)
+    shards = divide(costs)
+    assert [root / module for shard in shards for module in shard] == sorted(root.glob("tests/**/test_*.py"))
+    assert max(sum(map(costs.get, shard)) for shard in shards) < to_cpu_seconds(1.5 * SHARD_MINUTES)
+
+
+def test_an_xdist_worker_runs_the_shard_and_the_related_modules_longest_first(root, pytester):
+    set_minutes(root, {BOOK: 4, GUIDE: 6, LEDGERS: 1, TAKEOVER: 9})
+    write(root, {GUIDE: PASSES})
+    pytester.runpytest_subprocess(*PLUGINS, "-p", "xdist", "-n1", "--dist=loadfile", "--changed=main", "--shard=2")
+    assert list_recorded(root) == [TAKEOVER, GUIDE, LEDGERS]
+
+
+def test_resuming_repeats_whole_modules_that_failed_or_did_not_run(root, pytester):
+    write(root, {LEDGERS: f"{PASSES}def test_more(): assert False"})
+    run(pytester, "-x").assert_outcomes(passed=3, failed=1)
+    commit(root, FILES)
+    run(pytester, "--resume=HEAD~").assert_outcomes(passed=3, deselected=2)
+    assert run(pytester, "--resume=HEAD~").ret == 0
+    run(pytester, "--resume=HEAD").assert_outcomes(passed=2, deselected=3)
 
 
 def test_an_unknown_base_is_named(root, pytester):

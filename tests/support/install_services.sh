@@ -8,7 +8,7 @@ cd "$(dirname "$0")/../.."
 has() { command -v "$1" >/dev/null; }
 missing() {
     echo "$1" >&2
-    echo "Until then, 'make test' and 'make test-slow' skip the tests that need it." >&2
+    echo "Until then, the tests that need it are skipped." >&2
     status=2
 }
 status=0

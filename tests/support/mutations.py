@@ -1,4 +1,4 @@
-"""Deliberate faults in the privacy, security and durability code, each with the quick test that must notice it.
+"""Deliberate faults in the privacy, security and durability code, each with the test that must notice it.
 
 ``make test-mutations`` runs this file. It applies each fault to a copy of the checkout and runs that test. Functions
 and tests are found by name, so they can move without a change here.
@@ -578,10 +578,20 @@ def _copy_checkout(folder):
 
 
 def _run_tests(copy, tests):
-    """Run the quick cases of ``tests`` in the copy, up to the first failure. Return (a test failed, the process)."""
+    """Run ``tests`` without slow cases in the copy, up to the first failure. Return (a test failed, the process)."""
     report = copy.with_name("report.xml")
     report.unlink(missing_ok=True)
-    command = [sys.executable, "-m", "pytest", "-q", "-x", "--tier=quick", f"--junitxml={report}", *tests]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-x",
+        "--tier=quick",
+        "--tier=middle",
+        f"--junitxml={report}",
+        *tests,
+    ]
     environment = os.environ | {"PYTHONPATH": str(copy.parent), "PYTHONSAFEPATH": "1"}
     done = subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True, check=False)
     # An error in an import or a fixture does not show that the test notices the fault.
@@ -599,7 +609,7 @@ def main(names):
         tests = {name: find_test(copy, mutation) for name, mutation in chosen.items()}
         _, control = _run_tests(copy, sorted(set(tests.values())))
         if control.returncode != 0:
-            sys.exit(f"{control.stdout}{control.stderr}\nThe tests must pass in the quick tier without any fault.")
+            sys.exit(f"{control.stdout}{control.stderr}\nThe tests must pass without any fault.")
         for name, mutation in chosen.items():
             path, text = mutate(copy, mutation)
             original = path.read_text()

@@ -44,10 +44,14 @@ def _cache_entry_points(config):
         patch.setattr(module, "entry_points", entry_points)
 
 
+def _runs_slow_tests(config):
+    return "slow" in (config.getoption("tier") or ["slow"])
+
+
 def pytest_configure(config):
-    """Keep the quick tier's ``tmp_path`` in memory, where fsync returns at once. Files survive a kill there too."""
+    """Keep the faster tiers' ``tmp_path`` in memory, where fsync returns at once. Files survive a kill there too."""
     _cache_entry_points(config)
-    if config.getoption("tier") != "quick":
+    if _runs_slow_tests(config):
         return
     config.option.loadscopereorder = False
     if not config.option.basetemp and "PYTEST_DEBUG_TEMPROOT" not in os.environ and _has_memory_folder():
@@ -75,7 +79,7 @@ def pytest_collection():
 
 
 def pytest_collection_modifyitems(config, items):
-    if config.getoption("tier") == "quick":
+    if not _runs_slow_tests(config):
         sizes = Counter(item.path for item in items)
         ranks = {f"tests/{folder}": rank for rank, folder in enumerate(LONG_FOLDERS)}
 

@@ -113,18 +113,19 @@ class Recorder:
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item):
-        shared = [name for name, found in item._fixtureinfo.name2fixturedefs.items() if found[-1].scope != "function"]
-        self.outcome, self.fixtures = "passed", dict.fromkeys(shared, 0)
+        self.outcome, self.fixtures = "passed", {}
+        used = item._request._fixture_defs  # filled during the test, also by ``getfixturevalue``
         before, started = self.cpu_seconds or read_cpu_seconds(), time.monotonic()
         result = yield
         self.cpu_seconds = read_cpu_seconds()
+        shared = [name for name, fixture in used.items() if fixture.scope != "function"]
         record = {
             "test": item.nodeid,
             "commit": self.commit,
             "outcome": self.outcome,
             "seconds": round(time.monotonic() - started, 3),
             "cpu_seconds": round(max(0, self.cpu_seconds - before - sum(self.fixtures.values())), 3),
-            "fixtures": self.fixtures,
+            "fixtures": {name: self.fixtures.get(name, 0) for name in shared},
         }
         self.path.parent.mkdir(exist_ok=True)
         with self.path.open("a") as file:

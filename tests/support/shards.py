@@ -1,0 +1,49 @@
+"""Divides the modules with slow tests into numbered shards of about equal cost."""
+
+import math
+import re
+from pathlib import Path
+
+from tiers import read_table
+
+SLOW = Path("tests/costs/slow.tsv")
+BUSY_CORES = 1.7  # of two; the tests also wait for timeouts and disks
+SHARD_MINUTES = 12
+UNMEASURED_SECONDS = 60
+
+_MAKES_TESTS_SLOW = re.compile(r"mark\.slow|mark\.sample\(")
+
+
+def to_cpu_seconds(minutes):
+    """Return the CPU time of the tests that two cores run in so many minutes."""
+    return 60 * minutes * BUSY_CORES
+
+
+def read_measured(root):
+    rows = (line.split("\t") for line in read_table(root / SLOW))
+    return {module: int(seconds) for module, seconds in rows}
+
+
+def read_costs(root):
+    """Return the CPU seconds of the slow tests of every module, in order of path, without importing any."""
+    measured, costs = read_measured(root), {}
+    for path in sorted((root / "tests").rglob("test_*.py")):
+        module = str(path.relative_to(root))
+        if module in measured:
+            costs[module] = measured[module]
+        elif _MAKES_TESTS_SLOW.search(path.read_text()):
+            costs[module] = UNMEASURED_SECONDS
+        else:
+            costs[module] = 0  # it still belongs to a shard, because it may import a marked case
+    return costs
+
+
+def divide(costs):
+    """Return the modules of each shard. Neighbours stay together, because they share imports and services."""
+    total = sum(costs.values()) + 1
+    shards = [[] for _ in range(math.ceil(total / to_cpu_seconds(SHARD_MINUTES)))]
+    spent = 0
+    for module, seconds in costs.items():
+        shards[int(len(shards) * (spent + seconds / 2) / total)].append(module)
+        spent += seconds
+    return [shard for shard in shards if shard]
