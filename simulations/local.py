@@ -14,7 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import TracebackType
@@ -81,9 +81,16 @@ class LocalFederation:
     database: str | None = field(default=None, kw_only=True, repr=False)
     storage: str | None = field(default=None, kw_only=True, repr=False)
     other_addresses: Sequence[str] = field(default=(), kw_only=True)
+    _ports: ExitStack = field(default_factory=ExitStack, init=False, repr=False, compare=False)
 
     def __enter__(self) -> LocalFederation:
-        self.port, self.web_port = free_port(), free_port()
+        with ExitStack() as ports:
+            self.port, self.web_port = _reserve_port(ports), _reserve_port(ports)
+            self._create_home()
+            self._ports = ports.pop_all()
+        return self
+
+    def _create_home(self) -> None:
         address = f"127.0.0.1:{self.port}"
         home = initialise(
             self.folder / "server",
@@ -99,7 +106,6 @@ class LocalFederation:
         settings = {"web": f"127.0.0.1:{self.web_port}", **self.settings}
         with home.config.open("a") as file:
             file.write(_format_toml(settings))
-        return self
 
     def __exit__(
         self, _kind: type[BaseException] | None, _error: BaseException | None, _trace: TracebackType | None
@@ -111,6 +117,7 @@ class LocalFederation:
             with suppress(subprocess.TimeoutExpired):
                 self.processes[name].wait(STOP_SECONDS)
             self.kill(name)
+        self._ports.close()
 
     # Processes
 
@@ -156,7 +163,8 @@ class LocalFederation:
         Raises:
             ConnectionFailed: The standby exited or timed out. The message includes its log.
         """
-        first, home, web_port = ServerHome(self.folder / "server"), ServerHome(self.folder / name), free_port()
+        first, home = ServerHome(self.folder / "server"), ServerHome(self.folder / name)
+        web_port = _reserve_port(self._ports)
         private_folder(home.folder)
         for path in (first.authority_key, first.authority):
             shutil.copy(path, home.folder)
@@ -370,6 +378,20 @@ def free_port() -> int:
         probe.bind(("127.0.0.1", 0))
         port: int = probe.getsockname()[1]
         return port
+
+
+def _reserve_port(stack: ExitStack) -> int:
+    """Return a loopback port that the kernel assigns to no other socket until ``stack`` closes.
+
+    A merely unused port can be taken while the server starts or restarts. Only Linux lets a server listen on a port
+    to which another socket is bound, so other systems get no reservation.
+    """
+    if sys.platform != "linux":
+        return free_port()
+    holder = stack.enter_context(socket.socket())
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    return int(holder.getsockname()[1])
 
 
 def _format_toml(values: Mapping[str, Any]) -> str:

@@ -18,14 +18,16 @@ pytestmark = [pytest.mark.faults, pytest.mark.slow]
 SIZE = 500_000
 MODEL_BYTES = 4 * SIZE
 DISK = "24m"
+UNSHARE = ("unshare", "--map-root-user", "--mount")
 
 
-def can_mount():
+def can_mount(*prefix):
     with tempfile.TemporaryDirectory() as folder:
-        mounted = subprocess.run(["mount", "-t", "tmpfs", "tmpfs", folder], capture_output=True).returncode == 0
-        if mounted:
-            subprocess.run(["umount", folder], check=True)
-        return mounted
+        command = [*prefix, "sh", "-c", 'mount -t tmpfs tmpfs "$0" && umount "$0"', folder]
+        try:
+            return subprocess.run(command, capture_output=True).returncode == 0
+        except FileNotFoundError:
+            return False
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -33,14 +35,12 @@ def mount_privilege():
     """Without the privilege to mount, run this module in a user namespace, and fail if it fails there."""
     if can_mount():
         return
-    assert "IN_USER_NAMESPACE" not in os.environ, "a tmpfs cannot be mounted in a user namespace here"
-    command = ["unshare", "--map-root-user", "--mount", sys.executable, "-m", "pytest", "-q", __file__]
+    if not can_mount(*UNSHARE):
+        pytest.skip("mounting a tmpfs needs root or unprivileged user namespaces")
+    command = [*UNSHARE, sys.executable, "-m", "pytest", "-q", __file__]
     with tempfile.TemporaryDirectory() as folder:
-        environment = os.environ | {"IN_USER_NAMESPACE": "1"}
-        ran = subprocess.run([*command, f"--basetemp={folder}"], env=environment, capture_output=True, text=True)
-    assert ran.returncode == 0, (
-        f"failed in a user namespace; where those are disabled, run as root\n{ran.stdout}{ran.stderr}"
-    )
+        ran = subprocess.run([*command, f"--basetemp={folder}"], capture_output=True, text=True)
+    assert ran.returncode == 0, f"failed in a user namespace\n{ran.stdout}{ran.stderr}"
     pytest.skip("already passed in a user namespace")
 
 
