@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import shutil
+import socket
+import ssl
+import sys
+import time
+from pathlib import Path
 
 import pytest
 from foedus.core.clock import SystemClock
+from foedus.core.files import write
 from foedus.plan import Cohort
-from foedus.privacy.pki.certificates import new_authority
+from foedus.privacy.pki.certificates import new_authority, renew_at
 from foedus.server.commands.init import reissue_operator
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
-CERTIFICATE_SECONDS = 9  # a third of it is left when it is renewed, and enough for a slow machine
+# TLS reads the real clock, so two jumps of two thirds of this must stay within the certificates' backdating of 300 s.
+CERTIFICATE_SECONDS = 210
 
 
 def files(folder):
@@ -20,16 +27,42 @@ def files(folder):
     return {path.relative_to(folder): path.read_bytes() for path in sorted(folder.rglob("*")) if path.is_file()}
 
 
+def read_certificates(trial):
+    """Return the certificates of the server and of both sites."""
+    context = ssl.create_default_context(cafile=trial.folder / "a/authority.pem")
+    context.load_cert_chain(trial.folder / "a/certificate.pem", trial.folder / "a/key.pem")
+    context.set_alpn_protocols(["h2"])
+    with context.wrap_socket(socket.socket(), server_hostname="127.0.0.1") as connection:
+        connection.connect(("127.0.0.1", trial.fed.port))
+        server = ssl.DER_cert_to_PEM_cert(connection.getpeercert(binary_form=True)).encode()
+    return {server, *((trial.folder / site / "certificate.pem").read_bytes() for site in "ab")}
+
+
+def wait_for_two_rounds(trial, run):
+    before = trial.fed.show(run).round
+    trial.fed.wait(run, lambda shown: shown.round >= before + 2)
+
+
 def test_certificates_renew_themselves_in_mid_run(new_trial):
-    trial = new_trial(certificate_seconds=CERTIFICATE_SECONDS)
-    trial.add("a", 2.0)
-    trial.add("b", 4.0)
+    """The clocks jump to each renewal time. A lifetime short enough to wait for would expire on a busy machine."""
+    trial = new_trial(start=False, certificate_seconds=CERTIFICATE_SECONDS)
+    offset = trial.folder / "offset"
+    write(offset, "0")
+    launcher = [sys.executable, str(Path(__file__).with_name("shifted_clock.py")), str(offset)]
+    trial.fed.start_server(launcher)
+    for site, value in (("a", 2.0), ("b", 4.0)):
+        trial.add(site, value, start=False)
+        trial.fed.start_site(site, launcher)
     renewals = 2
-    plan = trial.plan(rounds=1_000_000, max_failed_rounds=0)
-    run = trial.submit(plan)
-    # The server's own certificate and the operator's have been made anew as well by then.
-    for site in "ab":
-        trial.logged(site, "certificate_renewed", renewals)
+    run = trial.submit(trial.plan(rounds=1_000_000, max_failed_rounds=0))
+    wait_for_two_rounds(trial, run)
+    for number in range(1, renewals + 1):
+        before = read_certificates(trial)
+        write(offset, str(max(map(renew_at, before)) - time.time()))
+        for site in "ab":
+            trial.logged(site, "certificate_renewed", number)
+        wait_for_two_rounds(trial, run)
+        assert before.isdisjoint(read_certificates(trial))
     shown = trial.change(run, "stop")
     assert shown.state == "stopped"
     done = trial.fed.show(run)
@@ -40,8 +73,7 @@ def test_certificates_renew_themselves_in_mid_run(new_trial):
         assert verdicts == {"accepted"}, round
     assert trial.events("round_failed") == 0
     assert trial.model(run)[0] == 3.0 * done.round
-    # Each joined once and may just have renewed once more: nobody renews again and again.
-    assert trial.events("site_certified") <= 2 * (1 + renewals + 1)
+    assert trial.events("site_certified") == 2 * (1 + renewals)
     for site in "ab":
         assert trial.fed.processes[site].poll() is None
         assert len(done.rounds) - 1 <= trial.journal().count(f"{site} evaluate") <= len(done.rounds)
