@@ -24,6 +24,7 @@ from ..rounds.buffer import (
     check_staleness,
     find_last_assignments,
     list_buffered,
+    list_busy,
     list_training,
     make_training_work,
 )
@@ -34,7 +35,7 @@ from ..rounds.evaluation import (
     evaluates_in_background,
 )
 from ..rounds.membership import drop_backing_off
-from ..rounds.retries import fail_attempt, retry_attempt
+from ..rounds.retries import fail_attempt, retry_attempt, wait_for_sites
 from ..rounds.shortfall import diagnose, list_training_parts
 from ..rounds.summaries import describe_shortfall
 from ..storage.records import Round, Run, Verdict
@@ -63,6 +64,7 @@ async def gather_updates(fed: Federation, run: Run, round: Round) -> Round:
     Raises:
         QuorumNotMet: Too few updates arrived, and no retry is left.
     """
+    await _wait_after_restart(fed, run, round)
     cohort, training, now = run.plan.cohort, list_training(fed, run), fed.clock.monotonic()
     ends = now + (cohort.round_seconds or float("inf"))
     collection = Collection(round.target, 1, cohort.deadline_seconds, ends)  # sites joining later may reach the quorum
@@ -112,6 +114,25 @@ async def evaluate_last(fed: Federation, run: Run, round: Round) -> Round:
     for earlier in fed.rounds.list_committed(run.id)[:-1]:
         await evaluate_model(fed, run, earlier)  # it may be the best
     return await evaluate_model(fed, run, round)
+
+
+async def _wait_after_restart(fed: Federation, run: Run, round: Round) -> None:
+    """Let idle sites reconnect if the buffer needs them. With nobody to ask, the attempt would fail at once."""
+    if fed.clock.monotonic() >= fed.started + run.plan.cohort.deadline_seconds:
+        return
+
+    def describe_missing() -> str:
+        present = list_busy(fed, run) | set(fed.available_to(run))
+        if len(present) >= round.target:
+            return ""
+        expected = (round.available & fed.registry.active_sites()) - fed.run_sites.list_removed(run.id)
+        if expected <= present | set(fed.available(run.plan.task)):
+            return ""
+        return f"waiting for the sites of round {round.number} to reconnect"
+
+    if describe_missing():
+        await wait_for_sites(fed, run, round.number, describe_missing)
+        fed.runs.set_reason(run.id, "")
 
 
 async def _watch_connections(fed: Federation, work: Work) -> None:
