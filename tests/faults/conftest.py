@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from kill_sweep import Sweep
 from leaks import no_process_left
 
 
@@ -77,7 +78,7 @@ def proxies():
     return lines
 
 
-@pytest.fixture(scope="session")
-def secure():
-    """The module with what masked runs of real processes need."""
-    return _load("secure_sites")
+@pytest.fixture(scope="module")
+def new_sweep(module_trial, tmp_path_factory):
+    """Makes federations for a module's kill sweeps. The server runs, and there are no sites yet."""
+    return lambda: Sweep(module_trial(tmp_path_factory.mktemp("sweep")))

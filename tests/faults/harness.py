@@ -84,8 +84,6 @@ class Trial:
             if process.poll() is None:
                 process.kill()
                 process.wait()
-            if process.stdin is not None:
-                process.stdin.close()
 
     @property
     def command(self) -> list[str]:
@@ -108,10 +106,15 @@ class Trial:
         for site in sites:
             self.spawn(site, [sys.executable, str(HERE / "eager_sites.py"), str(self.folder / site)])
 
+    def start_together(self, *sites: str, launcher: str = "eager_sites.py") -> None:
+        """Start sites in one process, which is named "sites", and wait until they are connected."""
+        self.spawn("sites", [sys.executable, str(HERE / launcher), *(str(self.folder / site) for site in sites)])
+        self.connected(*sites)
+
     def spawn(self, name: str, command: list[str], **options: Any) -> subprocess.Popen[bytes]:
         """Start a process that ends with the trial; its log is ``NAME.log``."""
         with (self.folder / f"{name}.log").open("ab") as log:
-            process = subprocess.Popen(command, stdout=log, stderr=log, **{"stdin": subprocess.DEVNULL, **options})
+            process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL, **options)
         self.fed.processes[name] = process
         return process
 
@@ -140,6 +143,10 @@ class Trial:
         """What the sites have done, in order: "SITE train ROUND", "SITE step ROUND STEP", "SITE evaluate"."""
         path = self.toy / "journal"
         return path.read_text().splitlines() if path.exists() else []
+
+    def list_trained(self) -> list[str]:
+        """Return the journal's lines "SITE train ROUND", in order."""
+        return [line for line in self.journal() if " train " in line]
 
     # Runs
 
@@ -192,8 +199,7 @@ class Trial:
 
     def initial_sha256(self, run: str) -> str:
         """The digest of a run's initial model, from the database: the server need not be there."""
-        with closing(sqlite3.connect(self.folder / "server/state/foedus.db")) as db:
-            return db.execute("SELECT initial_sha256 FROM runs WHERE id = ?", (run,)).fetchone()[0]
+        return self.execute("SELECT initial_sha256 FROM runs WHERE id = ?", run)[0][0]
 
     def verdicts(self, run: str, round: int) -> dict[str, str]:
         """What became of each site's training in a round."""
@@ -229,13 +235,26 @@ class Trial:
 
     def connected(self, *sites: str) -> None:
         """Wait until sites are connected."""
-        self.until(lambda: all(self.sites()[site].connected for site in sites), f"{sites} connected")
+
+        def are_connected() -> bool:
+            return set(sites) <= {name for name, site in self.sites().items() if site.connected}
+
+        self.until(are_connected, f"{sites} connected", poll_seconds=0.1)  # the server limits the rate of calls
 
     def logged(self, name: str, text: str, times: int = 1) -> None:
         """Wait until a process has logged a text so many times."""
         self.until(lambda: self.fed.log(name).count(text) >= times, f"{name} logs {text!r} {times} times")
 
     # Looking into homes
+
+    def execute(self, sql: str, *values: object) -> list[Any]:
+        """Run a statement on the server's database and return its rows. The server need not be running."""
+        with closing(sqlite3.connect(self.folder / "server/state/foedus.db")) as db, db:
+            return db.execute(sql, values).fetchall()
+
+    def list_attempts(self, run: str) -> list[int]:
+        """Return the number of attempts at each round."""
+        return [row[0] for row in self.execute("SELECT attempt FROM rounds WHERE run = ? ORDER BY number", run)]
 
     def waiting_parcels(self, site: str) -> list[str]:
         """Updates that a site still keeps for the server."""
@@ -248,5 +267,4 @@ class Trial:
 
     def events(self, name: str) -> int:
         """How often the server has journalled an event."""
-        with closing(sqlite3.connect(self.folder / "server/state/foedus.db")) as db:
-            return db.execute("SELECT count(*) FROM events WHERE name = ?", (name,)).fetchone()[0]
+        return self.execute("SELECT count(*) FROM events WHERE name = ?", name)[0][0]

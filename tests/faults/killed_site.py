@@ -1,61 +1,80 @@
-"""Run a site that kills itself around a write of secure aggregation state: ``python killed_site.py HOME``.
+"""Run a site that kills itself at the step that ``HOME.order`` names: ``python killed_site.py HOME``.
 
-The file ``kill-at`` in the site's home selects the crash point. With a stage and a side, such as "MASKED before", the
-process gets SIGKILL before or after that stage's state is stored, and in both cases before its reply is sent. With a
-file name, such as "file deal", it gets SIGKILL before that file is in place.
+"MASKED" kills it once that stage of secure aggregation is stored, but before the reply is sent. "writing deal" kills it
+before that share file is renamed. ``HOME.steps`` lists these steps for the latest session. The changes of an
+algorithm's state in round 2, such as "adopt", are steps too. The prefix "before " selects the moment before a step.
 """
 
-from __future__ import annotations
-
 import asyncio
+import json
 import os
 import signal
 import sys
-from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, BinaryIO
 
 from eager_sites import hurry, serve
 from foedus.client_sdk.protection.session.frozen.files import SecAggFiles
+from foedus.client_sdk.storage.outbox import Outbox
 from foedus.client_sdk.storage.secagg_store import SecAggStore
+from foedus.client_sdk.storage.state_store import StateStore
+from foedus.client_sdk.worker import SiteWorker
 from foedus.core import logs
+from foedus.protos.messages import Outcome
 
-ORDERS = Path(sys.argv[1]) / "kill-at"
+HOME = Path(sys.argv[1])
+ORDER, STEPS = Path(f"{HOME}.order"), Path(f"{HOME}.steps")
+real_save, real_create = SecAggStore.save, SecAggFiles.create
 
 
-def kill_at(order: str) -> None:
-    if ORDERS.exists() and ORDERS.read_text() == order:
-        ORDERS.unlink()
+def obey(step):
+    if ORDER.exists() and json.loads(ORDER.read_text())["step"] == step:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def count_states() -> None:
-    real = SecAggStore.save
-
-    def counted(self: SecAggStore, state: Any, before: Any) -> None:
-        kill_at(f"{state.stage.name} before")
-        real(self, state, before)
-        kill_at(f"{state.stage.name} after")
-
-    SecAggStore.save = counted  # type: ignore[method-assign]
+def record(step):
+    with STEPS.open("w" if step == "KEYS_SENT" else "a") as file:
+        file.write(f"{step}\n")
+    obey(step)
 
 
-def count_files() -> None:
-    real = SecAggFiles.create
+def save(store, state, before):
+    obey(f"before {state.stage.name}")
+    real_save(store, state, before)
+    record(state.stage.name)
 
-    @contextmanager
-    def counted(self: SecAggFiles, sid: bytes, name: str) -> Iterator[BinaryIO]:
-        with real(self, sid, name) as file:
-            yield file
-            kill_at(f"file {name}")
 
-    SecAggFiles.create = counted  # type: ignore[method-assign]
+@contextmanager
+def create(files, sid, name):
+    with real_create(files, sid, name) as file:
+        yield file
+        record(f"writing {name}")
+
+
+def watch(owner, name, applies):
+    real = getattr(owner, name)
+
+    def watched(self, *arguments):
+        if applies(*arguments):
+            obey(f"before {name}")
+        result = real(self, *arguments)
+        if applies(*arguments):
+            obey(name)
+        return result
+
+    setattr(owner, name, watched)
+
+
+def in_round_two(_run, round, *_):
+    return round == 2
 
 
 if __name__ == "__main__":
-    count_states()
-    count_files()
+    SecAggStore.save, SecAggFiles.create = save, create
+    watch(StateStore, "select", lambda one: one.work.round == 2 and any(HOME.glob("state/*/.*/groups.json")))
+    watch(Outbox, "adopt", in_round_two)
+    watch(Outbox, "record_receipt", in_round_two)
+    watch(SiteWorker, "release", lambda release: release.outcome is Outcome.COUNTED and release.work.round >= 2)
     hurry()
     logs.configure("info", format="text")
     asyncio.run(serve())

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-import signal
 import subprocess
-import sys
-from pathlib import Path
 
 import foedus
 import numpy as np
@@ -23,29 +20,15 @@ SIZES = [130, 200, 500, 260]
 SITES = list(make_sites(SIZES))
 EPOCHS = {"epochs": 1, "learning_rate": 0.05}  # 5 to 16 steps
 
-# Kills the server inside the transaction that commits round 3, after the new state file is in place.
-KILLED_AT_COMMIT = f"""
-import os, runpy, signal
-from contextlib import contextmanager
-from foedus.server.storage.database import Store
-real = Store.transaction
 
-@contextmanager
-def transaction(store, name):
-    with real(store, name) as db:
-        yield db
-        if name.startswith("committing round 3"):
-            os.kill(os.getpid(), signal.SIGKILL)
-
-Store.transaction = transaction
-runpy.run_path({str(Path(__file__).parents[1] / "support" / "load_clock.py")!r}, run_name="__main__")
-"""
+@pytest.fixture(scope="module")
+def sweep(new_sweep):
+    return new_sweep()
 
 
 @pytest.fixture(scope="module")
-def shared(module_trial, tmp_path_factory):
-    trial = module_trial(tmp_path_factory.mktemp("drift"))
-    trial.fed.start_server()
+def shared(sweep):
+    trial = sweep.trial
     for index, site in enumerate(SITES):
         options = {"index": index, "size": SIZES[index], "folder": str(trial.toy)}
         trial.fed.add_site(site, f"{quadratic_task.__file__}:make", options)
@@ -73,7 +56,7 @@ def list_restarts(done):
 
 @pytest.mark.parametrize("protection", ["none", "masks"])
 @pytest.mark.parametrize("name", ["scaffold", "feddyn", "fedsplit", "fednova"])
-def test_killed_server_and_site_give_the_simulated_model(shared, name, protection):
+def test_killed_server_and_site_give_the_simulated_model(sweep, shared, name, protection):
     trial, plan = shared, make_plan(name, 5, protection)
     (gate := trial.toy / "hold-site-1-2").touch()
     run = submit(trial, plan)
@@ -83,9 +66,10 @@ def test_killed_server_and_site_give_the_simulated_model(shared, name, protectio
     for process in ("server", "site-0", "site-1"):
         trial.fed.kill(process)
     gate.unlink()
-    trial.fed.start_server([sys.executable, "-c", KILLED_AT_COMMIT])
+    sweep.kill_at("before round 3: committing round")  # the new state file is already in place
+    sweep.start_server()
     trial.start("site-0", "site-1")
-    assert trial.fed.processes["server"].wait(90) == -signal.SIGKILL
+    sweep.wait_for_kill()
     trial.fed.start_server()
 
     assert not list_restarts(trial.finished(run))

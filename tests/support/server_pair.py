@@ -144,11 +144,10 @@ class ServerPair(Trial):
 
     # Faults
 
-    def order(self, name, transaction, side, fault):
-        """Make a server fail at its next transaction with this name. See ``faulty_server``."""
-        (path := self.folder / "order").write_text(
-            json.dumps({"transaction": transaction, "side": side, "fault": fault})
-        )
+    def order(self, name, step, fault):
+        """Make a server fail at a step. See ``faulty_server``."""
+        path = self.folder / "order"
+        path.write_text(json.dumps({"step": step, "fault": fault}))
         path.rename(self.folder / f"{name}.order")
 
     def wait_until_frozen(self, name):

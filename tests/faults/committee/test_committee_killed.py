@@ -1,15 +1,24 @@
 """Committee runs of real processes survive SIGKILL of the server, a member or a site, and give the same model."""
 
-import sqlite3
-from contextlib import closing
-
 import committee_task as reference
 import numpy as np
 import pytest
 from committee_federation import make_plan
 from committee_task import assert_close, follow, initial_model, list_trained
+from kill_sweep import find_states, omit_plain
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
+
+PLAN = make_plan(evaluation={"every": 0})
+# A round has two stages, each with three uploads.
+STEPS = [
+    *("opening round", "opening a committee stage", "recording the train response", "recording the train response #3"),
+    *("fixing the committee's uploads", "locking a committee stage", "locking a committee stage #2"),
+    *("recording a committee job", "recording the ranges"),
+    *("recording the train response #4", "recording the train response #6", "fixing the committee's uploads #2"),
+    *("closing round", "locking a committee stage #3", "recording a committee job #2"),
+    *("committing round", "erasing the committee stage"),
+]
 
 
 def enrol(trial, count, members=(), scales=None):
@@ -22,9 +31,8 @@ def enrol(trial, count, members=(), scales=None):
 
 
 def count_events(trial, name, run):
-    with closing(sqlite3.connect(trial.folder / "server/state/foedus.db")) as db:
-        sql = "SELECT count(*) FROM events WHERE name = ? AND json_extract(fields, '$.run') = ?"
-        return db.execute(sql, (name, run)).fetchone()[0]
+    sql = "SELECT count(*) FROM events WHERE name = ? AND json_extract(fields, '$.run') = ?"
+    return trial.execute(sql, name, run)[0][0]
 
 
 def trained(trial, run, count):
@@ -32,7 +40,7 @@ def trained(trial, run, count):
 
 
 @pytest.mark.parametrize(("rule", "count"), [("krum", 5), ("bulyan", 7), ("trimmed-mean", 3)])
-def test_fewest_site_processes_with_default_policies(trial, secure, rule, count):
+def test_fewest_site_processes_with_default_policies(trial, rule, count):
     """The last site attacks. With three sites, the server is the fourth member."""
     scales = {count - 1: -100.0}
     for site in enrol(trial, count, scales=scales):
@@ -41,66 +49,43 @@ def test_fewest_site_processes_with_default_policies(trial, secure, rule, count)
     trial.finished(run, seconds=240)
     expected = follow(getattr(reference, rule.replace("-", "_")), 1, range(count), (1, 2), scales=scales)
     assert_close(trial.model(run), expected)
-    assert secure.attempts(trial, run) == [1, 1]
+    assert trial.list_attempts(run) == [1, 1]
     assert count_events(trial, "committee_job_failed", run) == 0
 
 
-class MortalServer:
-    """Three sites in one process, and a server that is the fourth member and dies at a chosen step."""
-
-    def __init__(self, trial, secure):
-        self.trial, self.server = trial, secure.Mortal(trial)
-        self.server.start_server()
-        secure.start_together(trial, enrol(trial, 3))
-        self.undisturbed = self.finish(self.submit())
-        self.steps = self.server.steps()
-
-    def submit(self, dies_at=0):
-        self.server.server_dies_at(dies_at)
-        return self.trial.fed.submit(make_plan(evaluation={"every": 0}), initial_model())
-
-    def finish(self, run):
-        self.trial.finished(run)
-        assert trained(self.trial, run, 3) == [[1]] * 3
-        return self.trial.model(run)
-
-    def survives(self, step):
-        run = self.submit(step)
-        self.server.dies("server")
-        self.server.start_server()
-        np.testing.assert_array_equal(self.finish(run), self.undisturbed, err_msg=self.steps[step - 1])
-
-
 @pytest.fixture(scope="module")
-def mortal(module_trial, secure, tmp_path_factory):
-    return MortalServer(module_trial(tmp_path_factory.mktemp("committee")), secure)
+def sweep(new_sweep):
+    """Three sites in one process. The server is the fourth member."""
+    sweep = new_sweep()
+    sweep.trial.start_together(*enrol(sweep.trial, 3))
+    sweep.expected = sweep.trial.model(sweep.trace(PLAN, initial_model()))
+    assert_close(sweep.expected, follow(reference.trimmed_mean, 1, range(3), (1,)))
+    return sweep
 
 
 @pytest.mark.sample
-def test_server_killed_between_the_result_and_the_commit(mortal, secure):
-    assert_close(mortal.undisturbed, follow(reference.trimmed_mean, 1, range(3), (1,)))
-    mortal.survives(secure.numbered(mortal.steps, "recording a committee job", "after")[-1])
+def test_cases_cover_all_states(sweep):
+    assert find_states(omit_plain(sweep.steps)) <= set(STEPS)
 
 
-@pytest.mark.timeout(1500)
-def test_server_killed_at_every_transaction_of_a_round(mortal, secure):
-    (first,), (last,) = (secure.numbered(mortal.steps, name, "after") for name in ("opening round", "committing round"))
-    steps = [step for step in secure.numbered(mortal.steps, "", "after") if first <= step <= last]
-    assert len(steps) >= 15
-    for step in steps:
-        mortal.survives(step)
+@pytest.mark.sample("recording a committee job #2")
+@pytest.mark.parametrize("step", STEPS)
+def test_killed_server_resumes(sweep, step):
+    run = sweep.run(PLAN, initial_model(), server=step)
+    assert trained(sweep.trial, run, 3) == [[1]] * 3
+    np.testing.assert_array_equal(sweep.trial.model(run), sweep.expected)
 
 
 class MortalSites:
     """Six sites, of which s0 to s3 are the only candidates. s0 and s5 are processes of their own."""
 
-    def __init__(self, trial, secure):
-        self.trial, self.secure = trial, secure
+    def __init__(self, trial):
+        self.trial = trial
         trial.fed.start_server()
         sites = enrol(trial, 6, members=range(4))
-        secure.start_together(trial, sites[1:5])
+        trial.start_together(*sites[1:5])
         trial.start("s0", "s5")
-        secure.connected(trial, *sites)
+        trial.connected(*sites)
         self.undisturbed = self.finish(self.submit())
 
     def submit(self):
@@ -113,8 +98,8 @@ class MortalSites:
 
 
 @pytest.fixture(scope="module")
-def six(module_trial, secure, tmp_path_factory):
-    return MortalSites(module_trial(tmp_path_factory.mktemp("six")), secure)
+def six(module_trial, tmp_path_factory):
+    return MortalSites(module_trial(tmp_path_factory.mktemp("six")))
 
 
 @pytest.mark.parametrize("site", ["s0", "s5"], ids=["member", "contributor"])
@@ -130,4 +115,4 @@ def test_site_killed_and_restarted(six, site, event, count):
     trial.fed.kill(site)
     trial.start(site)
     np.testing.assert_array_equal(six.finish(run), six.undisturbed)
-    six.secure.connected(trial, site)
+    trial.connected(site)

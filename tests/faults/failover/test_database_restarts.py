@@ -37,7 +37,7 @@ def test_database_crashes_right_after_a_commit(pair, postgres, undisturbed):
     """The commit may not have reached the disk, so the sites must not have heard of it."""
     active, _ = pair.find_roles()
     with pair.in_mid_round() as run:
-        pair.order(active, "committing round 2", "after", "SIGSTOP")
+        pair.order(active, "round 2: committing round", "SIGSTOP")
     pair.wait_until_frozen(active)
     postgres.restart("immediate")
     np.testing.assert_array_equal(pair.finish(run), undisturbed)

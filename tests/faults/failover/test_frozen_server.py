@@ -39,15 +39,15 @@ def test_sites_and_operators_leave_a_frozen_server(pair, undisturbed):
     assert pair.find_roles() == (standby, active)
 
 
-@pytest.mark.parametrize(("side", "states"), [("inside", "closed"), ("after", "committed")])
+@pytest.mark.parametrize(("side", "states"), [("before ", "closed"), ("", "committed")], ids=["inside", "after"])
 def test_frozen_at_the_commit_of_a_round(pair, undisturbed, side, states):
     active, _ = pair.find_roles()
     with pair.in_mid_round() as run:
-        pair.order(active, "committing round 2", side, "SIGSTOP")
+        pair.order(active, f"{side}round 2: committing round", "SIGSTOP")
     pair.wait_until_frozen(active)
     assert pair.list_rounds(run)[1][0] == states
     sql = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND backend_xid IS NOT NULL"
-    assert bool(pair.query(sql + " AND state = 'idle in transaction'")) == (side == "inside")
+    assert bool(pair.query(sql + " AND state = 'idle in transaction'")) == (side == "before ")
     with pair.holding(3):
         pair.until(lambda: pair.count_accepted(run, 3) == 1, "the standby collects round 3")
         pair.wake(active)  # it would now commit round 2, and delete files
@@ -57,7 +57,7 @@ def test_frozen_at_the_commit_of_a_round(pair, undisturbed, side, states):
 def test_busy_server_keeps_the_lease(pair, undisturbed):
     roles, terms = pair.find_roles(), [pair.count_logged(name, "lease_acquired") for name in pair.web_ports]
     with pair.in_mid_round() as run:
-        pair.order(roles[0], "committing round 2", "inside", 12)  # one and a half lease periods
+        pair.order(roles[0], "before round 2: committing round", 12)  # one and a half lease periods
     np.testing.assert_array_equal(pair.finish(run), undisturbed)
     assert not (pair.folder / f"{roles[0]}.order").exists()
     assert [pair.count_logged(name, "lease_acquired") for name in pair.web_ports] == terms

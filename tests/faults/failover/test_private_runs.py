@@ -31,7 +31,7 @@ def test_sites_draw_noise_once_for_each_charge(pair):
     """``finish`` checks that each site has trained once in each round."""
     active, _ = pair.find_roles()
     with pair.in_mid_round(privacy={"unit": "example", "noise_multiplier": 1.0}, evaluation={"every": 0}) as run:
-        pair.order(active, ".*round 2", "inside", "SIGKILL")  # as it accepts the update of s0
+        pair.order(active, "before round 2: recording the train response", "SIGKILL")  # of s0
     pair.replace_killed(active)
     pair.finish(run)
     for index in range(NUM_SITES):
@@ -44,7 +44,7 @@ def test_standby_adds_the_noise_that_the_old_server_had_drawn(pair):
     fields = {"rounds": 2, "privacy": privacy, "cohort": {"count": NUM_SITES}, "evaluation": {"every": 0}}
     with pair.in_mid_round(**fields) as run:
         pair.freeze(standby)
-        pair.order(active, "committing round 2", "inside", "SIGKILL")
+        pair.order(active, "before round 2: committing round", "SIGKILL")
     pair.fed.processes[active].wait(60)
     [(seed,)] = pair.query("SELECT secret FROM noise_secrets WHERE run = ? AND round = 2", run)
     updates = dict(pair.query("SELECT site, sha256 FROM participations WHERE run = ? AND round = 2", run))
@@ -67,7 +67,9 @@ def test_standby_adds_the_noise_that_the_old_server_had_drawn(pair):
     assert [len(json.loads(account)["events"]) for (account,) in accounts] == [1, 0]  # a tree is charged once
 
 
-@pytest.mark.parametrize(("seed", "transaction"), [(1, None), (2, "closing round 2")], ids=["masking", "unmasked"])
+@pytest.mark.parametrize(
+    ("seed", "transaction"), [(1, None), (2, "round 2: closing round")], ids=["masking", "unmasked"]
+)
 def test_masks(pair, seed, transaction):
     active, _ = pair.find_roles()
     with pair.in_mid_round(seed=seed, protection="masks") as run:
@@ -75,7 +77,7 @@ def test_masks(pair, seed, transaction):
             pair.until(lambda: pair.count_accepted(run, 2) == NUM_SITES - 1, "the other sites' masked vectors")
             pair.fed.kill(active)
         else:
-            pair.order(active, transaction, "after", "SIGKILL")
+            pair.order(active, transaction, "SIGKILL")
     pair.replace_killed(active)
     expected = average_by_definition(pair.read_model(run, "initial"), NUM_SITES)
     np.testing.assert_allclose(pair.finish(run), expected, atol=1e-4)
@@ -86,7 +88,7 @@ def test_committee_with_the_server_as_a_member(tmp_path, database_url, storage_u
         fields = {"protection": "committee", "aggregator": {"name": "trimmed-mean", "f": 1}, "rounds": 2}
         undisturbed = pair.finish(pair.submit(**fields))
         with pair.in_mid_round(**fields) as run:
-            pair.order("server", "locking a committee stage", "after", "SIGSTOP")
+            pair.order("server", "round 2: locking a committee stage", "SIGSTOP")
         pair.wait_until_frozen("server")
         assert pair.list_rounds(run)[1][0] == "collecting"
         np.testing.assert_array_equal(pair.finish(run), undisturbed)

@@ -1,19 +1,19 @@
 """SIGKILL during the secure aggregation of private metrics: the run ends with the noise that was first drawn."""
 
 import json
-import sqlite3
-import sys
-from contextlib import closing
-from pathlib import Path
 
 import numpy as np
 import pytest
+from kill_sweep import (
+    MASKING_KINDS,
+    Sweep,
+    list_phases,
+)
 from loopback import plan
 from secure_trial import initial
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
-HERE = Path(__file__).parents[1]
 SITES = {"a": 0.1, "b": 0.5, "c": 0.7}
 TASK = """
 import numpy as np
@@ -24,39 +24,30 @@ def task(loss):
                      train=lambda arrays, job: (arrays, 1), evaluate_examples=lambda arrays: [{"loss": loss}] * 500)
 """
 EVALUATION = {"protection": "masks", "privacy": {"bounds": {"loss": [0, 1]}, "target_epsilon": 2}}
-# Each of the five phases records three messages and its close.
-KILLS = {
-    "opened": ("opening secure aggregation", 0, "after"),
-    **{f"message{number}": ("recording a message of", number, "after") for number in (1, 7, 9, 13, 17)},
-    "unmasked": ("evaluating round", 0, "before"),
-    "recorded": ("evaluating round", 0, "after"),
-}
+STEPS = ["opening secure aggregation", *list_phases(MASKING_KINDS, len(SITES)), "evaluating round"]
 
 
-@pytest.mark.parametrize("killed", ["server", "all"])
-@pytest.mark.parametrize("point", KILLS)
-def test_pooled_evaluation_resumes(new_trial, point, killed):
+@pytest.mark.parametrize(("step", "killed"), [*((step, "all") for step in STEPS), ("recording MASKED", "server")])
+def test_pooled_evaluation_resumes(new_trial, step, killed):
     trial = new_trial(start=False)
-    fed, folder = trial.fed, trial.folder
+    sweep, fed, folder = Sweep(trial), trial.fed, trial.folder
     (folder / "task.py").write_text(TASK)
-    (folder / "kill").write_text(json.dumps(KILLS[point]))
-    fed.start_server([sys.executable, str(HERE / "query_server.py"), str(folder)])
     homes = [fed.add_site(site, f"{folder / 'task.py'}:task", {"loss": loss}) for site, loss in SITES.items()]
     fed.sign_roster()
-    sites = [sys.executable, str(HERE / "eager_sites.py"), *(str(home.path) for home in homes)]
-    trial.spawn("sites", sites)
-    run = fed.submit(plan(cohort={"minimum": 3}, evaluation=EVALUATION), initial())
-    assert fed.processes["server"].wait(120) < 0
+    trial.start_together(*SITES)
+    sweep.kill_at(step)
+    run = sweep.submit(plan(cohort={"minimum": 3}, evaluation=EVALUATION), initial())
+    sweep.wait_for_kill()
     drawn = [json.loads(path.read_text()) for home in homes for path in home.sums.glob("evaluations/*")]
     if killed == "all":
         fed.kill("sites")
-        trial.spawn("sites", sites)
-    fed.start_server()
+    sweep.start_server()
+    if killed == "all":
+        trial.start_together(*SITES)
 
     shown = trial.finished(run)
     expected = np.average([one["metrics"]["loss"] for one in drawn], weights=[one["num_examples"] for one in drawn])
     assert shown.rounds[0].evaluation_metrics["loss"] == pytest.approx(expected, abs=1e-12)
     assert set(shown.privacy_reports) == set(SITES)
     assert [(home.path / "ledger/ledger").read_text().count('"evaluation"') for home in homes] == [1, 1, 1]
-    with closing(sqlite3.connect(folder / "server/state/foedus.db")) as db:
-        assert not db.execute("SELECT * FROM secure_messages").fetchall()
+    assert trial.execute("SELECT * FROM secure_messages") == []

@@ -37,8 +37,8 @@ DIGITS = 9  # of a number by which it is known
 class Watched:
     """One federation whose processes write down what must not be logged."""
 
-    def __init__(self, trial, secure):
-        self.trial, self.fed, self.secure = trial, trial.fed, secure
+    def __init__(self, trial):
+        self.trial, self.fed = trial, trial.fed
         self.told = trial.folder / "told"
         self.told.mkdir()
         self.command = [sys.executable, str(LAUNCHER), str(self.told)]
@@ -51,7 +51,7 @@ class Watched:
             self.fed.open_records(site, f"{records}:records", parameters, policy={"columns": ["age", "sex"]})
         self.fed.sign_roster()
         trial.spawn("sites", [*self.command, "sites", *(str(trial.folder / site) for site in VALUES)])
-        secure.connected(trial, *VALUES)
+        trial.connected(*VALUES)
 
     def run(self, protection):
         """A round in which the server is killed while sites train, and x is shut out."""
@@ -62,11 +62,11 @@ class Watched:
             aggregator=RULES[protection],
             training=LocalTraining(steps=1),
         )
-        before = len(self.secure.trained(self.trial))
+        before = len(self.trial.list_trained())
         self.trial.hold("train")
         arrays = {"w": np.full(SIZE, before, np.float32)}  # a model of its own for each run
         run = self.fed.submit(plan, Model.of(infer_layout(arrays), arrays))
-        self.trial.until(lambda: len(self.secure.trained(self.trial)) == before + len(VALUES), "all train")
+        self.trial.until(lambda: len(self.trial.list_trained()) == before + len(VALUES), "all train")
         self.trial.hold("train", "x")
         self.fed.kill("server")
         self.fed.start_server(self.command)
@@ -76,7 +76,7 @@ class Watched:
         assert self.trial.verdicts(run, 1)["x"] == "rejected"
         self.trial.let_go("train", "x")
         self.trial.change_site("x", "approve")
-        self.secure.connected(self.trial, "x")
+        self.trial.connected("x")
 
     def noted(self):
         """The secrets, and the numbers that tell of updates."""
@@ -89,8 +89,8 @@ class Watched:
 
 
 @pytest.fixture(scope="module")
-def watched(tmp_path_factory, module_trial, secure):
-    return Watched(module_trial(tmp_path_factory.mktemp("watched"), log_level="debug"), secure)
+def watched(tmp_path_factory, module_trial):
+    return Watched(module_trial(tmp_path_factory.mktemp("watched"), log_level="debug"))
 
 
 def leaks(text, secrets, numbers):

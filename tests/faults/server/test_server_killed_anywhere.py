@@ -2,113 +2,69 @@
 
 from __future__ import annotations
 
-import signal
-import subprocess
-import sys
-from contextlib import suppress
-from pathlib import Path
-
 import pytest
-from foedus.errors import FoedusError
 from foedus.plan import AggregatorPlan, FedAdam
-from foedus.protos.v1 import operations_pb2
-from foedus.server.api.operator import ask
+from kill_sweep import (
+    FINAL_STEPS,
+    PLAIN_STEPS,
+    find_states,
+    make_model,
+)
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
-LAUNCHER = Path(__file__).parents[1] / "killed_server.py"
-ROUNDS = 2
-CLIPPING = AggregatorPlan(name="centered-clipping", clip=1.0)  # both it and the optimizer carry a state on
-# More than an undisturbed run takes; ``test_the_steps_are_all_tried`` holds this to the truth.
-MOST_STEPS = 96
+CLIPPING = AggregatorPlan(name="centered-clipping", clip=1.0)  # both it and the optimizer keep state between rounds
+FIRST_ROUND = [
+    *PLAIN_STEPS,
+    *("writing an upload #2", "storing an upload #2", "recording the train response #2", "storing a blob #3"),
+    *("emptying a folder #2", "recording the evaluate response #2"),
+]
+SECOND_ROUND = [
+    *("opening round", "closing round", "storing a blob #3", "committing round", "deleting a blob #2"),
+    *("evaluating round", *FINAL_STEPS),
+]
 
 
-class Sweep:
-    """One federation for all cases: each submits a run, loses the server at a step, and starts it again."""
+def make_plan(sweep):
+    return sweep.trial.plan(2, server_optimizer=FedAdam(name="fedadam"), aggregator=CLIPPING)
 
-    def __init__(self, trial):
-        self.trial, self.fed = trial, trial.fed
-        self.orders = trial.folder / "orders"
-        self.orders.mkdir()
-        self.standby = None
-        self.start_server()
-        for site, value in (("a", 1.0), ("b", 3.0)):
-            trial.add(site, value, start=False, examples=int(value), grow=0.25)
-        homes = [str(trial.folder / site) for site in ("a", "b")]
-        trial.spawn("sites", [sys.executable, str(LAUNCHER.with_name("eager_sites.py")), *homes])
-        trial.connected("a", "b")
-        self.expected = self.run_once(0)
-        self.steps = (self.orders / "steps").read_text().splitlines()
 
-    def start_server(self):
-        """Let the server begin whose imports are done already, and prepare the next one."""
-        ready, self.standby = self.standby or self.prepare(), None
-        self.fed.processes["server"] = ready
-        ready.stdin.write(b"go\n")
-        ready.stdin.close()
-        self.standby = self.prepare()
-        self.trial.until(self.answers, "the server answers")
-
-    def prepare(self):
-        command = [sys.executable, str(LAUNCHER), str(self.orders), "server", "up", str(self.trial.folder / "server")]
-        return self.trial.spawn("standby", command, stdin=subprocess.PIPE)
-
-    def answers(self):
-        assert self.fed.processes["server"].poll() is None, self.fed.log("standby")[-3000:]
-        return bool(ask(self.fed.operator, lambda stub: stub.Status(operations_pb2.StatusRequest())).version)
-
-    def runs(self):
-        reply = ask(self.fed.operator, lambda stub: stub.ListRuns(operations_pb2.ListRunsRequest()))
-        return {run.id for run in reply.runs}
-
-    def run_once(self, kill_at):
-        """A whole run; with ``kill_at``, its server is killed there and started again."""
-        before = self.runs()
-        (self.orders / "kill-at").write_text(str(kill_at))
-        (self.orders / "steps").unlink(missing_ok=True)
-        plan = self.trial.plan(ROUNDS, server_optimizer=FedAdam(name="fedadam"), aggregator=CLIPPING)
-        run = ""
-        with suppress(FoedusError):  # it may die before it answers
-            run = self.trial.submit(plan)
-        if kill_at:
-            self.trial.until(self.dead, f"the server is killed at step {kill_at}")
-            assert self.fed.processes["server"].returncode == -signal.SIGKILL
-            self.start_server()
-            created = self.runs() - before
-            run = created.pop() if created else self.trial.submit(plan)
-        done = self.trial.finished(run)
-        return {
-            "model": done.last_sha256,
-            "best": done.best_sha256,
-            "rounds": [(r.number, r.state, r.model_sha256, dict(r.training_metrics)) for r in done.rounds],
-            "evaluations": [dict(r.evaluation_metrics) for r in done.rounds],
-            "judged": [[(p.site, p.verdict, p.weight, p.score) for p in r.participations] for r in done.rounds],
-        }
-
-    def dead(self):
-        return self.fed.processes["server"].poll() is not None
-
-    def trained(self):
-        return [line for line in self.trial.journal() if "train" in line]
+def summarise(sweep, run):
+    done = sweep.fed.show(run)
+    return {
+        "model": done.last_sha256,
+        "best": done.best_sha256,
+        "rounds": [(r.number, r.state, r.model_sha256, dict(r.training_metrics)) for r in done.rounds],
+        "evaluations": [dict(r.evaluation_metrics) for r in done.rounds],
+        "scores": [[(p.site, p.verdict, p.weight, p.score) for p in r.participations] for r in done.rounds],
+    }
 
 
 @pytest.fixture(scope="module")
-def sweep(tmp_path_factory, module_trial):
-    return Sweep(module_trial(tmp_path_factory.mktemp("sweep")))
+def sweep(new_sweep):
+    sweep = new_sweep()
+    for site, value in (("a", 1.0), ("b", 3.0)):
+        sweep.trial.add(site, value, start=False, examples=int(value), grow=0.25)
+    sweep.trial.start_together("a", "b")
+    sweep.expected = summarise(sweep, sweep.trace(make_plan(sweep), make_model(0)))
+    return sweep
 
 
-def test_the_steps_are_all_tried(sweep):
-    assert len(sweep.steps) <= MOST_STEPS
-    assert sum("committing round" in step for step in sweep.steps) == 2 * ROUNDS
+@pytest.mark.sample
+def test_cases_cover_all_states(sweep):
+    second = sweep.steps.index("round 2: opening round")
+    assert find_states(sweep.steps[:second]) == set(FIRST_ROUND)
+    assert find_states([step.removeprefix("round 2: ") for step in sweep.steps[second:]]) <= {
+        *FIRST_ROUND,
+        *SECOND_ROUND,
+    }
 
 
-@pytest.mark.sample("10", "31")
-@pytest.mark.parametrize("step", range(1, MOST_STEPS + 1))
+@pytest.mark.sample("storing an upload", "round 2: storing a blob #3")
+@pytest.mark.parametrize("step", [*FIRST_ROUND, *(f"round 2: {step}" for step in SECOND_ROUND)])
 def test_killed_at_step(sweep, step):
-    if step > len(sweep.steps):
-        pytest.skip(f"a run has only {len(sweep.steps)} steps")
-    before, judged = len(sweep.trained()), sweep.trial.sites()["a"].rounds_judged
-    assert sweep.run_once(step) == sweep.expected
-    assert sorted(sweep.trained()[before:]) == ["a train 1", "a train 2", "b train 1", "b train 2"]
-    assert sweep.trial.sites()["a"].rounds_judged == judged + ROUNDS
+    scored = sweep.trial.sites()["a"].rounds_judged
+    assert summarise(sweep, sweep.run(make_plan(sweep), make_model(0), server=step)) == sweep.expected
+    assert sweep.list_trained() == ["a train 1", "a train 2", "b train 1", "b train 2"]
+    assert sweep.trial.sites()["a"].rounds_judged == scored + 2
     sweep.trial.until(lambda: not any(map(sweep.trial.waiting_parcels, "ab")), "the sites' outboxes are empty")
