@@ -15,12 +15,14 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
+from ...aggregators.registry import aggregator_for
 from ...core import configuration
 from ...core.files import write
 from ...core.name_lookup import nearest
 from ...core.output import table
 from ...errors import ConfigError
 from ...plan import ROBUST, AggregatorPlan, Plan
+from ...planning.fitting import count_fewest_inputs
 from ...planning.rule_choice import choose_rule
 from ...planning.validation import validate_plan
 from ...privacy.committee.limits import RULES, count_fewest_sites
@@ -140,7 +142,8 @@ def build_plan(
             "reference": HOSPITALS[0] if aggregator == "fltrust" else None,
         }
         robust = configuration.validate(AggregatorPlan, settings, "the aggregator")
-        if not plain and (fewest := count_fewest_sites(robust)) > cohort.minimum:  # the run would wait for more
+        fewest = count_fewest_inputs(aggregator_for(robust)) if plain else count_fewest_sites(robust)
+        if fewest > cohort.minimum:  # the run would wait for more
             raise ConfigError(f"{aggregator} needs {fewest} sites, but the demo has {cohort.minimum}")
         changed = choose_protection(changed, aggregator=robust)
     if plain:

@@ -25,7 +25,10 @@ from ...core.output import table
 from ...errors import ConfigError, ConnectionFailed, RoundFailed
 from ...models.modelfile import Model, ModelFile
 from ...plan import Plan
+from ...planning.check.verdict import require_runnable
 from ...planning.resolver import resolve
+from ...planning.rule_choice import choose_rule
+from ...privacy.committee.limits import RULES, count_fewest_sites
 from ...protos.v1 import operations_pb2
 from ...server.api.credentials import OperatorHome
 from ...server.api.operator import operations
@@ -42,6 +45,7 @@ if TYPE_CHECKING:
     from ..dashboard import DemoDashboard
 
 DROPOUT_SHARE, QUORUM_SHARE = 0.1, 0.8
+AGGREGATORS = ("mean", "robust", *RULES)  # those that work under secure aggregation
 MAX_HOSTS = 8
 POLL_SECONDS = 0.5
 # The hosts read the model from the cache that this process has filled.
@@ -68,7 +72,7 @@ def run(
     console, start = Console(stderr=True, soft_wrap=True), time.monotonic()
     if json_file and not (json_file.parent.is_dir() and os.access(json_file.parent, os.W_OK)):
         raise ConfigError(f"cannot write {json_file}: its folder is not writable", hint="choose another path")
-    plan = _load_plan(num_sites, num_attackers, aggregator, rounds)
+    plan = load_plan(num_sites, num_attackers, aggregator, rounds)
     model = str(Path(model).resolve()) if model and Path(model).is_dir() else model or MODEL
     with console.status(f"loading ICD-10-CM and {model}"):
         splits, base = load_diagnoses(), SharedBase(model)
@@ -117,8 +121,12 @@ def run(
         write(json_file, json.dumps(result, indent=2) + "\n")
 
 
-def _load_plan(num_sites: int, num_attackers: int, aggregator: str | None, rounds: int | None) -> Plan:
-    """Load the plan and fit it to the options. It needs two rounds at least, because the first does not train."""
+def load_plan(num_sites: int, num_attackers: int, aggregator: str | None, rounds: int | None) -> Plan:
+    """Load the plan and fit it to the options. It needs two rounds at least, because the first does not train.
+
+    Raises:
+        ConfigError: No round could finish with these options.
+    """
     if 2 * num_attackers >= num_sites:
         raise ConfigError(f"--attackers is {num_attackers}, expected fewer than half of the {num_sites} sites")
     values = tomllib.loads(Path(__file__).with_name("plan.toml").read_text())
@@ -128,8 +136,19 @@ def _load_plan(num_sites: int, num_attackers: int, aggregator: str | None, round
     quorum = round(QUORUM_SHARE * num_sites)
     values["cohort"] = {"quorum": quorum, "deadline_seconds": deadline_seconds}
     rule = aggregator or ("robust" if num_attackers else "mean")
+    if rule not in AGGREGATORS:
+        raise ConfigError(f"--aggregator is {rule!r}, expected one of {', '.join(AGGREGATORS)}")
     values["aggregator"] = {"name": rule} if rule == "mean" else {"name": rule, "f": max(1, num_attackers)}
-    return validate(Plan, values, "the demo's plan")
+    plan = validate(Plan, values, "the demo's plan")
+    if rule != "mean":
+        needed = count_fewest_sites(choose_rule(plan).plan.aggregator)
+        if needed > quorum:
+            raise ConfigError(
+                f"--aggregator {rule} needs {needed} updates, but a round of {num_sites} sites may end with {quorum}",
+                hint="lower --attackers",
+            )
+    require_runnable(plan, num_sites)
+    return plan
 
 
 def _enrol(

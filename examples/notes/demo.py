@@ -87,7 +87,7 @@ def run(
     training, *test_sets = map(read_dialogues, find_files(data) if data else download_files())
     test = list(itertools.chain(*test_sets))
     model = str(Path(model).resolve()) if model and Path(model).is_dir() else model or MODEL
-    plan = _load_plan(rounds)
+    plan = load_plan(rounds)
     # transformers would report the new head as missing from the checkpoint.
     transformers.logging.set_verbosity_error()  # type: ignore[no-untyped-call]
     transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
@@ -147,7 +147,7 @@ def run(
         write(json_file, json.dumps(result, indent=2) + "\n")
 
 
-def _load_plan(rounds: int | None) -> Plan:
+def load_plan(rounds: int | None) -> Plan:
     """Load the plan, and spread its steps over ``rounds``. It needs two at least, because the first does not train."""
     values = tomllib.loads(Path(__file__).with_name("plan.toml").read_text())
     return validate(Plan, values | {"rounds": max(2, rounds or values["rounds"])}, "the demo's plan")

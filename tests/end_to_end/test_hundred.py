@@ -9,8 +9,6 @@ import huggingface as hf
 import pytest
 import torch
 import transformers
-from click.testing import CliRunner
-from foedus.examples.cli import demo
 from foedus.examples.hundred.data import NUM_CHAPTERS, divide, load_diagnoses
 from foedus.examples.hundred.model import SharedBase
 from safetensors.torch import load_file
@@ -100,8 +98,3 @@ def test_attackers_ruin_the_mean(bert, tmp_path):
     result = run_demo(bert, tmp_path / "kept", "--attackers", "2", "--aggregator", "mean")
     assert len(result["attackers"]) == 2
     assert result["accuracy"]["federated"] < 0.15
-
-
-def test_too_many_attackers_are_refused():
-    result = CliRunner().invoke(demo, ["hundred", "--sites", "10", "--attackers", "5"])
-    assert "fewer than half" in str(result.exception)

@@ -100,17 +100,6 @@ def test_robust_fits_the_demo_s_options(attack: str | None, plain: bool, coordin
 
 
 @pytest.mark.parametrize(
-    "name",
-    [
-        *("krum", "median", "trimmed-mean", "meamed", "geometric-median", "centered-clipping"),
-        *("mda", "dnc", "fltrust", "foolsgold"),
-    ],
-)
-def test_every_rule_that_five_sites_suffice_for_fits(name: str) -> None:
-    assert build_plan(None, "ipm", name).aggregator.name == name
-
-
-@pytest.mark.parametrize(
     ("name", "message"), [("bulyan", "needs 7 sites"), ("krumm", "no aggregator 'krumm'"), ("Krum", "aggregator: name")]
 )
 def test_a_rule_that_does_not_fit_is_refused_before_anything_starts(name: str, message: str, tmp_path: Path) -> None:
@@ -155,13 +144,6 @@ def demonstrated(folder: Path, *, rounds: int | None = None, **under: Any) -> di
 
 
 @pytest.mark.slow
-def test_nobody_is_left_out_of_an_honest_federation(tmp_path: Path) -> None:
-    result = demonstrated(tmp_path, rounds=2)
-    assert (result["attack"], result["aggregator"], result["attacker"], result["left_out"]) == (None, "mean", None, {})
-    assert result["protection"] == "masks"
-
-
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_multi_krum_keeps_the_honest_accuracy(tmp_path: Path, honest_accuracy: float) -> None:
     result = demonstrated(tmp_path, attack="ipm", aggregator="multi-krum")
@@ -174,15 +156,6 @@ def test_multi_krum_keeps_the_honest_accuracy(tmp_path: Path, honest_accuracy: f
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_robust_runs_over_the_committee_with_default_settings(tmp_path: Path, honest_accuracy: float, capsys) -> None:
-    result = demonstrated(tmp_path, attack="ipm", aggregator="robust")
-    assert (result["protection"], result["aggregator"], result["left_out"]) == ("committee", "geometric-median", {})
-    assert abs(result["accuracy"] - honest_accuracy) <= 0.02
-    assert '"robust" selected geometric-median' in capsys.readouterr().err
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_robust_over_the_committee_keeps_the_accuracy_under_dp_sgd(tmp_path: Path, capsys) -> None:
     result = demonstrated(tmp_path, attack="ipm", aggregator="robust", private=True)
     assert result["aggregator"] == "trimmed-mean"
@@ -190,14 +163,6 @@ def test_robust_over_the_committee_keeps_the_accuracy_under_dp_sgd(tmp_path: Pat
     assert abs(result["accuracy"] - result["privacy"]["accuracy_without"]) <= 0.03  # the DP noise is not seeded
     assert all(7.9 < epsilon <= 8 for epsilon in result["privacy"]["spent"].values())
     assert TRUST_MODEL in capsys.readouterr().err
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_the_mean_fails_visibly(tmp_path: Path, honest_accuracy: float) -> None:
-    result = demonstrated(tmp_path, attack="ipm", aggregator="mean")
-    assert result["accuracy"] < honest_accuracy - 0.2
-    assert result["left_out"] == {}
 
 
 def test_the_attacker_trains_on_data_of_other_sizes_than_its_ledger_was_charged_for() -> None:

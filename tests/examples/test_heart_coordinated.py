@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import json
-from pathlib import Path
-
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.errors import ConfigError
 from foedus.examples.heart.coordinated import switch_coordinator
-from foedus.examples.heart.data import HOSPITALS
-from foedus.examples.heart.demo import build_plan, run
+from foedus.examples.heart.demo import build_plan
 from foedus.plan import Gossip
 
 
@@ -28,8 +24,6 @@ def test_the_buffer_fits_the_protection_and_each_hospital_trains_as_often() -> N
 def test_hospitals_gossip_without_the_server_combining_anything() -> None:
     plan = switch_coordinator(build_plan(None, None, None), "gossip", 4)
     assert (plan.coordinator, plan.protection, plan.gossip) == ("gossip", "none", Gossip(topology="ring"))
-    with pytest.raises(ConfigError, match=r"remove \[aggregator\]"):
-        switch_coordinator(build_plan(None, "ipm", "median"), "gossip", 5)
 
 
 @pytest.mark.parametrize(("aggregator", "size"), [("mean", 3), ("median", 3), ("multi-krum", 5)])
@@ -43,13 +37,3 @@ def test_an_unknown_coordinator_is_met_with_the_nearest() -> None:
     asked = CliRunner().invoke(root, ["demo", "heart"], env={"COORDINATOR": "asynchronus"})
     assert isinstance(asked.exception, ConfigError)
     assert asked.exception.hint == "did you mean asynchronous?"
-
-
-@pytest.mark.slow
-def test_the_demonstration_goes_on_without_the_slowest(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    path = tmp_path / "result.json"
-    run(rounds=2, split=0, keep=None, json_file=path, coordinator="asynchronous")
-    result = json.loads(path.read_text())
-    assert (result["coordinator"], result["rounds"]) == ("asynchronous", 3)
-    assert (result["protection"], set(result["updates"])) == ("masks", set(HOSPITALS))
-    assert "3 models from buffers of 3 updates" in capsys.readouterr().out

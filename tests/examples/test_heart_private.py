@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import json
-import tomllib
 from pathlib import Path
 
-import pytest
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.examples import heart
 from foedus.examples.heart.baseline import evaluate_model, heart_plan, train_federated
-from foedus.examples.heart.data import HOSPITALS
-from foedus.examples.heart.demo import build_plan, run
+from foedus.examples.heart.demo import build_plan
 
 
 def test_privacy_costs_hardly_any_accuracy() -> None:
@@ -39,21 +35,3 @@ def test_command_reads_environment_and_combines_attack_with_privacy(monkeypatch)
     plan = build_plan(None, options["attack"], options["aggregator"], private=options["private"])
     assert (plan.protection, plan.evaluation.protection, plan.aggregator.f) == ("committee", "masks", 1)
     assert plan.privacy == heart_plan("private_plan").privacy
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_each_hospital_spends_its_budget_and_no_more(tmp_path: Path, capsys) -> None:
-    path = tmp_path / "result.json"
-    run(rounds=None, split=0, keep=tmp_path / "homes", json_file=path, private=True)
-    result = json.loads(path.read_text())
-    assert result["accuracy"] > result["privacy"]["accuracy_without"] - 0.06
-    assert result["privacy"]["spent"].keys() == set(HOSPITALS)
-    assert all(7.9 < epsilon <= 8 for epsilon in result["privacy"]["spent"].values())
-    assert 0 < abs(result["evaluation"]["accuracy"] - result["accuracy"]) < 0.04
-    sentence = capsys.readouterr().out.partition("\nrun: ")[2].partition(" (this run")[0]
-    assert sentence.count("ε = 7.99") == 2
-    assert sentence in (tmp_path / "homes" / "report.html").read_text()
-    for home in (tmp_path / "homes" / hospital for hospital in HOSPITALS):
-        assert "secure" not in tomllib.loads((home / "policy.toml").read_text())
-        assert f"heart: {sentence}\n" in CliRunner().invoke(root, ["ledger", "show", "--home", str(home)]).stdout

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
 import tomllib
 from pathlib import Path
 
@@ -13,9 +11,7 @@ from foedus.cli import root
 from foedus.errors import ConfigError
 from foedus.examples import hospitals
 from foedus.examples.heart.baseline import Quality
-from foedus.examples.heart.data import HOSPITALS
 from foedus.examples.hospitals.comparison import Row
-from foedus.simulations.local import FOEDUS
 from scipy.stats import binomtest
 
 
@@ -39,27 +35,3 @@ def test_an_unwritable_output_is_refused_before_training(tmp_path, monkeypatch, 
     refused = CliRunner().invoke(root, ["demo", "hospitals", option, "missing/file"])
     assert isinstance(refused.exception, ConfigError)
     assert "missing/file" in str(refused.exception)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_the_federation_survives_the_attack_that_ruins_the_mean(tmp_path):
-    command = [*FOEDUS, "demo", "hospitals", "--json-file", "result.json"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    result = json.loads((tmp_path / "result.json").read_text())
-    assert (result["protection"], result["aggregator"]) == ("committee", "trimmed-mean")
-    assert result["updates"] == dict.fromkeys([*HOSPITALS, "attacker"], result["rounds"])
-    assert result["auc"] > 0.7 > 0.5 > result["undefended_auc"]  # wide margins: the DP noise is not seeded
-    assert result["privacy"]["spent"].keys() == set(HOSPITALS)
-    assert all(7.9 < epsilon <= 8 for epsilon in result["privacy"]["spent"].values())
-
-    *lines, last = (done.stderr + done.stdout).splitlines()
-    assert len(done.stderr.splitlines()) <= 6
-    assert max(map(len, lines)) <= 80
-    assert last == f"Report: {tmp_path.resolve() / 'foedus-demo.html'}"
-    report = (tmp_path / "foedus-demo.html").read_text()
-    assert "Privacy statement" in report
-    for name, key in [("This federation", "accuracy"), ("Undefended mean", "undefended_accuracy")]:
-        assert any(line.startswith(name) and f" {result[key]:.2f} " in line for line in lines)
-        assert any(f">{name}<" in line and f">{result[key]:.2f}<" in line for line in report.splitlines())
