@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import os
 import re
 import shutil
 import subprocess
@@ -17,6 +16,7 @@ import foedus
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from wheels import build_wheel
 
 ROOT = Path(__file__).resolve().parents[1]
 NOT_SHIPPED = {"tests", "benchmarks", "docs", "deploy", "build", "dist"}
@@ -40,24 +40,9 @@ def project() -> dict[str, Any]:
     return tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 
-def build(folder: Path, **environment: str) -> Path:
-    """The wheel, built from a copy so that nothing is left in the checkout."""
-    source = folder / "source"
-    ignore = shutil.ignore_patterns(".*", "*.egg-info", "__pycache__", "*.so", "tests", "benchmarks", "build", "dist")
-    shutil.copytree(ROOT, source, ignore=ignore)
-    out = folder / "dist"
-    command = [sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", str(out), str(source)]
-    built = subprocess.run(
-        command, env=os.environ | environment, capture_output=True, text=True, timeout=240, check=False
-    )
-    assert built.returncode == 0, built.stdout + built.stderr
-    (path,) = out.glob("*.whl")
-    return path
-
-
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return build(tmp_path_factory.mktemp("wheel"))
+    return build_wheel(tmp_path_factory.mktemp("wheel"))
 
 
 def run_installed(wheel: Path, folder: Path, script: str) -> str:
@@ -95,7 +80,7 @@ def test_the_wheel_holds_the_compiled_kernel(wheel: Path, tmp_path: Path) -> Non
 
 @pytest.mark.slow
 def test_without_a_compiler_numpy_does_the_work(tmp_path: Path) -> None:
-    wheel = build(tmp_path / "build", CC="/nonexistent/cc")
+    wheel = build_wheel(tmp_path / "build", CC="/nonexistent/cc")
     assert not [name for name in zipfile.ZipFile(wheel).namelist() if name.endswith(".so")]
     script = "from foedus.aggregators.compute.kernel_compiled import best_kernel; print(best_kernel().name)"
     assert run_installed(wheel, tmp_path / "installed", script) == "numpy\n"
