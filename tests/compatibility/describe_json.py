@@ -11,8 +11,11 @@ from pathlib import Path
 
 import click
 from foedus.cli import root
-from release_federation import COMMITTEE, GOSSIP, INTERRUPTED, MASKS, TASK, Federation
+from release_federation import COMMITTEE, GOSSIP, INTERRUPTED, MASKS, TASK
+from release_studies import ANALYSIS, StudyFederation
+from scraping import wait_for
 from services import Postgres
+from software_tpm import SoftwareTpm, Vendor
 
 HEART = "foedus.examples.heart.task:task_for"
 DP_SGD = 'privacy = { unit = "example", noise_multiplier = 2.0 }'
@@ -30,10 +33,10 @@ def add_keys(path, value):
             add_keys(f"{path}[]", element)
 
 
-class RecordingFederation(Federation):
+class RecordingFederation(StudyFederation):
     def json(self, *arguments):
         command, depth = root, 0
-        while isinstance(command, click.Group):
+        while isinstance(command, click.Group) and not arguments[depth].startswith("-"):
             command, depth = command.get_command(None, arguments[depth]), depth + 1
         for line in self.invoke(*arguments, "--json").splitlines():
             add_keys(f"foedus {' '.join(arguments[:depth])} $", output := json.loads(line))
@@ -95,6 +98,7 @@ def run_commands_of_0_2(federation):
         federation.add_table(index)
         federation.terminate(f"site-{index}")
         federation.start(index)
+    wait_for(lambda: sum(site.connected for site in federation.client.sites()) == 5, 300)
     federation.json("run", "show", run := federation.finish(federation.submit_tabular()).id)
     federation.json("site", "model", run, "--out", "tabular.safetensors", "--home", "site-1")
     federation.json("site", "predict", "site-1/costs.csv", "--model", "tabular.safetensors", "--home", "site-1")
@@ -108,11 +112,68 @@ def run_commands_of_0_2(federation):
     federation.json("server", "restore", "backup.tar", "restored")
     with Postgres() as postgres:
         federation.json("server", "migrate", "restored", "--database", postgres.create_database())
-    command = [sys.executable, "-m", "foedus", "dashboard", "--json", "--operator", federation.operator]
+    run_dashboard("dashboard", "--operator", federation.operator)
+
+
+def run_dashboard(name, *options):
+    command = [sys.executable, "-m", "foedus", *name.split(), "--json", *options]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as dashboard:
         line = dashboard.stdout.readline()
         dashboard.terminate()
-    add_keys("foedus dashboard $", json.loads(line))
+    add_keys(f"foedus {name} $", json.loads(line))
+
+
+def run_analysis_commands(federation):
+    Path("analysis.toml").write_text(ANALYSIS)
+    federation.add_table(1)  # removed earlier
+    for index in range(5):
+        federation.json("site", "data", "allow-exact", "--home", federation.home(index))
+    federation.json("site", "data", "draft", "site-0/costs.csv")
+    federation.json("site", "data", "check", "analysis.toml", "--home", "site-0")
+    federation.json("site", "preview", "--query", "analysis.toml", "--home", "site-0")
+    federation.json("analytics", "show", federation.json("analytics", "run", "analysis.toml")["id"])
+    federation.json("simulate", "analysis.toml", *(f"--table=site-{index}/costs.csv" for index in range(3)))
+    federation.json("site", "data", "deny-exact", "cox", "--home", "site-0")
+
+
+def run_study_commands(federation):
+    federation.enrol_researcher()
+    federation.json("roster", "sign", "--yes")
+    policy = Path("site-0/policy.toml")
+    original = policy.read_text()
+    federation.terminate("site-0")
+    policy.write_text(f"approve_studies = true\n{original}")
+    federation.start(0)
+    run = federation.submit_study("rounds = 1000\ntraining.steps = 1", TASK, seed=7)
+    federation.approve(0)
+    federation.wait(run, lambda shown: len(shown.rounds) > 1)
+    federation.json("site", "studies", "withdraw", run, "--reason", "A test", "--home", "site-0")
+    federation.json("site", "studies", "show", run, "--home", "site-0")
+    federation.json("run", "amend", run, "--remove-site", "site-0")
+    federation.json("run", "stop", run, "--yes")
+    command = [sys.executable, "-m", "foedus", "analytics", "run", "query.toml", "--operator", federation.researcher]
+    federation.start_process("query", command)
+    query = federation.wait_for_study(0)["id"]
+    federation.json("analytics", "cancel", query)
+    federation.json("site", "studies", "decline", query, "--home", "site-0")
+    policy.write_text(original)
+    federation.json("site", "report", "report.html", "--home", "site-0")
+    run_dashboard("site dashboard", "--no-browser", "--home", "site-0")
+    federation.json("server", "sites", "role", "researcher", "viewer")
+    federation.json("server", "audit-log", "--limit", 1000)
+    for key in ("code", "phase", "round", "site"):  # of a refusal, which depends on the timing of the withdrawal
+        found.pop(f"foedus server audit-log $.data[].fields.{key}", None)
+
+
+def run_attestation_command(federation):
+    config = Path("site-0/site.toml")
+    original = config.read_text()
+    with SoftwareTpm() as tpm:
+        settings = tpm.provision_attestation_key(Vendor.create())
+        table = "".join(f'{key} = "{value}"\n' for key, value in settings.items())
+        config.write_text(f"{original}\n[attestation]\n{table}")
+        federation.json("site", "attestation", "--home", "site-0")
+    config.write_text(original)
 
 
 def run_administration_commands(federation):
@@ -138,6 +199,7 @@ def run_administration_commands(federation):
 
 if __name__ == "__main__":
     is_from_0_2 = sys.argv[1] != "0.1.0"
+    is_from_0_3 = sys.argv[1] not in ("0.1.0", "0.2.0")
     with RecordingFederation(Path.cwd()) as federation:
         federation.start_server()
         for index in range(5):
@@ -146,7 +208,13 @@ if __name__ == "__main__":
         run_training_commands(federation)
         if is_from_0_2:
             run_commands_of_0_2(federation)
+        if is_from_0_3:
+            run_analysis_commands(federation)
+            run_study_commands(federation)
+            run_attestation_command(federation)
         run_torch_commands(federation)
+        if is_from_0_3:
+            federation.json("task", "check", HEART, "--plan", "dp.toml", "--with", "hospital=cleveland")
         if is_from_0_2:
             federation.json("task", "export", HEART, "heart", "exported", "--with", "hospital=cleveland")
         run_administration_commands(federation)

@@ -8,7 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from release import RELEASES, V0_1
+from release import RELEASES, V0_1, V0_2
 
 HERE = Path(__file__).resolve().parent
 BUNDLED_TASKS = (
@@ -53,6 +53,19 @@ def record_homes(release, code, folder):
     code.python(HERE / script, release.recorded / "homes.tar.xz", cwd=folder)
 
 
+def record_studies(release, code, folder):
+    if release not in (V0_1, V0_2):
+        user = {"LOGNAME": "administrator"}  # each approval stores it
+        code.python(HERE / "write_studies.py", release.recorded / "studies.tar.xz", cwd=folder, env=user)
+
+
+def write_metadata(release, code):
+    """Shadow the installed distribution, whose version would otherwise appear in the ledgers."""
+    folder = code.path / f"foedus-{release.name}.dist-info"
+    folder.mkdir()
+    (folder / "METADATA").write_text(f"Metadata-Version: 2.1\nName: foedus\nVersion: {release.name}\n")
+
+
 PARTS = {
     "interfaces": record_interfaces,
     "modules": record_modules,
@@ -60,12 +73,15 @@ PARTS = {
     "tasks": record_task_digests,
     "json": record_json,
     "homes": record_homes,
+    "studies": record_studies,
 }
 
 if __name__ == "__main__":
     release = RELEASES[sys.argv[1]]
     with tempfile.TemporaryDirectory() as exported:
         code = release.export(Path(exported))
+        write_metadata(release, code)
+        release.recorded.mkdir(exist_ok=True)
         for part in sys.argv[2:] or PARTS:
             with tempfile.TemporaryDirectory() as folder:
                 PARTS[part](release, code, Path(folder))

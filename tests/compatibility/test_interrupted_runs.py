@@ -1,30 +1,25 @@
-"""The current code opens the state that 0.2.0 left in mid-round, and finishes its runs.
+"""The current code opens the state that a release left in mid-round, and finishes its runs.
 
 See ``write_interrupted_runs.py`` for the recording.
 """
 
-import json
 import re
 import shutil
 import subprocess
-import sys
-import time
 from contextlib import ExitStack, closing
 
 import numpy as np
 import pytest
-import release_clock
 from foedus.server.config import ServerHome
 from foedus.server.storage.database import open_store
-from foedus.server.storage.database.migrations import MIGRATIONS
-from foedus.server.storage.database.postgres import VERSION_TABLE
-from foedus.simulations import local
 from hosted_homes import extract_released_homes
-from release import V0_2
+from release import V0_2, V0_3
 from release_federation import INTERRUPTED, Federation, invoke, reference_committee, reference_model, reference_scaffold
+from release_state import assert_includes, assert_migration_keeps_rows, read_reported, set_clock_after_kill
+
+pytestmark = pytest.mark.parametrize("release", [V0_2, V0_3], ids=lambda release: release.name)
 
 SITES = range(5)
-FIGURE = r"[εδ] = [\d.e-]+"
 NAMES = [f"site-{index}" for index in SITES]
 REFERENCES = {"committee": reference_committee, "scaffold": reference_scaffold}
 each_state = pytest.mark.parametrize("source", ["sqlite", "backup", "postgres"])
@@ -32,11 +27,11 @@ each_run = pytest.mark.parametrize("name", INTERRUPTED)
 
 
 @pytest.fixture
-def unpack(tmp_path, request):
+def unpack(tmp_path, request, release):
     """Return a function that sets up a recorded federation from its server's home, its backup or its dump."""
 
     def unpack(name, source):
-        folder = extract_released_homes(tmp_path, V0_2, f"{name}-{'postgres' if source == 'postgres' else 'sqlite'}")
+        folder = extract_released_homes(tmp_path, release, f"{name}-{'postgres' if source == 'postgres' else 'sqlite'}")
         home = ServerHome(folder / "server")
         if source == "backup":
             addresses = {path: path.read_text() for path in (home.config, home.operator / "address")}
@@ -62,36 +57,6 @@ def unpack(tmp_path, request):
     return unpack
 
 
-@pytest.fixture
-def minutes_later(monkeypatch):
-    """Run all processes five minutes after the recording began, as after an upgrade."""
-    monkeypatch.setenv("CLOCK_OFFSET", str(time.time() - release_clock.START_OF_2020 - 300))
-    monkeypatch.setattr(local, "FOEDUS", [sys.executable, release_clock.__file__])
-
-
-def read_reported(federation):
-    return json.loads((federation.folder / "reported.json").read_text())
-
-
-def assert_includes(current, released, path="$"):
-    """Check that JSON output has every value that the release printed. It may have more keys."""
-    if isinstance(released, dict):
-        for key, value in released.items():
-            # This notice follows from the plan, and its text is rewritten when more is known about a mode.
-            if (released.get("code"), key) == ("secagg_not_protected", "text"):
-                continue
-            if key == "privacy" and isinstance(value, str):  # a sentence for people, which must keep its figures
-                assert re.findall(FIGURE, current[key]) == re.findall(FIGURE, value), path
-            else:
-                assert_includes(current[key], value, f"{path}.{key}")
-    elif isinstance(released, list):
-        assert len(current) == len(released), path
-        for index, (new, old) in enumerate(zip(current, released, strict=True)):
-            assert_includes(new, old, f"{path}[{index}]")
-    else:
-        assert current == (pytest.approx(released) if isinstance(released, float) else released), path
-
-
 def resume(stack, federation, sites=SITES):
     """Start the server and the sites, and return the interrupted run."""
     stack.push(federation)  # stops the processes; entering it would create a new server home
@@ -104,23 +69,10 @@ def resume(stack, federation, sites=SITES):
 
 @each_run
 @each_state
-def test_migration_keeps_every_row_and_finds_the_sites(unpack, name, source):
+def test_migration_keeps_every_row_and_finds_the_sites(unpack, release, name, source):
     home = ServerHome(unpack(name, source).folder / "server")
-    config = home.read_config()
-
-    def read_rows(store, columns):
-        selects = {table: f"SELECT {', '.join(names)} FROM {table}" for table, names in columns.items()}  # noqa: S608
-        return {table: sorted(map(tuple, store.query(sql)), key=repr) for table, sql in selects.items()}
-
-    with closing(open_store(home, config, read_only=True)) as old:
-        assert old.backend.read_version() == 21
-        firsts = {table: old.query(f"SELECT * FROM {table} LIMIT 1") for table in old.list_tables()}  # noqa: S608
-        columns = {table: rows[0].keys() for table, rows in firsts.items() if rows and table != VERSION_TABLE}
-        before = read_rows(old, columns)
-    assert {"runs", "rounds", "participations", "events", "members", "rosters"} <= before.keys()
-    with closing(open_store(home, config)) as new:
-        assert new.backend.read_version() == len(MIGRATIONS)
-        assert read_rows(new, columns) == before
+    assert_migration_keeps_rows(home, release)
+    with closing(open_store(home, home.read_config())) as new:
         sites = new.query("SELECT run, site, status, first_round, offline FROM run_sites")
         runs = [row[0] for row in new.query("SELECT id FROM runs")]
     assert set(map(tuple, sites)) == {(run, site, "member", 1, 0) for run in runs for site in NAMES}
@@ -136,8 +88,9 @@ def test_ledgers_keep_the_charges_of_a_tabular_run(unpack):
 @each_run
 @each_state
 @pytest.mark.slow
-def test_interrupted_run_finishes(unpack, minutes_later, name, source):
+def test_interrupted_run_finishes(unpack, monkeypatch, name, source):
     federation, seed = unpack(name, source), INTERRUPTED[name]["seed"]
+    set_clock_after_kill(federation, monkeypatch)
     ledgers = [federation.json("ledger", "export", "--home", federation.home(index)) for index in SITES]
     with ExitStack() as stack:
         shown = federation.finish(run := resume(stack, federation))
@@ -171,8 +124,9 @@ def test_interrupted_run_finishes_years_later(unpack, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["sqlite", "postgres"])
-def test_released_runs_can_be_amended_and_extended(unpack, minutes_later, source):
+def test_released_runs_can_be_amended_and_extended(unpack, monkeypatch, source):
     federation = unpack("scaffold", source)
+    set_clock_after_kill(federation, monkeypatch)
     (earlier,) = read_reported(federation)["runs"]
     with ExitStack() as stack:
         run = resume(stack, federation, range(4))
@@ -188,14 +142,16 @@ def test_released_runs_can_be_amended_and_extended(unpack, minutes_later, source
 
 
 @pytest.mark.slow
-def test_tabular_model_predicts_and_a_new_run_adds_to_the_budget(unpack, minutes_later):
+def test_tabular_model_predicts_and_a_new_run_adds_to_the_budget(unpack, release, monkeypatch):
     federation = unpack("committee", "sqlite")
+    set_clock_after_kill(federation, monkeypatch)
     home = federation.home(0)
     _, tabular = read_reported(federation)["runs"]
     with ExitStack() as stack:
         federation.finish(resume(stack, federation))
         assert federation.predict(tabular) == pytest.approx(read_reported(federation)["predictions"])
-        federation.json("server", "sites", "revoke", "site-5", "--yes")  # or submission would wait for it
+        if release is V0_2:
+            federation.json("server", "sites", "revoke", "site-5", "--yes")  # or submission would wait for it
         federation.finish(federation.submit_tabular())
     before, after = read_reported(federation)["ledgers"][0][0], federation.json("ledger", "show", "--home", home)[0]
     assert (after["dataset"], len(after["runs"])) == ("tables", 2)

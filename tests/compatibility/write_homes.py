@@ -19,6 +19,7 @@ from foedus.privacy import anonymous
 from foedus.server import init
 from foedus.server.store import Store
 from foedus.simulations import local
+from release import ROOT
 from release_clock import START_OF_2020, set_clock_back
 from release_federation import MASKS, Federation, invoke
 
@@ -43,7 +44,9 @@ def anonymise(member):
     if "__pycache__" in member.name:
         return None
     if member.isfile():
-        assert bytes(Path.cwd()) not in Path(member.name).read_bytes(), member.name
+        content = Path(member.name).read_bytes()
+        for path in (Path.cwd(), Path(sys.prefix), Path(local.__file__).parents[1], ROOT):
+            assert bytes(path) not in content, f"{member.name} contains {path}"
     return member.replace(uid=0, gid=0, uname="", gname="", mtime=START_OF_2020, deep=False)
 
 

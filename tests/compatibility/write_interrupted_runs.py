@@ -4,7 +4,7 @@ Usage: ``python write_interrupted_runs.py ARCHIVE``, in an empty folder. Clocks 
 
 Each run of ``INTERRUPTED`` is recorded in ``NAME-sqlite`` and in ``NAME-postgres``. Such a folder holds::
 
-    server/, site-0/ ... site-4/    the homes; site-5 is enrolled, but has never connected
+    server/, site-0/ ... site-4/    the homes; under 0.2.0, site-5 is enrolled, but has never connected
     backup.tar or dump.sql          the killed server's backup (SQLite), or the output of pg_dump
     reported.json                   what the release reported about the finished runs and the ledgers, and predictions
 
@@ -19,10 +19,10 @@ import signal
 import subprocess
 import sys
 import tarfile
-import time
 from contextlib import contextmanager
 from pathlib import Path
 
+from foedus import __version__
 from foedus.cli import main
 from foedus.server.commands import init
 from foedus.server.database import Store
@@ -34,22 +34,32 @@ from write_homes import CERTIFICATE_SECONDS, anonymise
 
 SITES = range(5)
 UPDATES = """
-    SELECT count(*) FROM participations WHERE run = ? AND round = 3 AND phase = 'train' AND verdict = 'accepted'
+    SELECT count(*) FROM participations WHERE run = ? AND round = ? AND phase = 'train' AND verdict = 'accepted'
 """
 
 
-def kill_server_after_three_updates(order):
-    """Kill this process in round 3 of the run that the file ``order`` will name."""
-    transaction = Store.transaction
+def kill_server_after_updates(folder, *, round, count):
+    """Kill this process once it has accepted ``count`` updates of a round, and every site has stored its own.
+
+    The file ``order`` in the federation's folder will name the run.
+    """
+    transaction, order = Store.transaction, folder / "order"
+
+    def is_due(store):
+        if not order.exists():
+            return False
+        run = order.read_text()
+        if store.query(UPDATES, run, round)[0][0] < count:
+            return False
+        started = [folder / log.stem for log in folder.glob("site-*.log")]
+        return all((home / "outbox" / f"{run}-{round}.update").exists() for home in started)
 
     @contextmanager
     def transaction_then_kill(store, name, *arguments, **options):
         with transaction(store, name, *arguments, **options) as database:
             yield database
-        if order.exists() and store.query(UPDATES, order.read_text())[0][0] >= 3:
-            with transaction(store, "waiting"):
-                time.sleep(1)  # the other sites finish training
-                os.kill(os.getpid(), signal.SIGKILL)
+        if is_due(store):
+            os.kill(os.getpid(), signal.SIGKILL)
 
     Store.transaction = transaction_then_kill
 
@@ -67,17 +77,18 @@ def interrupt(folder, name, database):
         finished = [federation.finish(federation.submit_plan(sites=5, rounds=2, seed=2)).id]
         if name == "committee":
             finished.append(federation.finish(federation.submit_tabular()).id)
-        federation.enrol(5)
+        if __version__ == "0.1.0":  # as 0.2.0 reports; the migration must not add this site to its runs
+            federation.enrol(5)
+            shutil.rmtree(federation.home(5))
         reported = {"runs": {run: federation.json("run", "show", run) for run in finished}}
         if name == "committee":
             reported["predictions"] = federation.predict(finished[-1])
         (folder / "order").write_text(federation.submit_plan(**INTERRUPTED[name], sites=5, rounds=4))
-        assert federation.processes["server"].wait(120) == -signal.SIGKILL
+        assert federation.processes["server"].wait(600) == -signal.SIGKILL
         for process in federation.processes:
             federation.kill(process)
         reported["ledgers"] = [federation.json("ledger", "show", "--home", federation.home(index)) for index in SITES]
     (folder / "reported.json").write_text(json.dumps(reported))
-    shutil.rmtree(federation.home(5))
     for path in folder.iterdir():
         if path.is_file() and path.name not in ("reported.json", "roster.key"):
             path.unlink()
@@ -107,7 +118,7 @@ def write_archive(archive):
 if __name__ == "__main__":
     set_clock_back()
     if sys.argv[1] == "server":
-        kill_server_after_three_updates(Path(sys.argv[3]).parent / "order")
+        kill_server_after_updates(Path(sys.argv[3]).parent, round=3, count=3)
     if sys.argv[1] in ("server", "site"):
         main()
     else:

@@ -43,6 +43,7 @@ class Release:
 
     name: str
     commit: str
+    schema: int  # of the server's database
 
     @property
     def recorded(self):
@@ -77,7 +78,8 @@ class Release:
         (self.recorded / f"{name}.tsv").write_text("".join(lines), encoding="utf-8")
 
 
-V0_1 = Release("0.1.0", "fdae260")
-V0_2 = Release("0.2.0", "3ba2e36")  # its ``__version__`` is "0.1.0" too
-RELEASES = {release.name: release for release in (V0_1, V0_2)}
+V0_1 = Release("0.1.0", "fdae260", 9)
+V0_2 = Release("0.2.0", "3ba2e36", 21)  # its ``__version__`` is "0.1.0" too
+V0_3 = Release("0.3.0", "97678bea", 32)
+RELEASES = {release.name: release for release in (V0_1, V0_2, V0_3)}
 each_release = pytest.mark.parametrize("release", RELEASES.values(), ids=RELEASES)

@@ -12,8 +12,6 @@ from pathlib import Path
 import numpy as np
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.home import SiteHome
-from foedus.client_sdk.studies.overview import find_study, list_studies
 from foedus.modelfile import ModelFile
 from foedus.simulations.local import LocalFederation
 from release import CURRENT, Version
@@ -95,10 +93,10 @@ class Federation(LocalFederation):
     def home(self, index):
         return self.folder / f"site-{index}"
 
-    def enrol(self, index, version=CURRENT):
+    def enrol(self, index, version=CURRENT, task=TASK):
         home = self.home(index)
         home.mkdir(mode=0o700)
-        shutil.copy(TASK, home / "toy.py")
+        shutil.copy(task, home / "toy.py")
         invitation = self.json("server", "invite", home.name, "--approved")["invitation"]
         entry = f"{home.resolve()}/toy.py:task_for"
         join = ("site", "join", invitation, "--home", home, "--task", entry, "--with", f"index={index}")
@@ -110,8 +108,9 @@ class Federation(LocalFederation):
         config.write_text(config.read_text().replace(entry, "toy.py:task_for"))  # the home can now be moved
         with (home / "policy.toml").open("a") as policy:
             policy.write('\n[peers]\n"*" = "any"\n')
-        columns = ["age", "days", "ward", "cost"]  # also those of ``add_table``
-        self.open_records(home.name, "toy.py:records_for", {"index": index}, policy={"columns": columns})
+        if task == TASK:
+            columns = ["age", "days", "ward", "cost"]  # also those of ``add_table``
+            self.open_records(home.name, "toy.py:records_for", {"index": index}, policy={"columns": columns})
 
     def add_table(self, index, version=CURRENT):
         """Register a table in which ``cost`` is 100 + 2 ``days``, plus 30 in the ward "surgery"."""
@@ -171,19 +170,19 @@ class Federation(LocalFederation):
         run = self.submit_plan(f'purpose = "A test"\napproval_reference = "1"\n{MASKS}', sites=5, rounds=2, seed=seed)
         self.finish(run)
         np.testing.assert_allclose(self.last_model(run), reference_model(range(5), rounds=2, seed=seed), atol=1e-4)
-        study = find_study(list_studies(SiteHome(self.folder / "site-1")), run)
-        assert (study.requester, study.purpose) == ("operator (verified)", "A test")
+        study = self.json("site", "studies", "show", run, "--home", self.home(1))
+        assert (study["submitter"], study["is_verified"], study["purpose"]) == ("operator", True, "A test")
         return run
 
     def finish(self, run):
         """Wait for a run to finish and return its status."""
-        shown = self.wait(run)
+        shown = self.wait(run, seconds=280)
         assert shown.state == "finished", f"{shown}\n{self.log('server')[-3000:]}"
         return shown
 
-    def last_model(self, run):
+    def last_model(self, run, *options):
         path = self.folder / f"{run}.safetensors"
-        self.json("run", "fetch", run, "last", path)
+        self.json("run", "fetch", run, "last", path, *options)
         return ModelFile.open(path).read().trainable_D
 
     def run_query(self):

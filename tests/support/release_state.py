@@ -1,0 +1,64 @@
+"""Compare the state that a release recorded with what the current code reads from it."""
+
+import json
+import re
+import sys
+import time
+from contextlib import closing
+
+import pytest
+import release_clock
+from foedus.server.storage.database import open_store
+from foedus.server.storage.database.migrations import MIGRATIONS
+from foedus.server.storage.database.postgres import VERSION_TABLE
+from foedus.simulations import local
+
+FIGURE = r"[εδ] = [\d.e-]+"
+
+
+def set_clock_after_kill(federation, monkeypatch):
+    """Start the processes' clocks three minutes after the recording ended, as after an upgrade."""
+    last = federation.json("ledger", "export", "--home", federation.home(0))[-1]
+    monkeypatch.setenv("CLOCK_OFFSET", str(time.time() - last["unix_seconds"] - 180))
+    monkeypatch.setattr(local, "FOEDUS", [sys.executable, release_clock.__file__])
+
+
+def read_reported(federation):
+    return json.loads((federation.folder / "reported.json").read_text())
+
+
+def assert_includes(current, released, path="$"):
+    """Check that JSON output has every value that the release printed. It may have more keys."""
+    if isinstance(released, dict):
+        for key, value in released.items():
+            # This notice follows from the plan, and its text is rewritten when more is known about a mode.
+            if (released.get("code"), key) == ("secagg_not_protected", "text"):
+                continue
+            if key == "privacy" and isinstance(value, str):  # a sentence for people, which must keep its figures
+                assert re.findall(FIGURE, current[key]) == re.findall(FIGURE, value), path
+            else:
+                assert_includes(current[key], value, f"{path}.{key}")
+    elif isinstance(released, list):
+        assert len(current) == len(released), path
+        for index, (new, old) in enumerate(zip(current, released, strict=True)):
+            assert_includes(new, old, f"{path}[{index}]")
+    else:
+        assert current == (pytest.approx(released) if isinstance(released, float) else released), path
+
+
+def assert_migration_keeps_rows(home, release):
+    config = home.read_config()
+
+    def read_rows(store, columns):
+        selects = {table: f"SELECT {', '.join(names)} FROM {table}" for table, names in columns.items()}  # noqa: S608
+        return {table: sorted(map(tuple, store.query(sql)), key=repr) for table, sql in selects.items()}
+
+    with closing(open_store(home, config, read_only=True)) as old:
+        assert old.backend.read_version() == release.schema
+        firsts = {table: old.query(f"SELECT * FROM {table} LIMIT 1") for table in old.list_tables()}  # noqa: S608
+        columns = {table: rows[0].keys() for table, rows in firsts.items() if rows and table != VERSION_TABLE}
+        before = read_rows(old, columns)
+    assert {"runs", "rounds", "participations", "events", "members", "rosters"} <= before.keys()
+    with closing(open_store(home, config)) as new:
+        assert new.backend.read_version() == len(MIGRATIONS)
+        assert read_rows(new, columns) == before

@@ -1,0 +1,96 @@
+"""Submit, approve and inspect signed studies. This module is also imported under the releases."""
+
+from pathlib import Path
+
+import safetensors.numpy
+from foedus.client_sdk.home import SiteHome
+from foedus.modelfile import ModelFile
+from foedus.simulations.local import read_roster_key
+from release_federation import COMMITTEE, MASKS, Federation, invoke
+from scraping import wait_for
+
+PRIVATE_TASK = Path(__file__).with_name("release_private_task.py")
+PURPOSE = 'purpose = "A test"\napproval_reference = "1"'
+ANALYSIS = f"""
+name = "costs"
+{PURPOSE}
+analyses = [{{ method = "linear", outcome = "cost", predictors = ["days"] }}]
+
+[dictionary]
+cost = {{ type = "number", range = [0, 1000] }}
+days = {{ type = "number", unit = "days", range = [0, 100] }}
+"""
+HOMOMORPHIC = 'rounds = 3\nprotection = "homomorphic"\ntraining.steps = 1'
+SHARED_NOISE = f"""
+rounds = 2
+{MASKS}
+training = {{ steps = 1, batch_size = 1000 }}
+privacy = {{ unit = "example", noise = "shared", target_epsilon = 2.0 }}
+evaluation.every = 0
+"""
+TUNED = f"""
+rounds = 3
+{COMMITTEE}
+training.steps = 5
+privacy = {{ tune = "auto", target_epsilon = 6.0 }}
+evaluation.every = 0
+"""
+
+
+class StudyFederation(Federation):
+    """A federation in which an invited researcher submits the studies."""
+
+    @property
+    def sites(self):
+        return range(len(list(self.folder.glob("site-*/site.toml"))))
+
+    @property
+    def researcher(self):
+        return self.folder / "researcher"
+
+    def enrol_researcher(self):
+        invitation = self.json("server", "invite", "researcher", "--role", "researcher", "--approved")["invitation"]
+        invoke("site", "join", invitation, "--home", self.researcher)
+        key = read_roster_key(self.roster_key).public_key().public_bytes_raw().hex()
+        invoke("roster", "pin", key, "--operator", self.researcher)
+
+    def submit_study(self, settings, task, *, seed):
+        self.json("task", "init", f"{task}:task_for", self.folder / "initial", "--with", "index=0", "--seed", seed)
+        cohort = f"cohort = {{ minimum = {len(self.sites)}, quorum = {len(self.sites)} }}"
+        plan = self.folder / "plan.toml"
+        plan.write_text(f'name = "toy"\ntask = "toy"\nmodel = "initial"\n{PURPOSE}\n{cohort}\n{settings}')
+        return self.json("run", "submit", plan, "--operator", self.researcher)["id"]
+
+    def wait_for_study(self, index):
+        """Return the study that needs a site's decision."""
+
+        def list_waiting():
+            studies = self.json("site", "studies", "--home", self.home(index))
+            return [study for study in studies if study["state"] == "waiting"]
+
+        (study,) = wait_for(list_waiting, 300)
+        return study
+
+    def approve(self, index):
+        study = self.wait_for_study(index)
+        self.json("site", "studies", "approve", study["id"], "--digest", study["sha256"], "--home", self.home(index))
+        return study["id"]
+
+    def approve_everywhere(self):
+        (study,) = {self.approve(index) for index in self.sites}
+        return study
+
+    def describe_site(self, index):
+        commands = ("site studies", "ledger show", "ledger export", "ledger verify")
+        return {command: self.json(*command.split(), "--home", self.home(index)) for command in commands}
+
+    def describe_tuned_run(self, shown):
+        """Return the model and the settings from which a finished ``TUNED`` run began round 3, and each site's ε."""
+        model = ModelFile.open(self.home(0) / "models" / shown.rounds[1].model_sha256).read()
+        broadcast = max(SiteHome(self.home(0)).broadcasts.iterdir(), key=lambda path: path.stat().st_mtime)
+        ledgers = [self.json("ledger", "show", "--home", self.home(index)) for index in self.sites]
+        return {
+            "model": model.trainable_D.tolist(),
+            "settings": safetensors.numpy.load_file(broadcast)["settings"].tolist(),
+            "epsilons": [ledger[0]["price"]["epsilon"] for ledger in ledgers],
+        }
