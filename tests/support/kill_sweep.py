@@ -173,6 +173,9 @@ class Sweep:
         if site:
             self.wait_for_kill("x")
             self.start_site()
+        # Polling through the API would cost a TLS handshake each time.
+        active = "SELECT 1 FROM runs WHERE id = ? AND state IN ('queued', 'running')"
+        self.trial.until(lambda: not self.trial.execute(active, run), "the run ends", seconds=120, poll_seconds=0.1)
         self.trial.finished(run)
         return run
 

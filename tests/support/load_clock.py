@@ -8,7 +8,7 @@ import os
 import threading
 import time
 from contextlib import suppress
-from pathlib import Path
+from functools import lru_cache
 
 import psutil
 
@@ -42,9 +42,9 @@ class LoadCompensatedClock:
         delays = {}
         for pid in self._pids():
             with suppress(OSError):  # processes and threads may end meanwhile
-                for thread in Path(f"/proc/{pid}/task").iterdir():
-                    with suppress(OSError):
-                        delays[thread.name] = int((thread / "schedstat").read_bytes().split()[1]) / 1e9
+                for thread in os.listdir(f"/proc/{pid}/task"):  # noqa: PTH208  (a hot loop)
+                    with suppress(OSError), open(f"/proc/{pid}/task/{thread}/schedstat", "rb", buffering=0) as file:
+                        delays[thread] = int(file.read(100).split()[1]) / 1e9
         return delays
 
 
@@ -53,7 +53,12 @@ def compensate_server_clock():
     from foedus.server.commands import server as cli
 
     test = psutil.Process().parent()
-    cli.SystemClock = lambda: LoadCompensatedClock(lambda: [process.pid for process in (test, *test.children(True))])
+
+    @lru_cache(maxsize=1)  # listing descendants reads the status of every process on the machine
+    def list_pids(_second):
+        return [process.pid for process in (test, *test.children(recursive=True))]
+
+    cli.SystemClock = lambda: LoadCompensatedClock(lambda: list_pids(int(time.monotonic())))
 
 
 if __name__ == "__main__":
