@@ -15,6 +15,7 @@ import numpy as np
 from foedus import __version__
 from foedus.core.clock import Clock, ManualClock, SystemClock
 from foedus.core.configuration import load, validate
+from foedus.errors import FoedusError
 from foedus.models.layout import Role, infer_layout
 from foedus.models.modelfile import Model, ModelFile, write_model
 from foedus.plan import Plan
@@ -38,6 +39,7 @@ from foedus.protos.v1 import (
 from foedus.protos.wire import site_message_to_pb
 from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.operator import show, submit
+from foedus.server.api.submission_upload import WRITE_FAILED
 from foedus.server.app import Server, open_server
 from foedus.server.commands.init import initialise
 from foedus.server.config import ServerConfig, ServerHome
@@ -255,6 +257,13 @@ class RawSite:
         self.dial()
         offers = tuple(TaskOffer(task, CODE) for task in tasks or (TASK,))
         self.say(site_message_to_pb(Hello(version, offers, time.time())))
+        try:
+            return await self.hear("welcome")
+        except FoedusError as error:
+            if str(error) != WRITE_FAILED:
+                raise
+        # gRPC loses a refusal that arrives during a write. Such a refusal needs no Hello, so ask again without one.
+        self.dial()
         return await self.hear("welcome")
 
     async def hear(self, kind: str | None = None):
