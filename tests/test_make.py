@@ -115,7 +115,8 @@ def test_the_floors_that_are_tested_are_those_that_are_declared() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     [extras] = re.findall(r"floors\.txt.*\n.*-e '\.\[(.*)\]'", (ROOT / "Makefile").read_text())
     groups = [project["optional-dependencies"][extra] for extra in (*extras.split(","), "torch")]
-    declared = [line.split(">=") for group in (project["dependencies"], *groups) for line in group if ">=" in line]
+    requirements = " ".join(line for group in (project["dependencies"], *groups) for line in group)
+    declared = re.findall(r"([\w-]+)>=([\d.]+)", requirements)
     pins = dict(line.split("==") for line in (ROOT / "tests/floors.txt").read_text().splitlines() if line[0] != "#")
     assert [name for name, floor in declared if not f"{pins[name]}.".startswith(f"{floor}.")] == []
 

@@ -439,6 +439,7 @@ GATED = TASK.replace("if SECRET_FAULT:", "with open({gate!r}, 'rb', 0) as gate:\
 SATED = TASK.replace("if SECRET_FAULT:", "if job.round > 2:")
 
 
+@pytest.mark.quick
 async def test_sites_of_the_sdk_go_on_beside_a_slow_one(tmp_path):
     path = tmp_path / "gate"
     os.mkfifo(path)

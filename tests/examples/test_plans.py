@@ -27,6 +27,8 @@ from foedus.privacy.analytics.steps import fit_to_sites
 from foedus.privacy.committee import limits
 from foedus.server.coordinators.analytics.descriptor import count_required_sites
 
+pytestmark = pytest.mark.quick
+
 RULES = sorted({"robust", *list_rules()})
 TEMPLATE_FILES = [
     (template, path.name)

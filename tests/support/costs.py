@@ -12,7 +12,7 @@ from shards import SLOW, read_measured
 from tiers import MIDDLE, find_tier, is_marked, read_table
 
 # A function is quick if its cases take no more CPU time than this, on average and in total.
-CASE_SECONDS, FUNCTION_SECONDS = 0.25, 2.0
+CASE_SECONDS, FUNCTION_SECONDS = 0.2, 1.0
 WAITING_SECONDS = 2.0  # the same limit for the average case's elapsed time
 SERVICES = {"postgres", "seaweedfs"}  # fixtures
 GUARDS = {mutation.test for mutation in MUTATIONS.values()}

@@ -39,6 +39,7 @@ async def test_commands_tell_of_models_that_lie_at_the_sites(tmp_path):
         assert ModelFile.open(tmp_path / "out.safetensors").read().trainable_D.tolist() == [2.0] * 4
 
 
+@pytest.mark.quick
 async def test_sites_average_what_each_has_trained(tmp_path):
     async with loopback(tmp_path) as local, gossiping(local, {"a": 1, "b": 2, "c": 6}, listening="ab") as (homes, _):
         run = await local.submit(gossip(rounds=2, cohort={"minimum": 3}))
