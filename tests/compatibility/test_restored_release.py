@@ -15,7 +15,8 @@ from release_federation import GOSSIP, MASKS, Federation, invoke, reference_mode
 
 def test_a_released_home_is_restored_whole_and_unmigrated(tmp_path):
     with tarfile.open(V0_1.recorded / "homes.tar.xz") as archive:
-        archive.extractall(tmp_path, filter="tar")
+        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # added in Python 3.11.4
+        archive.extractall(tmp_path)  # noqa: S202
     old, new = tmp_path / "server", tmp_path / "new"
 
     def read_state(home):

@@ -53,7 +53,8 @@ def create_local_home(folder):
 def extract_released_homes(folder, release=V0_1, part="", name="homes"):
     """Extract homes that a release left in mid-round, replace their ports with free ones, and return their folder."""
     with tarfile.open(release.recorded / f"{name}.tar.xz") as archive:
-        archive.extractall(folder, [member for member in archive if member.name.startswith(part)], filter="tar")
+        archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # added in Python 3.11.4
+        archive.extractall(folder, [member for member in archive if member.name.startswith(part)])  # noqa: S202
     folder, address = folder / part, re.compile(r"127\.0\.0\.1:\d+")
     moved = {old: f"127.0.0.1:{free_port()}" for old in address.findall((folder / "server/server.toml").read_text())}
     for path in (*folder.glob("*/*.toml"), *folder.rglob("address")):

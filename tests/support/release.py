@@ -62,7 +62,8 @@ class Release:
             pytest.skip(f"needs commit {self.commit} (release {self.name}); run `git fetch --unshallow`")
         command = ["git", "archive", "--prefix=foedus/", self.commit, ".", ":!tests", ":!benchmarks"]
         with tarfile.open(fileobj=io.BytesIO(subprocess.check_output(command, cwd=ROOT))) as archive:
-            archive.extractall(folder, filter="data")
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # added in Python 3.11.4
+            archive.extractall(folder)  # noqa: S202
         version = Version(folder)
         imported = version.python("-P", "-c", "import foedus.errors; print(foedus.errors.__file__)")
         assert Path(imported.strip()).is_relative_to(folder), imported

@@ -74,7 +74,8 @@ def test_the_wal_needs_no_further_disk_space(tmp_path, mount):
 def test_log_of_a_killed_released_site_is_read_without_loss(tmp_path, mount, index, kind):
     mount(kind)
     with tarfile.open(V0_1.recorded / "homes.tar.xz") as archive:
-        archive.extractall(tmp_path, [m for m in archive if m.name.startswith("site-0/outbox/")], filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # added in Python 3.11.4
+        archive.extractall(tmp_path, [m for m in archive if m.name.startswith("site-0/outbox/")])  # noqa: S202
     folder = tmp_path / "site-0/outbox"
     path, shared_memory = folder / "outbox.sqlite", folder / "outbox.sqlite-shm"
     expected = read_work(shutil.copytree(folder, tmp_path / "reference") / path.name)
