@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
+import fork_server
 import pytest
 from foedus.examples.cli import demo
 from foedus.examples.heart.data import HOSPITALS
@@ -65,6 +66,15 @@ def checkout(tmp_path, monkeypatch):
 @pytest.fixture(scope="module")
 def runs():
     return {}
+
+
+def share_imports(checkout):
+    """Replace the command with one that forks its server and sites, which otherwise each import PyTorch."""
+    program = checkout / ".venv" / "bin" / "foedus"
+    program.unlink()
+    program.with_name("fork_server.py").symlink_to(fork_server.__file__)
+    program.write_text(f"#!{sys.executable}\nimport fork_server\nfork_server.run_foedus()\n")
+    program.chmod(0o755)
 
 
 def split_command(command):
@@ -197,6 +207,8 @@ def test_command_gives_a_useful_result(command, checkout, runs):
         pytest.skip("run 'foedus demo notes' once to download its data")
     key = (name, *sorted(options.items()))
     if key not in runs:
+        if name != "hospitals" and sys.platform == "linux":  # the README's demo keeps the installed command
+            share_imports(checkout)
         done = subprocess.run(words, capture_output=True, text=True, check=False)
         assert done.returncode == 0, done.stdout + done.stderr
         runs[key] = Run(checkout, done.stdout, done.stderr, json.loads(options["json_file"].read_text()))

@@ -35,6 +35,23 @@ READ_AT_START = (
     *("PYTHON", "LD_", "MALLOC_", "LC_", "LANG", "TZ"),
     *("OMP_", "OPENBLAS_", "MKL_", "GRPC_", "CUDA_", "TORCH_", "HF_", "TRANSFORMERS_"),
 )
+# What the fork server imports, if the tests have imported the library that the key names.
+PRELOADED = {
+    "foedus": (
+        "foedus.cli",
+        "foedus.client_sdk.commands.site",
+        "foedus.client_sdk.isolation.host",
+        "foedus.client_sdk.site",
+        "foedus.client_sdk.tasks.array_task",
+        "foedus.server.app",
+        "foedus.server.commands.run",
+        "foedus.server.commands.server",
+        "dp_accounting",
+    ),
+    "torch": ("torch", "torch._dynamo", "opacus", "foedus.client_sdk.tasks.torch_task"),
+    "pandas": ("pandas",),
+    "transformers": ("transformers.modeling_utils", "peft"),
+}
 LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_AS, resource.RLIMIT_CORE)
 PR_SET_CHILD_SUBREAPER = 36
 MAX_MESSAGE_BYTES, MAX_DESCRIPTORS = 1 << 17, 64
@@ -301,16 +318,33 @@ def _run(words):
         os._exit(status)
 
 
-def main(descriptor, *modules):
-    if not sys.flags.safe_path:
-        del sys.path[0]
+def preload(libraries):
     template = Template()
     gc.disable()
-    for name in modules:
-        with suppress(ModuleNotFoundError):  # an extra that this environment lacks
-            importlib.import_module(name)
+    for library in libraries:
+        for name in PRELOADED.get(library, [library]):
+            with suppress(ModuleNotFoundError):  # an extra that this environment lacks
+                importlib.import_module(name)
     gc.freeze()  # otherwise each program's collector visits, and so copies, every page
     gc.enable()
+    return template
+
+
+def install(libraries):
+    """Import libraries, and fork this process's programs from now on. Call it before starting any thread."""
+    subprocess._fork_exec = preload(libraries).fork_server([0, 1, 2]).fork_exec
+
+
+def run_foedus():
+    """Run the ``foedus`` command with a fork server, for tests in which make or a shell starts it."""
+    install(["foedus", "torch"])
+    sys.modules["foedus.cli"].main()
+
+
+def main(descriptor, *libraries):
+    if not sys.flags.safe_path:
+        del sys.path[0]
+    template = preload(libraries)
     connection = socket.socket(fileno=int(descriptor))
     connection.send(b"ready")
     template.serve(connection)

@@ -12,24 +12,6 @@ import fork_server
 import pytest
 from services import Service
 
-# What the fork server imports, if the tests have imported the library that the key names.
-PRELOADED = {
-    "foedus": (
-        "foedus.cli",
-        "foedus.client_sdk.commands.site",
-        "foedus.client_sdk.isolation.host",
-        "foedus.client_sdk.site",
-        "foedus.client_sdk.tasks.array_task",
-        "foedus.server.app",
-        "foedus.server.commands.run",
-        "foedus.server.commands.server",
-        "dp_accounting",
-    ),
-    "torch": ("torch", "torch._dynamo", "opacus", "foedus.client_sdk.tasks.torch_task"),
-    "pandas": ("pandas",),
-    "transformers": ("transformers.modeling_utils", "peft"),
-}
-
 
 def pytest_addoption(parser):
     parser.addoption("--no-fork", action="store_true", help="start every Python program in a new interpreter")
@@ -48,11 +30,11 @@ class Forking:
         self.lock = threading.Lock()
 
     def start(self):
-        modules = [name for library, names in PRELOADED.items() if library in sys.modules for name in names]
+        libraries = [library for library in fork_server.PRELOADED if library in sys.modules]
         ours, theirs = fork_server.connect()
         with theirs:
             # With "--", this is not itself a command line that can be forked.
-            command = [sys.executable, "--", fork_server.__file__, str(theirs.fileno()), *modules]
+            command = [sys.executable, "--", fork_server.__file__, str(theirs.fileno()), *libraries]
             self.process = subprocess.Popen(
                 command, env=self.environment, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()]
             )

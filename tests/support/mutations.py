@@ -15,9 +15,12 @@ from functools import cache
 from pathlib import Path
 from xml.etree import ElementTree
 
+import fork_server
 from changes import git
 
 ROOT = Path(__file__).resolve().parents[2]
+# Imported once for all runs of pytest. foedus is not among them, because each run must import its own fault.
+LIBRARIES = ("dp_accounting", "grpc", "opacus", "pandas", "pydantic", "torch._dynamo")
 NOT_SOURCE = ("benchmarks", "build", "deploy", "dist", "docs", "tests")
 
 
@@ -581,18 +584,9 @@ def _run_tests(copy, tests):
     """Run ``tests`` without slow cases in the copy, up to the first failure. Return (a test failed, the process)."""
     report = copy.with_name("report.xml")
     report.unlink(missing_ok=True)
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-q",
-        "-x",
-        "--tier=quick",
-        "--tier=middle",
-        f"--junitxml={report}",
-        *tests,
-    ]
-    environment = os.environ | {"PYTHONPATH": str(copy.parent), "PYTHONSAFEPATH": "1"}
+    options = ["-q", "-x", "--tier=quick", "--tier=middle", "--no-fork", f"--junitxml={report}", *tests]
+    command = [sys.executable, Path(__file__).with_name("run_code.py"), f"import pytest; exit(pytest.main({options}))"]
+    environment = os.environ | {"PYTHONPATH": str(copy.parent)}
     done = subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True, check=False)
     # An error in an import or a fixture does not show that the test notices the fault.
     failed = report.exists() and ElementTree.parse(report).find(".//failure") is not None  # noqa: S314
@@ -604,6 +598,9 @@ def main(names):
         sys.exit(f"unknown mutations {unknown}; choose from {', '.join(MUTATIONS)}")
     chosen = {name: MUTATIONS[name] for name in names or MUTATIONS}
     missed = []
+    os.environ["PYTHONSAFEPATH"] = "1"
+    if sys.platform == "linux":
+        fork_server.install(LIBRARIES)
     with tempfile.TemporaryDirectory(prefix="foedus-mutations-") as folder:
         copy = _copy_checkout(Path(folder))
         tests = {name: find_test(copy, mutation) for name, mutation in chosen.items()}
