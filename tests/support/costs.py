@@ -4,16 +4,18 @@ A test or module without a passing record keeps its entry, so partial runs are e
 """
 
 import math
+import statistics
 from collections import Counter, defaultdict
 
 from mutations import MUTATIONS
 from results import read_results
-from shards import SLOW, read_measured
+from shards import SLOW, UNMEASURED_SECONDS
 from tiers import MIDDLE, find_tier, is_marked, read_table
 
 # A function is quick if its cases take no more CPU time than this, on average and in total.
 CASE_SECONDS, FUNCTION_SECONDS = 0.2, 1.0
 WAITING_SECONDS = 2.0  # the same limit for the average case's elapsed time
+IMPORT_SECONDS, MIN_NEARBY = 15, 10  # for estimates
 SERVICES = {"postgres", "seaweedfs"}  # fixtures
 GUARDS = {mutation.test for mutation in MUTATIONS.values()}
 
@@ -62,14 +64,35 @@ def list_middle(items, records, previous):
             yield function
 
 
+def _estimate(tests, costs, samples):
+    """Estimate from other cases of the same function, or else from the nearest folder with enough slow tests."""
+    for folder in tests[0].path.parents:
+        nearby = [seconds for item, seconds in costs.items() if folder in item.path.parents]
+        if len(nearby) >= MIN_NEARBY:
+            break
+    else:
+        return UNMEASURED_SECONDS
+    total = IMPORT_SECONDS
+    for test in tests:
+        total += costs.get(test, statistics.median(samples.get(test.nodeid.partition("[")[0], nearby)))
+    return total
+
+
 def list_slow(items, records, previous):
-    costs = measure(items, records)
-    for module, tests in _group(items, "::"):
+    """Yield a row for each module. It is marked as estimated until all of its tests have run without a failure."""
+    everything = measure(items, records)
+    samples = {function: [everything[case] for case in cases] for function, cases in _group(everything, "[")}
+    slow = [item for item in items if find_tier(item) == "slow"]
+    costs = measure(slow, records)
+    for module, tests in _group(slow, "::"):
         measured = [costs[test] for test in tests if test in costs]
-        if 2 * len(measured) >= len(tests):
-            yield f"{module}\t{max(1, math.ceil(sum(measured) * len(tests) / len(measured)))}"
+        outcomes = {records.get(test.nodeid, {}).get("outcome") for test in tests}
+        if measured and outcomes <= {"passed", "skipped"}:
+            yield f"{module}\t{max(1, math.ceil(sum(measured)))}"
         elif module in previous:
-            yield f"{module}\t{previous[module]}"
+            yield previous[module]
+        else:
+            yield f"{module}\t{math.ceil(_estimate(tests, costs, samples))}\testimated"
 
 
 def _write_table(path, title, lines):
@@ -81,7 +104,7 @@ def pytest_collection_finish(session):
         return
     root = session.config.rootpath
     records = read_results(root)
-    slow = [item for item in session.items if find_tier(item) == "slow"]
     others = [item for item in session.items if find_tier(item) != "slow" and not is_marked(item, "quick")]
     _write_table(root / MIDDLE, "The middle tier.", list_middle(others, records, set(read_table(root / MIDDLE))))
-    _write_table(root / SLOW, "CPU seconds of each module's slow tests.", list_slow(slow, records, read_measured(root)))
+    rows = {row.partition("\t")[0]: row for row in read_table(root / SLOW)}
+    _write_table(root / SLOW, "CPU seconds of each module's slow tests.", list_slow(session.items, records, rows))

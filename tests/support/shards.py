@@ -19,18 +19,13 @@ def to_cpu_seconds(minutes):
     return 60 * minutes * BUSY_CORES
 
 
-def read_measured(root):
-    rows = (line.split("\t") for line in read_table(root / SLOW))
-    return {module: int(seconds) for module, seconds in rows}
-
-
 def read_costs(root):
     """Return the CPU seconds of the slow tests of every module, in order of path, without importing any."""
-    measured, costs = read_measured(root), {}
+    listed, costs = dict(row.split("\t")[:2] for row in read_table(root / SLOW)), {}
     for path in sorted((root / "tests").rglob("test_*.py")):
         module = str(path.relative_to(root))
-        if module in measured:
-            costs[module] = measured[module]
+        if module in listed:
+            costs[module] = int(listed[module])
         elif _MAKES_TESTS_SLOW.search(path.read_text()):
             costs[module] = UNMEASURED_SECONDS
         else:
