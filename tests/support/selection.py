@@ -9,7 +9,7 @@ from changes import GitError, changes_since, count_commits, recent_changes, scor
 from shards import divide, read_costs, to_cpu_seconds
 
 RECENT, NEXT = "recent", "next"
-COMMITS_PER_SHARD = 10  # more than one, so that the commit which fixes a shard's failure usually gets the same shard
+COMMITS_PER_SHARD = 8  # more than one, so that the commit which fixes a shard's failure usually gets the same shard
 
 MODULES = pytest.StashKey[list | None]()
 SUMMARY = pytest.StashKey[list]()
