@@ -1,10 +1,12 @@
 """Suite-wide settings: test tiers, and the same random draws and generated examples on every machine."""
 
 import os
+from pathlib import Path
 
 from hypothesis import HealthCheck, settings
 
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # other libraries, such as MONAI, import onnxruntime if it is installed
+os.environ.setdefault("MPLCONFIGDIR", str(Path(__file__).parents[1] / "build" / "matplotlib"))  # not in ~/.config
 
 # A plugin comes after those that it imports.
 pytest_plugins = [
