@@ -16,6 +16,7 @@ import sys
 from types import FrameType
 
 import ray
+from foedus.core.ray_start import quiet_ray_start
 from ray.util.placement_group import placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -52,7 +53,8 @@ def main() -> int:
     parser.add_argument("--gpus", type=int, default=8, help="GPUs per machine")
     parser.add_argument("--cpus", type=int, default=32, help="CPUs per machine")
     args = parser.parse_args()
-    ray.init(address="auto")  # never start a head, which would contact cloud metadata services
+    with quiet_ray_start():  # without a running cluster, Ray starts one
+        ray.init()
     bundles = [{"CPU": args.cpus, "GPU": args.gpus}] * args.machines
     gang = placement_group(bundles, strategy="STRICT_SPREAD")
     ray.get(gang.ready())
