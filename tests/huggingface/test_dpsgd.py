@@ -28,6 +28,7 @@ CASES = [
     ("opt+lora", TP, True),
     ("llama-tied", BOTH, True),
 ]
+CASES_PER_LAUNCH = 4  # they share the ranks' start-up, and also one time limit
 # FSDP2's and DTensor's own autograd functions hide that T5's position bias is shared, and that OPT flattens its tokens.
 ONE_AT_A_TIME = {"t5", "opt+lora"}
 
@@ -145,13 +146,15 @@ def test_randomness_and_rounding_do_not_prevent_batching(task, caplog):
 
 
 @cache
-def launched(layout):
-    cases = [case for case in CASES if case[1] == layout]
+def launched(layout, cases):
     return dict(zip(cases, zip(*launch(compare_all, layout.num_ranks, cases), strict=True), strict=True))
 
 
 def check_ranks(name, layout, declared=True):
-    for error, at_once in launched(layout)[name, layout, declared]:
+    alike = [case for case in CASES if case[1] == layout]
+    start = alike.index((name, layout, declared)) // CASES_PER_LAUNCH * CASES_PER_LAUNCH
+    results = launched(layout, tuple(alike[start : start + CASES_PER_LAUNCH]))
+    for error, at_once in results[name, layout, declared]:
         assert error < tolerance(name)
         assert at_once == (AT_ONCE if declared and name not in ONE_AT_A_TIME else 1)
 

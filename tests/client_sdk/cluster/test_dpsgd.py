@@ -65,15 +65,18 @@ WRONG_SUMS = [
     Case(L(dp=2, tp=2), mistake="norms over all ranks"),
 ]
 WRONG_NOISE = Case(L(tp=2), mistake="noise by rank")
+CASES_PER_LAUNCH = 5  # they share the ranks' start-up, and also one time limit
 
 
 @cache
 def ranks(case: Case) -> list[Found]:
-    """What each rank found out; cases of the same tier and number of ranks share one launch."""
+    """What each rank found out; cases of the same tier and number of ranks share launches."""
     quick = [*BY_TWO, WRONG_NOISE]
     tier = quick if case in quick else [*BY_FOUR, *MORE_NOISE, *OTHERS, *WRONG_SUMS]
     alike = [one for one in tier if same_size(one, case)]
-    return [rank[alike.index(case)] for rank in launched(tuple(alike))]
+    start = alike.index(case) // CASES_PER_LAUNCH * CASES_PER_LAUNCH
+    cases = tuple(alike[start : start + CASES_PER_LAUNCH])
+    return [rank[cases.index(case)] for rank in launched(cases)]
 
 
 @cache
