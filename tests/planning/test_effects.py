@@ -258,6 +258,20 @@ def observe_run(config, spec, trouble):
     return result.model_sha256, result.run.state, result.run.best_sha256, round(result.seconds, 3), metrics, sent
 
 
+@pytest.fixture(scope="module")
+def observe_once():
+    """Like ``observe_run``, but keys with the same context share the run that they are compared with."""
+    observed = {}
+
+    def observe(config, spec, trouble):
+        key = repr(spec.plan), trouble
+        if key not in observed:
+            observed[key] = observe_run(config, spec, trouble)
+        return observed[key]
+
+    return observe
+
+
 def observe_session(_config, spec, _trouble):
     outline, fallback = spec.require_round(), make_fallback_plan(spec.plan)
     return outline.session, outline.quorum, outline.num_needed, spec.update_bound, fallback and fallback.protection
@@ -291,8 +305,8 @@ def judge(config, key, case, variants, observe, num_sites):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", RUN_CHANGES)
-def test_no_coordinator_ignores_a_key(key, pytestconfig):
-    verdicts = judge(pytestconfig, key, RUN_CHANGES[key], COORDINATORS, observe_run, len(SITES))
+def test_no_coordinator_ignores_a_key(key, pytestconfig, observe_once):
+    verdicts = judge(pytestconfig, key, RUN_CHANGES[key], COORDINATORS, observe_once, len(SITES))
     assert "ignored" not in verdicts.values(), verdicts
     assert "effect" in verdicts.values(), verdicts
 

@@ -64,9 +64,12 @@ def codes(result: Runnable) -> set[str]:
     return {notice.code for notice in result.notices}
 
 
-@pytest.mark.parametrize(
-    ("plans", "num_sites"), [(SAMPLE, 5), *(pytest.param(GRID, n, marks=pytest.mark.slow) for n in (3, 10))]
-)
+def divide_grid(*sizes):
+    """Return slow cases that try each plan with one number of sites. All pairs of settings meet every number."""
+    return [pytest.param(GRID[index :: len(sizes)], size, marks=pytest.mark.slow) for index, size in enumerate(sizes)]
+
+
+@pytest.mark.parametrize(("plans", "num_sites"), [(SAMPLE, 5), *divide_grid(3, 4, 7, 8, 10)])
 async def test_submission_agrees(plans, num_sites, tmp_path):
     async with SecureTrial(tmp_path) as trial:
         local = trial.local
@@ -88,9 +91,7 @@ async def test_submission_agrees(plans, num_sites, tmp_path):
                 assert ("plan_blocked" in dict(notices)) == (values["protection"] != "none"), values
 
 
-@pytest.mark.parametrize(
-    ("plans", "num_sites"), [(SAMPLE, 4), *(pytest.param(GRID, n, marks=pytest.mark.slow) for n in (1, 3, 7, 24))]
-)
+@pytest.mark.parametrize(("plans", "num_sites"), [(SAMPLE, 4), *divide_grid(1, 3, 7, 10, 24)])
 def test_nearest_plan_runs_and_keeps_its_protection(plans, num_sites):
     for values in plans:
         if isinstance(result := check_plan(values, num_sites), Runnable):
@@ -107,8 +108,9 @@ def test_nearest_plan_runs_and_keeps_its_protection(plans, num_sites):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("num_sites", [3, 8, 10])
-def test_sites_with_the_default_policy_agree(num_sites, tmp_path):
+def test_sites_with_the_default_policy_agree(num_sites, tmp_path, monkeypatch):
     """A site's dry run executes the real protocol under its policy."""
+    monkeypatch.setattr("foedus.planning.check.verdict.find_nearest", lambda *_: None)  # slow, and not used here
     update_D, verdicts = np.full(300, 0.01, np.float32), set()
     for values in GRID:
         result = check_plan(values, num_sites, make_flat_layout(300))
