@@ -10,6 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 from leaks import no_process_left
+from release import CURRENT, ROOT, each_release
 
 SCRIPT = str(Path(__file__).with_name("support") / "run_code.py")
 FORKED, NEW = [sys.executable, SCRIPT], [sys.executable, "--", SCRIPT]
@@ -50,6 +51,16 @@ def test_a_program_whose_imports_would_differ_is_not_forked(tmp_path):
     assert run(NEW, IS_FORKED)[1] == "False\n"
     for changed in ({"PYTHONPATH": str(tmp_path)}, {"OMP_NUM_THREADS": "7"}):
         assert run(FORKED, IS_FORKED, env=os.environ | changed)[1] == "False\n"
+
+
+@pytest.mark.slow
+@each_release
+def test_a_release_is_forked_with_its_own_code_only(release):
+    code = "import sys; print(*(module.__file__ for name, module in sys.modules.items() if name.startswith('foedus.')))"
+    for version in (release.export(), CURRENT):
+        preloaded = version.python(SCRIPT, code).split()
+        assert len(preloaded) > 100
+        assert all(Path(path).is_relative_to(version.path or ROOT) for path in preloaded)
 
 
 @pytest.mark.no_fork

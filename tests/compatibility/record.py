@@ -78,10 +78,9 @@ PARTS = {
 
 if __name__ == "__main__":
     release = RELEASES[sys.argv[1]]
-    with tempfile.TemporaryDirectory() as exported:
-        code = release.export(Path(exported))
-        write_metadata(release, code)
-        release.recorded.mkdir(exist_ok=True)
-        for part in sys.argv[2:] or PARTS:
-            with tempfile.TemporaryDirectory() as folder:
-                PARTS[part](release, code, Path(folder))
+    code = release.export()
+    write_metadata(release, code)
+    release.recorded.mkdir(exist_ok=True)
+    for part in sys.argv[2:] or PARTS:
+        with tempfile.TemporaryDirectory() as folder:
+            PARTS[part](release, code, Path(folder))

@@ -64,8 +64,8 @@ with contextlib.suppress(InterruptedError):
 """
 
 
-def test_a_pipeline_resumes_from_a_checkpoint_of_the_release(tmp_path, tmp_path_factory):
-    release = V0_1.export(tmp_path_factory.mktemp("release"))
+def test_a_pipeline_resumes_from_a_checkpoint_of_the_release(tmp_path):
+    release = V0_1.export()
     (tmp_path / "tied.py").write_text(TASK)
     (tmp_path / "stop").touch()
     release.python("-P", "-c", CLIENT, tmp_path)

@@ -14,7 +14,7 @@ FEDADAM = 'server_optimizer = { name = "fedadam" }'
 
 
 def test_extension_equals_a_longer_run_of_the_release(tmp_path_factory):
-    release = V0_1.export(tmp_path_factory.mktemp("release"))
+    release = V0_1.export()
     with Federation(tmp_path_factory.mktemp("homes")) as federation:
         home = ServerHome(federation.folder / "server")
         home.database.unlink()  # the release cannot open the current schema

@@ -39,8 +39,8 @@ NEW_KEYS = 'cohort = { sites = ["site-0", "site-1", "site-2"], minimum = 3, reco
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return V0_2.export(tmp_path_factory.mktemp("release"))
+def release():
+    return V0_2.export()
 
 
 def start_sites(federation, release):

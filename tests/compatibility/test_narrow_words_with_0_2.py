@@ -16,8 +16,7 @@ def test_masks_are_narrow_only_without_the_released_site(tmp_path, monkeypatch):
     source = release_federation.TASK.read_text().replace("np.full(3, ", f"np.full({3 * REPEATS}, ")
     (task := tmp_path / "large.py").write_text(source.replace("/ 10, -5])", f"/ 10, -5] * {REPEATS})"))
     monkeypatch.setattr(release_federation, "TASK", task)
-    (tmp_path / "release").mkdir()
-    versions = [CURRENT, CURRENT, CURRENT, V0_2.export(tmp_path / "release")]
+    versions = [CURRENT, CURRENT, CURRENT, V0_2.export()]
     (tmp_path / "federation").mkdir()
     with Federation(tmp_path / "federation") as federation:
         federation.start_server()

@@ -32,8 +32,8 @@ INEFFECTIVE = {"colluders": {"secure": {"colluders": 2}}}
 
 
 @pytest.fixture(scope="module", params=RELEASES)
-def plans(request, tmp_path_factory):
-    version = RELEASES[request.param].export(tmp_path_factory.mktemp("release"))
+def plans(request):
+    version = RELEASES[request.param].export()
     texts = json.loads(version.python("-P", "-c", SERIALISE, json.dumps(ORDINARY | INEFFECTIVE)))
     return {name: validate_json(Plan, text, "the plan") for name, text in texts.items()}
 

@@ -11,8 +11,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return V0_1.export(tmp_path_factory.mktemp("release"))
+def release():
+    return V0_1.export()
 
 
 def run_federation(folder, versions):

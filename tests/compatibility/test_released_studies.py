@@ -128,8 +128,8 @@ def test_homomorphic_run_finishes(unpack, delay):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("outdated", ["server", "first_site"])
-def test_homomorphic_run_finishes_after_a_partial_upgrade(unpack, tmp_path, outdated):
-    release = V0_3.export(tmp_path / "release")
+def test_homomorphic_run_finishes_after_a_partial_upgrade(unpack, outdated):
+    release = V0_3.export()
     federation = unpack("homomorphic")
     check_decrypted_model(federation, finish_study(federation, **{outdated: release}).id)
     if outdated == "server":

@@ -34,7 +34,7 @@ def test_a_released_home_is_restored_whole_and_unmigrated(tmp_path):
 
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory):
-    release = V0_1.export(tmp_path_factory.mktemp("release"))
+    release = V0_1.export()
     with Federation(tmp_path_factory.mktemp("restored")) as federation:
         federation.start_server()
         for index, version in enumerate([release] * 4 + [CURRENT]):

@@ -15,7 +15,7 @@ def release(request):
 
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory, release):
-    old = release.export(tmp_path_factory.mktemp("release"))
+    old = release.export()
     with Federation(tmp_path_factory.mktemp("strict")) as federation:
         federation.start_server()
         for index, version in enumerate([CURRENT, old, old, CURRENT, CURRENT]):

@@ -106,8 +106,8 @@ def list_large_files(folder):
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return V0_1.export(tmp_path_factory.mktemp("release"))
+def release():
+    return V0_1.export()
 
 
 @pytest.fixture(scope="module")

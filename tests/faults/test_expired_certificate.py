@@ -18,8 +18,8 @@ KEPT = ("key.pem", "signing.pem", "roster-key.pub", "policy.toml", "site.toml")
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return V0_1.export(tmp_path_factory.mktemp("release"))
+def release():
+    return V0_1.export()
 
 
 def until(condition, seconds=120):

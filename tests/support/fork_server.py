@@ -4,7 +4,7 @@
 so that signals, exit codes and pipes work as usual. Each program gets a fork server of its own for the programs that it
 starts in turn, such as a site's workers.
 
-Only ``python -m foedus``, scripts under ``tests/`` and supervised workers are forked. ``python -c``, the ``foedus``
+Only ``python -m foedus``, test scripts, benchmarks and supervised workers are forked. ``python -c``, the ``foedus``
 executable and users' scripts always get a new interpreter, as does a program whose imports would turn out differently.
 """
 
@@ -29,6 +29,7 @@ from contextlib import suppress
 from pathlib import Path
 
 TESTS = Path(__file__).resolve().parents[1]
+SCRIPTS = (TESTS, TESTS.parent / "benchmarks")
 KEEPER = "client_sdk/supervision/keeper.py"
 # Prefixes of the environment variables that take effect when the interpreter starts or a library is imported.
 READ_AT_START = (
@@ -82,13 +83,10 @@ class ForkServer:
         for number, redirected in enumerate((call.stdin, call.stdout, call.stderr)):
             if redirected != -1:
                 descriptors[number] = redirected
-        environment = dict(os.environ)
-        if call.env is not None:
-            environment = dict(os.fsdecode(entry).split("=", 1) for entry in call.env)
         request = {
             "words": call.args[1:],
             "folder": str(Path(call.cwd or ".").absolute()),
-            "environment": environment,
+            "environment": call.env,
             "descriptors": list(descriptors),
             "new_session": call.new_session,
             "umask": int(Path("/proc/self/status").read_text().partition("Umask:")[2].split()[0], 8),
@@ -110,7 +108,22 @@ class ForkServer:
 
 def _parse(arguments):
     call = ForkExec(*arguments[: len(ForkExec._fields)])
-    return call._replace(args=[os.fsdecode(word) for word in call.args])
+    environment = dict(os.environ)
+    if call.env is not None:
+        environment = dict(os.fsdecode(entry).split("=", 1) for entry in call.env)
+    return call._replace(args=[os.fsdecode(word) for word in call.args], env=environment)
+
+
+def find_other_version(arguments):
+    """Return the folder on a program's ``PYTHONPATH`` with another foedus than this one, such as a release, or None."""
+    call = _parse(arguments)
+    for folder in _read_python_path(call.env, call.cwd or "."):
+        package = Path(folder, "foedus").resolve()
+        if package == TESTS.parent:
+            break
+        if (package / "__init__.py").exists():
+            return folder
+    return None
 
 
 def can_fork(arguments):
@@ -126,7 +139,7 @@ def can_fork(arguments):
         case [sys.executable, "-I", "-S", script, _]:
             return script.endswith(KEEPER)
         case [sys.executable, script, *_]:
-            return Path(script).is_relative_to(TESTS)
+            return any(Path(script).is_relative_to(folder) for folder in SCRIPTS)
     return False
 
 

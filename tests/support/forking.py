@@ -26,29 +26,33 @@ def pytest_configure(config):
 class Forking:
     def __init__(self):
         self.real_fork_exec, self.environment = subprocess._fork_exec, dict(os.environ)
-        self.process = self.server = None
+        self.servers, self.processes = {}, []  # one for each version of foedus
         self.lock = threading.Lock()
 
-    def start(self):
+    def start(self, version=None):
+        """Start a fork server for the foedus in the folder ``version``, or for the current one."""
         libraries = [library for library in fork_server.PRELOADED if library in sys.modules]
+        environment = self.environment
+        if version is not None:
+            libraries, environment = ["foedus"], environment | {"PYTHONPATH": version}
         ours, theirs = fork_server.connect()
         with theirs:
             # With "--", this is not itself a command line that can be forked.
             command = [sys.executable, "--", fork_server.__file__, str(theirs.fileno()), *libraries]
-            self.process = subprocess.Popen(
-                command, env=self.environment, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()]
-            )
-        Service.running.add(self.process.pid)
-        self.server = fork_server.ForkServer(ours)
+            process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()])
+        Service.running.add(process.pid)
+        self.processes.append(process)
+        self.servers[version] = fork_server.ForkServer(ours)
         assert ours.recv(20) == b"ready", "the fork server did not start; try --no-fork"
 
     def fork_exec(self, *arguments):
         if not fork_server.can_fork(arguments):
             return self.real_fork_exec(*arguments)
+        version = fork_server.find_other_version(arguments)
         with self.lock:
-            if self.server is None:
-                self.start()
-        return self.server.fork_exec(*arguments)
+            if version not in self.servers:
+                self.start(version)
+        return self.servers[version].fork_exec(*arguments)
 
     def pytest_collection_finish(self, session):
         self.environment = dict(os.environ)
@@ -65,7 +69,8 @@ class Forking:
             return (yield)
 
     def pytest_unconfigure(self):
-        if self.server is not None:
-            self.server.connection.close()
-            self.process.kill()
-            self.process.wait()
+        for server in self.servers.values():
+            server.connection.close()
+        for process in self.processes:
+            process.kill()
+            process.wait()

@@ -1,11 +1,15 @@
 """Run programs with the code of a release, exported from the git history, or with the current code."""
 
+import atexit
 import io
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
+import tempfile
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -56,10 +60,13 @@ class Release:
         except FileNotFoundError:
             return False
 
-    def export(self, folder):
-        """Export the code into ``folder`` and return it as a ``Version``. Skip the test if the commit is missing."""
+    @cache  # noqa: B019  (releases live as long as the process; tests share their bytecode and fork server)
+    def export(self):
+        """Export the code and return it as a ``Version``. Skip the test if the commit is missing."""
         if not self.is_in_history():
             pytest.skip(f"needs commit {self.commit} (release {self.name}); run `git fetch --unshallow`")
+        folder = Path(tempfile.mkdtemp(prefix="foedus-release-"))
+        atexit.register(shutil.rmtree, folder, ignore_errors=True)
         command = ["git", "archive", "--prefix=foedus/", self.commit, ".", ":!tests", ":!benchmarks"]
         with tarfile.open(fileobj=io.BytesIO(subprocess.check_output(command, cwd=ROOT))) as archive:
             archive.extraction_filter = getattr(tarfile, "data_filter", None)  # added in Python 3.11.4

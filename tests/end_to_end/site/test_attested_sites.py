@@ -175,8 +175,8 @@ def test_a_connected_site_does_not_run_code_that_has_changed_since_its_quote(fed
     assert not (fed.folder / "executed").exists()
 
 
-def test_a_released_site_is_told_to_upgrade(fed, tmp_path):
-    released = V0_2.export(tmp_path / "release")
+def test_a_released_site_is_told_to_upgrade(fed):
+    released = V0_2.export()
     fed.enrol(0, released)
     settings = {"roots": Vendor.create().pem, "references": [{"name": "image-1", "pcrs": compute_pcrs()}]}
     restart_server(fed, f"attestation = {format_toml_value(settings)}\n")

@@ -42,7 +42,7 @@ def test_a_masked_round_of_the_release_continues_after_migration(tmp_path, postg
 
 def test_the_release_cannot_serve_a_migrated_home(tmp_path, database_url):
     extract_released_homes(tmp_path)
-    release, home = V0_1.export(tmp_path / "release"), ServerHome(tmp_path / "server")
+    release, home = V0_1.export(), ServerHome(tmp_path / "server")
     old = home.config.read_text()
     server("migrate", home.folder, "--database", database_url)
     for text, error in ((home.config.read_text(), "database"), (old, "version")):
