@@ -21,7 +21,7 @@ def test_masks_are_narrow_only_without_the_released_site(tmp_path, monkeypatch):
     with Federation(tmp_path / "federation") as federation:
         federation.start_server()
         for index, version in enumerate(versions):
-            federation.enrol(index, version)
+            federation.enrol(index, version, task)
             federation.start(index, version)
         federation.sign_roster()
 

@@ -1,8 +1,8 @@
-"""A current site with strict limits gets equal weights in a cohort with sites of either release."""
+"""A current site with strict limits gets equal weights in a cohort with sites of any release."""
 
 import numpy as np
 import pytest
-from release import CURRENT, RELEASES, V0_1
+from release import CURRENT, RELEASES, V0_1, V0_2
 from release_federation import MASKS, Federation, reference_model
 
 pytestmark = pytest.mark.slow
@@ -40,9 +40,10 @@ def test_run_falls_back_to_equal_weights(federation, release, settings, seed):
     assert ("secagg_assignment_changed" in codes) == (release is V0_1)
 
 
-def test_plan_that_states_a_default_runs_under_masks(federation):
+def test_plan_that_states_a_default_runs_under_masks(federation, release):
     run = federation.submit_plan(MASKS, sites=5, rounds=2, seed=3, training="steps = 1, batch_size = 32")
     shown = federation.finish(run)
     expected_D = reference_model(range(5), rounds=2, seed=3, weighted=False)
     np.testing.assert_allclose(federation.last_model(shown.id), expected_D, atol=1e-4)
-    assert "secagg_defaults_omitted" in {notice.code for notice in shown.notices}
+    codes = {notice.code for notice in shown.notices}
+    assert ("secagg_defaults_omitted" in codes) == (release in (V0_1, V0_2))  # later sites read stated defaults
