@@ -33,6 +33,15 @@ def gossip(trial):
     )
 
 
+def has_stored_half(folder):
+    """Return whether every unfinished transfer has written the two whole chunks that the proxy let through."""
+    try:
+        sizes = [path.stat().st_size for path in folder.rglob("*.part")]
+    except FileNotFoundError:  # another transfer has just finished
+        return False
+    return min(sizes, default=0) >= PARCEL_BYTES // 2
+
+
 def killed_on_the_way(trial, line, name, start, relayed=0):
     """Run until most of a model has passed on a line, and so many were relayed, kill a process and start it again; the
     run must end well.
@@ -48,6 +57,7 @@ def killed_on_the_way(trial, line, name, start, relayed=0):
     inbox = ServerHome(trial.folder / "server").inbox
     taken = "*/*/~parcels/*.taken"
     trial.until(lambda: line.waiting and len([*inbox.glob(taken)]) >= relayed, "most of a model has passed")
+    trial.until(lambda: has_stored_half(trial.folder), "the receiver has stored what reached it")
     trial.fed.kill(name)
     line.up_to = float("inf")
     line.cut()
