@@ -8,6 +8,7 @@ run, including building the model in each round and filling the cache.
 
 from __future__ import annotations
 
+import gc
 import time
 from dataclasses import replace
 
@@ -56,6 +57,7 @@ def main() -> None:
 
 def measure(task: TorchTask, rounds: int) -> tuple[float, float, int]:
     """Return the CPU seconds of a run with and without the cache, and the cache's size in bytes."""
+    gc.collect()  # otherwise an earlier task's cache may be freed during the run, and lower the size
     cached, uncached, before = replace(task), replace(task, encoder_cache_bytes=0), count_stored_bytes()
 
     def run(variant: TorchTask) -> float:
