@@ -32,13 +32,14 @@ def run(command, code, **options):
     "code",
     [
         "print(input(), sys.argv, sys.path, os.getcwd(), os.environ['GIVEN'], os.getppid(), os.umask(0), __name__)",
+        "import logging; print(logging.root.handlers, logging.root.level)",
         "sys.exit(3)",
         "sys.exit('why')",
         "raise ValueError('why')",
         "os.kill(os.getpid(), 9)",
         "import atexit, threading; atexit.register(print, 'last'); threading.Timer(0.01, print, ['thread']).start()",
     ],
-    ids=["context", "status", "message", "exception", "signal", "shutdown"],
+    ids=["context", "logging", "status", "message", "exception", "signal", "shutdown"],
 )
 def test_output_and_status_match_a_new_interpreter(code, tmp_path):
     code, options = f"import os, sys; {code}", {"cwd": tmp_path, "env": os.environ | {"GIVEN": "ü=1"}}
@@ -51,6 +52,11 @@ def test_a_program_whose_imports_would_differ_is_not_forked(tmp_path):
     assert run(NEW, IS_FORKED)[1] == "False\n"
     for changed in ({"PYTHONPATH": str(tmp_path)}, {"OMP_NUM_THREADS": "7"}):
         assert run(FORKED, IS_FORKED, env=os.environ | changed)[1] == "False\n"
+
+
+def test_programs_are_still_forked_after_ray_has_set_its_debugger(monkeypatch):
+    monkeypatch.setenv("PYTHONBREAKPOINT", "ray.util.rpdb._driver_set_trace")
+    assert run(FORKED, IS_FORKED)[1] == "True\n"
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ import fcntl
 import gc
 import importlib
 import json
+import logging
 import os
 import resource
 import runpy
@@ -36,6 +37,14 @@ READ_AT_START = (
     *("PYTHON", "LD_", "MALLOC_", "LC_", "LANG", "TZ"),
     *("OMP_", "OPENBLAS_", "MKL_", "GRPC_", "CUDA_", "TORCH_", "HF_", "TRANSFORMERS_"),
 )
+# Exceptions, which are read on use or only affect logging. Ray and the launcher of ranks change them.
+MAY_DIFFER = {
+    "PYTHONPATH",  # ``Template.fits`` compares what it makes importable
+    "PYTHONBREAKPOINT",
+    "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH",
+    "TORCH_CPP_LOG_LEVEL",
+    "TORCH_FR_BUFFER_SIZE",
+}
 # What the fork server imports, if the tests have imported the library that the key names.
 PRELOADED = {
     "foedus": (
@@ -222,7 +231,7 @@ class Template:
 
 
 def _read_settings(environment):
-    return {key: value for key, value in environment.items() if key.startswith(READ_AT_START) and key != "PYTHONPATH"}
+    return {key: value for key, value in environment.items() if key.startswith(READ_AT_START) and key not in MAY_DIFFER}
 
 
 def _read_python_path(environment, folder):
@@ -338,6 +347,7 @@ def preload(libraries):
         for name in PRELOADED.get(library, [library]):
             with suppress(ModuleNotFoundError):  # an extra that this environment lacks
                 importlib.import_module(name)
+    logging.basicConfig(handlers=[], level=logging.WARNING, force=True)  # importing Opacus configures the root logger
     gc.freeze()  # otherwise each program's collector visits, and so copies, every page
     gc.enable()
     return template
