@@ -132,7 +132,7 @@ def load_plan(num_sites: int, num_attackers: int, aggregator: str | None, rounds
     values = tomllib.loads(Path(__file__).with_name("plan.toml").read_text())
     values["rounds"] = max(2, rounds or values["rounds"])
     # A round waits one deadline for its dropouts. The more sites share the cores, the later each of them answers.
-    deadline_seconds = 15 + 0.65 * num_sites
+    deadline_seconds = 40 + 0.4 * num_sites
     quorum = round(QUORUM_SHARE * num_sites)
     values["cohort"] = {"quorum": quorum, "deadline_seconds": deadline_seconds}
     rule = aggregator or ("robust" if num_attackers else "mean")
