@@ -74,7 +74,7 @@ def _estimate(tests, costs, samples):
         return UNMEASURED_SECONDS
     total = IMPORT_SECONDS
     for test in tests:
-        total += costs.get(test, statistics.median(samples.get(test.nodeid.partition("[")[0], nearby)))
+        total += costs.get(test, statistics.fmean(samples.get(test.nodeid.partition("[")[0], nearby)))
     return total
 
 
