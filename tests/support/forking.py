@@ -27,7 +27,7 @@ class Forking:
     def __init__(self):
         self.real_fork_exec, self.environment = subprocess._fork_exec, dict(os.environ)
         self.servers, self.processes = {}, []  # one for each version of foedus
-        self.lock = threading.Lock()
+        self.lock, self.module = threading.Lock(), None
 
     def start(self, version=None):
         """Start a fork server for the foedus in the folder ``version``, or for the current one."""
@@ -60,8 +60,21 @@ class Forking:
         if len({item.path for item in session.items}) > 1 and not session.config.option.collectonly:
             self.start()
 
+    def restore_settings(self):
+        """Undo what earlier tests or their libraries left in the environment, which would prevent all forking."""
+        for key in {*os.environ, *self.environment}:
+            if not key.startswith(fork_server.READ_AT_START):
+                continue
+            if key in self.environment:
+                os.environ[key] = self.environment[key]
+            else:
+                del os.environ[key]
+
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item):
+        if item.path != self.module:
+            self.module = item.path
+            self.restore_settings()
         with pytest.MonkeyPatch.context() as patch:
             if not item.get_closest_marker("no_fork"):
                 patch.setattr(subprocess, "_fork_exec", self.fork_exec)
