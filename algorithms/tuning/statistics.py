@@ -47,7 +47,7 @@ class Scales:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RecordGradient:
-    """A summary of one record's gradient, taken with the current centres.
+    """A summary of one record's gradient, taken with the current centres. Arrays may add a leading batch dimension.
 
     Attributes:
         loss: The record's loss.
@@ -56,9 +56,9 @@ class RecordGradient:
         inputs: Each such layer's centred input. A layer that is not used is missing from both.
     """
 
-    loss: float
-    norms: Mapping[str, float]
-    errors: Mapping[Layer, float]
+    loss: float | Floats
+    norms: Mapping[str, float | Floats]
+    errors: Mapping[Layer, float | Floats]
     inputs: Mapping[Layer, Floats]
 
 
@@ -76,21 +76,25 @@ def list_norms(structure: Structure) -> list[str]:
 def encode_record(structure: Structure, record: RecordGradient, *, initial: bool) -> Floats:
     """Return a record's statistics, whose norm is at most 1 whatever the record. ``initial`` marks the first round."""
     head, first = structure.head, structure.first
-    error, loss, body = record.norms.get("bias", 1.0), abs(record.loss), record.norms.get("body", 0.0)
+    loss, zero = np.abs(record.loss), np.zeros(np.shape(record.loss))
+    error, body = record.norms.get("bias", zero + 1), record.norms.get("body", zero)
+    shifts = {layer: np.zeros((*zero.shape, layer.width)) for layer in structure.layers}
     with np.errstate(all="ignore"):
-        norms = {"body": np.divide(body, error), "head": np.divide(record.norms.get("head", 0.0), error)}
+        norms = {"body": np.divide(body, error), "head": np.divide(record.norms.get("head", zero), error)}
         if first is not None and first in record.errors:
             norms["first"] = np.divide(body, record.errors[first])
-        shifts = {layer: one_I / norms["head" if layer == head else "first"] for layer, one_I in record.inputs.items()}
-    if head is not None and loss > 0 and 0.9 < error / -math.expm1(-loss) < 1.45:
-        # This is a log loss. Records that the model already predicts well would understate the others' errors.
-        error, loss = max(error, 0.5), max(loss, math.log(2))
+        for layer, input_I in record.inputs.items():
+            shifts[layer] = input_I / np.expand_dims(norms["head" if layer == head else "first"], -1)
+        ratio = error / -np.expm1(-loss)
     if initial:
-        norms |= {"error": error, "loss": loss}
+        # Under a log loss, records that the model already predicts well would understate the others' errors.
+        is_log_loss = (head is not None) & (ratio > 0.9) & (ratio < 1.45)
+        norms["error"] = np.where(is_log_loss, np.maximum(error, 0.5), error)
+        norms["loss"] = np.where(is_log_loss, np.maximum(loss, math.log(2)), loss)
     shift_weight, histogram_weight = _weigh_blocks(structure, initial=initial)
-    blocks = [shift_weight * _clip(shifts.get(layer, np.zeros(layer.width))) for layer in structure.layers]
-    blocks += [histogram_weight * _encode_norm(norms.get(name, 0.0)) for name in list_norms(structure)]
-    return np.concatenate(blocks)
+    blocks = [shift_weight * _clip(shifts[layer]) for layer in structure.layers]
+    blocks += [histogram_weight * _encode_norm(norms.get(name, zero)) for name in list_norms(structure)]
+    return np.concatenate(blocks, axis=-1)
 
 
 def estimate_scales(structure: Structure, before: Scales | None, mean_S: Floats, deviation: float) -> Scales:
@@ -123,21 +127,21 @@ def _weigh_blocks(structure: Structure, *, initial: bool) -> tuple[float, float]
 
 
 def _clip(values_I: Floats) -> Floats:
-    with np.errstate(over="ignore"):
-        norm = float(np.linalg.norm(values_I))
-    return values_I / max(1.0, norm) if math.isfinite(norm) else np.zeros(len(values_I))
+    with np.errstate(over="ignore", invalid="ignore"):
+        norm = np.linalg.norm(values_I, axis=-1, keepdims=True)
+        return np.where(np.isfinite(norm), values_I / np.maximum(1.0, norm), 0.0)
 
 
-def _encode_norm(norm: float) -> Floats:
+def _encode_norm(norm: Floats) -> Floats:
     """Return a bump of norm 1 around a positive value, or zeros for any other."""
-    if not 0 < norm < math.inf:
-        return np.zeros(len(_OCTAVES_H))
-    return np.ravel(_make_bumps(np.array([min(max(math.log2(norm), _OCTAVES_H[0]), _OCTAVES_H[-1])])))
+    is_valid = (norm > 0) & np.isfinite(norm)
+    octaves = np.clip(np.log2(np.where(is_valid, norm, 1.0)), _OCTAVES_H[0], _OCTAVES_H[-1])
+    return np.asarray(_make_bumps(octaves) * np.expand_dims(is_valid, -1))
 
 
 def _make_bumps(octaves: Floats) -> Floats:
-    bumps = np.exp(-0.5 * ((octaves[:, None] - _OCTAVES_H) / _BIN_WIDTH) ** 2)
-    return np.asarray(bumps / np.linalg.norm(bumps, axis=1, keepdims=True))
+    bumps = np.exp(-0.5 * ((np.expand_dims(octaves, -1) - _OCTAVES_H) / _BIN_WIDTH) ** 2)
+    return np.asarray(bumps / np.linalg.norm(bumps, axis=-1, keepdims=True))
 
 
 def _find_mode(histogram_H: Floats, deviation: float, expected: float, spread: float) -> float:

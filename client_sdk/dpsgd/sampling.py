@@ -109,6 +109,8 @@ def micro_batches(
 def _stack_examples(data: Batches, indices: Sequence[int]) -> Any:
     """Collate examples in one call. Return None if one of them raises, or would change the dtype of the others."""
     try:
+        if type(data.examples) is TensorDataset and data.collate is default_collate:
+            return list(data.examples[torch.tensor(indices)])  # the same batch, without a call per example
         examples = read_examples(data.examples, indices, "never")
         if type(data.examples) is not TensorDataset and len(set(map(_list_types, examples))) > 1:
             return None

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from ....algorithms.interface import Vector
-from ....algorithms.tuning.statistics import RecordGradient, count_statistics, encode_record
+from ....algorithms.tuning.statistics import Floats, RecordGradient, count_statistics, encode_record
 from ....algorithms.tuning.structure import Layer, Structure
 from ....privacy.mechanisms.gaussian import deviation
 from ...task import DpSgdParameters
@@ -90,31 +90,26 @@ class _StatisticsClipper:
 
     def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, _bound: ClipBound) -> ClippedSums:
         sum_S = np.zeros(count_statistics(self.structure))
-        for record in self._summarise(gradients, size) if _LOSS in gradients else ():
-            sum_S += encode_record(self.structure, record, initial=self.initial)
+        if _LOSS in gradients:
+            sum_S += encode_record(self.structure, self._summarise(gradients, size), initial=self.initial).sum(axis=0)
         return ClippedSums({_SUM: torch.from_numpy(sum_S)}, torch.empty(0))
 
-    def _summarise(self, gradients: Mapping[str, PerSampleGradient], size: int) -> list[RecordGradient]:
+    def _summarise(self, gradients: Mapping[str, PerSampleGradient], size: int) -> RecordGradient:
+        def read(values: Tensor) -> Floats:
+            return values[:size].cpu().double().numpy()
+
         losses_B = gradients[_LOSS].materialise()[:, 0]
         errors, inputs = {}, {}
         with torch.no_grad(), full_precision(losses_B.device):
             norms = {}
             for group, names in self.structure.groups.items():
                 squares = (gradients[name].squared_norms() for name in names if name in gradients)
-                norms[group] = sum(squares, torch.zeros_like(losses_B)).sqrt().tolist()
+                norms[group] = read(sum(squares, torch.zeros_like(losses_B)).sqrt())
             for layer in self.centred:
                 if layer.weight in gradients and layer.bias in gradients:
                     # The weight's gradient is the outer product of the error and the input.
                     error_BO, weight_BOI = gradients[layer.bias].materialise(), gradients[layer.weight].materialise()
                     error_B = error_BO.norm(dim=1)
                     input_BI = torch.einsum("bo,boi->bi", error_BO / error_B[:, None], weight_BOI) / error_B[:, None]
-                    errors[layer], inputs[layer] = error_B.tolist(), input_BI.cpu().double().numpy()
-        return [
-            RecordGradient(
-                loss,
-                {group: values[row] for group, values in norms.items()},
-                {layer: values[row] for layer, values in errors.items()},
-                {layer: values[row] for layer, values in inputs.items()},
-            )
-            for row, loss in enumerate(losses_B[:size].tolist())
-        ]
+                    errors[layer], inputs[layer] = read(error_B), read(input_BI)
+        return RecordGradient(read(losses_B), norms, errors, inputs)

@@ -42,6 +42,23 @@ def test_no_record_has_statistics_longer_than_one(model):
     assert math.hypot(*divide_sensitivity(structure).values()) == pytest.approx(1.0)
 
 
+@pytest.mark.parametrize("initial", [True, False])
+@pytest.mark.parametrize("model", MODELS)
+def test_the_records_of_a_batch_do_not_affect_each_other(model, initial):
+    structure, rng = make_structure(MODELS[model]), np.random.default_rng(0)
+    values = [0.0, -1.0, 1e-9, 0.1, 0.5, 1.0, 30.0, 1e300, math.inf, math.nan]
+    losses = rng.choice(values, 100)
+    tables = (
+        {group: rng.choice(values, 100) for group in structure.groups},
+        {layer: rng.choice(values, 100) for layer in structure.layers},
+        {layer: rng.choice(values, (100, 1)) * rng.uniform(0.1, 1, layer.width) for layer in structure.layers},
+    )
+    batch = encode_record(structure, RecordGradient(losses, *tables), initial=initial)
+    for row, loss in enumerate(losses):
+        record = RecordGradient(loss, *({key: one[row] for key, one in table.items()} for table in tables))
+        np.testing.assert_allclose(batch[row], encode_record(structure, record, initial=initial), atol=1e-12)
+
+
 @pytest.mark.parametrize("scale", [1e-3, 1.0, 250.0])
 def test_two_measurements_find_the_mean_and_the_spread_of_the_inputs(scale):
     structure, rng, scales = make_structure(HEAD), np.random.default_rng(0), None
