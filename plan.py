@@ -47,6 +47,7 @@ if TYPE_CHECKING:  # validation resolves "auto", so code that reads a plan never
 else:
     _ProtectionOrAuto = Annotated[Literal["auto", Protection], WrapValidator(_accept_registered)]
 
+AGREEMENT = "agreement"  # the rule for updates with DP-SGD noise
 ROBUST = "robust"  # the aggregator.name that submission replaces by a rule
 SEED_LIMIT = 1 << 63
 UNLIMITED_STEPS = (1 << 31) - 1  # a prime, so a sampler's position, steps · rounds modulo an epoch, varies by round

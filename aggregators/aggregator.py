@@ -7,7 +7,7 @@ Shape suffixes: N updates, D parameters.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
@@ -17,13 +17,14 @@ import numpy as np
 import numpy.typing as npt
 
 from ..errors import ConfigError, InvalidUpdate, TooFewExamples, TooFewUpdates
+from .by_groups import decide_by_groups
 from .compute.engine import NotFinite, combine_into, find_non_finite_rows, squared_norms
 from .compute.kernel_numpy import NumpyKernel
 from .compute.rows import ArrayRows, Rows, select_rows, stack_rows
 from .compute.workers import Threads, Workers
 from .decision import Combination, Decision, WeightedSum
 from .preaggregation import NearestNeighbourMixing
-from .protocols import Rule, is_distance_rule, is_sample_rule, replace_f, require_count, require_positive
+from .protocols import Rule, is_distance_rule, is_group_rule, is_sample_rule, replace_f, require_count, require_positive
 from .rule_input import Mixing, RuleInput
 
 
@@ -99,6 +100,8 @@ class Aggregator:
             if bound is not None:
                 require_positive(name, bound)
 
+        if is_group_rule(self.rule) and (self.pre or self.clip_norm is not None):
+            raise ConfigError(f"{self.name} clips and scores each site's own update", hint="remove pre and clip_norm")
         if self.clip_norm is not None and self.rule.reference == "history":
             raise ConfigError(
                 f"{self.name} does not support clip_norm, because it scores sums of unclipped updates",
@@ -186,6 +189,8 @@ class Aggregator:
         discounts_N: npt.ArrayLike = 1.0,
         seed: int = 0,
         workers: Workers | None = None,
+        groups: Sequence[int] = (),
+        scores_N: npt.ArrayLike = 0.0,
     ) -> Decision:
         """Decide which updates to combine and how, without computing the aggregate.
 
@@ -197,6 +202,8 @@ class Aggregator:
             discounts_N: Factors in [0, 1] applied after norm bounding, such as staleness discounts.
             seed: Seed for bucketing and coordinate sampling. Sites must not be able to predict it.
             workers: Pool that computes the blocks. Defaults to local threads.
+            groups: For "agreement": sizes of the consecutive groups of values to clip separately. Defaults to one.
+            scores_N: For "agreement": each site's score after the last round in which it took part.
 
         Raises:
             ConfigError: The seed is negative.
@@ -225,7 +232,10 @@ class Aggregator:
             inputs = inputs.compute_geometry(workers)
         if is_sample_rule(self.rule):
             inputs = inputs.sample_geometries(self.rule, seed, workers)
-        bad = inputs.find_non_finite(workers)
+        if is_group_rule(self.rule):
+            bad = find_non_finite_rows(inputs.rows, workers=workers)
+        else:
+            bad = inputs.find_non_finite(workers)
         refused |= {inputs.indices[position]: NOT_FINITE for position in bad}
         inputs = inputs.without(bad)
         details = "".join(f"; update {index}: {reason}" for index, reason in sorted(refused.items()))
@@ -235,7 +245,12 @@ class Aggregator:
             len(refused.keys() - too_long) if self.rule.f == 0 else len(refused), rows.num_rows, details
         )
         adjusted.require(len(inputs.indices))
-        return replace(inputs.decide(adjusted.rule, adjusted.pre, shares_N, seed), refused=refused)
+        if is_group_rule(adjusted.rule):
+            earlier_N = _read_scores(scores_N, rows.num_rows)
+            decision = decide_by_groups(adjusted.rule, rows, inputs, groups or [rows.num_columns], earlier_N, workers)
+        else:
+            decision = inputs.decide(adjusted.rule, adjusted.pre, shares_N, seed)
+        return replace(decision, refused=refused)
 
     def __call__(
         self,
@@ -244,6 +259,8 @@ class Aggregator:
         reference: Rows | npt.ArrayLike | None = None,
         *,
         seed: int = 0,
+        groups: Sequence[int] = (),
+        scores_N: npt.ArrayLike = 0.0,
     ) -> Aggregate:
         """Aggregate updates and return the result in memory.
 
@@ -253,6 +270,8 @@ class Aggregator:
             num_examples_N: Number of training examples behind each update. Defaults to 1 each.
             reference: Extra input of the rule: a 1 x D reference update, or the N x D cumulative site histories.
             seed: Seed for bucketing and coordinate sampling.
+            groups: See ``decide``.
+            scores_N: For "agreement": the previous round's ``Aggregate.scores``.
 
         Raises:
             InvalidUpdate, TooFewUpdates, TooFewExamples: See ``decide``.
@@ -260,7 +279,7 @@ class Aggregator:
         rows = as_rows(updates)
         counts_N = np.ones(rows.num_rows) if num_examples_N is None else num_examples_N
         reference_rows = None if reference is None else as_rows(reference)
-        decision = self.decide(rows, counts_N, reference=reference_rows, seed=seed)
+        decision = self.decide(rows, counts_N, reference=reference_rows, seed=seed, groups=groups, scores_N=scores_N)
         try:
             update_D = _combine(rows, reference_rows, decision.combination)
         except NotFinite:
@@ -299,6 +318,13 @@ class Aggregator:
             kept = [index for index in range(rows.num_rows) if index not in refused]
             factors_N[kept] = self.clip_norm / np.maximum(norms_N[kept], self.clip_norm)
         return factors_N, refused
+
+
+def _read_scores(scores_N: npt.ArrayLike, n: int) -> npt.NDArray[np.float64]:
+    values = np.asarray(scores_N, np.float64)
+    if values.shape not in ((), (n,)) or not np.isfinite(values).all():
+        raise InvalidUpdate(f"{n} updates need as many finite scores, got shape {values.shape}")
+    return np.full(n, values)
 
 
 def _find_max_f(rule: Rule, n: int) -> int:

@@ -1,6 +1,6 @@
 """Outputs of aggregation rules, such as a weight per update, from which ``compute.engine`` computes the aggregate.
 
-Shape suffixes: N updates, M mixtures (weighted means of updates, from pre-aggregation).
+Shape suffixes: N updates, G groups of values, M mixtures (weighted means of updates, from pre-aggregation).
 """
 
 from __future__ import annotations
@@ -23,6 +23,14 @@ class WeightedSum:
     def used(self) -> tuple[int, ...]:
         """Indices of the rows with non-zero weight, in ascending order."""
         return tuple(np.flatnonzero(self.weights_N).tolist())
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class GroupedSum(WeightedSum):
+    """Weighted sum of updates that are first scaled within consecutive groups of values, which have these sizes."""
+
+    factors_GN: npt.NDArray[np.float64]
+    sizes: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -148,3 +148,19 @@ def cosines(geometry: Geometry) -> npt.NDArray[np.float64]:
     cosines_VV = np.zeros(defined_VV.shape)
     cosines_VV[first, second] = np.clip(products / (norms_V[first] * norms_V[second]), -1, 1)
     return cosines_VV
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class GroupGeometry:
+    """The finite norms of N updates and the cosines between them, within each of G consecutive groups of values."""
+
+    sizes: tuple[int, ...]
+    norms_GN: npt.NDArray[np.float64]
+    cosines_GNN: npt.NDArray[np.float64]
+
+    def compute_cosines(self, factors_GN: npt.NDArray[np.float64]) -> npt.NDArray[np.float64]:
+        """Return the cosines between the whole updates once their groups are scaled. A zero update has cosines of 0."""
+        scaled_GN = self.norms_GN * factors_GN
+        norms_N = np.sqrt(np.square(scaled_GN).sum(axis=0))
+        scaled_GN /= np.where(norms_N > 0, norms_N, 1)
+        return np.asarray((self.cosines_GNN * scaled_GN[:, :, None] * scaled_GN[:, None, :]).sum(axis=0))

@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from ..errors import ConfigError, TooFewUpdates
 from .decision import Decision
-from .geometry import Geometry
+from .geometry import Geometry, GroupGeometry
 
 # A rule's extra input. "optional" and "required": one row, a trusted update or the previous aggregate. "history": each
 # site's cumulative update, including this round's.
@@ -91,7 +91,16 @@ class SampleRule(_RuleBase, Protocol):
         ...
 
 
-Rule: TypeAlias = PlainRule | DistanceRule | SampleRule
+@runtime_checkable
+class GroupRule(_RuleBase, Protocol):
+    """Rule that compares updates within groups of tensors, and carries each site's score to the next round."""
+
+    def judge_groups(self, geometry: GroupGeometry, scores_N: npt.NDArray[np.float64]) -> Decision:
+        """Return a ``GroupedSum`` and the new scores, given the previous ones. A new site's score is 0."""
+        ...
+
+
+Rule: TypeAlias = PlainRule | DistanceRule | SampleRule | GroupRule
 
 
 # On Python 3.11, isinstance with a protocol takes about 0.1 ms. These check only the method that identifies the kind.
@@ -110,6 +119,11 @@ def is_distance_rule(rule: Rule) -> TypeGuard[DistanceRule]:
 def is_sample_rule(rule: Rule) -> TypeGuard[SampleRule]:
     """Return whether the rule is a ``SampleRule``."""
     return hasattr(rule, "judge_samples") and isinstance(rule, SampleRule)
+
+
+def is_group_rule(rule: Rule) -> TypeGuard[GroupRule]:
+    """Return whether the rule is a ``GroupRule``."""
+    return callable(getattr(rule, "judge_groups", None))
 
 
 R = TypeVar("R", bound=_RuleBase)

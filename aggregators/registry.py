@@ -18,8 +18,9 @@ from ..errors import ConfigError
 from ..plan import ROBUST, AggregatorPlan
 from .aggregator import Aggregator
 from .preaggregation import Bucketing, NearestNeighbourMixing
-from .protocols import DistanceRule, PlainRule, Rule, SampleRule
+from .protocols import Rule
 from .rule_input import Mixing
+from .rules.agreement import Agreement
 from .rules.bulyan import Bulyan, BulyanSelection
 from .rules.centered_clipping import CenteredClipping
 from .rules.coordinatewise import MeanAroundMedian, Median, TrimmedMean
@@ -48,6 +49,7 @@ _RULES: dict[str, Callable[..., Rule]] = {
     "dnc": DivideAndConquer,
     "fltrust": FLTrust,
     "foolsgold": FoolsGold,
+    "agreement": Agreement,
 }
 _PRE = ("nnm", "bucketing")
 # Options of `rule` that apply to every aggregation rule.
@@ -87,7 +89,7 @@ def rule(
     parameters = {key: value.item() if isinstance(value, np.generic) else value for key, value in parameters.items()}
     require_parameters(f"aggregator {name!r}", factory, parameters, beside=_COMMON_OPTIONS)
     instance = factory(**parameters)
-    if not isinstance(instance, PlainRule | DistanceRule | SampleRule) or not hasattr(instance, "__dataclass_fields__"):
+    if not isinstance(instance, Rule) or not hasattr(instance, "__dataclass_fields__"):
         raise ConfigError(
             f"aggregator {name!r} is a {type(instance).__name__}, which is not a rule",
             hint="return a dataclass that implements PlainRule, DistanceRule or SampleRule",
@@ -150,7 +152,7 @@ def _load_entry_point(name: str) -> Callable[..., Rule]:
         if name == ROBUST:
             raise ConfigError(
                 'aggregator "robust" selects a rule from a plan, and there is no plan here',
-                hint='use rule("geometric-median", f=1, smoothing="auto"), or rule("trimmed-mean", f=1) with DP-SGD',
+                hint='use rule("geometric-median", f=1, smoothing="auto"), or rule("agreement", f=1) with DP-SGD',
             )
         names = sorted({ROBUST, *_RULES, *plugins.names})
         raise ConfigError(f"there is no aggregator {name!r}", hint=nearest(name, names))

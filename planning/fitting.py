@@ -20,7 +20,7 @@ from ..privacy.committee.planning import fit_cohort_to_committee
 from ..privacy.secagg.planning.small_cohorts import fit_cohort_to_masks, fit_quorum_to_federation
 from .capabilities import list_unsupported
 from .rule_choice import choose_rule
-from .tuning import add_tuning_algorithm
+from .tuning import add_tuning_algorithm, check_rule_coordinates
 from .validation import find_conflicts
 
 MAX_RULE_INPUTS = 1 << 20  # where the search for the fewest updates of a rule ends
@@ -34,18 +34,19 @@ class Fitting:
         conflicts: What could not be fitted.
     """
 
-    def __init__(self, plan: Plan, num_sites: int, stated: Collection[str]) -> None:
+    def __init__(self, plan: Plan, num_sites: int, stated: Collection[str], outdated: Collection[str] = ()) -> None:
         self.plan = plan
         self.notices: list[Notice] = []
         self.conflicts: list[Conflict] = []
         self._num_sites, self._stated = num_sites, stated
+        self._outdated = outdated
 
     def run(self) -> None:
         """Apply all adjustments."""
-        self.plan = add_tuning_algorithm(self.plan)
+        self._unify_update_bound()
         self._select_rule()
         self._select_protection()
-        self._unify_update_bound()
+        self._add_tuning()
         self._fit_central_dp()
         self._fit_masks()
         try:
@@ -62,10 +63,16 @@ class Fitting:
         self.plan = self.plan.model_copy(update={table: getattr(self.plan, table).model_copy(update=values)})
 
     def _select_rule(self) -> None:
-        choice = choose_rule(self.plan, self._num_sites)
+        choice = choose_rule(self.plan, self._num_sites, self._outdated)
         self.plan = choice.plan
         if choice.notice:
             self.notices.append(choice.notice)
+
+    def _add_tuning(self) -> None:
+        before = self.plan
+        self.plan = add_tuning_algorithm(before, compatible=bool(self._outdated))
+        if before.algorithm is None:
+            self.notices += check_rule_coordinates(self.plan, self._outdated)
 
     def _select_protection(self) -> None:
         plan = self.plan

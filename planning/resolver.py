@@ -83,6 +83,7 @@ def resolve(
     stated: Collection[str] = (),
     running: bool = False,
     calibrate: bool = True,
+    outdated: Collection[str] = (),
 ) -> RunSpec:
     """Fit a plan to a federation and a model, check it, and state what it does.
 
@@ -93,6 +94,7 @@ def resolve(
         stated: For a plan that arrived in serialised form, the result of ``effects.list_stated_keys`` before that.
         running: The plan belongs to a run that has started, perhaps under a release that accepted keys without effect.
         calibrate: Calibrate central DP's noise to its target ε, which can take seconds.
+        outdated: The parties to the run that lack the rule "agreement". The plan falls back to what they support.
 
     Raises:
         ConfigError: The plan cannot be run. The message lists every conflict, and ``rules`` identifies them.
@@ -101,7 +103,7 @@ def resolve(
     plan = drop_derived_limits(plan)
     stated = list_stated_keys(plan).union(stated)
     num_sites = len(plan.cohort.sites) or num_sites
-    fitting = Fitting(_transmit(plan), num_sites, stated)
+    fitting = Fitting(_transmit(plan), num_sites, stated, outdated)
     fitting.run()
     conflicts = find_conflicts(fitting.plan)
     if fitting.conflicts:  # they explain why the quorum could not be fitted

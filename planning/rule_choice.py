@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 from ..aggregators.rules.geometric_median import GeometricMedian
 from ..core.conflict import Conflict, raise_conflicts
 from ..core.notice import Notice
+from ..core.parameters import STATISTICS
 from ..core.protections import Access
-from ..plan import DEFAULT_MIN_SITES, ROBUST, Plan
+from ..core.site_names import format_sites
+from ..plan import AGREEMENT, DEFAULT_MIN_SITES, ROBUST, Plan
 
 RULE_OPTIONS = ("m", "iterations", "clip", "selections", "coordinates", "parameters", "reference")
 
@@ -27,12 +29,13 @@ class RuleChoice:
     notice: Notice | None = None
 
 
-def choose_rule(plan: Plan, num_sites: int = 0) -> RuleChoice:
+def choose_rule(plan: Plan, num_sites: int = 0, outdated: Collection[str] = ()) -> RuleChoice:
     """Replace "robust" by the rule that suits the plan. ``aggregator.f`` defaults to 1.
 
     Args:
         plan: Any plan.
         num_sites: Number of sites that train, or 0 if unknown.
+        outdated: The parties to the run that lack the rule "agreement".
 
     Raises:
         ConfigError: The plan cannot have a robust rule, or sets options that depend on the rule.
@@ -41,27 +44,23 @@ def choose_rule(plan: Plan, num_sites: int = 0) -> RuleChoice:
         return RuleChoice(plan)
     f = 1 if plan.aggregator.f is None else plan.aggregator.f
     raise_conflicts([*_check_options(plan), *_check_plan(plan, f, num_sites)])
-    settings, reason = _select(plan, f, num_sites)
+    settings, reason = _select(plan, f, num_sites, outdated)
     text = f'aggregator.name = "robust" selected {settings["name"]} with f = {f}. {reason}'
-    promises_little = plan.example_privacy is not None or settings["name"] != "geometric-median"
+    promises_little = settings["name"] != "geometric-median" and not (settings["name"] == AGREEMENT and plan.is_tuned)
     return RuleChoice(
         plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update=settings | {"f": f})}),
         Notice("rule_selected", text, "warning" if promises_little else "info"),
     )
 
 
-def _select(plan: Plan, f: int, num_sites: int) -> tuple[dict[str, Any], str]:
+def _select(plan: Plan, f: int, num_sites: int, outdated: Collection[str]) -> tuple[dict[str, Any], str]:
     if plan.protection in ("sketch", "shares"):
         return {"name": "multi-krum"}, (
             f"Protection {plan.protection!r} can only select whole updates by default, so a site with unusual data may "
             'be excluded in every round. With protection = "auto", a better rule is available.'
         )
     if plan.example_privacy is not None:
-        return {"name": "trimmed-mean"}, (
-            "DP-SGD noise hides a Byzantine update from the rules that compare distances. The trimmed mean stops "
-            "faulty sites and simple attacks, but an attacker who knows the rule can still ruin the model, and a class "
-            "that only one site has may be lost. Check the model on data that you trust."
-        )
+        return _select_for_dp_sgd(plan, outdated)
     smoothing: float | str = "auto"
     if plan.gossip is not None:  # a site computes the rule, and earlier releases accept only a number up to 1
         n = num_sites or max(plan.cohort.minimum, DEFAULT_MIN_SITES)
@@ -70,6 +69,51 @@ def _select(plan: Plan, f: int, num_sites: int) -> tuple[dict[str, Any], str]:
         "With smoothing, it weights similar updates equally and clips distant ones, so a site with unusual data still "
         "contributes. Example counts are ignored, because a Byzantine site can report any count."
     )
+
+
+def _select_for_dp_sgd(plan: Plan, outdated: Collection[str]) -> tuple[dict[str, Any], str]:
+    obstacle = find_agreement_obstacle(plan)
+    if STATISTICS in plan.training.parameters:  # sites of every release derive the rule, to match it with an approval
+        obstacle = "is not the default of a tabular plan"
+    if outdated and not obstacle:
+        obstacle = f"needs a newer foedus at {format_sites(sorted(outdated))}"
+    if obstacle:
+        return {"name": "trimmed-mean"}, (
+            f'The rule for DP-SGD, "{AGREEMENT}", {obstacle}. The trimmed mean stops faulty sites and simple attacks, '
+            "but an attacker who knows the rule can still ruin the model, and a class that only one site has may be "
+            "lost. Check the model on data that you trust."
+        )
+    reason = "It clips the noisy updates, and lowers the weight of up to f sites that keep opposing the others."
+    if not plan.is_tuned:
+        reason += ' Without privacy.tune = "auto", an attacker who knows the rule can still ruin the model.'
+    else:
+        reason += " With few sites and much noise, an attacker can still do great harm: simulate one first."
+    return {"name": AGREEMENT}, reason
+
+
+def find_agreement_obstacle(plan: Plan) -> str:
+    """Return why the rule "agreement" cannot run under a plan, as the rest of a sentence about it, or ""."""
+    if plan.coordinator != "synchronous":
+        return 'needs coordinator = "synchronous"'
+    if plan.protection not in ("none", "committee"):
+        return 'needs protection = "auto" or "none"'
+    if plan.aggregator.pre or plan.aggregator.clip_norm:
+        return "does not take aggregator.pre or aggregator.clip_norm"
+    return ""
+
+
+def distrusts_metrics(plan: Plan) -> bool:
+    """Return whether the metrics must neither select the best model nor end the run.
+
+    One site can set a masked sum to any value, and so keep the untrained model. Other rules follow such sums, as their
+    stored runs expect.
+    """
+    return plan.aggregator.name == AGREEMENT and plan.evaluation.is_pooled
+
+
+def is_party_to(plan: Plan, site: str) -> bool:
+    """Return whether a site may have to run the plan's rule. A committee member need not be in the cohort."""
+    return plan.protection == "committee" or plan.cohort.admits(site)
 
 
 def _check_options(plan: Plan) -> Iterator[Conflict]:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
-from ..algorithms.tuning.algorithm import AutoTune
+from ..algorithms.tuning.algorithm import AutoTune, choose_units
 from ..algorithms.tuning.structure import find_structure
 from ..core.conflict import Conflict
 from ..core.notice import Notice
 from ..core.parameters import STATISTICS
+from ..core.site_names import format_sites
 from ..models.layout import Layout
-from ..plan import AlgorithmPlan, FedAvg, LocalTraining, Plan, spread_steps
+from ..plan import AGREEMENT, AlgorithmPlan, FedAvg, LocalTraining, Plan, spread_steps
 
 _BY_HAND = "remove privacy.tune and set [training] and privacy.clip_norm"
 _USE_AUTO = 'Set privacy.tune = "auto", and remove [training] and privacy.clip_norm.'
@@ -19,11 +20,29 @@ _SMALL_BATCH = 64
 _STEPS_FROM_SCRATCH = 100
 
 
-def add_tuning_algorithm(plan: Plan) -> Plan:
-    """Give a tuned plan the algorithm that carries its statistics."""
+def add_tuning_algorithm(plan: Plan, *, compatible: bool = False) -> Plan:
+    """Give a tuned plan the algorithm that carries its statistics. A stored plan has one, and so keeps its units.
+
+    Args:
+        compatible: Use only what release 0.3.0 supports, unless the plan's rule needs a later one anyway.
+    """
     if not plan.is_tuned or plan.algorithm is not None:
         return plan
-    return plan.model_copy(update={"algorithm": AlgorithmPlan(name=AutoTune.name)})
+    table, units = {"name": AutoTune.name}, choose_units(plan)
+    if units and (plan.aggregator.name == AGREEMENT or not compatible):
+        table["units"] = units
+    return plan.model_copy(update={"algorithm": AlgorithmPlan.model_validate(table)})
+
+
+def check_rule_coordinates(plan: Plan, outdated: Collection[str]) -> Iterator[Notice]:
+    """Warn if ``add_tuning_algorithm`` could not give a robust rule the coordinates of DP-SGD."""
+    if plan.aggregator.name == "mean" or plan.algorithm is None or "units" in plan.algorithm.options:
+        return
+    fix = 'use a built-in rule with protection = "auto", and without weighting, clip_norm or reject_norm'
+    if choose_units(plan):
+        fix = f"upgrade foedus at {format_sites(sorted(outdated))}, and submit again"
+    text = "The rule compares changes of the weights instead of the steps of DP-SGD, so an attacker can ruin the model."
+    yield Notice("rule_on_weights", f"{text} To avoid that, {fix}.")
 
 
 def choose_steps(plan: Plan, layout: Layout) -> Plan:

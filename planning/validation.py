@@ -14,7 +14,7 @@ from ..core.conflict import Conflict, raise_conflicts
 from ..errors import ConfigError, FoedusError, TooFewUpdates
 from ..models.layout import Layout
 from ..models.modelfile import ModelFile
-from ..plan import MIN_MASKED_SITES, Plan
+from ..plan import AGREEMENT, MIN_MASKED_SITES, Plan
 from ..privacy.committee.planning import list_committee_conflicts
 from ..privacy.homomorphic.encoding import MAX_SITES as MAX_ENCRYPTED_SITES
 from ..privacy.mechanisms.adaptive_clipping import sum_multiplier
@@ -24,7 +24,7 @@ from ..privacy.secagg.planning.fallback import make_fallback_plan
 from ..privacy.secagg.planning.validation import list_secagg_conflicts, min_rule_inputs, validate_secagg_model
 from .capabilities import list_unsupported
 from .optimizer_state import list_optimizer_state_conflicts
-from .rule_choice import choose_rule
+from .rule_choice import choose_rule, find_agreement_obstacle
 from .shared_noise import list_shared_noise_conflicts
 from .staleness import tabulate_staleness_weights
 from .tuning import list_tuning_conflicts
@@ -56,6 +56,7 @@ def find_conflicts(plan: Plan) -> list[Conflict]:
         "aggregator/options": list_unsupported,
         "algorithm/options": list_algorithm_conflicts,
         "aggregator/reference": _check_reference,
+        "aggregator/agreement": _check_agreement,
         "compression/options": list_compression_conflicts,
         "dp-sgd/adaptive-clipping": _check_adaptive_clipping,
         "shared-noise": list_shared_noise_conflicts,
@@ -124,6 +125,14 @@ def _check_reference(plan: Plan) -> Iterator[Conflict]:
             "compares updates with a reference or with earlier rounds, which the algorithm's server half does not keep",
             'use a rule such as "median" or "multi-krum", or choose another algorithm',
         )
+
+
+def _check_agreement(plan: Plan) -> Iterator[Conflict]:
+    if plan.aggregator.name != AGREEMENT:
+        return
+    obstacle = find_agreement_obstacle(plan)
+    if obstacle:
+        yield Conflict("aggregator/agreement", f"aggregator {AGREEMENT!r} {obstacle}", 'set aggregator.name = "robust"')
 
 
 def _check_adaptive_clipping(plan: Plan) -> Iterable[Conflict]:

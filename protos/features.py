@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from ..plan import Plan
+from ..plan import AGREEMENT, Plan
 from .messages import SHARED_NOISE, SPLIT_LEARNING, Assignment, Hello
 
+AGREEMENT_RULE = f"rule:{AGREEMENT}"  # the feature of a site that has this rule, and uploads in units of its noise
 ANALYSES = "analyses"  # the feature of a site that answers the steps of statistical analyses
 AUTO_COMPRESSION = "auto-compression"  # the feature of a site that reports downloads and follows a chosen codec
 COLLUDING_ALL_BUT = "colluding-all-but:"  # followed by that key's value in the site's policy
@@ -18,6 +19,8 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
     required = {}
     if settings.algorithm is not None:
         required[f"algorithm:{settings.algorithm.name}"] = f"the algorithm {settings.algorithm.name!r}"
+        if settings.algorithm.name == "auto-tune" and "units" in settings.algorithm.options:
+            required[AGREEMENT_RULE] = "support for robust rules in the coordinates of DP-SGD"
     if settings.protection == "homomorphic":
         required[HOMOMORPHIC] = "homomorphic encryption (the extra [homomorphic])"
     if settings.shares_noise:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from ..plan import AGREEMENT
 from ..planning.notices.compression import check_overshoot, sparsifies
 from ..planning.notices.sources import list_plan_notices
+from ..protos.messages import Phase, Work
 from .federation import Federation
 from .monitoring.codec_changes import describe_changes
 from .monitoring.notice_sources.metrics import check_reported
+from .monitoring.notice_sources.weights import RECENT_ROUNDS, check_weights, relate_weights
 from .storage.records import Notice, RoundState, Run, RunState
 
 
@@ -17,7 +20,26 @@ def list_notices(fed: Federation, run: Run) -> list[Notice]:
     planned = list_plan_notices(run.plan)
     overshoot = check_overshoot(run.plan, fed.rounds.list_losses(run.id)) if sparsifies(run.plan) else ()
     changes = describe_changes(fed.runs.store, run.id) if run.plan.compresses else ()
-    return [*planned, *check_metric(fed, run), *overshoot, *fed.runs.list_notices(run.id), *changes]
+    return [
+        *planned,
+        *check_metric(fed, run),
+        *overshoot,
+        *fed.runs.list_notices(run.id),
+        *changes,
+        *check_recent_weights(fed, run),
+    ]
+
+
+def check_recent_weights(fed: Federation, run: Run) -> Iterable[Notice]:
+    """Name the sites that keep losing weight. The warning is derived, so it ends once they recover or are removed."""
+    if run.plan.aggregator.name != AGREEMENT:
+        return ()
+    last, _ = fed.rounds.last_model(run.id) or (0, "")
+    parts = fed.participations.list_since(Work(run.id, max(1, last - RECENT_ROUNDS + 1), Phase.TRAIN))
+    weights = relate_weights((number, part.site, part.weight) for number, part in parts)
+    remaining = {site: own for site, own in weights.items() if run.plan.cohort.admits(site)}
+    has_ended = run.state in (RunState.FINISHED, RunState.STOPPED)
+    return check_weights(remaining, last, "" if has_ended else run.id)
 
 
 def check_metric(fed: Federation, run: Run) -> Iterable[Notice]:

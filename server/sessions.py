@@ -112,6 +112,11 @@ class Sessions:
         serves = session is not None and not session.closing and session.hello.committee_version > 0
         return session.hello.committee_record if session and serves else b""
 
+    def lacks(self, site: str, feature: str) -> bool:
+        """Return whether a site is connected without a feature."""
+        session = self.get(site)
+        return session is not None and feature not in session.hello.features
+
     def has_split_worker(self, name: str) -> bool:
         """Return whether a member is connected as a split worker."""
         session = self._live.get(name)

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
+from itertools import accumulate, pairwise
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
@@ -20,11 +21,11 @@ import numpy.typing as npt
 
 from ...errors import InvalidUpdate
 from ...models.layout import first_not_finite
-from ..decision import Closest, Combination, Coordinatewise, Middle, WeightedSum
+from ..decision import Closest, Combination, Coordinatewise, GroupedSum, Middle, WeightedSum
 from .kernel import CHUNK_COLUMNS, Kernel
 from .kernel_compiled import best_kernel
 from .mixing import Mixing, plan_mixing
-from .rows import FLOAT_BYTES, ArrayRows, Rows, needs_scratch, select_rows
+from .rows import FLOAT_BYTES, ArrayRows, Block, Rows, needs_scratch, select_rows
 from .sorting_network import Network, middle_network, sorting_network
 from .workers import Span, Threads, Workers
 
@@ -269,6 +270,20 @@ class _Sum:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
+class _SumByGroup:
+    """The span of each group of columns, with the rows' weights in it."""
+
+    groups: tuple[tuple[Span, npt.NDArray[np.float64]], ...]
+
+    def compute(self, kernel: Kernel, block: Block, first: int, out_C: Row) -> None:
+        """Sum a block that starts at column ``first``."""
+        for (start, stop), weights_N in self.groups:
+            part = slice(max(start - first, 0), max(stop - first, 0))
+            if out_C[part].size:
+                kernel.weighted_sum([row_C[part] for row_C in block], weights_N, out_C[part])
+
+
+@dataclass(frozen=True, slots=True, eq=False)
 class _OrderStatistic:
     """Order statistic with its sorting network and optional pre-aggregation."""
 
@@ -277,9 +292,14 @@ class _OrderStatistic:
     mixing: Mixing | None
 
 
-def _plan_operation(rows: Rows, combination: Combination) -> tuple[Rows, _Sum | _OrderStatistic]:
+def _plan_operation(rows: Rows, combination: Combination) -> tuple[Rows, _Sum | _SumByGroup | _OrderStatistic]:
     """Return the rows that a combination reads, and the operation to apply to each block."""
     match combination:
+        case GroupedSum(weights_N, factors_GN, sizes):
+            used = combination.used
+            weights = ((weights_N * factors_N)[list(used)] for factors_N in factors_GN)
+            spans = pairwise([0, *accumulate(sizes)])
+            return select_rows(rows, used), _SumByGroup(tuple(zip(spans, weights, strict=True)))
         case WeightedSum(weights_N):
             if weights_N.shape != (rows.num_rows,) or not np.isfinite(weights_N).all():
                 raise InvalidUpdate(f"{rows.num_rows} updates need as many finite weights, got shape {weights_N.shape}")
@@ -309,7 +329,7 @@ class _CombineTask:
     """Worker task that computes one span of the aggregate."""
 
     rows: Rows
-    work: _Sum | _OrderStatistic
+    work: _Sum | _SumByGroup | _OrderStatistic
     kernel: Kernel
     pool: _ScratchPool
     then: Callable[[int, Row], Any]
@@ -322,6 +342,8 @@ class _CombineTask:
             match self.work:
                 case _Sum(weights_N):
                     self.kernel.weighted_sum(block, weights_N, out_C)
+                case _SumByGroup():
+                    self.work.compute(self.kernel, block, span[0], out_C)
                 case _OrderStatistic(statistic, network, mixing):
                     if isinstance(statistic, Closest):
                         finite = self.kernel.closest(block, network, statistic.count, out_C, mixing)

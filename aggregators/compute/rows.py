@@ -265,6 +265,24 @@ class ScaledRows:
         ]
 
 
+@dataclass(frozen=True, slots=True)
+class SelectedColumns:
+    """Consecutive columns of a store, from ``first`` on."""
+
+    rows: Rows
+    first: int
+    num_columns: int
+
+    @property
+    def num_rows(self) -> int:
+        """Number of updates."""
+        return self.rows.num_rows
+
+    def read(self, start: int, stop: int, room_NC: npt.NDArray[np.float32] | None = None) -> Block:
+        """Return the columns, counted from ``first``."""
+        return self.rows.read(self.first + start, self.first + stop, room_NC)
+
+
 def needs_scratch(rows: Rows) -> bool:
     """Return whether reading a store may use a scratch array."""
     if isinstance(rows, ArrayRows):
@@ -289,6 +307,14 @@ def select_rows(rows: Rows, indices: Sequence[int]) -> Rows:
     if isinstance(rows, FileRows | MappedRows):
         return replace(rows, windows=tuple(rows.windows[index] for index in wanted))
     return SelectedRows(rows, wanted)
+
+
+def select_columns(rows: Rows, start: int, stop: int) -> Rows:
+    """Return a store of the columns from ``start`` to ``stop``."""
+    if isinstance(rows, FileRows | MappedRows):  # a remote worker can read only the columns of its own span
+        windows = tuple(Window(window.path, window.offset_bytes + FLOAT_BYTES * start) for window in rows.windows)
+        return replace(rows, windows=windows, num_columns=stop - start)
+    return SelectedColumns(rows, start, stop - start)
 
 
 # Mapped pages count towards the process's memory, so their total is limited.

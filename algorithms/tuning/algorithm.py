@@ -8,29 +8,28 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from typing import Literal
 
 import numpy as np
 
+from ...aggregators.registry import list_rules
 from ...errors import ConfigError
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
 from ...plan import MAX_CLIP_NORM, MIN_CLIP_NORM, LocalTraining, Plan
 from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, Tensors, Vector
+from .direction import Tuning as Tuning
+from .direction import precondition, undo_precondition
 from .recipe import Body, GroupSettings, choose_settings, divide_sensitivity
 from .statistics import Scales, count_statistics, estimate_scales, list_norms
 from .structure import Layer, Structure, find_structure
 
 STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
 DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, above which little is learned
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Tuning:
-    """The settings of a round: those of each group, and the mean input of each centred layer."""
-
-    groups: Mapping[str, GroupSettings]
-    centres: Mapping[Layer, Vector]
+# A robust mean has more noise than a mean, and an attacker's part of it does not average out.
+ROBUST_MEASUREMENT_NOISE, ROBUST_TRAINING_NOISE = 1.5, 1.25
+# These rules keep the most central updates. In units of the noise, those would be the smallest sites'.
+_SELECTING_RULES = ("krum", "multi-krum", "bulyan", "bulyan-selection", "mda", "dnc")
 
 
 class AutoTune(Algorithm):
@@ -40,6 +39,8 @@ class AutoTune(Algorithm):
         rounds: The number of rounds at submission, or 0 before.
         clip_norm: The plan's clip norm, or 0 to choose one.
         learning_rate: The plan's learning rate, or 0 to choose one.
+        units: If set, sites upload their centred steps in these units, so that a robust rule works in the coordinates
+            of DP-SGD. Otherwise they upload the change of their weights.
     """
 
     name = "auto-tune"
@@ -48,6 +49,7 @@ class AutoTune(Algorithm):
     rounds: int = 0
     clip_norm: float = 0.0
     learning_rate: float = 0.0
+    units: Literal["noise", "clip-norm"] | None = None
 
     def choose_options(self, plan: Plan) -> Mapping[str, bool | int | float | str]:
         if (privacy := plan.example_privacy) is None:
@@ -61,6 +63,11 @@ class AutoTune(Algorithm):
     def validate_plan(self, plan: Plan) -> None:
         if not plan.is_tuned:
             raise ConfigError(f"algorithm {self.name!r} needs DP-SGD", hint='remove it, and set privacy.tune = "auto"')
+        if self.units and not choose_units(plan):
+            raise ConfigError(
+                "algorithm.units needs a built-in robust rule, without weighting or a bound on the norm",
+                hint="remove [algorithm]",
+            )
 
     def uploads(self, layout: Layout) -> tuple[Extra, ...]:
         size = count_statistics(find_structure(layout))
@@ -78,7 +85,15 @@ class AutoTune(Algorithm):
         extras: Tensors = getattr(site, "task_extras", {})  # not a member of the public protocol
         if STATISTICS not in extras:
             raise unsupported_task_error(site.task.name)
-        return Contribution(trained, extras)
+        if self.units is None or site.round == 1:
+            return Contribution(trained, extras)
+        layout = site.received.layout
+        change_D = np.subtract(trained.trainable_D, site.received.trainable_D, dtype=np.float64)
+        steps_D = undo_precondition(layout, read_tuning(find_structure(layout), site.broadcast), change_D)
+        if self.units == "noise":  # it falls with the batch size, so a larger site counts more without a claimed count
+            _, training_noise = _read_noise(extras)
+            steps_D /= training_noise
+        return Contribution(trained, extras, steps_D.astype(np.float32))
 
     def broadcast(self, state: Tensors) -> Tensors:
         return {SETTINGS: state[SETTINGS]}
@@ -86,10 +101,14 @@ class AutoTune(Algorithm):
     def update(self, state: Tensors, round: ServerRound) -> tuple[Vector, Tensors]:
         if round.layout is None:
             raise ConfigError(f"algorithm {self.name!r} needs the model's layout")
+        update_D = self._convert_update(state, round.layout, round.update_D)
         if state and round.number not in list_measured_rounds(self.rounds):
-            return round.update_D, state
+            return update_D, state
         structure = find_structure(round.layout)
-        measurement_noise, training_noise = (max(float(value), 1e-12) for value in round.extras[NOISE])
+        measurement_noise, training_noise = _read_noise(round.extras)
+        caution = 1.0
+        if self.units:
+            measurement_noise, caution = ROBUST_MEASUREMENT_NOISE * measurement_noise, ROBUST_TRAINING_NOISE
         scales = estimate_scales(
             structure,
             _read_scales(structure, state) if state else None,
@@ -99,18 +118,32 @@ class AutoTune(Algorithm):
         body = _measure_body(structure, round.layout, round.received_D)
         body = Body(body.size, float(state["body"][0])) if state else body
         noise = training_noise / math.sqrt(len(round.sites))
-        chosen = choose_settings(structure, scales.norms, noise, body)
+        chosen = choose_settings(structure, scales.norms, caution * noise, body)
         groups = self._apply_plan(structure, chosen, round.training)
         if not state:
             round.inform(_describe_settings(groups))
             if warnings := [*self._check_noise(structure, noise, round), *_check_rate(chosen, groups, round.training)]:
                 round.notify(" ".join(warnings))
         settings = [value for one in groups.values() for value in (one.clip_norm, one.step)]
-        return round.update_D, {
+        return update_D, {
             SETTINGS: np.concatenate([settings, *scales.centres.values()]).astype(np.float32),
             "norms": np.array([scales.norms[name] for name in list_norms(structure)], np.float32),
             "body": np.array([body.norm], np.float32),
+            NOISE: np.array([training_noise], np.float32),
         }
+
+    def _convert_update(self, state: Tensors, layout: Layout, update_D: Vector) -> Vector:
+        """Return the change of the weights for an aggregate of the sites' uploads."""
+        if self.units is None:
+            return update_D
+        if not state:  # no honest site has trained
+            return np.zeros_like(update_D)
+        steps_D = update_D.astype(np.float64)
+        if self.units == "noise":
+            # The step lengths were chosen for this noise. With that of a later round, an attacker could move the
+            # median in between, and so lengthen the step.
+            steps_D *= state[NOISE]
+        return precondition(layout, read_tuning(find_structure(layout), state), steps_D).astype(np.float32)
 
     def _apply_plan(
         self, structure: Structure, chosen: Mapping[str, GroupSettings], training: LocalTraining
@@ -135,6 +168,23 @@ class AutoTune(Algorithm):
                 "clipped gradient. Train fewer parameters, such as only a head on a frozen encoder, add records, "
                 'raise target_epsilon, or set privacy.noise = "shared".'
             )
+
+
+def choose_units(plan: Plan) -> str | None:
+    """Return ``AutoTune.units``: None for the mean, or if a setting may refer to the change of the weights."""
+    rule = plan.aggregator
+    if rule.name == "mean" or rule.name not in list_rules():
+        return None
+    if rule.clip_norm or rule.reject_norm or rule.weighting == "examples":
+        return None
+    if plan.protection not in ("none", "committee"):
+        return None
+    return "clip-norm" if rule.name in _SELECTING_RULES else "noise"
+
+
+def _read_noise(extras: Tensors) -> list[float]:
+    """Return the noise of the measurement, and that of the training."""
+    return [max(float(value), 1e-12) for value in extras[NOISE]]
 
 
 def _check_rate(

@@ -6,15 +6,25 @@ Shape suffixes: D trainable values, I inputs and O outputs of a layer.
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
+from dataclasses import dataclass
 
 import numpy as np
 
 from ...models.layout import Layout, Role
 from ...plan import ExamplePrivacy, LocalTraining
-from .algorithm import Tuning
-from .recipe import divide_sensitivity
+from ..interface import Vector
+from .recipe import GroupSettings, divide_sensitivity
 from .statistics import Floats
-from .structure import find_structure
+from .structure import Layer, find_structure
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Tuning:
+    """The settings of a round: those of each group, and the mean input of each centred layer."""
+
+    groups: Mapping[str, GroupSettings]
+    centres: Mapping[Layer, Vector]
 
 
 def choose_rate(tuning: Tuning, training: LocalTraining, privacy: ExamplePrivacy) -> float:
@@ -29,14 +39,32 @@ def choose_rate(tuning: Tuning, training: LocalTraining, privacy: ExamplePrivacy
 def precondition(layout: Layout, tuning: Tuning, mean_D: Floats) -> Floats:
     """Return the step at the peak learning rate, for a mean of centred gradients in units of the plan's clip norm.
 
-    The server uses this with shared noise. With local noise, ``TunedDpSgd`` does the same on the site's device.
+    The server uses this with shared noise and after a robust rule. ``TunedDpSgd`` does the same on a site's device.
     """
-    structure, step_D, tensors = find_structure(layout), mean_D.copy(), layout.of(Role.TRAINABLE)
-    parts = np.split(step_D, np.cumsum([tensor.size for tensor in tensors])[:-1])
-    views = {tensor.name: part.reshape(tensor.shape) for tensor, part in zip(tensors, parts, strict=True)}
+    structure, step_D = find_structure(layout), mean_D.copy()
+    views = view_tensors(layout, step_D)
     for group, fraction in divide_sensitivity(structure).items():
         for name in structure.groups[group]:
             views[name] *= tuning.groups[group].step / fraction
     for layer, centre_I in tuning.centres.items():  # a step of the weight must not move the mean output
         views[layer.bias] -= views[layer.weight] @ centre_I
     return step_D
+
+
+def undo_precondition(layout: Layout, tuning: Tuning, step_D: Floats) -> Floats:
+    """Invert ``precondition``. DP-SGD's noise is the same in every coordinate of the result."""
+    structure, mean_D = find_structure(layout), step_D.copy()
+    views = view_tensors(layout, mean_D)
+    for layer, centre_I in tuning.centres.items():
+        views[layer.bias] += views[layer.weight] @ centre_I
+    for group, fraction in divide_sensitivity(structure).items():
+        for name in structure.groups[group]:
+            views[name] *= fraction / (tuning.groups[group].step or math.inf)
+    return mean_D
+
+
+def view_tensors(layout: Layout, values_D: Floats) -> dict[str, Floats]:
+    """Return writable views of the trainable tensors in a vector, by name."""
+    tensors = layout.of(Role.TRAINABLE)
+    parts = np.split(values_D, np.cumsum([tensor.size for tensor in tensors])[:-1])
+    return {tensor.name: part.reshape(tensor.shape) for tensor, part in zip(tensors, parts, strict=True)}

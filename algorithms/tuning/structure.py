@@ -56,3 +56,14 @@ def find_structure(layout: Layout) -> Structure:
     head = layers.pop() if layers and layers[-1].bias == tensors[-1].name else None
     body = tuple(tensor.name for tensor in (tensors[:-2] if head else tensors))
     return Structure(head, body, layers[0] if layers else None, bool(layout.of(Role.FROZEN)))
+
+
+def count_group_tensors(layout: Layout) -> tuple[int, ...]:
+    """Return the number of tensors in each group. The groups are consecutive."""
+    return tuple(map(len, find_structure(layout).groups.values()))
+
+
+def count_group_values(layout: Layout) -> tuple[int, ...]:
+    """Return the number of values in each group."""
+    sizes = {tensor.name: tensor.size for tensor in layout.of(Role.TRAINABLE)}
+    return tuple(sum(sizes[name] for name in names) for names in find_structure(layout).groups.values())

@@ -6,6 +6,7 @@ from ...algorithms.compression.registry import list_codecs
 from ...algorithms.registry import list_algorithms
 from ...privacy.homomorphic import cipher
 from ...protos.features import (
+    AGREEMENT_RULE,
     ANALYSES,
     AUTO_COMPRESSION,
     COLLUDING_ALL_BUT,
@@ -26,4 +27,4 @@ def list_features(colluding_all_but: int | None = None) -> frozenset[str]:
     limits = [f"{COLLUDING_ALL_BUT}{colluding_all_but}"] if colluding_all_but else []
     fixed = (ANALYSES, OPTIMIZER_STATE, STATED_DEFAULTS, SHARED_NOISE, SPLIT_LEARNING, BATCHES, INLINE_MODELS)
     extras = [HOMOMORPHIC] if cipher.is_installed() else []
-    return frozenset({*algorithms, *codecs, *limits, *fixed, AUTO_COMPRESSION, *extras})
+    return frozenset({*algorithms, *codecs, *limits, *fixed, AUTO_COMPRESSION, AGREEMENT_RULE, *extras})

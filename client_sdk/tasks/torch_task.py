@@ -327,7 +327,7 @@ class TorchTask:
 
     def sum_clipped_gradients(self, received: Model, job: TrainingJob) -> ClippedSum:
         """Take this site's part in a step with shared noise; see ``SharedNoiseTask``."""
-        terms, module = self.private_terms(job), self._load_module(received)
+        terms, module = self.private_terms(job), self.load_module(received)
         data = self.training_batches(job, self.checked_device, private=True)
         people = self.find_people(data.examples, data.check)
         method = self._build_dp_sgd(terms, job, module, data, people)
@@ -364,7 +364,7 @@ class TorchTask:
 
     def open_training_set(self, _received: Model, job: TrainingJob, check: Callable[[], None]) -> TorchSet:
         """Return the single training examples, for EWC and replay. Raise ConfigError if they are a stream."""
-        return TorchSet(self, self._load_module, job.seed, check, self.draw_training_set(job))
+        return TorchSet(self, self.load_module, job.seed, check, self.draw_training_set(job))
 
     def evaluate(self, model: Model) -> Measurement:
         """Compute the mean loss and ``metrics`` on the held-out set.
@@ -381,7 +381,7 @@ class TorchTask:
         examples = self.test_data()
         if examples is None or length_of(examples) == 0:
             return Measurement(num_examples=0, metrics={})
-        module = self._load_module(model)
+        module = self.load_module(model)
         with module_mode(module, training=False), torch.no_grad():
             return self.measured(module, examples, self.checked_device, check)
 
@@ -392,7 +392,7 @@ class TorchTask:
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield ``loss`` and ``metrics`` of each held-out example alone, for private evaluation."""
         require_separate_records(self.recipe)
-        module, examples, device = self._load_module(model), self.test_data(), self.checked_device
+        module, examples, device = self.load_module(model), self.test_data(), self.checked_device
         data = self.test_batches(() if examples is None else examples, device)
         require_portable_metrics(self, data)
         return self._evaluator.evaluate_separately(module, data)
@@ -456,7 +456,7 @@ class TorchTask:
         job: TrainingJob,
         dp_sgd: Callable[[nn.Module, Batches, People | None], DpSgd] | None,
     ) -> LocalResult:
-        module, private, job = self._load_module(received), dp_sgd is not None, with_proximal_term(received, job)
+        module, private, job = self.load_module(received), dp_sgd is not None, with_proximal_term(received, job)
         data = self.training_batches(job, self.checked_device, private=private)
         people = self.find_people(data.examples, data.check) if private else None
         plan = data.plan(job) if people is None else plan_people(job.training, people)
@@ -523,7 +523,7 @@ class TorchTask:
         return "".join(text for text, applies in settings.items() if applies) + correction
 
     def _train_by_function(self, train: Train, received: Model, job: TrainingJob) -> LocalResult:
-        module, examples = self._load_module(received), self.draw_training_set(job)
+        module, examples = self.load_module(received), self.draw_training_set(job)
         if length_of(examples) == 0:
             return LocalResult(model=received, num_examples=0, num_steps=0)
         tracked_job, num_steps = track_steps(with_proximal_term(received, job))
@@ -558,7 +558,7 @@ class TorchTask:
         with isolated_randomness(seed, torch.device("cpu")):
             return self.model()
 
-    def _load_module(self, model: Model) -> nn.Module:
+    def load_module(self, model: Model) -> nn.Module:
         model.layout.require(self.layout(), f"task {self.name!r}")
         module = self.fresh()
         load_model(module, model, device=self.checked_device)

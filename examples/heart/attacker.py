@@ -14,7 +14,7 @@ import numpy as np
 
 from ...core.name_lookup import nearest
 from ...errors import ConfigError
-from ...simulations.attacks import Malicious, label_flip
+from ...simulations.attacks import Informed, Malicious, label_flip
 from ...simulations.attacks import attack as make_attack
 from ...simulations.attacks.ipm import sign_flip
 from ...simulations.attacks.knowledge import Attack, Knowledge, Reals
@@ -24,7 +24,7 @@ from .data import HOSPITALS, Patients, pool_patients, split_patients
 from .logistic import task_for as logistic_task_for
 from .task import heart_task
 
-ATTACKS = (*FORMULAS, "label-flip", "weight-inflation")
+ATTACKS = (*FORMULAS, "informed", "label-flip", "weight-inflation")
 
 # Strong enough to reverse the mean of five updates. The published values assume many attackers.
 STRENGTH: Mapping[str, Mapping[str, Any]] = {"ipm": {"epsilon": 10.0}, "alie": {"z": 1.5}}
@@ -42,6 +42,8 @@ def task_for(*, attack: str, split: int = 0) -> Malicious:
     pooled = pool_patients(hospitals)
     honest, poisoned = heart_task(pooled, pooled), heart_task(_flip_labels(pooled), pooled)
     match attack:
+        case "informed":
+            return Informed(honest)
         case "label-flip":
             return Malicious(poisoned)
         case "weight-inflation":

@@ -47,7 +47,7 @@ PRIVACY_NOTE = (
     "noised too. Each hospital's privacy budget covers exactly this run."
 )
 CLIP = 0.5  # honest updates have a norm of at most 0.3
-RULES_WITHOUT_NNM = ("mean", "fltrust", "foolsgold")  # these rules need unmixed updates
+RULES_WITHOUT_NNM = ("mean", "fltrust", "foolsgold", "agreement")  # these rules need unmixed updates
 
 
 def run(
@@ -72,8 +72,9 @@ def run(
         RoundFailed: The run did not finish.
     """
     console, start = Console(stderr=True), time.monotonic()
-    choice = choose_rule(build_plan(rounds, attack, aggregator, private=private, plain=plain))
-    example = choice.plan
+    example = build_plan(rounds, attack, aggregator, private=private, plain=plain)
+    choice = choose_rule(example.model_copy(update={"coordinator": coordinator}))  # the rule depends on it
+    example = example.model_copy(update={"aggregator": choice.plan.aggregator})
     plan = switch_coordinator(example, coordinator, example.cohort.minimum)
     privacy = plan.example_privacy
     with ExitStack() as stack:

@@ -31,11 +31,12 @@ from .comparison import WIDTH, Comparison
 if TYPE_CHECKING:
     from ..dashboard import DemoDashboard
 
-ATTACK = "ipm"
+ATTACK = "informed"
 SPLIT = 0
 INTRODUCTION = (
     "Four hospitals train a heart disease model on real patient records with DP-SGD. A fifth site, which has a copy of "
-    "their data, sends poisoned updates. A committee of sites computes a robust rule by secure aggregation."
+    "their data, sends steps that raise the loss. A committee of sites computes a robust rule by secure "
+    "aggregation."
 )
 
 

@@ -8,6 +8,7 @@ from ...core.counts.layout import COUNTED_NAMES
 from ...core.metric_direction import infer_goal, needs_whole_dataset
 from ...core.notice import Notice
 from ...plan import Plan
+from ..rule_choice import distrusts_metrics
 
 
 def describe_evaluation(plan: Plan) -> Iterator[Notice]:
@@ -34,7 +35,13 @@ def describe_evaluation(plan: Plan) -> Iterator[Notice]:
         )
         text += f" With PooledMetrics it also learns {what}, but not their sites."
     yield Notice("evaluation_masked", text, "info")
-    if plan.aggregator.name != "mean":
+    if distrusts_metrics(plan):
+        text = (
+            "One Byzantine site can falsify securely aggregated metrics, so they do not steer this run: the best model "
+            "is the latest, and evaluation.target does not end it."
+        )
+        yield Notice("evaluation_not_robust", text)
+    elif plan.aggregator.name != "mean":
         text = (
             "Securely aggregated metrics are means, not medians: one Byzantine site can choose the best model or "
             "meet the target."
@@ -83,7 +90,7 @@ def check_bounds(plan: Plan, metrics: Mapping[str, float]) -> Iterator[Notice]:
 def describe_direction(plan: Plan) -> Iterator[Notice]:
     """State whether lower or higher values are better, as a warning if that is only an assumption."""
     evaluation = plan.evaluation
-    if not evaluation.every:
+    if not evaluation.every or distrusts_metrics(plan):
         return
     better = "higher" if evaluation.larger_is_better else "lower"
     text = f"metric {evaluation.metric!r}: {better} is better"

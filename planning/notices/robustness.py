@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ...core.notice import Notice
-from ...plan import Plan
+from ...plan import AGREEMENT, Plan
 from ...privacy.committee.limits import DISTANCE_RULES
 
-_COMPARE_DISTANCES = (*DISTANCE_RULES, "centered-clipping")
+_COMPARE_DISTANCES = {*DISTANCE_RULES, "centered-clipping"} - {AGREEMENT}
 _ENDS_RUN = {  # how one site ends a run in each mode
     "masks": "by sending wrong secret shares",
     "groups": "by sending wrong secret shares",
@@ -26,7 +26,7 @@ def check_rule_under_dp_sgd(plan: Plan) -> Iterator[Notice]:
     yield Notice(
         "distance_rule_under_dp",
         f"{subject} compares updates by distance, and DP-SGD noise dominates those distances. A Byzantine site can "
-        f"send poison instead of noise and still look typical. Use trimmed-mean{' without nnm' * mixes} with DP-SGD.",
+        f"send poison instead of noise and still look typical. Use 'robust'{' without nnm' * mixes} with DP-SGD.",
     )
 
 

@@ -11,13 +11,14 @@ from dataclasses import dataclass
 from typing import Literal
 
 from ...aggregators.registry import aggregator_for
+from ...aggregators.rules.agreement import Agreement
 from ...aggregators.rules.bulyan import Bulyan, BulyanSelection
 from ...aggregators.rules.coordinatewise import Median, TrimmedMean
 from ...aggregators.rules.geometric_median import GeometricMedian
 from ...aggregators.rules.krum import Krum, MultiKrum
 from ...aggregators.rules.mda import MinimumDiameter
 from ...errors import ConfigError
-from ...plan import DEFAULT_MIN_SITES, AggregatorPlan, Plan
+from ...plan import AGREEMENT, DEFAULT_MIN_SITES, AggregatorPlan, Plan
 
 TRUST_MODEL = (
     "The committee tolerates one corrupt member, but any two colluding members or substitutes can read every update; "
@@ -26,7 +27,7 @@ TRUST_MODEL = (
 
 COORDINATE_RULES = ("trimmed-mean", "median")
 SUMMING_RULES = ("geometric-median", "multi-krum", "krum", "bulyan-selection", "mda")  # these add whole updates
-DISTANCE_RULES = (*SUMMING_RULES, "bulyan")  # these also reveal pairwise distances
+DISTANCE_RULES = (*SUMMING_RULES, "bulyan", AGREEMENT)  # these also reveal pairwise distances
 RULES = (*COORDINATE_RULES, *DISTANCE_RULES)
 UNSUPPORTED_OPTIONS = ("reject_norm", "reference")  # keys of [aggregator]
 MAX_ITERATIONS = 10_000  # bounds the work that a server can ask of the members
@@ -75,13 +76,20 @@ def find_unsupported(aggregator: AggregatorPlan) -> str | None:
 
 def is_weighted(aggregator: AggregatorPlan) -> bool:
     """Return whether a supported rule's result is a sum of the updates with weights that can differ."""
-    return aggregator.name == "geometric-median" or bool(aggregator.pre) or aggregator.clip_norm is not None
+    return aggregator.name == "geometric-median" or bool(aggregator.pre) or opens_norms(aggregator)
+
+
+def opens_norms(aggregator: AggregatorPlan) -> bool:
+    """Return whether the committee reveals the norms of the updates, in order to clip them."""
+    return aggregator.name == AGREEMENT or aggregator.clip_norm is not None
 
 
 def describe_opened(aggregator: AggregatorPlan) -> str:
     """Return what the members and the server learn to evaluate a rule, as a phrase, or "" if they learn nothing."""
     if aggregator.name not in DISTANCE_RULES:
         return ""
+    if aggregator.name == AGREEMENT:
+        return "the distances between the updates and their norms, in up to three groups of tensors, and their weights"
     norms = ", their norms" * (aggregator.clip_norm is not None)
     decision = "their weights" if is_weighted(aggregator) else "the selection"
     return f"the distances between the updates{norms} and {decision}"
@@ -98,7 +106,7 @@ def count_fewest_sites(aggregator: AggregatorPlan) -> int:
     """Return the fewest updates with which the committee evaluates a rule, or raise ConfigError if it never does."""
     f = aggregator.f or 0
     match aggregator_for(aggregator).rule:
-        case TrimmedMean() | Median() | GeometricMedian() | MinimumDiameter():
+        case TrimmedMean() | Median() | GeometricMedian() | MinimumDiameter() | Agreement():
             fewest = 2 * f + 1
         case Krum() | MultiKrum():
             fewest = max(2 * f + 3, (aggregator.m or 0) + f + 2)
@@ -208,8 +216,9 @@ def count_selected(aggregator: AggregatorPlan, n: int, f: int) -> int | None:
     """Return how many of n updates a distance rule selects, or None for a coordinate-wise rule.
 
     After mixing, this is the size of one mixture. The geometric median selects all, though not with equal weights.
+    Under "agreement", only the full weights count, since the server's scores can decide which f updates lose theirs.
     """
-    if aggregator.pre:
+    if aggregator.pre or aggregator.name == AGREEMENT:
         return n - f
     bulyan = n - 2 * f - (0 if aggregator.selections == "n-2f" else 2)
     counts = {"krum": 1, "multi-krum": aggregator.m or n - f - 2, "mda": n - f, "geometric-median": n}

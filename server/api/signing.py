@@ -45,14 +45,19 @@ class Signer:
         The plan is fitted here, because signing the server's result would let the server choose the settings.
         """
         from ...planning.resolver import resolve  # slow to import
+        from ...planning.rule_choice import is_party_to
 
         members = (await self._stub.ListSites(operations_pb2.ListSitesRequest())).sites
-        names = [one.name for one in members if (one.role, one.state) == ("site", "active") and not one.without_data]
+        active = [one for one in members if (one.role, one.state) == ("site", "active")]
+        names = [one.name for one in active if not one.without_data]
         study, plan = secrets.token_hex(6), None
         with suppress(ConfigError):  # the server explains the error, or has a plugin that this machine lacks
             plan = validate_json(Plan, plan_json, "the plan")
             num_sites = sum(map(plan.cohort.admits, names))
-            spec = await asyncio.to_thread(resolve, plan, num_sites, layout, stated=stated, calibrate=False)
+            outdated = [one.name for one in active if is_party_to(plan, one.name) and not one.supports_agreement]
+            spec = await asyncio.to_thread(
+                resolve, plan, num_sites, layout, stated=stated, calibrate=False, outdated=outdated
+            )
             plan_json = spec.plan.model_dump_json()
         sealed_key = None
         if plan is not None and plan.mode.hides_model:

@@ -15,7 +15,7 @@ from ...web.templates import make_environment
 from ..dashboard import pages
 from ..dashboard.pages.budgets import find_largest, list_spending
 from ..dashboard.pages.personal import compare_latest
-from ..dashboard.pages.scores import FAINTEST, FULL_SHADE, Cell, Row, is_unselected, score_map
+from ..dashboard.pages.scores import FAINTEST, FULL_SHADE, Cell, Row, is_unselected, plot_weights, score_map
 from ..monitoring.refusals import group_sites
 
 __all__ = ["FAINTEST", "FULL_SHADE", "Cell", "Row", "render", "score_map"]
@@ -83,6 +83,7 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
         refusals=[row for row in uncounted if row[1]["verdict"] != UNSELECTED],
         unselected=[row for row in uncounted if row[1]["verdict"] == UNSELECTED],
         scores=score_map(rounds),
+        weights=plot_weights(rounds),
         version=__version__,
         plot=PLOT,
     )

@@ -7,18 +7,22 @@ from typing import TYPE_CHECKING, Any
 
 from ...core.counts.labels import describe_pooling
 from ...core.output import escape, format_metrics, format_parameters, format_share, format_time, table
+from ...plan import AGREEMENT
 from ..api.messages import read_event, read_run, read_summary
 from ..api.privacy import describe_privacy as describe_privacy
 from ..api.privacy import read_guarantees as read_guarantees
 from ..api.results import Event, Round, Run
 from ..api.results import describe_notices as describe_notices
 from ..dashboard.pages.personal import Comparison, compare_latest
+from ..monitoring.notice_sources.weights import EXPLANATION, relate_weights
 from ..monitoring.refusals import REPEATED, group_sites
 
 if TYPE_CHECKING:
     from ...protos.v1 import operations_pb2
 
 MAX_SHOWN_CLASSES = 10
+MAX_PLOTTED_ROUNDS = 60
+BARS = "▁▂▃▄▅▆▇█"
 
 
 def format_run(run: Run | operations_pb2.Run) -> str:
@@ -63,6 +67,8 @@ def format_run(run: Run | operations_pb2.Run) -> str:
         lines += ["", *_format_pooling(last)]
     if found.sites:
         lines += ["", _format_shares(found)]
+    if found.plan["aggregator"]["name"] == AGREEMENT:
+        lines += _format_weights(found)
     if comparison := compare_latest(found.to_json()):
         lines += ["", _format_comparison(comparison)]
     reported = [metrics for r in found.rounds for metrics in (r.training_metrics, r.evaluation_metrics)]
@@ -104,6 +110,20 @@ def _format_shares(run: Run) -> str:
         for one in run.sites
     ]
     return table(("SITE", "STATUS", "ASKED", "EXCLUDED BY RULE", "ROUNDS COUNTED", "SHARE"), rows)
+
+
+def _format_weights(run: Run) -> list[str]:
+    """Plot each site's weight with one bar per round, and a dot where it sent no valid update."""
+    rounds = [one for one in run.rounds if one.complete][-MAX_PLOTTED_ROUNDS:]
+    weights = relate_weights((one.number, part.site, part.weight) for one in rounds for part in one.participations)
+    if not weights:
+        return []
+    rows = []
+    for site, own in weights.items():
+        bars = {number: BARS[round(weight * (len(BARS) - 1))] for number, weight in own.items()}
+        rows.append((site, "".join(bars.get(one.number, "·") for one in rounds), f"{own[max(own)]:.0%}"))
+    heading = f"WEIGHT IN ROUNDS {rounds[0].number} TO {rounds[-1].number}"
+    return ["", table(("SITE", heading, "LATEST"), rows), EXPLANATION]
 
 
 def _format_comparison(comparison: Comparison) -> str:

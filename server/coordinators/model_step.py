@@ -15,6 +15,7 @@ from ..model_update.step import advance_model
 from ..notices import record_notice
 from ..rounds.closed_round import ClosedRound, TemporaryRows
 from ..rounds.dp_step import load_central_dp_round
+from ..rounds.site_scores import load_scores
 from ..storage.records import Participation, Round, Run, UpdateScore
 
 
@@ -54,4 +55,5 @@ def _load_context(fed: Federation, run: Run, round: Round) -> StepContext:
         central_dp=load_central_dp_round(fed, run, round),
         scratch=lambda name: fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-{name}"),
         workers=fed.workers,
+        scores=load_scores(fed, run, round.number),
     )

@@ -19,7 +19,7 @@ from ..storage.records import EXCLUDED
 from . import charts
 from .pages import personal
 from .pages.budgets import find_largest, list_spending
-from .pages.scores import is_unselected, score_map
+from .pages.scores import is_unselected, plot_weights, score_map
 from .parameters import Parameters
 from .source import Source
 from .status import describe_status
@@ -119,7 +119,8 @@ async def _build_updates(source: Source, progress: pb.RunProgress, _plan: Values
         for number, group in groupby(work, lambda one: one.round)
         if number != undecided
     }
-    rows = score_map([{"number": number, "participations": parts.get(number, [])} for number in numbers])
+    rounds = [{"number": number, "participations": parts.get(number, [])} for number in numbers]
+    rows = score_map(rounds)
     problems = [
         tally
         for site in totals
@@ -129,6 +130,7 @@ async def _build_updates(source: Source, progress: pb.RunProgress, _plan: Values
     ]
     return {
         "scores": sorted(rows, key=lambda row: -row.num_outlying),
+        "weights": plot_weights(rounds),
         "numbers": numbers,
         "span": span,
         "phases": {number: phase.value for phase, number in PHASES.items()},

@@ -6,7 +6,7 @@ Shape suffix: N rows.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
@@ -34,6 +34,7 @@ class StepContext:
         central_dp: The round's noise keys and clip norm, or None without central DP.
         scratch: Maps a name to a path that no other round or attempt uses.
         workers: The executor for blocks, or None for threads in this process.
+        scores: Each site's latest score, if the rule carries scores over the rounds.
     """
 
     number: int
@@ -43,6 +44,7 @@ class StepContext:
     central_dp: CentralDpRound | None
     scratch: Callable[[str], Path]
     workers: Workers | None
+    scores: Mapping[str, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

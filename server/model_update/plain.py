@@ -14,6 +14,7 @@ from ...aggregators.aggregator import Aggregator
 from ...aggregators.buffers import choose_buffer_combination
 from ...aggregators.compute.engine import squared_norms
 from ...aggregators.decision import WeightedSum
+from ...algorithms.tuning.structure import count_group_values
 from ...core.notice import Notice
 from ...core.site_names import format_sites
 from ...privacy.mechanisms.central_dp import expected_sites
@@ -67,7 +68,17 @@ def aggregate_by_rule(
     candidates = {site: updates[site] for site in inputs.updates}
     counts = [update.num_examples for update in candidates.values()]
     discounts = {site: update.discount for site, update in candidates.items()}
-    decision = apply_rule(aggregator, inputs, counts, num_invalid, seed, context.workers, discounts=discounts)
+    decision = apply_rule(
+        aggregator,
+        inputs,
+        counts,
+        num_invalid,
+        seed,
+        context.workers,
+        discounts=discounts,
+        groups=count_group_values(context.model.layout),
+        scores=context.scores,
+    )
     scores = {site: UpdateScore(update.round, None, None) for site, update in updates.items()}  # for the reference site
     weights = {}
     for index, (site, update) in enumerate(candidates.items()):

@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from types import MappingProxyType
 
 from ...aggregators.aggregator import Aggregator
 from ...aggregators.compute.rows import Rows
@@ -82,6 +83,8 @@ def apply_rule(
     workers: Workers | None = None,
     *,
     discounts: Mapping[str, float] | None = None,
+    groups: Sequence[int] = (),
+    scores: Mapping[str, float] = MappingProxyType({}),
 ) -> Decision:
     """Call ``Aggregator.decide`` on the updates, each scaled by its site's staleness discount.
 
@@ -92,7 +95,14 @@ def apply_rule(
         aggregator = aggregator.without(num_refused, rows.num_rows + num_refused)
     discounts_N = 1.0 if discounts is None else [discounts[site] for site in inputs.updates]
     return aggregator.decide(
-        rows, num_examples, reference=inputs.reference, discounts_N=discounts_N, seed=seed, workers=workers
+        rows,
+        num_examples,
+        reference=inputs.reference,
+        discounts_N=discounts_N,
+        seed=seed,
+        workers=workers,
+        groups=groups,
+        scores_N=[scores.get(site, 0.0) for site in inputs.updates],
     )
 
 

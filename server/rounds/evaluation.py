@@ -123,7 +123,7 @@ def _finish(
         for notice in step.notices:
             record_notice(fed, run.id, notice, round.number)
         selection = step.selection.to_json()
-        if step.is_best and round.model_sha256 and score.value is not None:
+        if step.is_best and round.model_sha256:  # without a value only if the metrics do not steer the run
             best = round.model_sha256, score.value
     absent = {p.site: late for p in parts if p.verdict is Verdict.ASKED}
     round = fed.rounds.finish_evaluation(

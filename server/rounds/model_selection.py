@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, replace
 
 from ...core.notice import Notice
 from ...plan import Plan
+from ...planning.rule_choice import distrusts_metrics
 from ..monitoring.notice_sources import comparability as notices
 from .comparison import Comparison, Score, bound_median, compare_scores, find_stated_f, resolve_f
 
@@ -81,6 +82,8 @@ def update_selection(
 
     ``is_last`` tells whether the run ends after this evaluation in any case.
     """
+    if distrusts_metrics(plan):
+        return SelectionStep(replace(before, best=score), True, ())
     # Before the first complete evaluation, any site that has not answered may have held-out data.
     missing = ((before.expected or attendance.unanswered) & attendance.members) - score.sites
     f = resolve_f(plan, len(attendance.members | score.sites))

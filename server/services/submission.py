@@ -14,13 +14,16 @@ from ...core.configuration import validate_json
 from ...core.files import storage_errors, sync_file
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
 from ...models.modelfile import ModelFile
-from ...plan import Plan
+from ...plan import AGREEMENT, ROBUST, Plan
 from ...planning.check.verdict import resolve_or_suggest
 from ...planning.notices.algorithm import check_site_features
 from ...planning.resolver import resolve
+from ...planning.rule_choice import is_party_to
 from ...planning.validation import validate_initial_model
+from ...privacy.submitters.statements import RunRequest, SignedStatement
 from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView
+from ...protos.features import AGREEMENT_RULE, list_required_features
 from ...protos.incoming import Admit, receive_next
 from ...protos.v1 import operations_pb2
 from ..federation import Federation
@@ -72,13 +75,16 @@ async def receive_submission(
     if not plan.mode.hides_updates and plan.evaluation.is_pooled and fed.rosters.latest() is None:
         # Masked training waits for a roster. This run would not, and would spend privacy on metrics that nobody sees.
         raise ConfigError("evaluation.protection needs a roster of the sites", hint="run 'foedus roster sign'")
+    outdated = _list_outdated(fed, plan, signed)
     sha256 = require_digest(header.model_sha256, "model_sha256")
     with scratch_files(fed.blobs, f"submitted-{secrets.token_hex(6)}") as scratch:
         await _receive(fed, scratch, header.model_bytes, sha256, requests, partial(fed.transfers.admit, source, None))
         await asyncio.to_thread(validate_initial_model, plan, scratch)
         layout = (await asyncio.to_thread(ModelFile.open, scratch)).layout
-        spec = await asyncio.to_thread(resolve, submitted, num_sites, layout, stated=stated, calibrate=False)
-        if plan.is_tuned:  # it has no central DP, so it needs no calibration
+        spec = await asyncio.to_thread(
+            resolve, submitted, num_sites, layout, stated=stated, calibrate=False, outdated=outdated
+        )
+        if plan.example_privacy is not None:  # it has no central DP, so it needs no calibration
             plan = spec.plan
         split = await asyncio.to_thread(split_model, WrittenFile(scratch, sha256))
         require_no_model_as_tensor(fed.runs.store, split)
@@ -97,6 +103,25 @@ async def receive_submission(
         record_notice(fed, run.id, notice)
     warn_of_repeated_start(fed, run)
     return run
+
+
+def _list_outdated(fed: Federation, plan: Plan, signed: SignedStatement | None) -> list[str]:
+    """Return the parties because of which a resolved plan must do without the rule "agreement" and its units."""
+    if not _needs_agreement_feature(plan):
+        return []
+    parties = [site for site in fed.registry.active_sites() if is_party_to(plan, site)]
+    sites = [site for site in parties if fed.sessions.lacks(site, AGREEMENT_RULE)]
+    if sites or signed is None or not isinstance(signed.statement.request, RunRequest):
+        return sites
+    # A client of an earlier release has signed the fallback, and sites verify the run against that.
+    fitted = validate_json(Plan, signed.statement.request.plan_json, "the signed plan")
+    if fitted.aggregator.name == ROBUST or _needs_agreement_feature(fitted):
+        return []
+    return [signed.statement.submitter]
+
+
+def _needs_agreement_feature(plan: Plan) -> bool:
+    return plan.aggregator.name == AGREEMENT or AGREEMENT_RULE in list_required_features(plan)
 
 
 async def _receive(

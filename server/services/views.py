@@ -10,6 +10,7 @@ from ...privacy.analytics.analyses.results import Result, Results
 from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...protos.assignments import PHASES
+from ...protos.features import AGREEMENT_RULE
 from ...protos.messages import Phase
 from ...protos.v1 import operations_pb2
 from ..federation import Federation
@@ -116,6 +117,7 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
         rounds_judged=reputation.rounds_judged,
         signing_key=record.signing_key,
         renewal=fed.registry.renewals.get(record),
+        supports_agreement=not fed.sessions.lacks(record.name, AGREEMENT_RULE),
     )
     if record.role == "site" and fed.attestation is not None:
         result = fed.attestation.get_result(record.name)

@@ -67,6 +67,18 @@ class ParticipationRecords:
         )
         return {row["site"]: (row["round"], row["clock"]) for row in rows}
 
+    def last_scores(self, run: str, before: int) -> dict[str, float]:
+        """Return each site's latest score from the aggregation rule, in the rounds before ``before``."""
+        rows = self.store.query(
+            "SELECT site, (SELECT score FROM participations WHERE run = ?1 AND round = latest.round "
+            "AND phase = 'train' AND site = latest.site) AS score FROM (SELECT site, max(round) AS round "
+            "FROM participations WHERE run = ?1 AND round < ?2 AND phase = 'train' AND score IS NOT NULL "
+            "GROUP BY site) AS latest",
+            run,
+            before,
+        )
+        return {row["site"]: row["score"] for row in rows}
+
     def find(self, work: Work, site: str) -> Participation | None:
         """Return a site's participation in ``work``, or None if it was not assigned."""
         key = work.run, work.round, work.phase, site

@@ -311,7 +311,7 @@ class RoundRecords:
         *,
         metrics: Mapping[str, float],
         absent: Mapping[str, str],
-        best: tuple[str, float] | None,
+        best: tuple[str, float | None] | None,
         selection: str = "",
         pooled: Mapping[str, Any] | None = None,
     ) -> Round:

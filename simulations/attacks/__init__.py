@@ -1,7 +1,7 @@
 """Published poisoning attacks on federated learning.
 
 ``attack("ipm", epsilon=0.5)`` returns an attack on arrays of updates. ``Malicious`` wraps a task so that its site sends
-the crafted update in a real or simulated run.
+the crafted update in a real or simulated run. ``Informed`` crafts it from the gradient of the global model.
 """
 
 from __future__ import annotations
@@ -9,9 +9,10 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-__all__ = ["Attack", "Malicious", "attack", "label_flip", "weight_inflation"]
+__all__ = ["Attack", "Informed", "Malicious", "attack", "label_flip", "weight_inflation"]
 
 if TYPE_CHECKING:
+    from .informed import Informed
     from .knowledge import Attack
     from .malicious import Malicious
     from .registry import attack
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 _HOMES = {
     "Attack": ".knowledge",
+    "Informed": ".informed",
     "Malicious": ".malicious",
     "attack": ".registry",
     "label_flip": ".simple",

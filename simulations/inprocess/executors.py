@@ -20,11 +20,12 @@ from ...core.counts.layout import Counts
 from ...core.parameters import use_parameters
 from ...models.modelfile import Model
 from ...models.site_state import NoSiteState, SiteState
-from ...plan import Plan
+from ...plan import AGREEMENT, Plan
 from ...privacy.evaluation import encode_metrics
 from ...server.model_update.optimizers import build_optimizer
 from ...server.monitoring.notice_sources.exclusion import check_exclusions
 from ...server.monitoring.notice_sources.overlap import warn_of_overlap
+from ...server.monitoring.notice_sources.weights import check_weights, relate_weights
 from ...server.rounds.comparison import Score
 from ...server.rounds.model_selection import Attendance, Selection, has_reached_target, update_selection
 from ...server.rounds.pooling.counts import choose_layout
@@ -58,6 +59,7 @@ class TaskExecutor:
         self.traffic: dict[int, tuple[int, int]] = {}
         self._num_sent: Counter[str] = Counter()
         self._num_excluded: Counter[str] = Counter()
+        self._weights: list[tuple[int, str, float | None]] = []
         self._selection = Selection()
         self._splits = {site: SplitHistory() for site in tasks}
         self._staged: dict[str, SiteState] = {}
@@ -86,6 +88,8 @@ class TaskExecutor:
         """Yield the notices of a finished run."""
         yield from self.notices.values()
         yield from check_exclusions(self._num_sent, self._num_excluded)
+        if self._weights:
+            yield from check_weights(relate_weights(self._weights), last=self._weights[-1][0])
 
     def _judge(self, score: Score) -> None:
         attendance = Attendance(frozenset(self.tasks), frozenset(self.get_site_models()))
@@ -185,6 +189,8 @@ class SynchronousExecutor(TaskExecutor):
         self.traffic[number] = self._links.upload_bytes, self._links.download_bytes
         self.model, self._broadcast = step.model, self._updater.broadcast
         self._record(step.notices, number)
+        if self.plan.aggregator.name == AGREEMENT:
+            self._weights += [(number, site, weight) for site, weight in step.weights.items()]
         self._num_sent.update(results.keys())
         self._num_excluded.update(site for site in step.excluded if results[site].num_examples)
         self.states |= {site: state.advance() for site, state in self._staged.items() if site not in step.excluded}

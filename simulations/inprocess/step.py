@@ -6,7 +6,7 @@ import hashlib
 import shutil
 import weakref
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import mkdtemp
 
@@ -37,11 +37,12 @@ from .links import Links
 
 @dataclass(frozen=True, slots=True)
 class NextModel:
-    """The next global model, the reason for each site that was excluded from it, and the algorithm's notices."""
+    """The next global model, why sites were excluded from it, the algorithm's notices and the sites' weights."""
 
     model: Model
     excluded: Mapping[str, str]
     notices: tuple[Notice, ...] = ()
+    weights: Mapping[str, float | None] = field(default_factory=dict)
 
 
 class ModelUpdater:
@@ -77,6 +78,7 @@ class ModelUpdater:
         self._folder = Path(mkdtemp(prefix="foedus-rounds-"))
         self._optimizer_state: Path | None = None
         self._aggregator_state: Path | None = None
+        self._scores: dict[str, float] = {}
         self._number = 0
         weakref.finalize(self, shutil.rmtree, self._folder, ignore_errors=True)
 
@@ -129,6 +131,7 @@ class ModelUpdater:
             central_dp=None,
             scratch=self._scratch,
             workers=None,
+            scores=self._scores,
         )
         aggregate = aggregate_by_rule(
             self.aggregator,
@@ -141,6 +144,8 @@ class ModelUpdater:
         step = advance_model(plan or self.optimizer, context, aggregate)
         self._optimizer_state, self._aggregator_state = _path(step.state), _path(step.aggregator_state)
         for site, score in aggregate.scores.items():
+            if score.score is not None:
+                self._scores[site] = score.score
             if not score.counted:
                 excluded[site] = score.reason or "it was trained on no examples"
         path, links = step.model.path, self._links
@@ -149,7 +154,8 @@ class ModelUpdater:
         next_model = replace(ModelFile.open(path).read(), layout=received.layout, frozen=received.frozen)
         self._keep_only({self._optimizer_state, self._aggregator_state, links.residual if links else None})
         self.broadcast = self._read_broadcast()
-        return NextModel(next_model, excluded, step.notices)
+        weights = {site: score.weight for site, score in aggregate.scores.items()}
+        return NextModel(next_model, excluded, step.notices, weights)
 
     def _read_broadcast(self) -> Tensors:
         algorithm = algorithm_for(self._plan.algorithm if self._plan else None)

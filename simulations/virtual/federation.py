@@ -33,7 +33,7 @@ from ...planning.resolver import RunSpec
 from ...planning.validation import validate_initial_model
 from ...protos.messages import Outcome, Phase, Release, Work
 from ...server.config import Aggregation, ServerConfig, ServerHome
-from ...server.notices import record_notice
+from ...server.notices import check_recent_weights, record_notice
 from ...server.rounds.peers import list_merged
 from ...server.storage.bases import scratch_files, split_model
 from ...server.storage.blobs import WrittenFile
@@ -288,7 +288,7 @@ class VirtualFederation:
             model_sha256=sha256,
             seconds=self._loop.time() - run.created,
             stints=tuple(activity for activity in self.stints if activity.ended >= run.created),
-            notices=tuple(server.fed.runs.list_notices(run.id)),
+            notices=(*server.fed.runs.list_notices(run.id), *check_recent_weights(server.fed, run)),
             privacy=privacy,
             privacy_loss=loss,
             spec=self._specs.get(run.id),

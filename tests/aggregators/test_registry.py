@@ -50,7 +50,7 @@ def test_an_unknown_rule_names_the_nearest() -> None:
     assert caught.value.hint == "did you mean mean?"
     with pytest.raises(ConfigError) as caught:
         rule("zzz")
-    assert caught.value.hint.startswith("known: bulyan, bulyan-selection, centered-clipping, dnc, ")
+    assert caught.value.hint.startswith("known: agreement, bulyan, bulyan-selection, centered-clipping, dnc, ")
 
 
 def test_an_unknown_parameter_names_the_nearest() -> None:

@@ -19,7 +19,8 @@ HEART_COMMANDS = [command for command in COMMANDS if command not in TEXT_COMMAND
 
 def check_hospitals(run, options):
     result = run.result
-    assert (result["protection"], result["aggregator"]) == ("committee", "trimmed-mean")
+    assert (result["protection"], result["aggregator"]) == ("committee", "agreement")
+    assert result["attack"] == "informed"
     assert result["updates"] == dict.fromkeys([*HOSPITALS, "attacker"], result["rounds"])
     assert result["auc"] > 0.7 > 0.5 > result["undefended_auc"]  # wide margins: the DP noise is not seeded
     check_budgets(result["privacy"]["spent"])

@@ -95,6 +95,8 @@ def find_heart_refusal(rule, coordinator, attack):
         return "cannot use a robust rule"
     if coordinator == "asynchronous" and rule == "fltrust":
         return "waits for its reference site"
+    if coordinator == "asynchronous" and rule == "agreement":
+        return 'needs coordinator = "synchronous"'
     return None
 
 
@@ -134,7 +136,7 @@ def test_heart_plan_with_one_round(coordinator, privacy):
 
 def test_hospitals_plan(tmp_path):
     plan = plan_demo("hospitals", f"--report={tmp_path / 'report.html'}")
-    assert (plan.protection, plan.aggregator.name) == ("committee", "trimmed-mean")
+    assert (plan.protection, plan.aggregator.name) == ("committee", "agreement")
 
 
 @pytest.mark.parametrize("options", [[], ["--rounds=1"]], ids=["default", "one round"])

@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from foedus import TorchTask
+from foedus.simulations.attacks import Informed
 from torch.nn.functional import cross_entropy
 
 ENTRY = f"{__file__}:make"
@@ -44,6 +45,13 @@ class TuningSite(TorchTask):
         rng = np.random.default_rng(job.round)
         wild = {name: 1e12 * rng.standard_normal(len(values)) for name, values in result.extras.items()}
         return replace(result, extras=wild)
+
+
+def make_unequal(index=0, folder="", scale=1.0, attacks=False):
+    """One of four sites of 600 to 100 records, or an informed attacker."""
+    data = torch.utils.data.TensorDataset(*draw_examples(index, (600, 300, 200, 100, 200)[index]))
+    task = replace(make(index, folder), train_data=lambda: data)
+    return Informed(task) if attacks else task
 
 
 def make(index=0, folder="", scale=1.0, byzantine=False):

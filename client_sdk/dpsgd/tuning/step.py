@@ -79,12 +79,12 @@ class RoundTuning:
     def finish(self, summer: SampleSummer) -> Tensors:
         """Measure the current weights if this round was charged for that, and return the algorithm's extras."""
         terms, event = self._terms, self._terms.measurement
+        training_noise = terms.noise_multiplier * math.sqrt(terms.steps * self.job.rounds) / terms.batch_size
         if event is None:
-            return {STATISTICS: np.zeros(count_statistics(self._structure)), NOISE: np.zeros(2)}
+            return {STATISTICS: np.zeros(count_statistics(self._structure)), NOISE: np.array([0, training_noise])}
         self.refresh()
         statistics = measure(summer, terms, self._structure, self._centred)
         measurement_noise = event.noise_multiplier / (event.sampling_probability * terms.num_examples)
-        training_noise = terms.noise_multiplier * math.sqrt(terms.steps * self.job.rounds) / terms.batch_size
         return {STATISTICS: statistics, NOISE: np.array([measurement_noise, training_noise])}
 
 

@@ -20,7 +20,7 @@ from ....plan import Plan
 from ....privacy.committee.limits import TRUST_MODEL, describe_opened, find_exposure
 from ....privacy.committee.planning import count_lowest_quorum
 from ....privacy.committee.protocol import quantise
-from ....privacy.committee.protocol.descriptor import RoundDescriptor, Stage, tensor_sizes
+from ....privacy.committee.protocol.descriptor import RoundDescriptor, Stage, group_tensors, tensor_sizes
 from ....privacy.committee.roster import MAX_CANDIDATES
 from ....privacy.committee.upload_limits import RoundShape, UploadLimits
 from ....privacy.peers.records import PeerRecord, sign_peer_record
@@ -143,6 +143,7 @@ def _simulate_round(plan: Plan, layout: Layout, use: Use) -> RoundDescriptor:
         aggregator=plan.aggregator,
         min_updates=count_lowest_quorum(plan),
         candidates=tuple(map(_simulate_candidate, range(MAX_CANDIDATES))),
+        groups=group_tensors(layout, plan.aggregator),
     )
 
 

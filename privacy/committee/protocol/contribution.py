@@ -89,16 +89,18 @@ def _encode(
 ) -> Iterator[tuple[npt.NDArray[np.uint64], int]]:
     """Yield the packed blocks of the unmasked upload, each with its number of saturated values."""
     trainable, buffers = descriptor.trainable_sizes, descriptor.buffer_sizes
-    trainable_blocks = _read_blocks(read, 0, trainable, discount)
     buffer_blocks = _read_blocks(read, sum(trainable), buffers, 1.0)
     if descriptor.exponents is None:
+        trainable_blocks = _read_blocks(read, 0, trainable, discount)
         codes = _find_codes(trainable_blocks, len(trainable)) + _find_codes(buffer_blocks, len(buffers))
         yield pack(np.array(codes, np.uint64), CODE_BITS).reshape(-1), 0
         return
-    for blocks, exponents, bits in (
-        (trainable_blocks, descriptor.exponents[: len(trainable)], descriptor.trainable_bits),
-        (buffer_blocks, descriptor.exponents[len(trainable) :], BUFFER_BITS),
-    ):
+    parts = []
+    for tensors in descriptor.group_slices:
+        blocks = _read_blocks(read, sum(trainable[: tensors.start]), trainable[tensors], discount)
+        parts.append((blocks, descriptor.exponents[tensors], descriptor.trainable_bits))
+    parts.append((buffer_blocks, descriptor.exponents[len(trainable) :], BUFFER_BITS))
+    for blocks, exponents, bits in parts:
         steps_T = compute_steps(exponents, bits)
         for values_C, counts_T in blocks:
             quantised_C, saturated = quantise(values_C, np.repeat(steps_T, counts_T), bits)

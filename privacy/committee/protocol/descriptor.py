@@ -8,25 +8,28 @@ import struct
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import cached_property
-from typing import Final
+from itertools import accumulate, pairwise
+from typing import Any, Final
 
 from ....aggregators.aggregator import Aggregator
 from ....aggregators.registry import aggregator_for
+from ....algorithms.tuning.structure import count_group_tensors
 from ....errors import AccessDenied, ConfigError
 from ....models.layout import MAX_TENSORS, MAX_VALUES, Layout, Role
-from ....plan import AggregatorPlan
+from ....plan import AGREEMENT, AggregatorPlan
 from ...peers.records import PeerRecord
 from ...secagg.crypto.encoding import (
     DIGEST_BYTES,
     MAX_TEXT_BYTES,
     SITE_ID_BYTES,
+    Reader,
     encode_list,
     encode_text,
     encode_uint,
 )
 from ...secagg.crypto.roster import Roster
 from ...secagg.parameters.descriptor import FRESH_WEIGHT
-from ..limits import DISTANCE_RULES, find_unsupported, is_weighted
+from ..limits import DISTANCE_RULES, find_unsupported, is_weighted, opens_norms
 from ..roster import MAX_CANDIDATES, NUM_MEMBERS, CommitteeRoster
 from ..upload_limits import MAX_UPLOADS as MAX_UPLOADS
 from .encoding import LABEL, decoding, encode_blob, read_blob, read_count
@@ -34,6 +37,8 @@ from .quantise import MAX_DISTANCE_WEIGHT, MAX_EXPONENT, MIN_EXPONENT, count_tra
 
 VERSION: Final = 1
 MIN_UPLOADS: Final = 2
+MAX_GROUPS: Final = 3
+MAX_SCORE: Final = 1e12
 MAX_DESCRIPTOR_BYTES: Final = 10 * MAX_TENSORS + (32 << 10)
 _MAX_AGGREGATOR_BYTES: Final = 1024
 
@@ -60,6 +65,9 @@ class RoundDescriptor:
         candidates: Signed records of 4 to 6 candidates, in roster order. Candidate indices refer to this tuple.
         exponents: None in stage RANGES. Otherwise E for each tensor, trainable ones first; its range is ±2^E.
         staleness: (site id, weight in 1024ths), sorted by id. If not empty, only these sites may contribute.
+        groups: For the rule "agreement", the number of trainable tensors in each group (see ``group_tensors``).
+        scores: For that rule, (site id, score from earlier rounds), sorted by id. Other sites have the score 0. Nobody
+            can verify them, so no privacy claim depends on them.
 
     Raises:
         ConfigError: A field is out of range, or the committee cannot evaluate the aggregator.
@@ -80,6 +88,8 @@ class RoundDescriptor:
     candidates: tuple[PeerRecord, ...]
     exponents: tuple[int, ...] | None = None
     staleness: tuple[tuple[bytes, int], ...] = ()
+    groups: tuple[int, ...] = ()
+    scores: tuple[tuple[bytes, float], ...] = ()
 
     def __post_init__(self) -> None:
         digests = (self.model_digest, self.layout_digest, self.training_digest, self.roster_digest)
@@ -106,6 +116,21 @@ class RoundDescriptor:
             raise ConfigError(reason)
         aggregator_for(self.aggregator)
         self._validate_exponents()
+        self._validate_agreement()
+
+    def _validate_agreement(self) -> None:
+        if self.aggregator.name != AGREEMENT:
+            if self.groups or self.scores:
+                raise ConfigError(f"only a round descriptor of the rule {AGREEMENT} has groups and scores")
+            return
+        if self.staleness:
+            raise ConfigError(f"the rule {AGREEMENT} does not take staleness weights")
+        if len(self.groups) > MAX_GROUPS or sum(self.groups) != len(self.trainable_sizes):
+            raise ConfigError(f"a round descriptor must divide the trainable tensors into at most {MAX_GROUPS} groups")
+        sites = [site for site, _ in self.scores]
+        in_range = all(len(site) == SITE_ID_BYTES and 0 <= score <= MAX_SCORE for site, score in self.scores)
+        if len(sites) > MAX_UPLOADS or sites != sorted(set(sites)) or not in_range:
+            raise ConfigError("the committee's round descriptor has an invalid list of scores")
 
     def _validate_exponents(self) -> None:
         if (self.exponents is None) != (self.stage is Stage.RANGES):
@@ -126,6 +151,13 @@ class RoundDescriptor:
         return self.trainable_sizes + self.buffer_sizes
 
     @property
+    def group_slices(self) -> tuple[slice, ...]:
+        """The trainable tensors of each non-empty group. A group has its own distances and weights."""
+        ends = accumulate(self.groups or [len(self.trainable_sizes)])
+        slices = (slice(start, stop) for start, stop in pairwise([0, *ends]))
+        return tuple(tensors for tensors in slices if sum(self.trainable_sizes[tensors]))
+
+    @property
     def trainable_bits(self) -> int:
         """Width of a quantised trainable value."""
         return count_trainable_bits(self.uses_distances)
@@ -138,7 +170,7 @@ class RoundDescriptor:
     @property
     def uses_norms(self) -> bool:
         """Whether the committee also reveals each update's distance to the origin, in order to clip it."""
-        return self.aggregator.clip_norm is not None
+        return opens_norms(self.aggregator)
 
     @property
     def is_weighted(self) -> bool:
@@ -174,6 +206,8 @@ class RoundDescriptor:
 
     def matches(self, layout: Layout, sent: Layout | None = None) -> bool:
         """Return whether the digest is that of ``layout``, and the sizes those of ``sent``, that of an upload."""
+        if self.groups != group_tensors(layout, self.aggregator):  # the norm of a small group would show its values
+            return False
         sizes = (self.trainable_sizes, self.buffer_sizes)
         return self.layout_digest.hex() == layout.digest and sizes == tensor_sizes(sent or layout, self.aggregator)
 
@@ -210,8 +244,16 @@ class RoundDescriptor:
                 encode_list(record.to_bytes() for record in self.candidates),
                 encode_list(struct.pack(">h", exponent) for exponent in exponents),
                 encode_list(site + encode_uint(weight, 2) for site, weight in self.staleness),
+                self._encode_agreement(),
             )
         )
+
+    def _encode_agreement(self) -> bytes:
+        """Other rules omit these fields, so that earlier releases can read their descriptors."""
+        if not self.groups:
+            return b""
+        scores = encode_list(site + struct.pack(">d", score) for site, score in self.scores)
+        return encode_list(encode_uint(count, 4) for count in self.groups) + scores
 
     @staticmethod
     def from_bytes(data: bytes) -> RoundDescriptor:
@@ -238,6 +280,7 @@ class RoundDescriptor:
                 staleness=tuple(
                     (reader.take(SITE_ID_BYTES), reader.number(2)) for _ in range(read_count(reader, MAX_UPLOADS))
                 ),
+                **_read_agreement(reader),
             )
             if descriptor.to_bytes() != data:
                 raise ValueError("its encoding is not canonical")
@@ -248,6 +291,20 @@ def tensor_sizes(layout: Layout, aggregator: AggregatorPlan) -> tuple[tuple[int,
     """Return a descriptor's ``trainable_sizes`` and ``buffer_sizes``. Extras are uploaded, and local buffers not."""
     buffers = layout.extras if aggregator.buffers == "local" else layout.of(Role.BUFFER)
     return tuple(tensor.size for tensor in layout.of(Role.TRAINABLE)), tuple(tensor.size for tensor in buffers)
+
+
+def group_tensors(layout: Layout, aggregator: AggregatorPlan) -> tuple[int, ...]:
+    """Return a descriptor's ``groups``, given the layout of the model."""
+    return count_group_tensors(layout) if aggregator.name == AGREEMENT else ()
+
+
+def _read_agreement(reader: Reader) -> dict[str, Any]:
+    if reader.at_end:
+        return {}
+    groups = tuple(reader.number(4) for _ in range(read_count(reader, MAX_GROUPS)))
+    count = read_count(reader, MAX_UPLOADS)
+    scores = tuple((reader.take(SITE_ID_BYTES), struct.unpack(">d", reader.take(8))[0]) for _ in range(count))
+    return {"groups": groups, "scores": scores}
 
 
 def _encode_aggregator(plan: AggregatorPlan) -> bytes:

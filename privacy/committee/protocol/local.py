@@ -31,7 +31,7 @@ from ..mpc.channel import Channel, Stopped
 from ..roster import NUM_MEMBERS, Candidate, create_committee_roster
 from ..upload_limits import UploadLimits
 from .contribution import contribute
-from .descriptor import RoundDescriptor, Stage, tensor_sizes
+from .descriptor import RoundDescriptor, Stage, group_tensors, tensor_sizes
 from .header import ContributionHeader
 from .job import NONCE_BYTES, CommitteeJob
 from .member import MemberKeys, MemberLocks, run_member
@@ -162,6 +162,7 @@ class LocalCommittee:
             aggregator=aggregator,
             min_updates=self._num_sites,
             candidates=self.records,
+            groups=group_tensors(layout, aggregator),
         )
 
     def upload(

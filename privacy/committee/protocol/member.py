@@ -171,13 +171,15 @@ class _Member:
         output = _OutputShares(self._party, out)
         sections = [open_section(part, uploads, self._party) for part in list_parts(job.descriptor)]
         if job.descriptor.is_weighted:
-            sections[0] = replace(sections[0], halves=StoredHalves(self._scratch))
+            largest = int(np.argmax([section.num_values for section in sections[: len(job.descriptor.group_slices)]]))
+            sections[largest] = replace(sections[largest], halves=StoredHalves(self._scratch))
         distances: tuple[int, ...] = ()
         weights: tuple[int, ...] = ()
         if job.descriptor.stage is Stage.RANGES:
             self._find_ranges(self._party, sections[0], len(uploads), output, locks.ranges)
         else:
-            distances = self._reveal_distances(self._party, sections[0], len(uploads))
+            for section, tensors in zip(sections[:-1], job.descriptor.group_slices, strict=True):
+                distances += self._reveal_distances(self._party, section, tensors, len(uploads))
             selection = select(job, self._dropped, distances)
             if weights := selection.integers:
                 admission.confirm_weights(weights)
@@ -203,13 +205,12 @@ class _Member:
         if job.is_checked:
             lock.bind(self._open_ranges(party, shares))
 
-    def _reveal_distances(self, party: Party, trainable: Section, count: int) -> tuple[int, ...]:
-        """Return ``MemberReport.distances``."""
+    def _reveal_distances(self, party: Party, trainable: Section, tensors: slice, count: int) -> tuple[int, ...]:
+        """Return one group's part of ``MemberReport.distances``."""
         descriptor = self._job.descriptor
         if not descriptor.uses_distances or descriptor.exponents is None:
             return ()
-        sizes = descriptor.trainable_sizes
-        exponents = descriptor.exponents[: len(sizes)]
+        sizes, exponents = descriptor.trainable_sizes[tensors], descriptor.exponents[tensors]
         floor = smallest_exponent(sizes, exponents)
         shifts = [exponent - floor if size else 0 for size, exponent in zip(sizes, exponents, strict=True)]
         rows = range(count + descriptor.uses_norms)  # the row after the uploads is zero
@@ -227,7 +228,7 @@ class _Member:
 
 
 def _combine(party: Party, sections: Sequence[Section], selection: Selection, output: _OutputShares) -> None:
-    for section, circuit in zip(sections, (selection.trainable, selection.buffers), strict=True):
+    for section, circuit in zip(sections, (*selection.trainable, selection.buffers), strict=True):
         if not section.num_values:
             continue
         if isinstance(circuit, IntegerWeights):

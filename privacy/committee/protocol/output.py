@@ -115,11 +115,12 @@ def combine_update(
         raise blame(job, range(NUM_MEMBERS), "the server computes other weights than the members: install one release")
     trainable, buffers = descriptor.trainable_sizes, descriptor.buffer_sizes
     exponents, bits = descriptor.exponents[: len(trainable)], descriptor.trainable_bits
-    estimate = RoundingEstimate(compute_steps(exponents, bits), *_describe_noise(selection.trainable))
+    estimate = RoundingEstimate(compute_steps(exponents, bits), *max(map(_describe_noise, selection.trainable)))
     with _open_verified(job, reports, open_output) as files:
-        for mean_C, counts_T in _decode(files, trainable, exponents, bits, selection.trainable):
-            out.write(mean_C.data)
-            estimate.add(mean_C, counts_T)
+        for tensors, circuit in zip(descriptor.group_slices, selection.trainable, strict=True):
+            for mean_C, counts_T in _decode(files, trainable[tensors], exponents[tensors], bits, circuit):
+                out.write(mean_C.data)
+                estimate.add(mean_C, np.pad(counts_T, (tensors.start, len(trainable) - tensors.stop)))
         for mean_C, _ in _decode(
             files, buffers, descriptor.exponents[len(trainable) :], BUFFER_BITS, selection.buffers
         ):
@@ -128,13 +129,16 @@ def combine_update(
     for start in range(sum(buffers), num_buffers, BLOCK_VALUES):
         out.write(bytes(4 * min(BLOCK_VALUES, num_buffers - start)))
     out.write(np.full(layout.num_counters, np.iinfo(np.int64).min, "<i8").tobytes())
-    decision = _index_by_upload(selection.decision, len(job.headers), agreed.dropped)
-    is_capped = isinstance(selection.trainable, IntegerWeights) and selection.trainable.is_capped
+    # A dropped upload gets no score where the rule would remember it.
+    unscored = np.nan if descriptor.groups else np.inf
+    decision = _index_by_upload(selection.decision, len(job.headers), agreed.dropped, unscored)
     floor = MIN_EXPONENT + MAX_HEADROOM  # the widest range of a tensor that is zero at all but f sites
     if descriptor.uses_distances and estimate.norm:
         floor = max(floor, smallest_exponent(trainable, exponents))
     zeroed = tuple(t for t in estimate.list_zero() if exponents[t] > floor)
-    return CommitteeAggregate(decision, agreed.dropped, estimate.norm, estimate.list_errors(), is_capped, zeroed)
+    return CommitteeAggregate(
+        decision, agreed.dropped, estimate.norm, estimate.list_errors(), selection.is_capped, zeroed
+    )
 
 
 def _describe_noise(circuit: Circuit) -> tuple[float, float]:
@@ -217,7 +221,7 @@ def _decode(
         yield dequantise(sums_C, count, np.repeat(steps_T, counts_T), bits).astype("<f4", copy=False), counts_T
 
 
-def _index_by_upload(decision: Decision, num_uploads: int, dropped: Sequence[int]) -> Decision:
+def _index_by_upload(decision: Decision, num_uploads: int, dropped: Sequence[int], unscored: float) -> Decision:
     """Renumber a decision about the admitted uploads, and omit the defaults that follow them."""
     admitted = [index for index in range(num_uploads) if index not in dropped]
 
@@ -234,7 +238,7 @@ def _index_by_upload(decision: Decision, num_uploads: int, dropped: Sequence[int
         combination = WeightedSum(spread(combination.weights_N, 0.0))
     else:
         combination = Coordinatewise(combination.statistic, renumber(combination.taken))
-    scores_N = None if decision.scores_N is None else spread(decision.scores_N, np.inf)
+    scores_N = None if decision.scores_N is None else spread(decision.scores_N, unscored)
     refused = dict.fromkeys(dropped, DROPPED)
     cliques = tuple(clique for clique in map(renumber, decision.cliques) if len(clique) > 1)
     return Decision(combination, renumber(decision.selected), scores_N, refused, cliques)

@@ -10,12 +10,13 @@ from ...secagg.crypto.encoding import DIGEST_BYTES, Reader, encode_list, encode_
 from ...secagg.crypto.signing import SIGNATURE_BYTES
 from ..mpc.blame import MAX_EVIDENCE_BYTES
 from ..roster import NUM_MEMBERS
-from .descriptor import MAX_UPLOADS
+from .descriptor import MAX_GROUPS, MAX_UPLOADS
 from .encoding import decoding, encode_blob, encode_indices, read_blob, read_count, read_indices
 
 _MAX_REASON_CHARACTERS: Final = 300
-_MAX_DISTANCES: Final = MAX_UPLOADS * (MAX_UPLOADS + 1) // 2
-MAX_REPORT_BYTES: Final = 8 * _MAX_DISTANCES + 4 * MAX_UPLOADS + MAX_EVIDENCE_BYTES + (4 << 10)
+_MAX_WEIGHTS: Final = MAX_GROUPS * MAX_UPLOADS
+_MAX_DISTANCES: Final = MAX_GROUPS * MAX_UPLOADS * (MAX_UPLOADS + 1) // 2
+MAX_REPORT_BYTES: Final = 8 * _MAX_DISTANCES + 4 * _MAX_WEIGHTS + MAX_EVIDENCE_BYTES + (4 << 10)
 
 
 class Outcome(IntEnum):
@@ -41,11 +42,11 @@ class MemberReport:
         evidence: The encoded ``mpc.blame.Evidence``, which narrows a conflict in the computation to two members.
         dropped: Indices into ``job.headers`` of the uploads that were not admitted.
         distances: For a distance rule, the squared distances between admitted uploads i < j, in row-major order.
-            With clipping, the origin follows the last upload.
+            With clipping, the origin follows the last upload. Groups of tensors follow each other.
         share_digests: SHA-256 of the member's three output shares, in ascending order of their indices.
         locked: The admission to which the member locked the stage in this job, or b"".
         lock_signature: In protocol 2, the member's signature on ``CommitteeJob.describe_lock`` of that admission.
-        weights: For a weighted rule, the integer weight of each admitted upload.
+        weights: For a weighted rule, the integer weight of each admitted upload, group by group.
     """
 
     job_digest: bytes
@@ -108,4 +109,4 @@ class MemberReport:
 
 
 def _read_weights(reader: Reader) -> tuple[int, ...]:
-    return () if reader.at_end else tuple(reader.number(4) for _ in range(read_count(reader, MAX_UPLOADS)))
+    return () if reader.at_end else tuple(reader.number(4) for _ in range(read_count(reader, _MAX_WEIGHTS)))

@@ -1,6 +1,6 @@
 """The rule's decision, which the members and the server derive separately from the same public values.
 
-Shape suffixes: K admitted uploads and defaults, P = K + 1 points (the last is the origin).
+Shape suffixes: K admitted uploads and defaults, G groups of tensors, P = K + 1 points (the last is the origin).
 """
 
 from __future__ import annotations
@@ -15,11 +15,14 @@ import numpy.typing as npt
 from ....aggregators.aggregator import Aggregator
 from ....aggregators.buffers import choose_buffer_combination
 from ....aggregators.compute.rows import ArrayRows
-from ....aggregators.decision import Combination, Coordinatewise, Decision, Middle, WeightedSum
-from ....aggregators.geometry import Geometry
+from ....aggregators.decision import Combination, Coordinatewise, Decision, GroupedSum, Middle, WeightedSum
+from ....aggregators.geometry import Geometry, GroupGeometry, cosines
 from ....aggregators.protocols import DistanceRule, PlainRule
 from ....aggregators.rule_input import RuleInput
+from ....aggregators.rules.agreement import Agreement
 from ...secagg.parameters.descriptor import FRESH_WEIGHT
+from .descriptor import RoundDescriptor
+from .header import ContributionHeader
 from .job import CommitteeJob
 from .quantise import DISTANCE_BITS, smallest_exponent
 from .weights import IntegerWeights, cap_weights, round_weights
@@ -36,13 +39,18 @@ class Selection:
     """
 
     decision: Decision
-    trainable: Circuit
+    trainable: tuple[Circuit, ...]  # one for each group of tensors
     buffers: Circuit
 
     @property
     def integers(self) -> tuple[int, ...]:
         """The integer weights of a weighted rule, or () for any other."""
-        return self.trainable.integers if isinstance(self.trainable, IntegerWeights) else ()
+        return tuple(weight for one in self.trainable if isinstance(one, IntegerWeights) for weight in one.integers)
+
+    @property
+    def is_capped(self) -> bool:
+        """Whether a site's limits lowered its weight."""
+        return any(isinstance(one, IntegerWeights) and one.is_capped for one in self.trainable)
 
 
 def select(job: CommitteeJob, dropped: Collection[int], distances: Sequence[int]) -> Selection:
@@ -57,16 +65,27 @@ def select(job: CommitteeJob, dropped: Collection[int], distances: Sequence[int]
         dropped: Indices into ``job.headers`` of the uploads that were not admitted.
     """
     descriptor, count = job.descriptor, len(job.headers) - len(dropped)
-    # Without clipping, the norms are not revealed, and no supported rule reads the distances to the origin.
-    squared_PP = np.zeros((count + 1, count + 1))
-    if descriptor.uses_distances and descriptor.exponents is not None:
-        floor = smallest_exponent(descriptor.trainable_sizes, descriptor.exponents[: len(descriptor.trainable_sizes)])
-        squared_PP[np.triu_indices(count + descriptor.uses_norms, 1)] = np.array(distances, np.uint64)
-        squared_PP = np.ldexp(squared_PP + squared_PP.T, 2 * (floor - DISTANCE_BITS + 1))
+    geometries = _decode_distances(descriptor, count, distances)
+    if descriptor.groups:
+        return _weigh_groups(job, dropped, geometries)
+    (geometry,) = geometries
     if descriptor.is_weighted:
-        return _weigh(job, dropped, Geometry(squared_PP))
-    geometry = _add_defaults(Geometry(squared_PP), job.num_missing, 2 * squared_PP.max() + 1)
+        return _weigh(job, dropped, geometry)
+    geometry = _add_defaults(geometry, job.num_missing, 2 * geometry.squared_PP.max() + 1)
     return decide(descriptor.rule, job.adjust_rule(len(dropped)), geometry, job.num_missing)
+
+
+def _decode_distances(descriptor: RoundDescriptor, count: int, distances: Sequence[int]) -> list[Geometry]:
+    """Return each group's geometry. The distances and norms that the rule does not read are left at zero."""
+    if not descriptor.uses_distances or descriptor.exponents is None:
+        return [Geometry(np.zeros((count + 1, count + 1)))]
+    groups, geometries = descriptor.group_slices, []
+    for tensors, opened in zip(groups, np.split(np.array(distances, np.uint64), len(groups)), strict=True):
+        floor = smallest_exponent(descriptor.trainable_sizes[tensors], descriptor.exponents[tensors])
+        squared_PP = np.zeros((count + 1, count + 1))
+        squared_PP[np.triu_indices(count + descriptor.uses_norms, 1)] = opened
+        geometries.append(Geometry(np.ldexp(squared_PP + squared_PP.T, 2 * (floor - DISTANCE_BITS + 1))))
+    return geometries
 
 
 def decide(configured: Aggregator, adjusted: Aggregator, geometry: Geometry, num_missing: int = 0) -> Selection:
@@ -84,13 +103,13 @@ def decide(configured: Aggregator, adjusted: Aggregator, geometry: Geometry, num
         assert isinstance(rule, PlainRule)  # noqa: S101  (the committee supports no other kind)
         decision = rule.decide(shares_K)
     buffers = choose_buffer_combination(configured, decision, count - num_missing)
-    return Selection(decision, _as_coordinatewise(decision.combination), _as_coordinatewise(buffers))
+    return Selection(decision, (_as_coordinatewise(decision.combination),), _as_coordinatewise(buffers))
 
 
 def _weigh(job: CommitteeJob, dropped: Collection[int], geometry: Geometry) -> Selection:
     """Clip, mix and weight the updates as a plain run does. The sites' limits then apply to the final integers."""
     descriptor, aggregator, count = job.descriptor, job.adjust_rule(len(dropped)), geometry.num_updates
-    admitted = [header for index, header in enumerate(job.headers) if index not in dropped]
+    admitted = _list_admitted(job, dropped)
     staleness = [dict(descriptor.staleness).get(header.site, FRESH_WEIGHT) for header in admitted]
     discounts_K, total = np.array(staleness) / FRESH_WEIGHT, count + job.num_missing
     factors_K = np.ones(total)
@@ -103,16 +122,42 @@ def _weigh(job: CommitteeJob, dropped: Collection[int], geometry: Geometry) -> S
     decision = inputs.decide(aggregator.rule, aggregator.pre, np.full(total, 1 / total), seed=0)
     assert decision.weights_N is not None  # noqa: S101  (see ``limits.find_unsupported``)
 
-    counts = job.count_inputs(dropped)
-    ranks = [header.limits.find_weight_rank(counts) if header.limits else 0 for header in admitted]
+    ranks = _list_weight_ranks(job, dropped)
     weights = cap_weights(round_weights(decision.weights_N[:count]), staleness, ranks)
     effective = WeightedSum(weights.real * discounts_K)
     decision = replace(decision, combination=effective, selected=effective.used)
     if descriptor.rule.rule.f != 0 or not decision.selected:  # as in ``choose_buffer_combination``, but never zero
-        return Selection(decision, weights, Coordinatewise(Middle((count - 1) // 2), tuple(range(count))))
+        return Selection(decision, (weights,), Coordinatewise(Middle((count - 1) // 2), tuple(range(count))))
     # Sites do not discount their buffers. Only the integers enter here, since the members compare only those.
     buffers = round_weights(np.multiply(weights.integers, staleness, dtype=np.float64))
-    return Selection(decision, weights, cap_weights(buffers, [1] * count, ranks).normalise())
+    return Selection(decision, (weights,), cap_weights(buffers, [1] * count, ranks).normalise())
+
+
+def _weigh_groups(job: CommitteeJob, dropped: Collection[int], geometries: Sequence[Geometry]) -> Selection:
+    """Run the rule "agreement". The sites' limits apply to each group's final integers, whatever the scores."""
+    descriptor, admitted = job.descriptor, _list_admitted(job, dropped)
+    count, earlier = len(admitted), dict(descriptor.scores)
+    # A missing update counts as a Byzantine one that has lost its weight.
+    rule = Agreement((job.adjust_rule(len(dropped)).rule.f or 0) - job.num_missing)
+    sizes = tuple(sum(descriptor.trainable_sizes[tensors]) for tensors in descriptor.group_slices)
+    norms_GK, cosines_GKK = np.array([one.norms_N for one in geometries]), np.array([*map(cosines, geometries)])
+    scores_K = np.array([earlier.get(header.site, 0.0) for header in admitted])
+    decision = rule.judge_groups(GroupGeometry(sizes, norms_GK, cosines_GKK), scores_K)
+    combination = decision.combination
+    assert isinstance(combination, GroupedSum)  # noqa: S101  (see ``GroupRule``)
+    ranks = _list_weight_ranks(job, dropped)
+    weights_GK = combination.weights_N * combination.factors_GN
+    circuits = tuple(cap_weights(round_weights(weights_K), [1] * count, ranks) for weights_K in weights_GK)
+    return Selection(decision, circuits, Coordinatewise(Middle((count - 1) // 2), tuple(range(count))))
+
+
+def _list_admitted(job: CommitteeJob, dropped: Collection[int]) -> list[ContributionHeader]:
+    return [header for index, header in enumerate(job.headers) if index not in dropped]
+
+
+def _list_weight_ranks(job: CommitteeJob, dropped: Collection[int]) -> list[int]:
+    counts = job.count_inputs(dropped)
+    return [header.limits.find_weight_rank(counts) if header.limits else 0 for header in _list_admitted(job, dropped)]
 
 
 def _scale_updates(geometry: Geometry, factors_K: npt.NDArray[np.float64]) -> Geometry:

@@ -28,7 +28,7 @@ from .quantise import BUFFER_BITS, CODE_BITS
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A run of values in an upload: the exponent codes, the trainable values or the buffers."""
+    """A run of values in an upload: the exponent codes, a group of trainable values or the buffers."""
 
     offset: int
     num_values: int
@@ -41,11 +41,14 @@ class Part:
 
 
 def list_parts(descriptor: RoundDescriptor) -> tuple[Part, ...]:
-    """Return the codes in stage RANGES. Otherwise return the trainable values and the buffers, which may be empty."""
+    """Return the codes in stage RANGES. Otherwise return each trainable group, then the buffers, even if empty."""
     if descriptor.stage is Stage.RANGES:
         return (Part(0, len(descriptor.sizes), CODE_BITS),)
-    trainable = Part(0, sum(descriptor.trainable_sizes), descriptor.trainable_bits)
-    return trainable, Part(trainable.end, sum(descriptor.buffer_sizes), BUFFER_BITS)
+    parts, offset = [], 0
+    for tensors in descriptor.group_slices:
+        parts.append(Part(offset, sum(descriptor.trainable_sizes[tensors]), descriptor.trainable_bits))
+        offset = parts[-1].end
+    return (*parts, Part(offset, sum(descriptor.buffer_sizes), BUFFER_BITS))
 
 
 def derive_mask_key(descriptor_digest: bytes, site: bytes, index: int, seed: Secret) -> bytes:

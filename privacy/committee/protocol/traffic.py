@@ -10,7 +10,7 @@ from ....aggregators.decision import Coordinatewise, Middle
 from ....aggregators.geometry import Geometry
 from ....aggregators.registry import aggregator_for
 from ....plan import AggregatorPlan
-from ..limits import DISTANCE_RULES, is_weighted
+from ..limits import DISTANCE_RULES, is_weighted, opens_norms
 from ..mpc.evaluate import count_kept, estimate_distance_bytes, estimate_sum_bytes, estimate_weighted_bytes, sum_width
 from ..mpc.planes import packed_bytes
 from ..mpc.weighted import count_units
@@ -51,7 +51,7 @@ def estimate_traffic(
     circuits = _choose_circuits(aggregator, num_sites)
     upload, sent, output = packed_bytes(num_tensors, CODE_BITS), 0, 0
     if uses_distances := aggregator.name in DISTANCE_RULES:
-        sent += estimate_distance_bytes(num_values, DISTANCE_BITS, num_sites + (aggregator.clip_norm is not None))
+        sent += estimate_distance_bytes(num_values, DISTANCE_BITS, num_sites + opens_norms(aggregator))
     widths = (count_trainable_bits(uses_distances), BUFFER_BITS)
     for count, bits, circuit in zip((num_values, num_buffers), widths, circuits, strict=True):
         if not count:
@@ -72,7 +72,7 @@ def _choose_circuits(aggregator: AggregatorPlan, num_sites: int) -> tuple[Circui
     rule = aggregator_for(aggregator)
     if not is_weighted(aggregator):
         selection = decide(rule, rule, Geometry(np.zeros((num_sites + 1, num_sites + 1))))
-        return selection.trainable, selection.buffers
+        return selection.trainable[0], selection.buffers
     rule.require(num_sites)
     weights = round_weights(np.sqrt(np.linspace(0.3, 1, num_sites)))
     median = Coordinatewise(Middle((num_sites - 1) // 2), tuple(range(num_sites)))

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from ...monitoring.notice_sources.weights import EXPLANATION, LOW_WEIGHT, relate_weights
 from ...storage.records import EXCLUDED
 
 FULL_SHADE = 100.0  # multiple of the round's median score at which a cell is darkest
@@ -73,6 +74,12 @@ def score_map(rounds: Sequence[Mapping[str, Any]]) -> list[Row]:
         )
         for site, row in sorted(cells.items())
     ]
+
+
+def plot_weights(rounds: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Return the values of the macro ``weight_table``, from the same rounds as ``score_map``."""
+    entries = ((one["number"], part["site"], part["weight"]) for one in rounds for part in one["participations"])
+    return {"sites": relate_weights(entries), "low": LOW_WEIGHT, "explanation": EXPLANATION}
 
 
 def is_unselected(code: str, reason: str) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from ....errors import AccessDenied, ProtocolError
-from ....plan import AggregatorPlan
+from ....plan import AGREEMENT, AggregatorPlan
 from ....privacy.committee.limits import is_weighted
 from ....privacy.committee.protocol.descriptor import RoundDescriptor
 from ....privacy.committee.protocol.header import ContributionHeader
@@ -97,6 +97,11 @@ def describe_missing_committee(fed: Federation, rule: AggregatorPlan) -> str:
 def describe_outdated(fed: Federation, sites: Collection[str], rule: AggregatorPlan) -> str:
     """Name the sites that must upgrade to contribute, or return "" if there are none."""
     outdated = ", ".join(sorted(site for site in sites if is_outdated(fed, site, rule)))
+    if outdated and rule.name == AGREEMENT:
+        return (
+            f"not eligible until they upgrade to a foedus with the rule {AGREEMENT}: {outdated} "
+            '("robust" selects an earlier rule if they are connected at submission)'
+        )
     if not (outdated and is_weighted(rule)):
         return outdated and f"not eligible until they upgrade to a foedus with committee aggregation: {outdated}"
     return (

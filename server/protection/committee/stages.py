@@ -7,7 +7,8 @@ from dataclasses import replace
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
-from ....privacy.committee.protocol.descriptor import RoundDescriptor, Stage, tensor_sizes
+from ....plan import AggregatorPlan
+from ....privacy.committee.protocol.descriptor import MAX_UPLOADS, RoundDescriptor, Stage, group_tensors, tensor_sizes
 from ....privacy.committee.protocol.header import ContributionHeader
 from ....privacy.committee.protocol.job import CHECKED_VERSION, MAX_RANGE_ATTEMPTS, NUM_WITNESSES
 from ....privacy.committee.protocol.suspects import choose_uploads
@@ -21,12 +22,13 @@ from ...federation import Federation
 from ...notices import record_notice
 from ...rounds.assignments import build_assignment
 from ...rounds.buffer import weigh_by_staleness
+from ...rounds.site_scores import load_scores
 from ...storage.committee import CommitteeStage
 from ...storage.records import Notice, Round, Run
 from .candidates import find_record, list_records
 from .key_rotation import holds_key
 from .substitution import list_connected
-from .uploads import find_lowest_version
+from .uploads import find_lowest_version, is_outdated
 
 _LATE = "it had no part in the ranges, which other sites require for a weighted rule"
 
@@ -45,7 +47,7 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
     committee = fed.rosters.latest_committee()
     records = list_records(fed, committee, stage.descriptor.candidates if stage else ()) if committee else ()
     version = max(_choose_version(fed, records, stage), find_lowest_version(run.plan.aggregator))
-    if committee is None or len(usable := _list_usable(fed, records, version)) < NUM_MEMBERS:
+    if committee is None or len(usable := _list_usable(fed, records, version, run.plan.aggregator)) < NUM_MEMBERS:
         return None
     if version < CHECKED_VERSION:
         record_notice(fed, run.id, Notice("committee_unchecked", _describe_unchecked(fed, records)), round.number)
@@ -69,6 +71,8 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
         candidates=usable,
         exponents=stage.descriptor.exponents if stage else None,
         staleness=tuple(sorted((site_id(keys[site]), weight) for site, weight in weights.items() if site in keys)),
+        groups=group_tensors(layout, run.plan.aggregator),
+        scores=_encode_scores(load_scores(fed, run, round.number), keys),
     )
     text = f"Roster {committee.roster_version} names these committee candidates: {', '.join(committee.names)}."
     record_notice(fed, run.id, Notice(f"committee_roster_{committee.roster_version}", text, "info"))
@@ -76,6 +80,12 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
     if stage and version == CHECKED_VERSION and _can_restart(stage) and not _can_confirm(stage, descriptor):
         descriptor, range_attempt = replace(descriptor, stage=Stage.RANGES, exponents=None), range_attempt + 1
     return fed.committee.open(descriptor, committee.roster_version, round.attempt, version, range_attempt)
+
+
+def _encode_scores(scores: Mapping[str, float], keys: Mapping[str, bytes]) -> tuple[tuple[bytes, float], ...]:
+    """Return ``RoundDescriptor.scores``, which has room for the highest scores only."""
+    ranked = sorted(((score, site_id(keys[site])) for site, score in scores.items() if score and site in keys))
+    return tuple(sorted((site, score) for score, site in ranked[-MAX_UPLOADS:]))
 
 
 def restart_ranges(fed: Federation, stage: CommitteeStage) -> CommitteeStage | None:
@@ -123,8 +133,11 @@ def _choose_version(fed: Federation, records: Sequence[PeerRecord], stage: Commi
     return CHECKED_VERSION if count >= NUM_MEMBERS or (stage and stage.range_attempt) else 1
 
 
-def _list_usable(fed: Federation, records: Sequence[PeerRecord], version: int) -> tuple[PeerRecord, ...]:
-    return tuple(record for record in records if (_get_version(fed, record) or version) >= version)
+def _list_usable(
+    fed: Federation, records: Sequence[PeerRecord], version: int, rule: AggregatorPlan | None = None
+) -> tuple[PeerRecord, ...]:
+    current = (record for record in records if not is_outdated(fed, record.site, rule))
+    return tuple(record for record in current if (_get_version(fed, record) or version) >= version)
 
 
 def _describe_unchecked(fed: Federation, records: Sequence[PeerRecord]) -> str:
@@ -147,7 +160,7 @@ def renew_exchange_keys(fed: Federation, stage: CommitteeStage) -> CommitteeStag
     committee = fed.rosters.committee(stage.roster_version)
     if committee is None or not sum(same) < NUM_MEMBERS <= len(same):
         return None
-    records = _list_usable(fed, list_records(fed, committee, earlier), stage.version)
+    records = _list_usable(fed, list_records(fed, committee, earlier), stage.version, stage.descriptor.aggregator)
     descriptor = replace(stage.descriptor, candidates=records)
     return fed.committee.open(descriptor, stage.roster_version, stage.attempt, stage.version, stage.range_attempt)
 
@@ -155,7 +168,11 @@ def renew_exchange_keys(fed: Federation, stage: CommitteeStage) -> CommitteeStag
 def build_update_descriptor(fed: Federation, stage: CommitteeStage, exponents: tuple[int, ...]) -> RoundDescriptor:
     """Return the descriptor that follows a range stage. It adds the candidates that have connected since."""
     committee, earlier = fed.rosters.committee(stage.roster_version), stage.descriptor.candidates
-    records = _list_usable(fed, list_records(fed, committee, earlier), stage.version) if committee else ()
+    records = (
+        _list_usable(fed, list_records(fed, committee, earlier), stage.version, stage.descriptor.aggregator)
+        if committee
+        else ()
+    )
     candidates = records if len(records) >= NUM_MEMBERS else earlier
     return replace(stage.descriptor, stage=Stage.UPDATE, exponents=exponents, candidates=candidates)
 

@@ -54,6 +54,19 @@ async def test_views_of_a_stored_run(tmp_path):
                 await dashboard.view(f"{route}?{query}")
 
 
+async def test_weights_are_plotted_and_a_losing_site_is_named(tmp_path):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        run = store_run(local, 4, ["a", "b", "eve"], wanted=plan(aggregator={"name": "agreement", "f": 1}))
+        with local.fed.runs.store.transaction("a test") as db:
+            db.execute("UPDATE participations SET weight = 0.4 WHERE score IS NOT NULL")
+            db.execute("UPDATE participations SET weight = weight / 10 WHERE site = 'eve' AND round > 1")
+            db.execute("UPDATE runs SET state = 'paused'")
+        updates = await dashboard.read(f"runs/{run}/updates")
+        assert f"foedus run amend {run} --remove-site eve'" in updates
+        assert re.search("a 100% .*b 100% .*eve 10% ", updates)
+        assert "eve had a low weight in 3 of 4 rounds" in await dashboard.view(f"runs/{run}/updates")
+
+
 async def test_a_run_says_what_it_waits_for(tmp_path):
     async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
         quick, slow = local.site("quick"), local.site("slow")

@@ -89,7 +89,7 @@ def test_no_result_covers_fewer_honest_updates_than_its_strictest_contributor_al
         job.verify()
         return job, local.run(job), [site for site in sites if site not in invalid]
 
-    for number in range(70):
+    for number in range(110):
         plan = AggregatorPlan(name=rng.choice([*RULES, "trimmed-mean", "mda"]), f=int(rng.choice([0, 1, 1, 2])))
         sites = [*rng.permutation(8)[: rng.integers(1, 9)].tolist(), *colluders]
         quorum = max(count_fewest_sites(plan), len(sites) - int(rng.integers(-1, 3)))

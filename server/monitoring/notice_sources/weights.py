@@ -1,0 +1,49 @@
+"""The sites' weights under the rule "agreement", and the warning about sites that keep losing theirs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from ....core.notice import Notice
+from ....core.site_names import format_sites
+
+RECENT_ROUNDS, MIN_LOW_ROUNDS = 5, 3
+LOW_WEIGHT = 0.5
+
+EXPLANATION = (
+    "A site loses weight while its updates oppose those of the others. Unusual data can look the same as an attack. "
+    "The weights show whose data differs most, and are covered by a site's ε if it trains with DP-SGD."
+)
+
+Weights = Mapping[str, Mapping[int, float]]  # by site and round, as a fraction of the full weight
+
+
+def relate_weights(entries: Iterable[tuple[int, str, float | None]]) -> Weights:
+    """Divide each (round, site, weight) by the round's largest weight, which is a full one. Sites are sorted."""
+    known = sorted((site, number, weight) for number, site, weight in entries if weight)
+    largest: dict[int, float] = {}
+    for _, number, weight in known:
+        largest[number] = max(weight, largest.get(number, 0.0))
+    weights: dict[str, dict[int, float]] = {}
+    for site, number, weight in known:
+        weights.setdefault(site, {})[number] = weight / largest[number]
+    return weights
+
+
+def check_weights(weights: Weights, last: int, run: str = "") -> Iterator[Notice]:
+    """Name the sites with low weights in the rounds up to ``last``. ``run`` is the id of a run that can be amended."""
+    recent = range(last - RECENT_ROUNDS + 1, last + 1)
+    counts = {site: sum(own.get(number, 1) < LOW_WEIGHT for number in recent) for site, own in weights.items()}
+    sites = [site for site, count in counts.items() if count >= MIN_LOW_ROUNDS]
+    if not sites:
+        return
+    remedy = "To leave a site out of the next run, add it to cohort.exclude."
+    if run:
+        options = " ".join(f"--remove-site {site}" for site in sites)
+        remedy = f"To remove it, run 'foedus run amend {run} {options}'."
+    yield Notice(
+        "sites_losing_weight",
+        f"{format_sites(sites)} kept opposing the other sites, and had less than half the full weight in most recent "
+        "rounds. This may be an attack, but a site with unusual data, or one that an attacker frames, looks the same. "
+        f"Ask the site first. {remedy}",
+    )

@@ -1,0 +1,148 @@
+"""An attacker that uses the gradient of the global model on its own records, and knows how foedus aggregates.
+
+Shape suffixes: D trainable values, H honest sites.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Literal, get_args
+
+import numpy as np
+
+from ...algorithms.tuning.algorithm import SETTINGS, read_tuning
+from ...algorithms.tuning.direction import Tuning, precondition, undo_precondition, view_tensors
+from ...algorithms.tuning.structure import count_group_values, find_structure
+from ...client_sdk.algorithm.runner import train_model
+from ...client_sdk.task import LocalResult, Task, TrainingJob, as_private
+from ...core.name_lookup import nearest
+from ...errors import ConfigError
+from ...models.layout import Layout, Role
+from ...models.modelfile import Model
+from .evasion import Evasion, frame_site, match_norms
+from .knowledge import Reals
+from .malicious import Malicious
+
+if TYPE_CHECKING:
+    from ...client_sdk.tasks.torch_task import TorchTask
+
+Strategy = Literal["direct", "adaptive", "frame"]
+
+_NOISELESS = {"target_epsilon": 100.0, "noise_multiplier": None}
+_BATCH_SIZE = 32
+
+
+class Informed(Malicious):
+    """A site that sends the steepest step towards its goal, in the coordinates of DP-SGD and without noise.
+
+    ::
+
+        history = foedus.simulate({**sites, "attacker": Informed(task)}, "plan.toml")
+
+    Args:
+        task: The task on the attacker's own records. By default the goal is to raise its loss.
+        poisoned: A task whose loss to lower instead, such as one with wrong labels.
+        strategy: "direct" needs nothing but the global model. "adaptive" searches for the disguise with which the rule
+            "agreement" lets the most through. "frame" opposes the first colluder and agrees with the others.
+        colluders: For "adaptive" and "frame", the honest sites' tasks. The attacker knows their data but not their
+            noise.
+        first_round: The attacker trains honestly before this round.
+        scale: The norm of each group of tensors, relative to that in its honest update.
+        num_attackers: The number of sites that attack in this way, and the f that "adaptive" assumes.
+
+    Raises:
+        ConfigError: An argument is invalid, or a task is not a ``TorchTask``.
+    """
+
+    def __init__(
+        self,
+        task: TorchTask,
+        *,
+        poisoned: TorchTask | None = None,
+        strategy: Strategy = "direct",
+        colluders: Sequence[Task] = (),
+        first_round: int = 1,
+        scale: float = 10.0,
+        num_attackers: int = 1,
+    ) -> None:
+        if strategy not in get_args(Strategy):
+            raise ConfigError(f"there is no strategy {strategy!r}", hint=nearest(strategy, get_args(Strategy)))
+        if strategy != "direct" and len(colluders) <= num_attackers:
+            raise ConfigError(f"the strategy {strategy!r} needs the honest majority's tasks", hint="pass colluders")
+        if not 0 < scale < math.inf:
+            raise ConfigError(f"scale is {scale}, expected a finite number above 0")
+        if not hasattr(poisoned or task, "load_module"):
+            raise ConfigError("the informed attacker needs the gradient of a TorchTask", hint="or use Malicious")
+        super().__init__(task, colluders=colluders, num_attackers=num_attackers)
+        self._goal = poisoned or task
+        self._sign = -1 if poisoned else 1
+        self._strategy, self._first_round, self._scale = strategy, first_round, scale
+        self._evasion = Evasion(num_attackers)
+
+    def train(self, received: Model, job: TrainingJob) -> LocalResult:
+        """Train honestly, then replace the update."""
+        own, layout = super().train(received, job), received.layout
+        if job.round == 1:
+            self._evasion = Evasion(self._num_attackers)
+        if job.round < self._first_round or not own.num_steps:
+            return own
+        tuning = read_tuning(find_structure(layout), job.broadcast) if SETTINGS in job.broadcast else None
+        sizes, own_D = count_group_values(layout), _read_step(received, own, tuning)
+        step_D = self._sign * _centre_gradient(layout, _compute_gradient(self._goal, received), tuning)
+        if self._strategy != "direct":
+            signals_HD = np.array([self._predict_step(task, received, job, tuning) for task in self._colluders])
+            if self._strategy == "frame":
+                step_D = frame_site(signals_HD, sizes)
+            else:
+                noise = float(np.std(own_D - self._predict_step(self._task, received, job, tuning)))
+                step_D = self._evasion.disguise(step_D, signals_HD, noise, sizes, job.round)
+        step_D = self._scale * match_norms(step_D, own_D, sizes)
+        if tuning is not None:
+            step_D = precondition(layout, tuning, step_D)
+        return replace(own, model=replace(own.model, trainable_D=(received.trainable_D + step_D).astype(np.float32)))
+
+    def _predict_step(self, task: Task, received: Model, job: TrainingJob, tuning: Tuning | None) -> Reals:
+        """Return a site's upload without its noise, in the units of the attacker's own step."""
+        job = replace(job, checkpoints=None, charged_rate=None, state=job.state.fork())
+        privacy = job.privacy and job.privacy.model_copy(update=_NOISELESS)
+        step_D = _read_step(received, train_model(task, received, replace(job, privacy=privacy)), tuning)
+        if tuning is None:
+            return step_D
+        return step_D * _find_noise(self._task, job) / _find_noise(task, job)
+
+
+def _find_noise(task: Task, job: TrainingJob) -> float:
+    terms = as_private(task).private_terms(job)
+    return terms.noise_multiplier / terms.batch_size
+
+
+def _read_step(received: Model, result: LocalResult, tuning: Tuning | None) -> Reals:
+    change_D = np.subtract(result.model.trainable_D, received.trainable_D, dtype=np.float64)
+    return change_D if tuning is None else undo_precondition(received.layout, tuning, change_D)
+
+
+def _centre_gradient(layout: Layout, gradient_D: Reals, tuning: Tuning | None) -> Reals:
+    """Change a gradient in place to that of centred layers, and return it."""
+    if tuning is not None:
+        views = view_tensors(layout, gradient_D)
+        for layer, centre_I in tuning.centres.items():
+            views[layer.weight] -= np.outer(views[layer.bias], centre_I)
+    return gradient_D
+
+
+def _compute_gradient(task: TorchTask, model: Model) -> Reals:
+    """Return the sum of the gradients of the task's training batches."""
+    module, layout = task.load_module(model).eval(), model.layout
+    module.zero_grad()
+    for batch in task.batches(task.train_data(), _BATCH_SIZE, task.checked_device):
+        task.loss(module, batch).backward()  # type: ignore[no-untyped-call]
+    gradient_D = np.zeros(layout.num_trainable)
+    views = view_tensors(layout, gradient_D)
+    for tensor in layout.of(Role.TRAINABLE):
+        gradient = module.get_parameter(tensor.name).grad
+        if gradient is not None:
+            views[tensor.name][...] = gradient.to_dense().float().cpu().numpy()
+    module.zero_grad()
+    return gradient_D

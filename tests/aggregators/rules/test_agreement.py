@@ -1,0 +1,105 @@
+"""Agreement weighting, against a reference and on updates whose right treatment is known."""
+
+import numpy as np
+import pytest
+from agreement_reference import agree, draw_noisy
+from foedus.aggregators import rule
+from foedus.aggregators.compute.engine import combine
+from foedus.aggregators.compute.rows import MappedRows, Window
+from foedus.errors import ConfigError, InvalidUpdate, TooFewUpdates
+
+SIZES = (700, 290, 10)
+AGREEMENT = rule("agreement", f=1)
+
+
+@pytest.mark.parametrize(("n", "f"), [(3, 1), (4, 1), (5, 2), (7, 1), (10, 1), (10, 2)])
+def test_rounds_match_the_reference(n, f):
+    scores = expected_scores = np.zeros(n)
+    for seed in range(6):
+        updates = draw_noisy(n, 1000, seed, attackers=f * (seed < 4))
+        result = rule("agreement", f=f)(updates, groups=SIZES, scores_N=scores)
+        expected, weights, expected_scores = agree(updates, f, SIZES, expected_scores)
+        scores = result.scores
+        np.testing.assert_allclose(scores, expected_scores, atol=1e-4)
+        np.testing.assert_allclose(result.weights_N, weights, atol=1e-5)
+        np.testing.assert_allclose(result.update_D, expected, atol=1e-4)
+        if seed == 3:
+            assert weights[-f:].max() < 0.5 * weights[:-f].min()
+
+
+@pytest.mark.parametrize("block", [64, 700, 4096])
+def test_files_give_the_same_result_in_any_blocks(tmp_path, block):
+    updates = draw_noisy(5, 1000, attackers=1)
+    updates.tofile(tmp_path / "rows")
+    rows = MappedRows(tuple(Window(tmp_path / "rows", 4000 * index) for index in range(5)), 1000)
+    decision = AGREEMENT.decide(rows, np.ones(5), groups=SIZES)
+    result = np.concatenate([values for _, values in combine(rows, decision.combination, block=block)])
+    np.testing.assert_array_equal(result, AGREEMENT(updates, groups=SIZES).update_D)
+
+
+@pytest.mark.parametrize("scale", [1e3, 1e9, 1e20, 1e37])
+def test_a_huge_update_cannot_hide_its_direction(scale):
+    updates = draw_noisy(5, 1000, attackers=1)
+    updates[-1] *= scale
+    expected, _, scores = agree(updates, 1, SIZES, np.zeros(5))
+    result = AGREEMENT(updates, groups=SIZES)
+    assert result.scores[-1] == pytest.approx(scores[-1], rel=1e-4)
+    assert scores[-1] > 0.5
+    np.testing.assert_allclose(result.update_D, expected, atol=1e-4)
+
+
+def test_the_norm_of_a_large_group_cannot_be_spent_on_a_small_one():
+    updates = draw_noisy(5, 1000)
+    updates[-1] = np.r_[np.zeros(990), np.full(10, 10)]
+    longest = np.linalg.norm(updates[:-1, 990:], axis=1).max()
+    assert np.linalg.norm(AGREEMENT(updates, groups=SIZES).update_D[990:]) < longest
+    assert np.linalg.norm(AGREEMENT(updates).update_D[990:]) > longest
+
+
+def test_a_site_with_an_unrelated_signal_keeps_its_weight():
+    updates = draw_noisy(10, 4000)
+    updates[0] = draw_noisy(10, 4000, seed=1)[5]
+    scores = 0
+    for _ in range(10):
+        scores = (result := AGREEMENT(updates, scores_N=scores)).scores
+    np.testing.assert_allclose(result.weights_N, 0.1)
+
+
+@pytest.mark.parametrize("f", [1, 2])
+def test_large_sites_among_small_ones_keep_their_weight(f):
+    rng = np.random.default_rng(0)
+    updates = np.array([2.5] * f + [0.1] * (10 - f))[:, None] * rng.normal(size=4000) + rng.normal(size=(10, 4000))
+    assert not rule("agreement", f=f)(updates).scores[:f].any()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_no_scores_lower_more_than_f_weights(seed):
+    scores = 10.0 ** np.random.default_rng(seed).uniform(0, 12, 7)
+    weights = rule("agreement", f=2)(draw_noisy(7, 100), scores_N=scores).weights_N
+    np.testing.assert_allclose(np.sort(weights / weights.max()), [0.02, 0.02, 1, 1, 1, 1, 1])
+
+
+def test_an_attacker_cannot_move_a_round_without_training():
+    result = AGREEMENT(np.array([[0.0, 0], [0, 0], [0, 0], [5, 5]]))
+    assert result.update_D.tolist() == [0, 0]
+    assert not result.scores.any()
+
+
+def test_an_invalid_update_keeps_its_score_and_uses_up_f():
+    updates = draw_noisy(4, 100)
+    updates[1, 3] = np.nan
+    result = AGREEMENT(updates, scores_N=[0, 7, 3, 0])
+    assert list(result.refused) == [1]
+    assert result.scores.tolist() == [0, 7, 3, 0]
+    np.testing.assert_allclose(result.weights_N, [1 / 3, 0, 1 / 3, 1 / 3])
+
+
+def test_bad_arguments_are_refused():
+    with pytest.raises(TooFewUpdates, match="needs 3 sites"):
+        AGREEMENT(np.ones((2, 4)))
+    with pytest.raises(InvalidUpdate, match="groups of tensors have 3 values"):
+        AGREEMENT(np.ones((3, 4)), groups=[1, 2])
+    with pytest.raises(InvalidUpdate, match="finite scores"):
+        AGREEMENT(np.ones((3, 4)), scores_N=[0, np.inf, 0])
+    with pytest.raises(ConfigError, match="own update"):
+        rule("agreement", f=1, pre=["nnm"])

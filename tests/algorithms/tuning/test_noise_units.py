@@ -1,0 +1,79 @@
+"""Uploads in units of the noise, under ``privacy.tune = "auto"`` with a robust rule."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from foedus import TorchTask
+from foedus.algorithms.interface import ServerRound
+from foedus.algorithms.registry import algorithm_for
+from foedus.client_sdk.algorithm.runner import train_model
+from foedus.client_sdk.task import TrainingJob
+from foedus.plan import Plan
+from foedus.planning.resolver import resolve
+
+VALUES = {"name": "t", "task": "t", "rounds": 6, "privacy": {"tune": "auto", "target_epsilon": 8}}
+SETTINGS = np.r_[0.3, 5.0, 2.0, 0.1, np.full(4, 7.0)].astype(np.float32)  # two clip norms and steps, and a centre
+
+
+def make_plan(name="robust", aggregator=(), **keys):
+    return Plan.model_validate(VALUES | {"aggregator": {"name": name, "f": 1, **dict(aggregator)}} | keys)
+
+
+@pytest.mark.parametrize(("rule", "num_records"), [("robust", 20), ("robust", 200), ("krum", 20)])
+def test_noise_is_the_same_in_every_coordinate_at_every_site_and_the_server_undoes_the_units(rule, num_records):
+    plan = resolve(make_plan(rule, training={"schedule": "constant"}), 5).plan
+    task = TorchTask(
+        name="t",
+        model=lambda: torch.nn.Linear(4, 1000),
+        loss=lambda model, batch: 1e-9 * model(batch[0]).mean(),
+        example_losses=lambda model, batch: 1e-9 * model(batch[0]).mean(1),
+        train_data=lambda: torch.utils.data.TensorDataset(torch.randn(num_records, 4)),
+    )
+    job = TrainingJob(run="r", round=4, rounds=6, site="s", training=plan.training, seed=0, privacy=plan.privacy)
+    received = task.initial(0)
+    result = train_model(task, received, replace(job, algorithm=plan.algorithm, broadcast={"settings": SETTINGS}))
+    unit = result.extras["noise"][1] if rule == "krum" else 1
+    for tensor in np.split(result.update_D, [4000]):  # the five rounds' noise adds up to a variance of 1
+        assert tensor.std() == pytest.approx(unit * 5**-0.5, rel=0.13)
+
+    forged = result.extras | {"noise": np.array([1e6, 1e6])}
+    round = ServerRound(
+        number=4,
+        received_D=received.trainable_D,
+        update_D=result.update_D,
+        extras=forged,
+        sites=("s",),
+        total_weight=1,
+        max_weight=1,
+        clipped=False,
+        training=plan.training,
+        notify=print,
+        layout=received.layout,
+    )
+    state = {"settings": SETTINGS, "noise": result.extras["noise"][1:]}
+    change, _ = algorithm_for(plan.algorithm).update(state, round)
+    np.testing.assert_allclose(change, result.model.trainable_D - received.trainable_D, atol=1e-4)
+
+
+@pytest.mark.parametrize("protection", ["none", "auto"])
+@pytest.mark.parametrize("name", ["robust", "krum", "multi-krum", "bulyan", "trimmed-mean"])
+def test_new_runs_get_the_units_and_stored_runs_keep_theirs(name, protection):
+    plan = make_plan(name, protection=protection)
+    units = "noise" if name in ("robust", "trimmed-mean") else "clip-norm"
+    assert resolve(plan, 9).plan.algorithm.options["units"] == units
+    earlier = resolve(plan, 9, outdated=["dora"])
+    assert earlier.plan.algorithm.options.keys() == {"rounds", "clip_norm", "learning_rate"}
+    assert earlier.plan.aggregator.name == name.replace("robust", "trimmed-mean")
+    assert any(one.code == "rule_on_weights" and "at dora" in one.text for one in earlier.notices)
+    assert resolve(earlier.plan, 9, running=True).plan == earlier.plan
+
+
+@pytest.mark.parametrize(
+    "keys", [{"aggregator": {"clip_norm": 2}}, {"aggregator": {"reject_norm": 2}}, {"secure": {"clip_norm": 2}}]
+)
+def test_a_bound_on_the_norm_still_refers_to_the_weights(keys):
+    spec = resolve(make_plan(**keys), 5)
+    assert "units" not in spec.plan.algorithm.options
+    assert "rule_on_weights" in [one.code for one in spec.notices]

@@ -1,0 +1,102 @@
+"""The README's plan with all three defences, among unequal sites that require secure aggregation and have a budget."""
+
+import re
+
+import committee_task
+import numpy as np
+import pytest
+import tuning_site
+from agreement_reference import agree
+from committee_federation import Consortium, make_plan
+from foedus.client_sdk.config import LedgerSettings
+from foedus.client_sdk.ledger.entries import Charge
+from foedus.client_sdk.rounds.budget import open_ledger
+from foedus.plan import Plan
+from foedus.protos.v1 import operations_pb2
+from foedus.server.api.operator import operations
+from foedus.server.commands.report import render
+from foedus.server.commands.run_format import describe_run, format_run
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+STRICT = 'protections = ["masks", "committee"]\n[datasets.toy]\nmax_epsilon = 8.0\ndelta = 1e-5\n'
+PLAN = {
+    "name": "toy",
+    "task": "toy",
+    "rounds": 6,
+    "protection": "auto",
+    "aggregator": {"name": "robust"},
+    "privacy": {"tune": "auto", "target_epsilon": 8},
+    "evaluation": {"every": 0},
+}
+
+
+async def submit_signed(world):
+    world.sign(range(4), lists_submitter=True)
+    async with operations(world.submitter) as stub:
+        return await world.local.submit(Plan.model_validate(PLAN), tuning_site.make().initial(0), stub=stub)
+
+
+async def test_four_strict_sites_withstand_the_informed_attacker(tmp_path, monkeypatch):
+    monkeypatch.setattr(committee_task, "ENTRY", f"{tuning_site.ENTRY}_unequal")
+    async with Consortium(tmp_path) as world:
+        await world.set_up(4, range(4), arguments={2: {"attacks": True}}, policies=dict.fromkeys(range(4), STRICT))
+        run = await submit_signed(world)
+        await world.until(lambda: world.fed.runs.find(run).state not in ("queued", "running"), seconds=400)
+        assert tuning_site.score((await world.finished(run)).arrays()) > 0.88
+        plan = world.fed.runs.find(run).plan
+        assert (plan.protection, plan.aggregator.name) == ("committee", "agreement")
+        assert not world.notices(run).keys() & {"signature_mismatch", "rule_on_weights", "committee_zero_result"}
+        parts = world.parts(run, 2)
+        assert min(parts, key=lambda site: parts[site].weight) == "s2"
+        for home in world.homes.values():
+            charges = [one for one in open_ledger(home, LedgerSettings()).chain.entries() if isinstance(one, Charge)]
+            assert len(charges) == 6
+            assert 7.9 < charges[-1].epsilon <= 8
+
+
+async def test_a_site_without_the_rule_causes_a_fallback_that_matches_the_signature(tmp_path):
+    async with Consortium(tmp_path) as world:
+        await world.set_up(4, range(4), started=())
+        await world.impersonate(3)
+        run = await submit_signed(world)
+        plan, notices = world.fed.runs.find(run).plan, world.notices(run)
+        assert plan.aggregator.name == "trimmed-mean"
+        assert "units" not in plan.algorithm.options
+        assert "needs a newer foedus at s3" in notices["rule_selected"].text
+        assert "signature_mismatch" not in notices
+
+
+@pytest.mark.parametrize("protection", ["none", "committee"])
+async def test_scores_survive_a_restart_and_a_change_of_members(tmp_path, protection):
+    """Site s4 reverses its updates. The second run is interrupted, and must still equal the first."""
+    plan = make_plan("agreement", rounds=5, protection=protection, cohort={"minimum": 5})
+    async with Consortium(tmp_path) as world:
+        await world.set_up(5, range(4), scales={4: -2.0})
+        first = await world.submit(plan)
+        expected = await world.finished(first)
+        run = await world.submit(plan.model_copy(update={"rounds": 2}))
+        await world.finished(run)
+        await world.server.aclose()
+        await world.start_server()
+        world.sign(range(1, 5))
+        async with operations(world.submitter) as stub:
+            await stub.ExtendRun(operations_pb2.ExtendRunRequest(run=run, rounds=3))
+        np.testing.assert_allclose((await world.finished(run)).trainable_D, expected.trainable_D, atol=1e-6)
+
+        values, scores = committee_task.start_values(), np.zeros(5)
+        for number in range(1, 6):
+            steps = [committee_task.compute_step(values, i, number, -2.0 if i == 4 else 1.0) for i in range(5)]
+            step, _, scores = agree(steps, 1, [len(values)], scores)
+            values = values + step
+            assert [part.score for part in world.parts(run, number).values()] == pytest.approx(scores, abs=0.01)
+        moved = np.linalg.norm(values - committee_task.start_values())
+        assert np.linalg.norm(expected.trainable_D - values) < 0.003 * moved
+
+        shown = await world.local.show(run)
+        text, page = format_run(shown), render(describe_run(shown))
+        assert re.search(r"s0 +█████ +100%", text)
+        assert re.search(r"s4 +..[▁-▄]{3} ", text)
+        assert "s4 kept opposing" in text
+        assert "s4 kept opposing" in page
+        assert "s0 had a low weight in 0 of 5 rounds" in page

@@ -1,0 +1,102 @@
+"""The rule "agreement" on secret shares, with scores from a server that need not be honest."""
+
+import io
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from agreement_reference import agree, draw_noisy
+from foedus.errors import ConfigError, FoedusError, TooFewUpdates
+from foedus.models.layout import infer_layout
+from foedus.plan import AggregatorPlan
+from foedus.privacy.committee.protocol.descriptor import RoundDescriptor, Stage
+from foedus.privacy.committee.protocol.local import LocalCommittee
+from foedus.privacy.committee.protocol.output import combine_ranges, combine_update, max_output_bytes
+from foedus.privacy.committee.protocol.report import MemberReport
+from foedus.privacy.committee.upload_limits import STRICT_UPLOAD_LIMITS, UploadLimits
+
+CAPPED, NO_LIMITS = replace(STRICT_UPLOAD_LIMITS, allows_weights=True), UploadLimits()
+
+
+class Round:
+    """A round after its first stage. The model ends in a head of 290 weights and 10 biases."""
+
+    def __init__(self, updates, f=1, limits=NO_LIMITS):
+        shapes = {"body.a": updates.shape[1] - 305, "body.b": 5, "head.weight": (10, 29), "head.bias": 10}
+        self.layout = infer_layout({name: np.zeros(shape, np.float32) for name, shape in shapes.items()})
+        self.local, self.updates, self.limits = LocalCommittee(len(updates), 5), updates, limits
+        first = self.local.describe(AggregatorPlan(name="agreement", f=f), self.layout)
+        job, run = self.run(replace(first, min_updates=max(3, len(updates))))
+        self.sites = [header.site for header in job.headers]
+        exponents = combine_ranges(job, run.reports, run.open_output).exponents
+        self.descriptor = replace(job.descriptor, stage=Stage.UPDATE, exponents=exponents)
+
+    def run(self, descriptor, members=(0, 1, 2, 3)):
+        descriptor = RoundDescriptor.from_bytes(descriptor.to_bytes())
+        headers = [self.local.upload(descriptor, i, row, limits=self.limits) for i, row in enumerate(self.updates)]
+        job = self.local.create_job(descriptor, headers, members)
+        return job, self.local.run(job)
+
+    def compute(self, scores, members=(0, 1, 2, 3)):
+        descriptor = replace(self.descriptor, scores=tuple(sorted(zip(self.sites, scores, strict=True))))
+        (job, run), out = self.run(descriptor, members), io.BytesIO()
+        self.reports = {p: MemberReport.from_bytes(report.to_bytes()) for p, report in run.reports.items()}
+        self.aggregate = combine_update(job, self.reports, run.open_output, self.layout, out)
+        assert len(run.outputs[0]) <= max_output_bytes(job)
+        return np.frombuffer(out.getvalue(), "<f4")
+
+
+@pytest.mark.parametrize(
+    ("n", "f", "size"), [(4, 1, 1000), (10, 2, 1001), pytest.param(5, 1, 300_001, marks=pytest.mark.slow)]
+)
+def test_a_committee_with_a_substitute_matches_the_reference(n, f, size):
+    updates, earlier = draw_noisy(n, size, attackers=f), np.linspace(0, 0.5, n)
+    updates[:, -10:] *= 30
+    case = Round(updates, f)
+    result = case.compute(earlier, members=(0, 1, 2, 4))
+    expected, weights, scores = agree(updates, f, (size - 300, 290, 10), earlier)
+    for group in (slice(-300), slice(-300, -10), slice(-10, None)):
+        assert np.linalg.norm(result[group] - expected[group]) < 0.003 * np.linalg.norm(expected[group])
+    np.testing.assert_allclose(case.aggregate.decision.scores_N, scores, atol=1e-3)
+    np.testing.assert_allclose(case.aggregate.decision.weights_N, weights, atol=1e-3)
+
+
+def test_a_missing_update_counts_as_the_byzantine_one():
+    case = Round(draw_noisy(2, 400))
+    case.compute([0, 9])
+    assert case.aggregate.decision.weights_N.tolist() == [0.5, 0.5]
+
+
+def test_forged_scores_cannot_isolate_a_strict_site():
+    updates = draw_noisy(6, 400)
+    updates[1, -10:] *= 50  # a colluder has itself clipped in one group, and the scores remove another site
+    case = Round(updates, limits=CAPPED)
+    case.compute([0, 1e3, 1e6, 1e8, 1e10, 1e12])
+    for weights in np.reshape(case.reports[0].weights, (3, 6)):
+        assert 0 < weights.max() <= 3 * np.sort(weights)[-5]  # two colluders and three honest sites
+    assert case.aggregate.is_capped
+
+
+def test_limits_count_only_the_full_weights():
+    with pytest.raises(TooFewUpdates, match="selects 3, but the site requires 4"):
+        Round(draw_noisy(5, 400), f=2, limits=CAPPED)
+
+
+def test_other_scores_do_not_give_a_second_sum():
+    case = Round(draw_noisy(4, 400))
+    case.compute([0, 0, 0, 0])
+    with pytest.raises(FoedusError, match="already"):
+        case.compute([9, 0, 0, 0], members=(0, 1, 2, 4))
+
+
+def test_the_server_can_choose_neither_the_groups_nor_invalid_scores():
+    case = Round(draw_noisy(3, 400))
+    assert case.descriptor.groups == (2, 1, 1)
+    assert case.descriptor.matches(case.layout)
+    assert not replace(case.descriptor, groups=(1, 1, 2)).matches(case.layout)
+    site = case.sites[0]
+    changes = [{"scores": ((site, score),)} for score in (np.nan, np.inf, -1.0)]
+    changes += [{"scores": ((site, 1.0),) * 2}, {"groups": (1, 1, 1, 1)}, {"groups": ()}, {"staleness": ((site, 1),)}]
+    for change in [*changes, {"aggregator": AggregatorPlan(name="krum", f=0)}]:
+        with pytest.raises(ConfigError):
+            replace(case.descriptor, **change)

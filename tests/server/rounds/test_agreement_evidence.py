@@ -1,0 +1,35 @@
+"""What a run under the rule "agreement" concludes from its weights and its masked metrics."""
+
+import pytest
+from foedus.plan import Plan
+from foedus.server.monitoring.notice_sources.weights import check_weights, relate_weights
+from foedus.server.rounds.comparison import Score
+from foedus.server.rounds.model_selection import Attendance, Selection, has_reached_target, update_selection
+
+
+def name_sites(weights):
+    entries = [(n, site, one) for n, weight in enumerate(weights, 1) for site, one in (("a", 0.4), ("b", weight))]
+    return [notice.text for notice in check_weights(relate_weights(entries), len(weights), "3fa9")]
+
+
+def test_a_site_that_keeps_losing_weight_is_named_with_the_command():
+    (text,) = name_sites([0.4, 0.19, None, 0.01, 0.1])
+    assert text.startswith("b kept opposing")
+    assert "unusual data" in text
+    assert "'foedus run amend 3fa9 --remove-site b'" in text
+
+
+@pytest.mark.parametrize("weights", [[0.01, 0.01], [0.21] * 6, [None] * 5, [0.01] * 5 + [0.4] * 3])
+def test_a_brief_mild_or_past_loss_is_not_named(weights):
+    assert name_sites(weights) == []
+
+
+@pytest.mark.parametrize("later", [0.1, None])
+@pytest.mark.parametrize(("rule", "best", "ends"), [("agreement", 3, False), ("trimmed-mean", 1, True)])
+def test_a_forged_masked_sum_cannot_keep_the_untrained_model(rule, best, ends, later):
+    evaluation = {"protection": "masks", "metric": "accuracy", "target": 0.9}
+    values = {"name": "t", "task": "t", "rounds": 3, "aggregator": {"name": rule, "f": 1}, "evaluation": evaluation}
+    plan, sites, selection = Plan.model_validate(values | {"training": {"steps": 1}}), frozenset("abcde"), Selection()
+    for number, value in enumerate([1.0, later, later], 1):
+        selection = update_selection(plan, selection, Score(number, value, sites), Attendance(sites, sites)).selection
+    assert (selection.best.round, has_reached_target(plan, selection)) == (best, ends)
