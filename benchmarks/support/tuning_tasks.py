@@ -52,6 +52,7 @@ class Problem:
                 model=self.model,
                 loss=loss,
                 example_losses=loss.per_example,
+                examples_at_once=1024,
                 train_data=lambda records=records: TensorDataset(*records),
             )
             for number, records in enumerate(self.sites)

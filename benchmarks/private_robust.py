@@ -1,0 +1,180 @@
+"""Accuracy of "robust" under DP-SGD, with and without informed attackers, through ``foedus.simulate``.
+
+    python benchmarks/private_robust.py --problems linear network notes --notes FOLDER --out runs.jsonl
+
+Each run is appended to the output file, and runs that it already holds are not repeated. docs/results/robustness.md
+describes the method.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import logging
+from dataclasses import replace
+from functools import cache
+from itertools import product
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import foedus
+import numpy as np
+import torch
+from foedus.algorithms.tuning.algorithm import NOISE, STATISTICS
+from foedus.client_sdk.task import LocalResult, Task, TrainingJob
+from foedus.models.modelfile import Model
+from foedus.simulations.attacks import Informed
+from foedus.simulations.attacks.eavesdropping import eavesdrop
+from foedus.simulations.datasets.images import load_images
+from foedus.simulations.task_wrapper import TaskWrapper
+from support.tuning_tasks import Problem, Records, Sources, load_problem
+from torch import nn
+
+ATTACKS = ("raise", "one-class", "shift", "late", "adaptive", "frame", "forge-high", "forge-low")
+RECORDS_PER_SITE, ATTACKER_RECORDS = 400, 500
+
+
+class Case(NamedTuple):
+    """One run. ``attack`` may also be "none", "rare", or "absent" for the honest sites alone."""
+
+    problem: str
+    sites: int
+    f: int
+    epsilon: float
+    seed: int
+    rule: str
+    attack: str
+
+
+@cache
+def load(name: str, sources: Sources) -> Problem:
+    """Return a problem with all training records at one site."""
+    if name == "notes":
+        problem = load_problem("notes-head", sources)
+        inputs, labels = map(torch.cat, zip(*problem.sites, strict=True))
+        return replace(problem, sites=[(inputs, labels)])
+
+    def shrink(images: Any) -> Records:
+        pixels = torch.from_numpy(images.pixels_NP[:10000]).reshape(-1, 1, 28, 28)
+        return nn.functional.avg_pool2d(pixels, 2).flatten(1), torch.from_numpy(images.labels_N[:10000])
+
+    def build() -> nn.Module:
+        if name == "linear":
+            return nn.Linear(196, 10)
+        return nn.Sequential(nn.Linear(196, 32), nn.ReLU(), nn.Linear(32, 10))
+
+    data = load_images("fashion-mnist")
+    return Problem(build, [shrink(data.train)], shrink(data.test))
+
+
+def deal(records: Records, num_sites: int, seed: int, rare: int | None) -> list[Records]:
+    """Split each class by Dirichlet(0.5) among sites whose expected sizes span a factor of four, largest first."""
+    generator = np.random.default_rng([seed, num_sites])
+    rows = generator.permutation(len(records[1]))[: RECORDS_PER_SITE * num_sites]
+    labels = records[1][rows].numpy()
+    while True:
+        shares = generator.dirichlet(np.full(num_sites, 0.5), labels.max() + 1) * np.geomspace(4, 1, num_sites)
+        if rare is not None:
+            shares[rare] = np.arange(num_sites) == num_sites // 2
+        owners = np.array([generator.choice(num_sites, p=shares[label] / shares[label].sum()) for label in labels])
+        if np.bincount(owners, minlength=num_sites).min() >= 20:
+            parts = sorted((rows[owners == site] for site in range(num_sites)), key=len, reverse=True)
+            return [(records[0][part], records[1][part]) for part in parts]
+
+
+def forge(attacker: Informed, factor: float) -> Task:
+    """Also send extreme statistics, and claim ``factor`` times the true noise."""
+
+    def train(received: Model, job: TrainingJob) -> LocalResult:
+        result = attacker.train(received, job)
+        statistics = np.sign(factor - 1) * 1e6 * result.extras[STATISTICS]
+        return replace(result, extras={STATISTICS: statistics, NOISE: factor * result.extras[NOISE]})
+
+    return TaskWrapper(attacker, train)
+
+
+def build_attacker(case: Case, problem: Problem, honest: list[Task]) -> Task:
+    """Return the attacker of a case."""
+    inputs, labels = (part[-ATTACKER_RECORDS:] for part in problem.sites[0])
+    variants = [labels, 0 * labels, (labels + 2) % (int(labels.max()) + 1)]
+    own, one_class, shifted = replace(problem, sites=[(inputs, one) for one in variants]).build_tasks().values()
+    if case.attack.startswith("forge"):
+        factor = 100 if case.attack == "forge-high" else 0.01
+        return forge(Informed(own, poisoned=shifted, scale=10 * factor), factor)
+    options: dict[str, dict[str, Any]] = {
+        "raise": {},
+        "one-class": {"poisoned": one_class},
+        "shift": {"poisoned": shifted},
+        "late": {"first_round": 5},
+        "adaptive": {"poisoned": shifted, "strategy": "adaptive"},
+        "frame": {"strategy": "frame"},
+    }
+    return Informed(own, colluders=honest, num_attackers=case.f, **options[case.attack])
+
+
+def measure(case: Case, sources: Sources) -> float:
+    """Return the test accuracy in percent or, for "rare", the recall of the class that only one site has."""
+    problem, rare = load(case.problem, sources), None
+    if case.attack == "rare":
+        rare = int(problem.sites[0][1].bincount().argsort(descending=True)[1])
+        inputs, labels = problem.test
+        problem = replace(problem, test=(inputs[labels == rare], labels[labels == rare]))
+    num_honest = case.sites if case.attack in ("none", "rare") else case.sites - case.f
+    sites = deal(problem.sites[0], num_honest, case.seed, rare)
+    tasks: dict[str, Task] = dict(replace(problem, sites=sites).build_tasks())
+    if case.attack in ATTACKS:  # all attackers send the same update
+        attacker = eavesdrop(build_attacker(case, problem, list(tasks.values())), "attacker-0", case.seed)
+        tasks |= {f"attacker-{number}": attacker for number in range(case.f)}
+    history = foedus.simulate(
+        tasks,
+        rounds=6,
+        seed=case.seed,
+        protection="none" if case.rule == "mean" else "auto",
+        aggregator="mean" if case.rule == "mean" else foedus.plan.AggregatorPlan(name=case.rule, f=case.f),
+        privacy={"tune": "auto", "target_epsilon": case.epsilon},
+        evaluation={"every": 0},
+    )
+    module = problem.model()
+    module.load_state_dict({name: torch.tensor(array) for name, array in history.model.arrays().items()})
+    return 100 * problem.score(module)
+
+
+def main() -> None:
+    """Print one line per setting, with means over the seeds."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--problems", nargs="+", choices=["linear", "network", "notes"], default=["linear"])
+    parser.add_argument("--sites", nargs="+", default=["4", "5", "7", "10", "10:2"], help="sites, or sites:attackers")
+    parser.add_argument("--epsilons", nargs="+", type=float, default=[8, 2])
+    parser.add_argument("--attacks", nargs="+", choices=ATTACKS, default=ATTACKS)
+    parser.add_argument("--rule", default="robust")
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--notes", type=Path, default=Path("mts-dialog"), help="the folder of MTS-Dialog")
+    parser.add_argument("--out", type=Path, required=True)
+    options = parser.parse_args()
+    logging.disable(logging.WARNING)
+    torch.set_num_threads(1)
+    options.out.touch()
+    known = {Case(*row[:-1]): row[-1] for row in map(json.loads, options.out.read_text().splitlines())}
+
+    def average(setting: tuple[str, int, int, float], rule: str, attack: str) -> float:
+        cases = [Case(*setting, seed, rule, attack) for seed in range(options.seeds)]
+        for case in (case for case in cases if case not in known):
+            known[case] = measure(case, Sources(options.notes, options.out.parent))
+            with options.out.open("a") as file:
+                print(json.dumps([*case, known[case]]), file=file)
+        return float(np.mean([known[case] for case in cases]))
+
+    for problem, sites, epsilon in product(options.problems, options.sites, options.epsilons):
+        count, _, f = sites.partition(":")
+        setting = (problem, int(count), int(f or 1), epsilon)
+        cells = []
+        for kind in ("none", "rare"):
+            mean = average((problem, int(count), 1, epsilon), "mean", kind)
+            cells.append(f"{kind} {average(setting, options.rule, kind):.1f} (mean {mean:.1f})")
+        cells.append(f"honest sites' mean {average(setting, 'mean', 'absent'):.1f}")
+        cells += [f"{attack} {average(setting, options.rule, attack):.1f}" for attack in options.attacks]
+        print(f"{problem}, {sites} sites, ε = {epsilon:g}: {', '.join(cells)}", flush=True)
+
+
+if __name__ == "__main__":
+    main()
