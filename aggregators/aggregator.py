@@ -287,7 +287,9 @@ class Aggregator:
             refused = dict.fromkeys(set(find_non_finite_rows(rows)) & set(decision.selected), NOT_FINITE)
             if not refused:
                 raise InvalidUpdate("the updates are finite, but their aggregate overflows") from None
-            decision = self.decide(rows, counts_N, reference=reference_rows, refused=refused, seed=seed)
+            decision = self.decide(
+                rows, counts_N, reference=reference_rows, refused=refused, seed=seed, groups=groups, scores_N=scores_N
+            )
             update_D = _combine(rows, reference_rows, decision.combination)
         weights_N = decision.weights_N
         return Aggregate(

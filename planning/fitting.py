@@ -69,9 +69,8 @@ class Fitting:
             self.notices.append(choice.notice)
 
     def _add_tuning(self) -> None:
-        before = self.plan
-        self.plan = add_tuning_algorithm(before, compatible=bool(self._outdated))
-        if before.algorithm is None:
+        self.plan = add_tuning_algorithm(self.plan, compatible=bool(self._outdated))
+        if self.plan.is_tuned:
             self.notices += check_rule_coordinates(self.plan, self._outdated)
 
     def _select_protection(self) -> None:

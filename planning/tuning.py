@@ -39,8 +39,10 @@ def check_rule_coordinates(plan: Plan, outdated: Collection[str]) -> Iterator[No
     if plan.aggregator.name == "mean" or plan.algorithm is None or "units" in plan.algorithm.options:
         return
     fix = 'use a built-in rule with protection = "auto", and without weighting, clip_norm or reject_norm'
-    if choose_units(plan):
+    if choose_units(plan) and outdated:
         fix = f"upgrade foedus at {format_sites(sorted(outdated))}, and submit again"
+    elif choose_units(plan):
+        fix = "submit the plan without [algorithm]"
     text = "The rule compares changes of the weights instead of the steps of DP-SGD, so an attacker can ruin the model."
     yield Notice("rule_on_weights", f"{text} To avoid that, {fix}.")
 

@@ -77,8 +77,8 @@ class Comparison:
         epsilon, delta = max(self.outcome.spent.values()), self.outcome.run["plan"]["privacy"]["delta"]
         return [
             f"Privacy spent: ε = {epsilon:.2f} at δ = {delta:g} per patient, according to the hospitals' "
-            "ledgers. This covers their updates and their noisy test metrics. The server saw only aggregates, but two "
-            "colluding committee members could read the updates.",
+            "ledgers. This covers their updates and their noisy test metrics. The server saw aggregates, norms and "
+            "distances, but two colluding committee members could read the updates.",
             "The table is not private. The demo computes it from the public data, and trains the other models outside "
             f"the federation. With only {self.outcome.quality.num_patients} test patients, a lead of a few points can "
             "be chance. DP noise also differs from run to run.",

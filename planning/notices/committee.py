@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ...core.notice import Notice
-from ...plan import Plan
+from ...plan import AGREEMENT, Plan
 from ...privacy.committee.limits import (
     MAX_WEIGHT_RATIO,
     TRUST_MODEL,
@@ -55,7 +55,13 @@ def check_exposure(plan: Plan, num_sites: int) -> Iterator[Notice]:
     if plan.protection != "committee":
         return
     yield from _check_strict_uploads(plan, num_sites)
-    if is_weighted(plan.aggregator):
+    if plan.aggregator.name == AGREEMENT:
+        text = (
+            f"The rule {describe_unequal_weights(plan.aggregator)}. A site that requires secure aggregation takes part "
+            "only with DP-SGD, whose ε covers this, or with committee.allow_exposure."
+        )
+        yield Notice("committee_unequal_weights", text, "info")
+    elif is_weighted(plan.aggregator):
         text = (
             f"The rule {describe_unequal_weights(plan.aggregator)}. One update can also get most of the weight. A site "
             "that requires secure aggregation takes part only with DP-SGD, committee.allow_exposure or "

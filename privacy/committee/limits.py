@@ -97,6 +97,8 @@ def describe_opened(aggregator: AggregatorPlan) -> str:
 
 def describe_unequal_weights(aggregator: AggregatorPlan) -> str:
     """Return a clause for messages about the result of a weighted rule."""
+    if aggregator.name == AGREEMENT:
+        return f"{AGREEMENT} opens the norms and distances of the head's bias, which can show a site's values there"
     steps = " and ".join(["clip_norm"] * (aggregator.clip_norm is not None) + list(aggregator.pre))
     rule = f"{aggregator.name} with {steps}" if steps else aggregator.name
     return f"{rule} gives the updates unequal public weights, which can show which site sent a value"
@@ -138,6 +140,8 @@ def count_defaults_allowed(aggregator: AggregatorPlan, quorum: int) -> int:
     A median of zeros and three updates can show a third of each update. A quorum that ``find_exposure`` accepts must
     therefore keep more than three.
     """
+    if aggregator.name == AGREEMENT:  # a default agrees with nobody, so it cannot outvote an attacker
+        return 0
     if quorum != count_fewest_sites(aggregator):
         return 0
     f = count_tolerated(aggregator, quorum)
@@ -216,7 +220,7 @@ def count_selected(aggregator: AggregatorPlan, n: int, f: int) -> int | None:
     """Return how many of n updates a distance rule selects, or None for a coordinate-wise rule.
 
     After mixing, this is the size of one mixture. The geometric median selects all, though not with equal weights.
-    Under "agreement", only the full weights count, since the server's scores can decide which f updates lose theirs.
+    Under "agreement", only the full weights count.
     """
     if aggregator.pre or aggregator.name == AGREEMENT:
         return n - f

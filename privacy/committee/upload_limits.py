@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import astuple, dataclass
 
-from ...plan import DEFAULT_MIN_SITES, AggregatorPlan
+from ...plan import AGREEMENT, DEFAULT_MIN_SITES, AggregatorPlan
 from .limits import (
     MAX_EXPOSING_SOURCES,
     MIN_AVERAGED,
@@ -124,7 +124,7 @@ class UploadLimits:
         return self._check_weights(inputs) if is_weighted(rule) else None
 
     def _check_weights(self, inputs: Inputs) -> str | None:
-        if not self.allows_weights:
+        if not self.allows_weights or inputs.aggregator.name == AGREEMENT:  # no cap hides what that rule opens
             return describe_unequal_weights(inputs.aggregator)
         if inputs.num_unranged:  # the cap would count it among the updates that hide this one
             return "the weighted sum would include an update that had no part in the ranges"

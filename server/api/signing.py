@@ -54,7 +54,8 @@ class Signer:
         with suppress(ConfigError):  # the server explains the error, or has a plugin that this machine lacks
             plan = validate_json(Plan, plan_json, "the plan")
             num_sites = sum(map(plan.cohort.admits, names))
-            outdated = [one.name for one in active if is_party_to(plan, one.name) and not one.supports_agreement]
+            parties = [one for one in active if is_party_to(plan, one.name, is_candidate=one.is_outdated_candidate)]
+            outdated = [one.name for one in parties if not one.supports_agreement]
             spec = await asyncio.to_thread(
                 resolve, plan, num_sites, layout, stated=stated, calibrate=False, outdated=outdated
             )

@@ -109,7 +109,9 @@ def _list_outdated(fed: Federation, plan: Plan, signed: SignedStatement | None) 
     """Return the parties because of which a resolved plan must do without the rule "agreement" and its units."""
     if not _needs_agreement_feature(plan):
         return []
-    parties = [site for site in fed.registry.active_sites() if is_party_to(plan, site)]
+    committee = fed.rosters.latest_committee()
+    candidates = committee.names if committee else ()
+    parties = [site for site in fed.registry.active_sites() if is_party_to(plan, site, is_candidate=site in candidates)]
     sites = [site for site in parties if fed.sessions.lacks(site, AGREEMENT_RULE)]
     if sites or signed is None or not isinstance(signed.statement.request, RunRequest):
         return sites

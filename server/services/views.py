@@ -119,6 +119,9 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
         renewal=fed.registry.renewals.get(record),
         supports_agreement=not fed.sessions.lacks(record.name, AGREEMENT_RULE),
     )
+    if not message.supports_agreement:
+        committee = fed.rosters.latest_committee()
+        message.is_outdated_candidate = committee is not None and record.name in committee.names
     if record.role == "site" and fed.attestation is not None:
         result = fed.attestation.get_result(record.name)
         message.attestation, message.attestation_detail = result.status, result.detail

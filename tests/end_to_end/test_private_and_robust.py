@@ -31,10 +31,10 @@ PLAN = {
 }
 
 
-async def submit_signed(world):
+async def submit_signed(world, **keys):
     world.sign(range(4), lists_submitter=True)
     async with operations(world.submitter) as stub:
-        return await world.local.submit(Plan.model_validate(PLAN), tuning_site.make().initial(0), stub=stub)
+        return await world.local.submit(Plan.model_validate(PLAN | keys), tuning_site.make().initial(0), stub=stub)
 
 
 async def test_four_strict_sites_withstand_the_informed_attacker(tmp_path, monkeypatch):
@@ -55,15 +55,18 @@ async def test_four_strict_sites_withstand_the_informed_attacker(tmp_path, monke
             assert 7.9 < charges[-1].epsilon <= 8
 
 
-async def test_a_site_without_the_rule_causes_a_fallback_that_matches_the_signature(tmp_path):
+@pytest.mark.parametrize(
+    ("outdated", "excluded", "rule"), [(4, [], "trimmed-mean"), (3, ["s3"], "trimmed-mean"), (4, ["s4"], "agreement")]
+)
+async def test_only_a_party_to_the_run_causes_a_fallback(tmp_path, outdated, excluded, rule):
+    """Site s3 is a committee member, and s4 is not."""
     async with Consortium(tmp_path) as world:
-        await world.set_up(4, range(4), started=())
-        await world.impersonate(3)
-        run = await submit_signed(world)
+        await world.set_up(5, range(4), started=())
+        await world.impersonate(outdated)
+        run = await submit_signed(world, cohort={"exclude": excluded})
         plan, notices = world.fed.runs.find(run).plan, world.notices(run)
-        assert plan.aggregator.name == "trimmed-mean"
-        assert "units" not in plan.algorithm.options
-        assert "needs a newer foedus at s3" in notices["rule_selected"].text
+        assert (plan.aggregator.name, "units" in plan.algorithm.options) == (rule, rule == "agreement")
+        assert (f"needs a newer foedus at s{outdated}" in notices["rule_selected"].text) == (rule != "agreement")
         assert "signature_mismatch" not in notices
 
 

@@ -122,7 +122,8 @@ def _weigh(job: CommitteeJob, dropped: Collection[int], geometry: Geometry) -> S
     decision = inputs.decide(aggregator.rule, aggregator.pre, np.full(total, 1 / total), seed=0)
     assert decision.weights_N is not None  # noqa: S101  (see ``limits.find_unsupported``)
 
-    ranks = _list_weight_ranks(job, dropped)
+    counts = job.count_inputs(dropped)
+    ranks = [header.limits.find_weight_rank(counts) if header.limits else 0 for header in admitted]
     weights = cap_weights(round_weights(decision.weights_N[:count]), staleness, ranks)
     effective = WeightedSum(weights.real * discounts_K)
     decision = replace(decision, combination=effective, selected=effective.used)
@@ -134,30 +135,23 @@ def _weigh(job: CommitteeJob, dropped: Collection[int], geometry: Geometry) -> S
 
 
 def _weigh_groups(job: CommitteeJob, dropped: Collection[int], geometries: Sequence[Geometry]) -> Selection:
-    """Run the rule "agreement". The sites' limits apply to each group's final integers, whatever the scores."""
+    """Run the rule "agreement". No weight needs a cap, since limits that forbid exposure refuse the rule."""
     descriptor, admitted = job.descriptor, _list_admitted(job, dropped)
     count, earlier = len(admitted), dict(descriptor.scores)
-    # A missing update counts as a Byzantine one that has lost its weight.
-    rule = Agreement((job.adjust_rule(len(dropped)).rule.f or 0) - job.num_missing)
+    rule = Agreement(job.adjust_rule(len(dropped)).rule.f or 0)
     sizes = tuple(sum(descriptor.trainable_sizes[tensors]) for tensors in descriptor.group_slices)
     norms_GK, cosines_GKK = np.array([one.norms_N for one in geometries]), np.array([*map(cosines, geometries)])
     scores_K = np.array([earlier.get(header.site, 0.0) for header in admitted])
     decision = rule.judge_groups(GroupGeometry(sizes, norms_GK, cosines_GKK), scores_K)
     combination = decision.combination
     assert isinstance(combination, GroupedSum)  # noqa: S101  (see ``GroupRule``)
-    ranks = _list_weight_ranks(job, dropped)
     weights_GK = combination.weights_N * combination.factors_GN
-    circuits = tuple(cap_weights(round_weights(weights_K), [1] * count, ranks) for weights_K in weights_GK)
+    circuits = tuple(map(round_weights, weights_GK))
     return Selection(decision, circuits, Coordinatewise(Middle((count - 1) // 2), tuple(range(count))))
 
 
 def _list_admitted(job: CommitteeJob, dropped: Collection[int]) -> list[ContributionHeader]:
     return [header for index, header in enumerate(job.headers) if index not in dropped]
-
-
-def _list_weight_ranks(job: CommitteeJob, dropped: Collection[int]) -> list[int]:
-    counts = job.count_inputs(dropped)
-    return [header.limits.find_weight_rank(counts) if header.limits else 0 for header in _list_admitted(job, dropped)]
 
 
 def _scale_updates(geometry: Geometry, factors_K: npt.NDArray[np.float64]) -> Geometry:

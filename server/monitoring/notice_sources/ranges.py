@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from ....aggregators.decision import Closest, Combination, Coordinatewise
 from ....models.layout import Layout, Role
-from ....plan import AGREEMENT, Plan
+from ....plan import Plan
 from ....privacy.committee.limits import DISTANCE_RULES, is_weighted
 from ....privacy.committee.protocol.output import CommitteeAggregate
 from ...storage.records import Notice
@@ -43,13 +43,7 @@ def check_ranges(plan: Plan, layout: Layout, saturated: Sequence[int], coarse: S
 def check_result(plan: Plan, layout: Layout, result: CommitteeAggregate) -> Iterator[Notice]:
     """Report a result that differs from the plain rule's because of rounding or a site's limits, or that is zero."""
     rule = plan.aggregator.name
-    if result.is_capped and rule == AGREEMENT:
-        text = (
-            "The members lowered the weights of sites that require secure aggregation below those shown, because the "
-            "result would have exposed them. Add sites, or give those sites a privacy budget and use DP-SGD."
-        )
-        yield Notice("committee_weights_capped", text)
-    elif result.is_capped:
+    if result.is_capped:
         total = 0.0 if result.decision.weights_N is None else result.decision.weights_N.sum()
         text = (
             f"{rule} gave most of the weight to so few updates that the result would have exposed a site that requires "

@@ -68,6 +68,7 @@ def test_new_runs_get_the_units_and_stored_runs_keep_theirs(name, protection):
     assert earlier.plan.aggregator.name == name.replace("robust", "trimmed-mean")
     assert any(one.code == "rule_on_weights" and "at dora" in one.text for one in earlier.notices)
     assert resolve(earlier.plan, 9, running=True).plan == earlier.plan
+    assert any("without [algorithm]" in one.text for one in resolve(earlier.plan, 9).notices)
 
 
 @pytest.mark.parametrize(

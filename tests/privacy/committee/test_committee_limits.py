@@ -29,10 +29,14 @@ def make_plan(**changes) -> Plan:
 def exposes(table: AggregatorPlan, num_uploads: int, num_invalid: int) -> bool:
     """Run the plain rule, and see whether it averages under three updates, weights them or shows a third of one."""
     updates_ND = np.random.default_rng(0).standard_normal((num_uploads, 1000), np.float32)
+    if table.name == "agreement":  # it weights updates of similar norms equally
+        updates_ND[-1] *= 5
     updates_ND[:num_invalid] = np.nan
     result = aggregator_for(table)(updates_ND)
-    if result.weights_N is not None and np.ptp(result.weights_N[list(result.selected)]):
-        return True
+    if result.weights_N is not None:
+        mean_D = updates_ND[list(result.selected)].mean(axis=0)
+        if np.ptp(result.weights_N[list(result.selected)]) or not np.allclose(result.update_D, mean_D, atol=1e-5):
+            return True
     return len(result.selected) < 3 or (updates_ND == result.update_D).mean(axis=1).max() > 0.29
 
 

@@ -61,25 +61,22 @@ def test_a_committee_with_a_substitute_matches_the_reference(n, f, size):
     np.testing.assert_allclose(case.aggregate.decision.weights_N, weights, atol=1e-3)
 
 
-def test_a_missing_update_counts_as_the_byzantine_one():
-    case = Round(draw_noisy(2, 400))
-    case.compute([0, 9])
-    assert case.aggregate.decision.weights_N.tolist() == [0.5, 0.5]
+def test_no_default_replaces_an_update_of_the_honest_majority():
+    with pytest.raises(FoedusError, match="got 2 uploads"):
+        Round(draw_noisy(2, 400))
 
 
-def test_forged_scores_cannot_isolate_a_strict_site():
-    updates = draw_noisy(6, 400)
-    updates[1, -10:] *= 50  # a colluder has itself clipped in one group, and the scores remove another site
-    case = Round(updates, limits=CAPPED)
-    case.compute([0, 1e3, 1e6, 1e8, 1e10, 1e12])
-    for weights in np.reshape(case.reports[0].weights, (3, 6)):
-        assert 0 < weights.max() <= 3 * np.sort(weights)[-5]  # two colluders and three honest sites
-    assert case.aggregate.is_capped
+def test_forged_scores_remove_no_upload_and_lower_only_f():
+    updates = np.sign(draw_noisy(5, 400))  # equal norms, so that nothing is clipped
+    case = Round(updates, limits=UploadLimits(min_uploads=5))
+    case.compute([0, 1e3, 1e6, 1e9, 1e12])
+    for weights in np.reshape(case.reports[0].weights, (3, 5)):
+        np.testing.assert_allclose(weights / weights.max(), [1, 1, 1, 1, 0.02], rtol=0.002)
 
 
-def test_limits_count_only_the_full_weights():
-    with pytest.raises(TooFewUpdates, match="selects 3, but the site requires 4"):
-        Round(draw_noisy(5, 400), f=2, limits=CAPPED)
+def test_consent_to_unequal_weights_does_not_open_the_norms_of_the_bias():
+    with pytest.raises(TooFewUpdates, match="opens the norms and distances of the head's bias"):
+        Round(draw_noisy(7, 400), limits=CAPPED)
 
 
 def test_other_scores_do_not_give_a_second_sum():
