@@ -158,7 +158,7 @@ def test_multi_krum_keeps_the_honest_accuracy(tmp_path: Path, honest_accuracy: f
 @pytest.mark.timeout(900)
 def test_robust_over_the_committee_keeps_the_accuracy_under_dp_sgd(tmp_path: Path, capsys) -> None:
     result = demonstrated(tmp_path, attack="ipm", aggregator="robust", private=True)
-    assert result["aggregator"] == "trimmed-mean"
+    assert result["aggregator"] == "agreement"
     assert (result["protection"], result["updates"][ATTACKER]) == ("committee", 10)
     assert abs(result["accuracy"] - result["privacy"]["accuracy_without"]) <= 0.03  # the DP noise is not seeded
     assert all(7.9 < epsilon <= 8 for epsilon in result["privacy"]["spent"].values())
