@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ..algorithms.tuning.statistics import count_statistics
-from ..algorithms.tuning.structure import find_structure
 from ..core.conflict import Conflict
 from ..core.notice import Notice
 from ..models.layout import Layout
+from ..models.structure import find_structure
 from ..plan import TUNED_STEPS, ExamplePrivacy, Plan
 
 FEW_STEPS = 20

@@ -6,12 +6,12 @@ import math
 from collections.abc import Collection, Iterator
 
 from ..algorithms.tuning.algorithm import AutoTune, choose_units
-from ..algorithms.tuning.structure import find_structure
 from ..core.conflict import Conflict
 from ..core.notice import Notice
 from ..core.parameters import STATISTICS
 from ..core.site_names import format_sites
 from ..models.layout import Layout
+from ..models.structure import find_structure
 from ..plan import AGREEMENT, AlgorithmPlan, FedAvg, LocalTraining, Plan, spread_steps
 
 _BY_HAND = "remove privacy.tune and set [training] and privacy.clip_norm"

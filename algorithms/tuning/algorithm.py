@@ -16,13 +16,13 @@ from ...aggregators.registry import list_rules
 from ...errors import ConfigError
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
+from ...models.structure import Layer, Structure, find_structure
 from ...plan import MAX_CLIP_NORM, MIN_CLIP_NORM, LocalTraining, Plan
 from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, Tensors, Vector
 from .direction import Tuning as Tuning
 from .direction import precondition, undo_precondition
 from .recipe import Body, GroupSettings, choose_settings, divide_sensitivity
 from .statistics import Scales, count_statistics, estimate_scales, list_norms
-from .structure import Layer, Structure, find_structure
 
 STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
 DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, above which little is learned

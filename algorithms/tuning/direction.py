@@ -12,11 +12,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from ...models.layout import Layout, Role
+from ...models.structure import Layer, find_structure
 from ...plan import ExamplePrivacy, LocalTraining
 from ..interface import Vector
 from .recipe import GroupSettings, divide_sensitivity
 from .statistics import Floats
-from .structure import Layer, find_structure
 
 
 @dataclass(frozen=True, slots=True, eq=False)

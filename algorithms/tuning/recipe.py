@@ -11,7 +11,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from .structure import Structure
+from ...models.structure import Structure
 
 # Shares of the squared sensitivity. The head's weight has the rest.
 BIAS_SHARE = 0.11

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from .structure import Layer, Structure
+from ...models.structure import Layer, Structure
 
 Floats = npt.NDArray[np.float64]
 

@@ -12,12 +12,12 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from ...algorithms.tuning.algorithm import DROWNED
-from ...algorithms.tuning.structure import find_structure
 from ...core.parameters import use_parameters
 from ...errors import FoedusError
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
 from ...models.site_state import SiteState
+from ...models.structure import find_structure
 from ...plan import DEFAULT_MIN_SITES, Plan
 from ..algorithm.runner import dp_sgd_parameters, train_model
 from ..algorithm.shared_noise import compute_clipped_sum

@@ -14,9 +14,9 @@ from ...aggregators.aggregator import Aggregator
 from ...aggregators.buffers import choose_buffer_combination
 from ...aggregators.compute.engine import squared_norms
 from ...aggregators.decision import WeightedSum
-from ...algorithms.tuning.structure import count_group_values
 from ...core.notice import Notice
 from ...core.site_names import format_sites
+from ...models.structure import count_group_values
 from ...privacy.mechanisms.central_dp import expected_sites
 from ...privacy.mechanisms.clipped_mean import clipped_weights
 from ..storage.records import UpdateScore

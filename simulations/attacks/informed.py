@@ -14,13 +14,13 @@ import numpy as np
 
 from ...algorithms.tuning.algorithm import SETTINGS, read_tuning
 from ...algorithms.tuning.direction import Tuning, precondition, undo_precondition, view_tensors
-from ...algorithms.tuning.structure import count_group_values, find_structure
 from ...client_sdk.algorithm.runner import train_model
 from ...client_sdk.task import LocalResult, Task, TrainingJob, as_private
 from ...core.name_lookup import nearest
 from ...errors import ConfigError
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
+from ...models.structure import count_group_values, find_structure
 from .evasion import Evasion, frame_site, match_norms
 from .knowledge import Reals
 from .malicious import Malicious

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from ....algorithms.interface import Vector
-from ....algorithms.tuning.structure import Layer
+from ....models.structure import Layer
 
 
 class CentredLayer:

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from ....algorithms.interface import Vector
 from ....algorithms.tuning.statistics import Floats, RecordGradient, count_statistics, encode_record
-from ....algorithms.tuning.structure import Layer, Structure
+from ....models.structure import Layer, Structure
 from ....privacy.mechanisms.gaussian import deviation
 from ...task import DpSgdParameters
 from ..clipper import Clipper

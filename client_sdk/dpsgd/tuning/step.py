@@ -15,8 +15,8 @@ from ....algorithms.tuning.algorithm import NOISE, STATISTICS, Tuning, read_tuni
 from ....algorithms.tuning.direction import choose_rate
 from ....algorithms.tuning.recipe import divide_sensitivity
 from ....algorithms.tuning.statistics import Floats, count_statistics
-from ....algorithms.tuning.structure import Layer, Structure, find_structure
 from ....models.layout import Layout
+from ....models.structure import Layer, Structure, find_structure
 from ...task import DpSgdParameters, TrainingJob
 from ...training.checkpoint import Progress
 from ...training.schedule import Indices

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from ....aggregators.aggregator import Aggregator
 from ....aggregators.registry import aggregator_for
-from ....algorithms.tuning.structure import count_group_tensors
 from ....errors import AccessDenied, ConfigError
 from ....models.layout import MAX_TENSORS, MAX_VALUES, Layout, Role
+from ....models.structure import count_group_tensors
 from ....plan import AGREEMENT, AggregatorPlan
 from ...peers.records import PeerRecord
 from ...secagg.crypto.encoding import (

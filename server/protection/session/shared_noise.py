@@ -16,9 +16,9 @@ from ....aggregators.decision import WeightedSum
 from ....algorithms.extras import build_update_layout
 from ....algorithms.tuning.algorithm import read_tuning
 from ....algorithms.tuning.direction import choose_rate, precondition
-from ....algorithms.tuning.structure import find_structure
 from ....core.files import atomic_write
 from ....models.layout import Role
+from ....models.structure import find_structure
 from ....plan import ExamplePrivacy
 from ....planning.learning_rate import learning_rate
 from ....privacy.secagg.parameters.shared_noise import GradientMean, decode_gradient_mean

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from foedus.algorithms.tuning.recipe import divide_sensitivity
 from foedus.algorithms.tuning.statistics import RecordGradient, count_statistics, encode_record, estimate_scales
-from foedus.algorithms.tuning.structure import find_structure
 from foedus.models.layout import Layout, Role, TensorSpec
+from foedus.models.structure import find_structure
 
 HEAD = {"head.weight": (3, 50), "head.bias": (3,)}
 MODELS = {

@@ -4,10 +4,10 @@ import numpy as np
 import torch
 from foedus.algorithms.tuning.algorithm import SETTINGS, read_tuning
 from foedus.algorithms.tuning.direction import precondition
-from foedus.algorithms.tuning.structure import find_structure
 from foedus.client_sdk.dpsgd.tuning.step import RoundTuning
 from foedus.client_sdk.task import DpSgdParameters, TrainingJob
 from foedus.client_sdk.training.conversion import module_to_layout
+from foedus.models.structure import find_structure
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch import nn
 

@@ -8,7 +8,6 @@ import cluster_models
 import numpy as np
 import torch
 from cluster_cases import BY_SEQUENCE, CPU, whole_state
-from foedus.algorithms.tuning.structure import find_structure
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.training.dpsgd import ClusterDPSGD
@@ -17,6 +16,7 @@ from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.dpsgd.tuning.step import RoundTuning
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
+from foedus.models.structure import find_structure
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch import nn
 

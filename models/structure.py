@@ -1,11 +1,11 @@
-"""The parts of a model that the automatic settings treat differently. They follow from the layout alone."""
+"""The parts of a model that DP-SGD tuning and agreement weighting treat separately, from its layout alone."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from itertools import pairwise
 
-from ...models.layout import Layout, Role
+from .layout import Layout, Role
 
 
 @dataclass(frozen=True, slots=True)
