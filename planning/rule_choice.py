@@ -88,6 +88,7 @@ def _select_for_dp_sgd(plan: Plan, outdated: Collection[str]) -> tuple[dict[str,
         reason += ' Without privacy.tune = "auto", an attacker who knows the rule can still ruin the model.'
     else:
         reason += " With few sites and much noise, an attacker can still do great harm: simulate one first."
+    reason += " A class that only one site has may be lost."
     return {"name": AGREEMENT}, reason
 
 

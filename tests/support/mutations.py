@@ -189,7 +189,16 @@ MUTATIONS = {
         "deviation(event.noise_multiplier, 0.5, len(sum_S))",
     ),
     "unclipped-statistics": Mutation(
-        "statistics._clip", "test_no_record_has_statistics_longer_than_one", "max(1.0, norm)", "1.0"
+        "statistics._clip", "test_no_record_has_statistics_longer_than_one", "np.maximum(1.0, norm)", "1.0"
+    ),
+    "forgotten-scores": Mutation(
+        "_weigh_groups", "test_forged_scores_remove_no_upload_and_lower_only_f", "dict(descriptor.scores)", "{}"
+    ),
+    "uncentred-uploads": Mutation(
+        "undo_precondition",
+        "test_noise_is_the_same_in_every_coordinate_at_every_site_and_the_server_undoes_the_units",
+        "tuning.centres.items()",
+        "()",
     ),
     "uncharged-statistics": Mutation(
         "calibrate_tuned", "test_all_rounds_together_spend_the_target_epsilon", "measurements.get(round)", "None"
