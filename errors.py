@@ -7,7 +7,9 @@ reference, and the second is its fix.
 
 from __future__ import annotations
 
-from typing import ClassVar
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import ClassVar, Literal
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
@@ -17,6 +19,37 @@ EXIT_REFUSED = 5
 EXIT_BUG = 70
 
 
+Remedy = Literal["nothing", "sites", "equal-weights", "approval", "time"]
+
+
+@dataclass(frozen=True, slots=True)
+class Objection:
+    """One reason why a site refuses a study or a job. A server acts on the fields, and only shows the texts.
+
+    Attributes:
+        rule: A stable identifier, such as "policy/protection".
+        reason: What the site refuses, as one sentence for the operator.
+        key: The key of ``policy.toml`` that causes it, if any.
+        fix: What to change in the plan or at the site.
+        remedy: What ends it without a change to the plan or the policy.
+        sites_needed: For the remedy "sites", the size of a round that ends it.
+        scope: With "evaluation", the site can still train.
+        code: The name of the error class with which a job is refused.
+    """
+
+    rule: str
+    reason: str
+    key: str = ""
+    fix: str = ""
+    remedy: Remedy = "nothing"
+    sites_needed: int = 0
+    scope: Literal["study", "evaluation"] = "study"
+    code: str = "SiteVeto"
+
+    def __str__(self) -> str:
+        return "; ".join(filter(None, (self.reason, self.fix)))
+
+
 class FoedusError(Exception):
     """Base class of all foedus errors.
 
@@ -24,6 +57,7 @@ class FoedusError(Exception):
 
     Attributes:
         hint: A suggested fix, or "".
+        objections: For a site's refusal, its causes in fields.
         exit_status: Exit status of a command that fails with this error.
         grpc_status: Name of the ``grpc.StatusCode`` that it is sent with.
     """
@@ -31,9 +65,12 @@ class FoedusError(Exception):
     exit_status: ClassVar[int] = EXIT_FAILED
     grpc_status: ClassVar[str] = "INTERNAL"
 
-    def __init__(self, message: str, *, hint: str = "") -> None:
+    objections: tuple[Objection, ...] = ()
+
+    def __init__(self, message: str, *, hint: str = "", objections: Iterable[Objection] = ()) -> None:
         super().__init__(message)
         self.hint = hint
+        self.objections = tuple(objections)
 
     @property
     def code(self) -> str:
@@ -274,8 +311,16 @@ class SecureSumFailed(RoundFailed):
         blamed: the ids of the sites at fault, if any are known.
     """
 
-    def __init__(self, message: str, *, reason: str = "", blamed: tuple[bytes, ...] = (), hint: str = "") -> None:
-        super().__init__(message, hint=hint)
+    def __init__(
+        self,
+        message: str,
+        *,
+        reason: str = "",
+        blamed: tuple[bytes, ...] = (),
+        hint: str = "",
+        objections: Iterable[Objection] = (),
+    ) -> None:
+        super().__init__(message, hint=hint, objections=objections)
         self.reason = reason
         self.blamed = blamed
 

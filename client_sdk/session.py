@@ -499,7 +499,7 @@ class ServerConnection:
                 disclose_message(self.accounts.studies, message)
             except FoedusError as error:
                 log_event(log, "message_withheld", logging.WARNING, work=str(message.work), reason=str(error))
-                message = Refusal(message.work, error.code, str(error))
+                message = Refusal(message.work, error.code, str(error), error.objections)
         self._outgoing.put_nowait(message)
 
     async def _change_channel(self) -> None:

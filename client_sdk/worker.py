@@ -352,7 +352,7 @@ class SiteWorker(BaseWorker):
         work, task = assignment.work, self._require_installed(assignment)
         rounds_done = self._outbox.rounds_done(work.run, besides=work.round if assignment.split else 0)
         if refusal := check_assignment(self._home, task, assignment, rounds_done, trains=work.phase.trains):
-            raise Refused(refusal.code, refusal.reason)
+            raise Refused(refusal.code, refusal.reason, refusal.error.objections)
         return task
 
     def _require_installed(self, assignment: Assignment) -> SiteTask:

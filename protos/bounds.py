@@ -18,6 +18,7 @@ MAX_PATCHES = 8  # patches that an assignment lists, and so the most rounds that
 MAX_TASKS = 256  # tasks that one site offers
 MAX_FEATURES = 1024  # optional features that one site lists
 MAX_REASON_LENGTH = 500  # characters of free text, such as the reason for a refusal
+MAX_OBJECTIONS = 32  # in one refusal or review
 MAX_EXAMPLES = 1 << 53  # reported example and step counts; float64 is exact up to this value
 MAX_MASKED_BYTES = 4096  # signed message that accompanies a masked or secret-shared update (``UploadHeader.masked``)
 MAX_WORDS_BYTES = 4 << 20  # a site's masked answer to a query, or its masked evaluation (``SecureMessage.words``)

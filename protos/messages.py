@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
+from ..errors import Objection
 from ..plan import (
     AggregatorPlan,
     AlgorithmPlan,
@@ -33,6 +34,7 @@ INLINE_MODELS: Final = "inline-models"  # the feature of a site that takes a sma
 SPLIT_WORKER: Final = "split-worker"  # the feature of a member that runs the upper layers for such sites
 STUDIES: Final = "studies"  # the feature of a site that reads a ``StudyProposal``
 STUDY_APPROVAL: Final = "study-approval"  # the feature of a site whose administrator approves each study
+STUDY_REVIEW: Final = "study-review"  # the feature of a site that reviews a whole run before its first round
 
 
 class Phase(StrEnum):
@@ -166,6 +168,7 @@ class Refusal:
     work: Work
     code: str
     reason: str
+    objections: tuple[Objection, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -532,7 +535,10 @@ class InlineReceipt:
 
 @dataclass(frozen=True, slots=True)
 class StudyProposal:
-    """A run's plan, or a query, as JSON. ``tabular_json`` is the tabular plan that it belongs to, if any."""
+    """A run's plan, or a query, as JSON. ``tabular_json`` is the tabular plan that it belongs to, if any.
+
+    With ``asks_review``, the site reviews the rounds after ``rounds_done``, which start from ``model_sha256``.
+    """
 
     run: str
     request_json: str
@@ -540,6 +546,9 @@ class StudyProposal:
     num_sites: int
     tabular_json: str = ""
     signatures: bytes = field(default=b"", repr=False)  # see ``privacy/submitters``
+    asks_review: bool = False
+    model_sha256: str = ""
+    rounds_done: int = 0
 
     @property
     def sha256(self) -> str:
@@ -560,6 +569,38 @@ class StudyDecision:
     sha256: str
     state: str
     reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ReviewRequest:
+    """A request to review a fitted plan that is not submitted. The site answers with a ``StudyReview`` of ``id``."""
+
+    id: str
+    plan_json: str
+    num_sites: int
+    model_sha256: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class StudyReview:
+    """A site's review of a whole run.
+
+    Attributes:
+        sha256: The digest of the plan, as in ``StudyProposal.sha256``.
+        metrics: The metrics that the site will send: "exact", "private" or "none".
+        has_budget: Whether the run is charged to a limited privacy budget.
+    """
+
+    run: str
+    sha256: str
+    objections: tuple[Objection, ...] = ()
+    metrics: str = "none"
+    has_budget: bool = False
+
+    @property
+    def accepts(self) -> bool:
+        """Whether the site takes part, although perhaps not in the evaluation."""
+        return all(objection.scope == "evaluation" for objection in self.objections)
 
 
 @dataclass(frozen=True, slots=True)
@@ -584,6 +625,7 @@ SiteMessage = (
     | InlineUpdate
     | CommitteeKeys
     | StudyDecision
+    | StudyReview
 )
 ServerMessage = (
     Welcome
@@ -603,4 +645,5 @@ ServerMessage = (
     | InlineReceipt
     | StudyProposal
     | StudyEnd
+    | ReviewRequest
 )

@@ -28,6 +28,7 @@ from .bounds import (
     MAX_PROPOSED_SITES,
     MAX_QUERY_BYTES,
     MAX_REASON_LENGTH,
+    MAX_ROUND,
     MAX_SCHEMA_BYTES,
     MAX_SEAL_BYTES,
     MAX_SILENCE_SECONDS,
@@ -68,6 +69,7 @@ from .messages import (
     Receipt,
     Refusal,
     Release,
+    ReviewRequest,
     SchemaRequest,
     SecureMessage,
     ServerMessage,
@@ -76,12 +78,14 @@ from .messages import (
     StudyDecision,
     StudyEnd,
     StudyProposal,
+    StudyReview,
     TaskOffer,
     TaskSchema,
     UploadHeader,
     Watermark,
     Welcome,
 )
+from .objections import objections_from_pb, objections_to_pb
 from .timelines import timeline_to_pb, timelines_from_pb, transfer_from_pb, transfer_to_pb
 from .v1 import common_pb2, session_pb2, transfer_pb2
 
@@ -127,7 +131,10 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
             return session_pb2.SiteMessage(heartbeat=beat)
         case Refusal():
             refusal = session_pb2.Refusal(
-                work=work_to_pb(message.work), code=message.code, reason=message.reason[:MAX_REASON_LENGTH]
+                work=work_to_pb(message.work),
+                code=message.code,
+                reason=message.reason[:MAX_REASON_LENGTH],
+                objections=objections_to_pb(message.objections),
             )
             return session_pb2.SiteMessage(refusal=refusal)
         case Evaluation():
@@ -166,6 +173,9 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
             return session_pb2.SiteMessage(committee_keys=session_pb2.CommitteeKeys(**asdict(message)))
         case StudyDecision():
             return session_pb2.SiteMessage(study_decision=session_pb2.StudyDecision(**asdict(message)))
+        case StudyReview():
+            fields = asdict(message) | {"objections": objections_to_pb(message.objections)}
+            return session_pb2.SiteMessage(study_review=session_pb2.StudyReview(**fields))
 
 
 def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
@@ -180,7 +190,8 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
         case "refusal":
             refusal = message.refusal
             code = require_identifier(refusal.code, "refusal code")
-            return Refusal(work_from_pb(refusal.work), code, printable(refusal.reason))
+            objections = objections_from_pb(refusal.objections)
+            return Refusal(work_from_pb(refusal.work), code, printable(refusal.reason), objections)
         case "evaluation":
             evaluation = message.evaluation
             return Evaluation(
@@ -226,6 +237,8 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
             return CommitteeKeys(record, _exchange_keys_from_pb(keys.held))
         case "study_decision":
             return _decision_from_pb(message.study_decision)
+        case "study_review":
+            return _review_from_pb(message.study_review)
         case _:
             raise ProtocolError("the site sent an empty message")
 
@@ -291,6 +304,8 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
             return session_pb2.ServerMessage(study_proposal=session_pb2.StudyProposal(**asdict(message)))
         case StudyEnd():
             return session_pb2.ServerMessage(study_end=session_pb2.StudyEnd(**asdict(message)))
+        case ReviewRequest():
+            return session_pb2.ServerMessage(review_request=session_pb2.ReviewRequest(**asdict(message)))
 
 
 def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
@@ -361,6 +376,8 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
             return SchemaRequest(require_identifier(message.schema_request.task, "a task's name"))
         case "study_proposal":
             return _proposal_from_pb(message.study_proposal)
+        case "review_request":
+            return _review_request_from_pb(message.review_request)
         case "study_end":
             end = message.study_end
             return StudyEnd(require_identifier(end.run, "run"), require_identifier(end.outcome, "a study's outcome"))
@@ -454,7 +471,27 @@ def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
         min(message.num_sites, MAX_PROPOSED_SITES),
         message.tabular_json,
         require_size(message.signatures, MAX_PROPOSAL_BYTES, "the signatures of a study"),
+        message.asks_review,
+        message.model_sha256 and require_digest(message.model_sha256, "model_sha256"),
+        min(message.rounds_done, MAX_ROUND),
     )
+
+
+def _review_request_from_pb(message: session_pb2.ReviewRequest) -> ReviewRequest:
+    require_size(message.plan_json.encode(), MAX_PROPOSAL_BYTES, "the description of a study")
+    return ReviewRequest(
+        require_identifier(message.id, "a review's id"),
+        message.plan_json,
+        min(message.num_sites, MAX_PROPOSED_SITES),
+        message.model_sha256 and require_digest(message.model_sha256, "model_sha256"),
+    )
+
+
+def _review_from_pb(message: session_pb2.StudyReview) -> StudyReview:
+    if message.metrics not in ("exact", "private", "none"):
+        raise ProtocolError(f"a site's review of a study offers the unknown metrics {message.metrics[:80]!r}")
+    run, sha256 = require_identifier(message.run, "run"), require_digest(message.sha256, "sha256")
+    return StudyReview(run, sha256, objections_from_pb(message.objections), message.metrics, message.has_budget)
 
 
 def _decision_from_pb(message: session_pb2.StudyDecision) -> StudyDecision:

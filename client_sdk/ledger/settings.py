@@ -50,6 +50,11 @@ class DatasetSettings(Settings):
         """Whether any ε limit is set."""
         return any((self.max_epsilon, self.max_epsilon_per_round, self.max_epsilon_per_study))
 
+    @property
+    def forbids_exact_metrics(self) -> bool:
+        """Whether metrics may leave the site only with noise."""
+        return self.limited and self.metrics == "charged"
+
     def counts(self, use: Use) -> bool:
         """Return whether a use counts against the budget."""
         if use.exact_method:

@@ -23,12 +23,13 @@ from ...privacy.guarantee import Coverage, Unit
 from ...privacy.secagg.client.dp_events import get_incurred_event, make_example_event, make_site_event
 from ...privacy.secagg.client.state import SiteState
 from ...privacy.secagg.parameters.descriptor import Noise, SessionDescriptor
-from ...protos.messages import Phase, UploadHeader, Work
+from ...protos.messages import Assignment, Phase, UploadHeader, Work
 from ..home import SiteHome
 from ..isolation.call import NO_CONTROL, Control, Interrupted
 from ..isolation.site_tasks import SiteTask, call_task, get_name
 from ..ledger.balance import RunStatement, find_budget_unit, group_private_runs, list_events, list_uses, summarise_run
 from ..ledger.entries import Charge, Purpose, Use
+from ..ledger.forecast import choose_metrics_epsilon
 from ..ledger.ledger import Ledger
 from ..ledger.ledger import open_ledger as open_ledger
 from ..ledger.units import convert_uses, find_unit
@@ -113,6 +114,14 @@ class PrivacyBudgets:
             share.require(privacy.target_epsilon)  # a run that is cut off would spend its share on a useless model
         self.require(use)
         return use
+
+    def find_metrics_epsilon(self, assignment: Assignment) -> float | None:
+        """Return the ε, at the dataset's δ, of all of a run's metrics if the budget forbids exact ones, or None."""
+        policy = load(Policy, self.home.policy)
+        limits = policy.limits_of(policy.dataset_of(assignment.task))
+        if not limits.forbids_exact_metrics or assignment.evaluation_settings.privacy is not None:
+            return None
+        return choose_metrics_epsilon(assignment.privacy, limits)
 
     def attach_split(self, use: Use, task: SiteTask, control: Control, training: LocalTraining) -> Use:
         """Return the use with the digest of the task's held-out set, if that is disjoint from its training set.

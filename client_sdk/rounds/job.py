@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from ...core.clock import Clock
-from ...errors import FoedusError
+from ...errors import FoedusError, Objection
 from ...protos.bounds import MAX_EXAMPLES
 from ...protos.config_digest import training_sha256
 from ...protos.messages import Assignment, Refusal, Work
@@ -31,9 +31,10 @@ LONG_STEP_SHARE = 0.25
 class Refused(Exception):
     """Raised to refuse a job with a given error code, even one that otherwise means that the round is over."""
 
-    def __init__(self, code: str, reason: str) -> None:
+    def __init__(self, code: str, reason: str, objections: tuple[Objection, ...] = ()) -> None:
         super().__init__(reason)
         self.code = code
+        self.objections = objections
 
 
 @dataclass(slots=True, eq=False)
@@ -139,4 +140,4 @@ def build_refusal(work: Work, error: Exception) -> Refusal:
     """Convert an error to a refusal. Task errors may quote data, so only their type is sent; the rest is logged."""
     if not isinstance(error, FoedusError | Refused):
         error = redact_error(error, work=str(work))
-    return Refusal(work, error.code, str(error))
+    return Refusal(work, error.code, str(error), error.objections)

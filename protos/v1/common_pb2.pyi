@@ -61,3 +61,23 @@ class PrivacyReport(_message.Message):
     colluders: int
     unmasked_epsilon: float
     def __init__(self, run: _Optional[str] = ..., round: _Optional[int] = ..., training_epsilon: _Optional[float] = ..., held_out_epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., disjoint: bool = ..., unit: _Optional[str] = ..., colluders: _Optional[int] = ..., unmasked_epsilon: _Optional[float] = ...) -> None: ...
+
+class Objection(_message.Message):
+    __slots__ = ("rule", "reason", "key", "fix", "remedy", "sites_needed", "scope", "code")
+    RULE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    FIX_FIELD_NUMBER: _ClassVar[int]
+    REMEDY_FIELD_NUMBER: _ClassVar[int]
+    SITES_NEEDED_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    rule: str
+    reason: str
+    key: str
+    fix: str
+    remedy: str
+    sites_needed: int
+    scope: str
+    code: str
+    def __init__(self, rule: _Optional[str] = ..., reason: _Optional[str] = ..., key: _Optional[str] = ..., fix: _Optional[str] = ..., remedy: _Optional[str] = ..., sites_needed: _Optional[int] = ..., scope: _Optional[str] = ..., code: _Optional[str] = ...) -> None: ...

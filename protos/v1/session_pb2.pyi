@@ -22,7 +22,7 @@ OUTCOME_LATE: Outcome
 OUTCOME_CANCELLED: Outcome
 
 class SiteMessage(_message.Message):
-    __slots__ = ("hello", "heartbeat", "refusal", "evaluation", "secure", "delivery", "parcel_taken", "ready", "privacy_report", "task_schema", "update", "committee_keys", "study_decision")
+    __slots__ = ("hello", "heartbeat", "refusal", "evaluation", "secure", "delivery", "parcel_taken", "ready", "privacy_report", "task_schema", "update", "committee_keys", "study_decision", "study_review")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
@@ -36,6 +36,7 @@ class SiteMessage(_message.Message):
     UPDATE_FIELD_NUMBER: _ClassVar[int]
     COMMITTEE_KEYS_FIELD_NUMBER: _ClassVar[int]
     STUDY_DECISION_FIELD_NUMBER: _ClassVar[int]
+    STUDY_REVIEW_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     heartbeat: Heartbeat
     refusal: Refusal
@@ -49,7 +50,8 @@ class SiteMessage(_message.Message):
     update: InlineUpdate
     committee_keys: CommitteeKeys
     study_decision: StudyDecision
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., evaluation: _Optional[_Union[Evaluation, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., parcel_taken: _Optional[_Union[ParcelTaken, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., privacy_report: _Optional[_Union[_common_pb2.PrivacyReport, _Mapping]] = ..., task_schema: _Optional[_Union[TaskSchema, _Mapping]] = ..., update: _Optional[_Union[InlineUpdate, _Mapping]] = ..., committee_keys: _Optional[_Union[CommitteeKeys, _Mapping]] = ..., study_decision: _Optional[_Union[StudyDecision, _Mapping]] = ...) -> None: ...
+    study_review: StudyReview
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., evaluation: _Optional[_Union[Evaluation, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., parcel_taken: _Optional[_Union[ParcelTaken, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., privacy_report: _Optional[_Union[_common_pb2.PrivacyReport, _Mapping]] = ..., task_schema: _Optional[_Union[TaskSchema, _Mapping]] = ..., update: _Optional[_Union[InlineUpdate, _Mapping]] = ..., committee_keys: _Optional[_Union[CommitteeKeys, _Mapping]] = ..., study_decision: _Optional[_Union[StudyDecision, _Mapping]] = ..., study_review: _Optional[_Union[StudyReview, _Mapping]] = ...) -> None: ...
 
 class InlineUpdate(_message.Message):
     __slots__ = ("number", "header", "content")
@@ -182,14 +184,16 @@ class TimedActivity(_message.Message):
     def __init__(self, kind: _Optional[str] = ..., started_seconds_ago: _Optional[float] = ..., ended_seconds_ago: _Optional[float] = ...) -> None: ...
 
 class Refusal(_message.Message):
-    __slots__ = ("work", "code", "reason")
+    __slots__ = ("work", "code", "reason", "objections")
     WORK_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    OBJECTIONS_FIELD_NUMBER: _ClassVar[int]
     work: _common_pb2.Work
     code: str
     reason: str
-    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., code: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+    objections: _containers.RepeatedCompositeFieldContainer[_common_pb2.Objection]
+    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., code: _Optional[str] = ..., reason: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ...) -> None: ...
 
 class Evaluation(_message.Message):
     __slots__ = ("work", "model_sha256", "num_examples", "metrics", "attempt", "seal", "leaves", "counts", "overlaps")
@@ -221,7 +225,7 @@ class Evaluation(_message.Message):
     def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., model_sha256: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., attempt: _Optional[int] = ..., seal: _Optional[str] = ..., leaves: bool = ..., counts: _Optional[str] = ..., overlaps: bool = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("welcome", "assignment", "release", "secure", "question", "parcel_waits", "roster", "lost", "watermark", "committee_request", "committee_release", "keys_in_use", "schema_request", "split_request", "receipt", "study_proposal", "study_end", "following")
+    __slots__ = ("welcome", "assignment", "release", "secure", "question", "parcel_waits", "roster", "lost", "watermark", "committee_request", "committee_release", "keys_in_use", "schema_request", "split_request", "receipt", "study_proposal", "study_end", "review_request", "following")
     WELCOME_FIELD_NUMBER: _ClassVar[int]
     ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_FIELD_NUMBER: _ClassVar[int]
@@ -239,6 +243,7 @@ class ServerMessage(_message.Message):
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
     STUDY_PROPOSAL_FIELD_NUMBER: _ClassVar[int]
     STUDY_END_FIELD_NUMBER: _ClassVar[int]
+    REVIEW_REQUEST_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     welcome: Welcome
     assignment: Assignment
@@ -257,24 +262,57 @@ class ServerMessage(_message.Message):
     receipt: InlineReceipt
     study_proposal: StudyProposal
     study_end: StudyEnd
+    review_request: ReviewRequest
     following: _containers.RepeatedCompositeFieldContainer[ServerMessage]
-    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., keys_in_use: _Optional[_Union[KeysInUse, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., study_proposal: _Optional[_Union[StudyProposal, _Mapping]] = ..., study_end: _Optional[_Union[StudyEnd, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., keys_in_use: _Optional[_Union[KeysInUse, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., study_proposal: _Optional[_Union[StudyProposal, _Mapping]] = ..., study_end: _Optional[_Union[StudyEnd, _Mapping]] = ..., review_request: _Optional[_Union[ReviewRequest, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class StudyProposal(_message.Message):
-    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures")
+    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures", "asks_review", "model_sha256", "rounds_done")
     RUN_FIELD_NUMBER: _ClassVar[int]
     REQUEST_JSON_FIELD_NUMBER: _ClassVar[int]
     IS_QUERY_FIELD_NUMBER: _ClassVar[int]
     NUM_SITES_FIELD_NUMBER: _ClassVar[int]
     TABULAR_JSON_FIELD_NUMBER: _ClassVar[int]
     SIGNATURES_FIELD_NUMBER: _ClassVar[int]
+    ASKS_REVIEW_FIELD_NUMBER: _ClassVar[int]
+    MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
+    ROUNDS_DONE_FIELD_NUMBER: _ClassVar[int]
     run: str
     request_json: str
     is_query: bool
     num_sites: int
     tabular_json: str
     signatures: bytes
-    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ...) -> None: ...
+    asks_review: bool
+    model_sha256: str
+    rounds_done: int
+    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ..., asks_review: bool = ..., model_sha256: _Optional[str] = ..., rounds_done: _Optional[int] = ...) -> None: ...
+
+class ReviewRequest(_message.Message):
+    __slots__ = ("id", "plan_json", "num_sites", "model_sha256")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
+    NUM_SITES_FIELD_NUMBER: _ClassVar[int]
+    MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    plan_json: str
+    num_sites: int
+    model_sha256: str
+    def __init__(self, id: _Optional[str] = ..., plan_json: _Optional[str] = ..., num_sites: _Optional[int] = ..., model_sha256: _Optional[str] = ...) -> None: ...
+
+class StudyReview(_message.Message):
+    __slots__ = ("run", "sha256", "objections", "metrics", "has_budget")
+    RUN_FIELD_NUMBER: _ClassVar[int]
+    SHA256_FIELD_NUMBER: _ClassVar[int]
+    OBJECTIONS_FIELD_NUMBER: _ClassVar[int]
+    METRICS_FIELD_NUMBER: _ClassVar[int]
+    HAS_BUDGET_FIELD_NUMBER: _ClassVar[int]
+    run: str
+    sha256: str
+    objections: _containers.RepeatedCompositeFieldContainer[_common_pb2.Objection]
+    metrics: str
+    has_budget: bool
+    def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ..., metrics: _Optional[str] = ..., has_budget: bool = ...) -> None: ...
 
 class StudyDecision(_message.Message):
     __slots__ = ("run", "sha256", "state", "reason")

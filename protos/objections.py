@@ -1,0 +1,47 @@
+"""Conversion of a site's objections to and from protobuf. Decoding accepts any input, and sanitises it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import get_args
+
+from ..errors import Objection, Remedy
+from .bounds import MAX_OBJECTIONS, MAX_PROPOSED_SITES, printable
+from .v1 import common_pb2
+
+_REMEDIES: dict[str, Remedy] = {remedy: remedy for remedy in get_args(Remedy)}
+
+
+def objections_to_pb(objections: Sequence[Objection]) -> list[common_pb2.Objection]:
+    """Encode objections. Those to the study come first, so that the limit on their number cannot hide them."""
+    ordered = sorted(objections, key=lambda one: one.scope != "study")
+    return [
+        common_pb2.Objection(
+            rule=one.rule,
+            reason=printable(one.reason),
+            key=printable(one.key),
+            fix=printable(one.fix),
+            remedy=one.remedy,
+            sites_needed=min(one.sites_needed, MAX_PROPOSED_SITES),
+            scope=one.scope,
+            code=one.code,
+        )
+        for one in ordered[:MAX_OBJECTIONS]
+    ]
+
+
+def objections_from_pb(messages: Sequence[common_pb2.Objection]) -> tuple[Objection, ...]:
+    """Decode objections. A remedy or a scope of a later release gets the most cautious meaning."""
+    return tuple(
+        Objection(
+            rule=printable(one.rule),
+            reason=printable(one.reason),
+            key=printable(one.key),
+            fix=printable(one.fix),
+            remedy=_REMEDIES.get(one.remedy, "nothing"),
+            sites_needed=min(one.sites_needed, MAX_PROPOSED_SITES),
+            scope="evaluation" if one.scope == "evaluation" else "study",
+            code=printable(one.code),
+        )
+        for one in messages[:MAX_OBJECTIONS]
+    )
