@@ -24,7 +24,7 @@ from ..ledger.entries import Use
 from ..policy import Policy
 from ..run_keys import has_run_key
 from .entries import Deviation, Disclosure, DisclosureKind, Ending, Proposal
-from .history import History, identify
+from .history import Consent, History, identify
 from .intake import FindCode, check_proposal, describe_assignment, describe_question, place_proposal
 from .record import StudyRecord
 from .terms import SPARE_ROUNDS, find_excess, find_session_excess, read_terms
@@ -131,6 +131,16 @@ class StudyGate:
             history = histories.by_run.get(session.run) or History(session.run)
             if (plan := self._find_plan(history, session.run, policy)) is not None:
                 self._handle_excess(history, session.run, policy, find_session_excess(plan, session))
+
+    def find_latest(self, run: str) -> tuple[Proposal | None, Consent]:
+        """Return the latest proposal of a run or query, if any, and the site's consent to it.
+
+        The consent is "waiting" whenever the study needs a new approval, whatever the cause.
+        """
+        policy = load(Policy, self._home.policy)
+        with self._record.read() as histories:
+            history = histories.by_run.get(run) or History(run)
+            return history.find_latest(run), history.get_consent(needs_approval=policy.approve_studies)
 
     def find_min_sites(self, run: str) -> int:
         """Return the fewest sites over which the approval lets a run's metrics be pooled, or 0."""
