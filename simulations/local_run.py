@@ -9,8 +9,8 @@ from dataclasses import replace
 from typing import Any
 
 from ..algorithms.personalised import find_personal, personalise_all
-from ..client_sdk.algorithm.consent import ORDINARY
 from ..client_sdk.home import SiteHome
+from ..client_sdk.policy.algorithms import ORDINARY
 from ..client_sdk.storage.state_store import StateStore
 from ..client_sdk.task import Task
 from ..core.notice import Notice

@@ -23,7 +23,7 @@ from ...privacy.analytics.policy import METHODS, NOISY_METHODS
 from ..config import SiteConfig, format_toml_value
 from ..home import SiteHome
 from ..policy import ANY_CODE, Policy
-from ..profiles import apply_profile, find_profile
+from ..policy.profiles import apply_profile, find_profile
 from ..source.pin import rewrite_policy
 from ..source.store import FOLDER
 from ..tables.registered import TABULAR_TASK, TableEntry

@@ -304,7 +304,7 @@ def _describe(
     name: str, entry: TableEntry, table: Table, policy: Policy, home: Path
 ) -> tuple[dict[str, Any], list[str]]:
     from ..analytics.consent import describe_consent
-    from ..profiles import describe_profile, find_profile
+    from ..policy.profiles import describe_profile, find_profile
     from ..tables.registered import TABULAR_TASK
     from ..tables.summary import describe_repeated_ids, list_warnings, summarise_column
 

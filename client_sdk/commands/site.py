@@ -84,7 +84,7 @@ def join(
     from ..enrolment import mark_split_worker
     from ..home import SiteHome
     from ..policy import Policy
-    from ..profiles import describe_profile
+    from ..policy.profiles import describe_profile
     from ..source.snapshot import read_code
     from ..task_source import load_task
 

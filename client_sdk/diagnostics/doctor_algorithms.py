@@ -9,7 +9,7 @@ from ...algorithms.description import list_needing_consent
 from ...algorithms.registry import BUILT_IN, find_algorithm, list_algorithms
 from ...core.name_lookup import nearest
 from ...errors import ConfigError
-from ..algorithm.consent import ORDINARY
+from ..policy.algorithms import ORDINARY
 from .findings import Finding, fail_check
 
 

@@ -13,8 +13,8 @@ from ...privacy.submitters.attribution import UNSIGNED, Attribution
 from ...protos.messages import Assignment, Question, StudyProposal
 from ..home import SiteHome
 from ..policy import Policy, PolicyRefusal
+from ..policy.submitters import check_submitter, identify_submitter
 from ..run_keys import store_run_key
-from ..submitters import check_submitter, identify_submitter
 from .entries import Proposal
 from .history import Histories, History
 from .terms import find_increase, is_part_of, read_terms

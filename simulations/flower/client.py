@@ -12,8 +12,8 @@ with explain_imports():
     from flwr.clientapp import ClientApp
 
 from ...algorithms.registry import algorithm_for
-from ...client_sdk.algorithm.consent import find_dp_sgd_conflict
 from ...client_sdk.algorithm.runner import train_model
+from ...client_sdk.policy.algorithms import find_dp_sgd_conflict
 from ...client_sdk.rounds.validation import validate_measurement, validate_result
 from ...client_sdk.task import Task, TrainingJob, job_seed
 from ...core import configuration

@@ -4,7 +4,7 @@ import pytest
 from foedus.client_sdk.analytics.consent import select_profile
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.policy import format_policy_toml
-from foedus.client_sdk.profiles import describe_profile
+from foedus.client_sdk.policy.profiles import describe_profile
 from foedus.errors import ConfigError
 
 

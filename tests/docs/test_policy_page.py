@@ -7,7 +7,7 @@ import tomllib
 from pathlib import Path
 
 from foedus.client_sdk.policy import Policy
-from foedus.client_sdk.profiles import apply_profile, find_profile
+from foedus.client_sdk.policy.profiles import apply_profile, find_profile
 from foedus.core.configuration import validate
 
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "operations"

@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.cli import root
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.policy import Policy
+from foedus.client_sdk.policy.submitters import check_submitter, identify_submitter
 from foedus.client_sdk.studies.gate import StudyGate
 from foedus.client_sdk.studies.overview import list_studies
-from foedus.client_sdk.submitters import check_submitter, identify_submitter
 from foedus.errors import ProtocolError, RunStateError, SiteVeto
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model, write_model

@@ -5,7 +5,7 @@ import tomlkit
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.client_sdk.policy import Policy, check_round
-from foedus.client_sdk.profiles import describe_profile
+from foedus.client_sdk.policy.profiles import describe_profile
 from foedus.client_sdk.studies.description import list_outputs
 from foedus.client_sdk.studies.terms import Terms
 from foedus.core.configuration import validate

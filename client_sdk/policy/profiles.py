@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import MutableMapping
 from typing import Any, Final
 
-from ..errors import ConfigError
-from .policy import Policy
+from ...errors import ConfigError
+from .schema import Policy
 
 NUM_HONEST: Final = 3  # sites that the profile "competitors" assumes not to collude with the server
 _PROTECTIONS: Final = {"secure": ("masks", "committee"), "competitors": ("masks",)}

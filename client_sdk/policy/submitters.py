@@ -5,16 +5,17 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 
-from ..core.files import storage_errors, write
-from ..errors import ProtocolError, SiteVeto
-from ..plan import Plan
-from ..privacy.analytics.query import Query
-from ..privacy.pki.certificates import read_identity
-from ..privacy.submitters.attribution import Attribution, Study, attribute
-from ..privacy.submitters.roster import SubmitterRoster
-from ..privacy.submitters.statements import decode_bundle, hash_tabular
-from .home import SiteHome
-from .policy import Policy, PolicyRefusal
+from ...core.files import storage_errors, write
+from ...errors import ProtocolError, SiteVeto
+from ...plan import Plan
+from ...privacy.analytics.query import Query
+from ...privacy.pki.certificates import read_identity
+from ...privacy.submitters.attribution import Attribution, Study, attribute
+from ...privacy.submitters.roster import SubmitterRoster
+from ...privacy.submitters.statements import decode_bundle, hash_tabular
+from ..home import SiteHome
+from .checks import PolicyRefusal
+from .schema import Policy
 
 
 def identify_submitter(

@@ -1,0 +1,1 @@
+"""The site's review of a whole study, before anything is spent."""
