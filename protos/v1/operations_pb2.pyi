@@ -30,6 +30,50 @@ class SubmitHeader(_message.Message):
     signature: bytes
     def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
+class ReviewRunRequest(_message.Message):
+    __slots__ = ("plan_json", "stated_keys", "layout_json", "model_sha256", "model_bytes")
+    PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
+    STATED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    LAYOUT_JSON_FIELD_NUMBER: _ClassVar[int]
+    MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
+    MODEL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    plan_json: str
+    stated_keys: _containers.RepeatedScalarFieldContainer[str]
+    layout_json: str
+    model_sha256: str
+    model_bytes: int
+    def __init__(self, plan_json: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., layout_json: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ...) -> None: ...
+
+class RunReview(_message.Message):
+    __slots__ = ("state", "reason", "hint", "plan_json", "notices", "sites")
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    HINT_FIELD_NUMBER: _ClassVar[int]
+    PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
+    NOTICES_FIELD_NUMBER: _ClassVar[int]
+    SITES_FIELD_NUMBER: _ClassVar[int]
+    state: str
+    reason: str
+    hint: str
+    plan_json: str
+    notices: _containers.RepeatedCompositeFieldContainer[Notice]
+    sites: _containers.RepeatedCompositeFieldContainer[SiteReview]
+    def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., hint: _Optional[str] = ..., plan_json: _Optional[str] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., sites: _Optional[_Iterable[_Union[SiteReview, _Mapping]]] = ...) -> None: ...
+
+class SiteReview(_message.Message):
+    __slots__ = ("site", "absence", "objections", "metrics", "has_budget")
+    SITE_FIELD_NUMBER: _ClassVar[int]
+    ABSENCE_FIELD_NUMBER: _ClassVar[int]
+    OBJECTIONS_FIELD_NUMBER: _ClassVar[int]
+    METRICS_FIELD_NUMBER: _ClassVar[int]
+    HAS_BUDGET_FIELD_NUMBER: _ClassVar[int]
+    site: str
+    absence: str
+    objections: _containers.RepeatedCompositeFieldContainer[_common_pb2.Objection]
+    metrics: str
+    has_budget: bool
+    def __init__(self, site: _Optional[str] = ..., absence: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ..., metrics: _Optional[str] = ..., has_budget: bool = ...) -> None: ...
+
 class DescribeTaskRequest(_message.Message):
     __slots__ = ("task", "split_worker")
     TASK_FIELD_NUMBER: _ClassVar[int]
@@ -634,7 +678,7 @@ class ListSitesReply(_message.Message):
     def __init__(self, sites: _Optional[_Iterable[_Union[Site, _Mapping]]] = ...) -> None: ...
 
 class Site(_message.Message):
-    __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device", "operator_role", "without_data", "attestation", "attestation_detail", "supports_agreement", "is_outdated_candidate")
+    __slots__ = ("name", "role", "state", "key_sha256", "origin", "last_seen_unix_seconds", "certificate_expires_unix_seconds", "connected", "tasks", "version", "clock_skew_seconds", "working_on", "rejection_rate", "rounds_judged", "signing_key", "renewal", "device", "operator_role", "without_data", "attestation", "attestation_detail", "supports_agreement", "is_outdated_candidate", "is_split_worker")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -658,6 +702,7 @@ class Site(_message.Message):
     ATTESTATION_DETAIL_FIELD_NUMBER: _ClassVar[int]
     SUPPORTS_AGREEMENT_FIELD_NUMBER: _ClassVar[int]
     IS_OUTDATED_CANDIDATE_FIELD_NUMBER: _ClassVar[int]
+    IS_SPLIT_WORKER_FIELD_NUMBER: _ClassVar[int]
     name: str
     role: str
     state: str
@@ -681,27 +726,32 @@ class Site(_message.Message):
     attestation_detail: str
     supports_agreement: bool
     is_outdated_candidate: bool
-    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., key_sha256: _Optional[str] = ..., origin: _Optional[str] = ..., last_seen_unix_seconds: _Optional[float] = ..., certificate_expires_unix_seconds: _Optional[float] = ..., connected: bool = ..., tasks: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., clock_skew_seconds: _Optional[float] = ..., working_on: _Optional[str] = ..., rejection_rate: _Optional[float] = ..., rounds_judged: _Optional[int] = ..., signing_key: _Optional[bytes] = ..., renewal: _Optional[str] = ..., device: _Optional[str] = ..., operator_role: _Optional[str] = ..., without_data: bool = ..., attestation: _Optional[str] = ..., attestation_detail: _Optional[str] = ..., supports_agreement: bool = ..., is_outdated_candidate: bool = ...) -> None: ...
+    is_split_worker: bool
+    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., key_sha256: _Optional[str] = ..., origin: _Optional[str] = ..., last_seen_unix_seconds: _Optional[float] = ..., certificate_expires_unix_seconds: _Optional[float] = ..., connected: bool = ..., tasks: _Optional[_Iterable[str]] = ..., version: _Optional[str] = ..., clock_skew_seconds: _Optional[float] = ..., working_on: _Optional[str] = ..., rejection_rate: _Optional[float] = ..., rounds_judged: _Optional[int] = ..., signing_key: _Optional[bytes] = ..., renewal: _Optional[str] = ..., device: _Optional[str] = ..., operator_role: _Optional[str] = ..., without_data: bool = ..., attestation: _Optional[str] = ..., attestation_detail: _Optional[str] = ..., supports_agreement: bool = ..., is_outdated_candidate: bool = ..., is_split_worker: bool = ...) -> None: ...
 
 class ShowRosterRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class Roster(_message.Message):
-    __slots__ = ("version", "signed", "committee", "server_signing_key", "submitters", "accepts_submitters")
+    __slots__ = ("version", "signed", "committee", "server_signing_key", "submitters", "accepts_submitters", "members", "accepts_members")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SIGNED_FIELD_NUMBER: _ClassVar[int]
     COMMITTEE_FIELD_NUMBER: _ClassVar[int]
     SERVER_SIGNING_KEY_FIELD_NUMBER: _ClassVar[int]
     SUBMITTERS_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_SUBMITTERS_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_MEMBERS_FIELD_NUMBER: _ClassVar[int]
     version: int
     signed: bytes
     committee: bytes
     server_signing_key: bytes
     submitters: bytes
     accepts_submitters: bool
-    def __init__(self, version: _Optional[int] = ..., signed: _Optional[bytes] = ..., committee: _Optional[bytes] = ..., server_signing_key: _Optional[bytes] = ..., submitters: _Optional[bytes] = ..., accepts_submitters: bool = ...) -> None: ...
+    members: bytes
+    accepts_members: bool
+    def __init__(self, version: _Optional[int] = ..., signed: _Optional[bytes] = ..., committee: _Optional[bytes] = ..., server_signing_key: _Optional[bytes] = ..., submitters: _Optional[bytes] = ..., accepts_submitters: bool = ..., members: _Optional[bytes] = ..., accepts_members: bool = ...) -> None: ...
 
 class ChangeSiteRequest(_message.Message):
     __slots__ = ("name", "action", "role", "operator_role")
