@@ -905,7 +905,8 @@ class Plan(_AdaptiveSettings):
         name: Name of the run.
         task: Name of the task, as installed at the sites.
         model: Path of the initial model, relative to the plan file. It is read once, at submission.
-        rounds: Number of rounds. In an asynchronous run, a round is one aggregation of the buffer.
+        rounds: Number of rounds. In an asynchronous run, a round is one aggregation of the buffer. With 0, the sites
+            only evaluate the model, once.
         seed: Seed for site sampling and local training. Privacy noise and keys never derive from it.
         coordinator: Round protocol. With "gossip", sites exchange models and the server does not aggregate.
         buffer: Settings of the "asynchronous" coordinator, which requires them.
@@ -922,7 +923,7 @@ class Plan(_AdaptiveSettings):
         max_failed_rounds: If set, the largest number of retries of a round. The listed default limits only retries that
             waiting cannot help or that cost privacy budget. Also limits consecutive rounds that abort after unmasking.
         cohort: Site sampling, quorum and deadlines.
-        training: Local training settings. Optional with ``privacy.tune = "auto"``.
+        training: Local training settings. Optional with ``privacy.tune = "auto"`` or ``rounds = 0``.
         algorithm: Algorithm for non-IID data, personalisation or continual learning. A name alone selects its default
             options. Defaults to FedAvg.
         split: Split learning, for sites that are too small for the model.
@@ -940,7 +941,7 @@ class Plan(_AdaptiveSettings):
     name: Name
     task: Name
     model: str = ""
-    rounds: Annotated[int, Field(gt=0, le=1_000_000)]
+    rounds: Annotated[int, Field(ge=0, le=1_000_000)]
     seed: Annotated[int, Field(ge=0, lt=SEED_LIMIT)] = 0
     coordinator: Literal["synchronous", "asynchronous", "gossip"] = "synchronous"
     buffer: Buffer | None = None
@@ -976,6 +977,40 @@ class Plan(_AdaptiveSettings):
     def limits_attempts(self) -> bool:
         """True if the plan sets ``max_failed_rounds``, which then limits retries of every kind."""
         return "max_failed_rounds" in self.model_fields_set
+
+    @property
+    def trains(self) -> bool:
+        """False if the run only evaluates its model. No site may then be asked to train."""
+        return self.rounds > 0
+
+    @property
+    def last_round(self) -> int:
+        """Number of the last planned round. A run that only evaluates does so in round 1."""
+        return max(1, self.rounds)
+
+    @property
+    def num_evaluations(self) -> int:
+        """Number of planned evaluations."""
+        if not self.evaluation.every:
+            return 0
+        return -(-self.last_round // self.evaluation.every)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _add_unused_training(cls, values: Any) -> Any:
+        """With ``rounds = 0``, give ``training`` the length that assignments must state."""
+        if not isinstance(values, dict) or values.get("rounds") != 0:
+            return values
+        training = values.get("training", {})
+        if not isinstance(training, dict) or training.keys() & {"epochs", "steps", "max_seconds"}:
+            return values
+        return values | {"training": training | {"steps": 1}}
+
+    @model_validator(mode="after")
+    def _require_work(self) -> Plan:
+        if not self.trains and not self.evaluation.every:
+            raise ValueError("rounds = 0 trains nothing, and evaluation.every = 0 evaluates nothing: raise one of them")
+        return self
 
     @model_validator(mode="before")
     @classmethod

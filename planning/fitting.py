@@ -19,6 +19,7 @@ from ..plan import Plan
 from ..privacy.committee.planning import fit_cohort_to_committee
 from ..privacy.secagg.planning.small_cohorts import fit_cohort_to_masks, fit_quorum_to_federation
 from .capabilities import list_unsupported
+from .evaluation_only import fit_evaluation_only
 from .rule_choice import choose_rule
 from .tuning import add_tuning_algorithm, check_rule_coordinates
 from .validation import find_conflicts
@@ -43,6 +44,9 @@ class Fitting:
 
     def run(self) -> None:
         """Apply all adjustments."""
+        if not self.plan.trains:
+            self.plan, self.notices = fit_evaluation_only(self.plan, self._num_sites)
+            return
         self._unify_update_bound()
         self._select_rule()
         self._select_protection()

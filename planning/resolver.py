@@ -102,6 +102,8 @@ def resolve(
     raise_conflicts(check_counts(plan))
     plan = drop_derived_limits(plan)
     stated = list_stated_keys(plan).union(stated)
+    if not plan.trains:  # fitting resets them, with one notice for all
+        stated = frozenset(key for key in stated if not key.startswith("training."))
     num_sites = len(plan.cohort.sites) or num_sites
     fitting = Fitting(_transmit(plan), num_sites, stated, outdated)
     fitting.run()

@@ -24,11 +24,12 @@ from .federation import Federation
 from .rounds.assignments import list_open_work
 from .rounds.best_model_upgrade import upgrade_best_models
 from .rounds.buffer import list_buffered, list_training, make_training_work
+from .rounds.evaluation_gaps import conclude_evaluation_only, describe_missing_metrics
 from .rounds.membership import describe_missed, record_round, warn_of_exclusions
 from .rounds.peers import describe_unmerged
 from .rounds.stopping import check_privacy_budget, is_last_round
 from .run_files import fetch_models, fetch_received
-from .storage.records import ALIVE, RoundState, Run, RunState, Verdict
+from .storage.records import ALIVE, Round, RoundState, Run, RunState, Verdict
 from .studies.proposals import announce_end, propose_run
 
 log = logging.getLogger(__name__)
@@ -69,6 +70,9 @@ class RunManager:
     def resume(self, id: str) -> Run:
         """Resume a paused or failed run, or retry a waiting one now. Otherwise raise RunStateError."""
         fed, run = self._fed, self._fed.runs.find(id)
+        if run.state.terminal and not run.plan.trains and fed.rounds.num_done(id):
+            hint = "submit it again; --dry-run first shows whether the sites accept it"
+            raise RunStateError(f"the evaluation of run {id} is over and cannot be resumed", hint=hint)
         if run.state is RunState.FINISHED:
             hint = f"'foedus run extend {id} --rounds N' adds rounds to a finished run"
             raise RunStateError(f"run {id} is finished and cannot be resumed", hint=hint)
@@ -179,13 +183,11 @@ class RunManager:
     async def _advance(self, run: Run) -> None:
         while run.state is RunState.RUNNING:
             last = self._fed.rounds.last(run.id)
-            if last is not None and last.state in (RoundState.COMMITTED, RoundState.EVALUATED):
+            if run.plan.trains and last is not None and last.state in (RoundState.COMMITTED, RoundState.EVALUATED):
                 record_round(self._fed, run, last)
             if last is not None and last.state is RoundState.EVALUATED and is_last_round(run, last):
                 warn_of_exclusions(self._fed, run)
-                early = check_privacy_budget(last) if last.number < run.plan.rounds else ""
-                remarks = (early, describe_missed(self._fed, run, last), describe_unmerged(self._fed, run, last))
-                self._end(run.id, RunState.FINISHED, "; ".join(filter(None, remarks)))
+                self._end(run.id, RunState.FINISHED, self._conclude(run, last))
                 return
             started = self._fed.clock.monotonic()
             try:
@@ -198,6 +200,20 @@ class RunManager:
                 outcome = "failed" if round.state is RoundState.SPENT else "committed"  # SPENT: aborted after unmasking
                 self._fed.metrics.record_round(outcome, self._fed.clock.monotonic() - started)
             run = self._fed.runs.find(run.id)
+
+    def _conclude(self, run: Run, last: Round) -> str:
+        """Return the closing reason of a run after its last round, or raise RoundFailed if it has no result."""
+        fed = self._fed
+        if not run.plan.trains:
+            return conclude_evaluation_only(fed, run, last)
+        remarks = [
+            describe_missed(fed, run, last),
+            describe_unmerged(fed, run, last),
+            describe_missing_metrics(fed, run),
+        ]
+        if last.number < run.plan.rounds:
+            remarks.insert(0, check_privacy_budget(last))
+        return "; ".join(filter(None, remarks))
 
     async def _fetch(self, run: Run) -> None:
         """Fetch a run's files from the object store, and request the updates again that it has lost."""

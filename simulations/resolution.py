@@ -46,8 +46,13 @@ def resolve_for_tasks(plan: Plan, tasks: Mapping[str, Task], initial: Model | No
         initial: The initial model, if known.
 
     Raises:
-        ConfigError: Submission would refuse the plan.
+        ConfigError: Submission would refuse the plan, or it does not train.
     """
+    if not plan.trains:
+        raise ConfigError(
+            "a simulation needs 1 or more rounds, but rounds is 0",
+            hint="to evaluate a model, use 'foedus run evaluate' in a federation, or call the task's evaluate method",
+        )
     admitted = select_sites(plan, tasks)
     names = [task.name for task in admitted.values()]
     if plan.task not in names:

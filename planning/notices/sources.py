@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from ...core.notice import Notice
 from ...plan import Plan
 from ..effects import warn_of_ignored_protection
+from ..evaluation_only import describe_evaluation_only
 from ..optimizer_state import describe_optimizer_state
 from ..shared_noise import describe_shared_noise
 from ..tuning import describe_tuning
@@ -20,6 +21,7 @@ from .secagg import check_plan_precision, describe_protection
 # Sources run whenever a run is shown, so they must be cheap.
 PLAN_SOURCES: tuple[Callable[[Plan], Iterable[Notice]], ...] = (
     warn_of_ignored_protection,
+    describe_evaluation_only,
     describe_tuning,
     state_algorithm,
     check_algorithm,

@@ -16,6 +16,7 @@ from ..federation import Federation
 from ..rounds.evaluation import evaluate_model, evaluates_in_background
 from ..storage.records import Round, RoundState, Run, with_opening_count, with_protection
 from .asynchronous import evaluate_last, fill_buffer
+from .evaluation_only import evaluate_submitted_model
 from .gossip.coordinator import exchange_models, merge_models, mix_models
 from .opening import open_round, reopen_round
 from .ready_sites import aggregate_ready_sites
@@ -43,11 +44,14 @@ class Coordinator:
 SYNCHRONOUS = Coordinator(collect_updates, commit_model, evaluate_model)
 ASYNCHRONOUS = Coordinator(fill_buffer, commit_model, evaluate_last)
 SECURE_ASYNCHRONOUS = Coordinator(aggregate_ready_sites, commit_model, evaluate_last)
+EVALUATION_ONLY = Coordinator(collect_updates, commit_model, evaluate_submitted_model)  # its round opens as COMMITTED
 GOSSIP = Coordinator(exchange_models, mix_models, merge_models)
 
 
 def select_coordinator(run: Run) -> Coordinator:
     """Return the plan's coordinator. Hidden updates wait at the sites, so they need another kind of buffer."""
+    if not run.plan.trains:
+        return EVALUATION_ONLY
     match run.plan.coordinator:
         case "synchronous":
             return SYNCHRONOUS

@@ -88,12 +88,17 @@ async def _collect_metrics(
     fed: Federation, run: Run, round: Round, collection: Collection, *, by_all: bool = True
 ) -> Round:
     work = Work(run.id, round.number, Phase.EVALUATE)
-    protection = fed.protection(run.plan.evaluation.protection)
-    if not protection.is_pooling(work):
+    if not fed.protection(run.plan.evaluation.protection).is_pooling(work):
         await fed.collector.collect(work, collection, delays_run=run.plan.buffer is None)
         if by_all:
             await retry_failures(fed, run, round, work)
-    return _finish(fed, run, round, by_all=by_all, pooled=await protection.pool_metrics(run, round))
+    return await finish_evaluation(fed, run, round, by_all=by_all)
+
+
+async def finish_evaluation(fed: Federation, run: Run, round: Round, *, by_all: bool = True) -> Round:
+    """Sum the masked metrics, if the plan has them, and store the evaluation with the answers so far."""
+    pooled = await fed.protection(run.plan.evaluation.protection).pool_metrics(run, round)
+    return _finish(fed, run, round, by_all=by_all, pooled=pooled)
 
 
 def _finish(

@@ -73,6 +73,9 @@ async def extend_run(fed: Federation, run: Run, extension: Extension, signature:
         ConfigError: The request is invalid, or would exceed a target ε without consent.
         Corrupt: The run's model, optimizer state or rule state is missing or damaged.
     """
+    if not run.plan.trains:
+        hint = f"to train its model, submit a plan with the file from 'foedus run fetch {run.id}'"
+        raise RunStateError(f"run {run.id} only evaluates a model, and cannot be extended", hint=hint)
     _require_finished(run)
     last = fed.rounds.last(run.id)
     assert last is not None  # noqa: S101  (a finished run has a round)

@@ -98,12 +98,15 @@ class RoundRecords:
         base_sha256: str,
         base_optimizer_sha256: str | None,
         base_aggregator_sha256: str | None,
+        trains: bool = True,
     ) -> Round:
         """Record an attempt at a round and its cohort. Call this before sending any assignment.
 
         A retry starts from the same model, so it keeps accepted updates. Under secure aggregation it has new keys and
         discards them, but keeps the updates that sites have prepared and not yet masked. A synchronous committee round
         keeps its contributions; an asynchronous one has an empty ``cohort`` and chooses among the ready sites again.
+
+        Unless it ``trains``, the round opens with its base model committed, and the cohort is asked to evaluate that.
         """
         with self.store.transaction(f"opening round {number} of run {run}") as db:
             db.execute(
@@ -135,7 +138,12 @@ class RoundRecords:
                 "AND verdict NOT IN ('asked', 'accepted')",
                 (run, number),
             )
-            ask(db, Work(run, number, Phase.TRAIN), cohort)
+            if trains:
+                ask(db, Work(run, number, Phase.TRAIN), cohort)
+            else:
+                sql = "UPDATE rounds SET state = 'committed', model_sha256 = base_sha256 WHERE run = ? AND number = ?"
+                db.execute(sql, (run, number))
+                ask(db, Work(run, number, Phase.EVALUATE), cohort)
             append_event(db, self.clock.now(), "round_opened", {"run": run, "round": number, "cohort": sorted(cohort)})
         return self._existing_round(run, number)
 

@@ -58,9 +58,9 @@ CASES = {
         "rounds is missing|round is not a known key",
     ),
     "impossible plan": (
-        lambda m, _: whole(m, plan_json=plan().model_dump_json().replace('"rounds":1', '"rounds":0')),
+        lambda m, _: whole(m, plan_json=plan().model_dump_json().replace('"rounds":1', '"rounds":-1')),
         ConfigError,
-        "rounds: Input should be greater than 0",
+        "rounds: Input should be greater than or equal to 0",
     ),
     "huge plan": (lambda m, _: whole(m, plan_json=" " * (300 << 10)), MessageTooLarge, "at most 262144"),
     "bad digest": (lambda m, _: whole(m, model_sha256="../x"), ProtocolError, "model_sha256 is '../x'"),

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 BASE = {"name": "heart", "task": "heart", "rounds": 3, "training": {"epochs": 1}}
 
 IMPOSSIBLE = [
-    ({"rounds": 0}, "rounds", "greater than 0"),
+    ({"rounds": -1}, "rounds", "greater than or equal to 0"),
     ({"rounds": "many"}, "rounds", "valid integer"),
     ({"rounds": 10**7}, "rounds", "less than or equal to 1000000"),
     ({"name": "Heart!"}, "name", "lower-case letters"),

@@ -1,0 +1,70 @@
+"""The clauses of a run's closing reason about the sites that returned no metrics."""
+
+from __future__ import annotations
+
+from ...errors import RoundFailed
+from ...protos.messages import Phase, Work
+from ..federation import Federation
+from ..storage.records import Participation, Round, Run, Verdict
+from .membership import list_sites
+from .shortfall import format_reasons
+
+# Codes of the notices that explain why the sites' answers gave no metrics.
+_EXPLAINING_NOTICES = ("evaluation_not_pooled",)
+
+
+def describe_missing_metrics(fed: Federation, run: Run) -> str:
+    """Return why a training run has no evaluation metrics although sites were asked for them, or ""."""
+    if not run.plan.evaluation.every or run.plan.gossip is not None:
+        return ""
+    if any(round.evaluation_metrics for round in fed.rounds.all(run.id)):
+        return ""
+    asked = fed.participations.list_since(Work(run.id, 1, Phase.EVALUATE))
+    latest = {part.site: part for _, part in asked}
+    if all(part.verdict is Verdict.ACCEPTED for part in latest.values()) and not _list_explanations(fed, run):
+        return ""  # the task has no metrics, which the notice "metric_missing" reports
+    return f"no model was evaluated: {_explain(fed, run, list(latest.values()))}"
+
+
+def conclude_evaluation_only(fed: Federation, run: Run, round: Round) -> str:
+    """Return the closing reason of a run with ``rounds = 0``, which names the sites that its metrics lack.
+
+    Raises:
+        RoundFailed: There are no metrics, or they cover fewer sites than the plan requires.
+    """
+    parts = fed.participations.in_phase(run.id, round.number, Phase.EVALUATE)
+    if not round.evaluation_metrics:
+        raise RoundFailed(f"the evaluation gave no metrics: {_explain(fed, run, parts)}")
+    missing = _map_missing(run, parts)
+    num_evaluated, num_needed = len(parts) - len(missing), run.plan.cohort.fewest_updates
+    if num_evaluated < num_needed:
+        raise RoundFailed(
+            f"only {num_evaluated} of the {num_needed} sites that the plan needs have evaluated the model; "
+            f"missing: {format_reasons(missing)}"
+        )
+    for site, record in list_sites(fed, run).items():
+        if record.offline:
+            missing.setdefault(site, record.reason)
+    if not missing:
+        return ""
+    return f"the metrics lack {format_reasons(missing)}"
+
+
+def _explain(fed: Federation, run: Run, parts: list[Participation]) -> str:
+    causes = [format_reasons(_map_missing(run, parts)), *_list_explanations(fed, run)]
+    return "; ".join(filter(None, causes)) or "the sites have no held-out examples, or too few for private metrics"
+
+
+def _list_explanations(fed: Federation, run: Run) -> list[str]:
+    return [notice.text for notice in fed.runs.list_notices(run.id) if notice.code in _EXPLAINING_NOTICES]
+
+
+def _map_missing(run: Run, parts: list[Participation]) -> dict[str, str]:
+    """Return the reason for each site that was asked, and whose examples the metrics do not cover."""
+    missing = {}
+    for part in parts:
+        if part.verdict is not Verdict.ACCEPTED:
+            missing[part.site] = ": ".join(filter(None, (part.code, part.reason))) or str(part.verdict)
+        elif not part.num_examples and not run.plan.evaluation.is_pooled:  # masks hide the count
+            missing[part.site] = "no held-out examples"
+    return missing
