@@ -87,6 +87,7 @@ async def _open_attempt(
         base_sha256=base_sha256,
         base_optimizer_sha256=states[0],
         base_aggregator_sha256=states[1],
+        trains=run.plan.trains,
     )
     fed.feed.publish("round_opened", run=run.id, round=attempt.number, detail=", ".join(selection.cohort))
     return round
