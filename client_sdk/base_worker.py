@@ -162,6 +162,7 @@ class BaseWorker(ABC):
                     result = await self._evaluate(job)
                     count, metrics = result.num_examples, dict(result.metrics)
                     report = Evaluation(work, assignment.model_sha256, count, metrics, counts=result.counts)
+                    report = replace(report, privacy_json=result.privacy_json, omitted=result.omitted)
                     await self._reply(replace(report, overlaps=result.overlaps))
                 elif work.phase is not Phase.UNITE:
                     await self._gossip(job)

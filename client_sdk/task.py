@@ -14,6 +14,7 @@ from typing import Any, Protocol, runtime_checkable
 from ..algorithms.interface import Tensors, Vector
 from ..algorithms.interface.correction import GradientCorrector
 from ..core.clock import Clock, SystemClock
+from ..core.counts.layout import CountLayout
 from ..errors import ConfigError
 from ..models.layout import Layout
 from ..models.modelfile import Model
@@ -186,13 +187,35 @@ class Measurement:
     """An evaluation result: ``metrics`` of ``num_examples`` held-out examples.
 
     foedus sets ``counts`` to the encoded counts behind the metrics of a ``PooledMetrics``, and ``overlaps`` if it
-    finds that some held-out records were trained on.
+    finds that some held-out records were trained on. It sets ``privacy_json`` and ``omitted`` as in the message
+    ``Evaluation``.
     """
 
     num_examples: int
     metrics: Mapping[str, float]
     counts: str = field(default="", repr=False, compare=False)
     overlaps: bool = field(default=False, repr=False, compare=False)
+    privacy_json: str = field(default="", repr=False, compare=False)
+    omitted: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EvaluationOutline:
+    """What a task's code shows about its evaluation. The defaults describe a task that shows nothing.
+
+    Attributes:
+        has_held_out: False if the task never has held-out examples.
+        may_count: False if the task has no ``PooledMetrics``.
+        counts: The layout of its ``PooledMetrics``, if that is known.
+        metrics: The names of all its metrics, if they are known.
+        obstacle: Why private evaluation would not protect a record, with the fix.
+    """
+
+    has_held_out: bool = True
+    may_count: bool = True
+    counts: CountLayout | None = None
+    metrics: tuple[str, ...] | None = None
+    obstacle: str = ""
 
 
 class Task(Protocol):
@@ -254,6 +277,14 @@ class PlanSizedTask(Protocol):
 def get_layout(task: Task, training: LocalTraining | None) -> Layout:
     """Return the layout that a task expects in a run with these training settings."""
     return task.layout_for(training.parameters) if training and isinstance(task, PlanSizedTask) else task.layout()
+
+
+def outline_evaluation(task: Task) -> EvaluationOutline:
+    """Return the result of a task's optional ``outline_evaluation``, which reads no record."""
+    if not hasattr(task, "outline_evaluation"):
+        return EvaluationOutline(may_count=hasattr(task, "describe_counts"))
+    outline: EvaluationOutline = task.outline_evaluation()
+    return outline
 
 
 def get_privacy_unit(task: Task) -> Coverage:

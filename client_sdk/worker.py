@@ -20,6 +20,7 @@ from ..core.counts.layout import CountLayout
 from ..core.logs import log_event
 from ..errors import FoedusError, NotFound, SiteVeto, StaleRound
 from ..models.layout import Layout
+from ..plan import Evaluation as EvaluationPlan
 from ..protos.config_digest import evaluation_sha256
 from ..protos.messages import (
     Assignment,
@@ -38,7 +39,8 @@ from .cluster.elastic.idle import end_idle_ranks
 from .gossip.peer import Peer
 from .gossip.trainer import SiteTrainer
 from .home import SiteHome
-from .isolation.site_tasks import SiteTask, cancel_loads, read_layout, refresh_task, retire_workers
+from .isolation.call import Interrupted
+from .isolation.site_tasks import SiteTask, call_task, cancel_loads, read_layout, refresh_task, retire_workers
 from .ledger.entries import Use
 from .policy import Policy
 from .protection.interface import SiteProtection, UpdateSpent
@@ -47,11 +49,12 @@ from .protection.session.client import SecAggClient
 from .rounds.budget import PrivacyBudgets
 from .rounds.download import BaseFetcher
 from .rounds.executor import JobExecutor
-from .rounds.job import Job, Refused, build_training_job
+from .rounds.job import Job, Refused, build_refusal, build_training_job
 from .rounds.policy_check import check_assignment, get_protection
 from .rounds.privacy_report import PrivacyReporter
+from .rounds.private_metrics import add_default_privacy
 from .rounds.schema import build_schema
-from .rounds.task_calls import LocalBuffers, StoredModel
+from .rounds.task_calls import DescribeEvaluation, LocalBuffers, StoredModel
 from .rounds.task_thread import run_task_code
 from .rounds.upload import Uploader, find_update
 from .split_learning.data_site import run_split_job
@@ -105,6 +108,7 @@ class SiteWorker(BaseWorker):
         uploader = Uploader(outbox, accounts, connect, self.add_progress, self.inline)
         self._protections = SiteProtections(SiteServices(uploader, secagg, self._reporter, self._plan_use))
         self._evaluations: dict[Work, Evaluation] = {}
+        self._failed_evaluations: dict[Work, Refusal] = {}
         self._describing: dict[str, threading.Event] = {}  # by task; set to cancel
         self._latest_run = ""  # the run whose job may have left idle ranks
         self.progress = 0
@@ -143,6 +147,7 @@ class SiteWorker(BaseWorker):
         """Cancel released work and delete its stored results."""
         work = release.work
         was_open = self._evaluations.pop(work, None) is not None or any(map(release.covers, self._jobs))
+        self._failed_evaluations.pop(work, None)
         super().release(release)
         self._states.record(release)
         if release.run_ended:
@@ -296,47 +301,78 @@ class SiteWorker(BaseWorker):
 
     async def _evaluate(self, job: Job) -> Measurement:
         """Return the metrics that may be sent unmasked. Protected results are stored, so a restart repeats them."""
-        task, settings = self._require_allowed(job.assignment), job.assignment.evaluation
-        if settings is None:
-            return self._withhold_counts(job, await self._compute_metrics(job, task))
-        store, key, pooled = EvaluationStore(self._home), evaluation_sha256(job.assignment), settings.pooled_metrics
+        assignment = job.assignment
+        task, pooled = self._require_allowed(assignment), assignment.evaluation_settings.pooled_metrics
+        store, key = EvaluationStore(self._home), evaluation_sha256(assignment)
         stored = await asyncio.to_thread(store.find, key)
         if stored is None:
-            result = self._withhold_counts(job, await self._compute_metrics(job, task))
-            work, min_sites = job.work, load(Policy, self._home.policy).get_min_sites(job.assignment.task)
-            min_sites = max(min_sites, self._budgets.studies.find_min_sites(work.run))
+            default = await asyncio.to_thread(self._choose_default_evaluation, assignment)
+            result = await self._compute_metrics(job, task, default)
+            policy = load(Policy, self._home.policy)
+            if not policy.allows_counts(assignment.task, default or assignment.evaluation_settings):
+                result = replace(result, counts="")
+            if assignment.evaluation is None and default is None:
+                return result
             stored = StoredEvaluation(
-                work.run,
-                work.round,
+                job.work.run,
+                job.work.round,
                 result.num_examples,
                 dict(result.metrics),
                 pooled,
-                min_sites,
-                job.assignment.task,
+                max(policy.get_min_sites(assignment.task), self._budgets.studies.find_min_sites(job.work.run)),
+                assignment.task,
                 result.counts,
                 result.overlaps,
+                result.privacy_json,
+                dict(result.omitted),
             )
             await asyncio.to_thread(store.put, key, stored)
-        if pooled:  # the metrics leave later, through secure aggregation
-            offer = CountLayout.from_text(stored.counts).to_text() if stored.counts else ""
-            return Measurement(num_examples=0, metrics={}, counts=offer, overlaps=stored.overlaps)
-        return Measurement(
-            num_examples=stored.num_examples, metrics=stored.metrics, counts=stored.counts, overlaps=stored.overlaps
+        result = Measurement(
+            num_examples=0,
+            metrics={},
+            overlaps=stored.overlaps,
+            privacy_json=stored.privacy_json,
+            omitted=stored.omitted,
         )
+        if pooled:  # the metrics leave later, through secure aggregation
+            return replace(result, counts=CountLayout.from_text(stored.counts).to_text() if stored.counts else "")
+        return replace(result, num_examples=stored.num_examples, metrics=stored.metrics, counts=stored.counts)
 
-    def _withhold_counts(self, job: Job, result: Measurement) -> Measurement:
-        """Remove the counts of a result, unless the policy allows them."""
-        policy, settings = load(Policy, self._home.policy), job.assignment.evaluation_settings
-        return result if policy.allows_counts(job.assignment.task, settings) else replace(result, counts="")
+    def _choose_default_evaluation(self, assignment: Assignment) -> EvaluationPlan | None:
+        """Return the private evaluation that replaces an exact one which the budget forbids, if there is one."""
+        if not assignment.evaluation_every or assignment.split is not None:
+            return None
+        epsilon = self._budgets.find_metrics_epsilon(assignment)
+        if epsilon is None:
+            return None
+        policy = load(Policy, self._home.policy)
+        delta = policy.limits_of(policy.dataset_of(assignment.task)).delta
+        return add_default_privacy(assignment.evaluation_settings, assignment.evaluation_every, epsilon, delta)
 
-    async def _compute_metrics(self, job: Job, task: SiteTask) -> Measurement:
+    async def _compute_metrics(self, job: Job, task: SiteTask, default: EvaluationPlan | None) -> Measurement:
         await self._enter_run(job)
-        executor = self._make_executor(job, task)
-        if job.assignment.split is not None:
-            result = await run_split_job(executor, job.assignment.split, self._connect)
+        assignment, executor = job.assignment, replace(self._make_executor(job, task), default_evaluation=default)
+        if assignment.split is not None:
+            result = await run_split_job(executor, assignment.split, self._connect)
             return Measurement(num_examples=result.num_examples, metrics=result.metrics)
+        if default is not None:
+            if (failure := self._failed_evaluations.get(job.work)) is not None:
+                raise Refused(failure.code, failure.reason)
+            call = DescribeEvaluation(assignment.training, assignment.evaluation_settings)
+            support = await run_task_code(call_task, task, call, job.control)
+            if not support.has_held_out:
+                return Measurement(num_examples=0, metrics={})
+            if support.obstacle:
+                raise SiteVeto(f"the site's privacy budget forbids exact metrics, and {support.obstacle}")
         use = await executor.plan_use()
-        return await executor.evaluate(use, await self._get_protection(job.assignment).fetch_model(executor))
+        model = await self._get_protection(assignment).fetch_model(executor)
+        try:
+            return await executor.evaluate(use, model)
+        except Exception as error:
+            # The server retries what it takes for an exact evaluation, but the budget covers only one attempt.
+            if default is not None and not isinstance(error, Interrupted):
+                self._failed_evaluations[job.work] = build_refusal(job.work, error)
+            raise
 
     async def _reply(self, message: Evaluation | Refusal) -> None:
         if isinstance(message, Evaluation):

@@ -66,8 +66,12 @@ def infer_goal(metric: str) -> Literal["min", "max"] | None:
 
 
 def needs_whole_dataset(metric: str) -> bool:
-    """Return whether the name is that of a well-known metric that is not a mean over examples."""
-    return bool(_NOT_MEANS.search(_to_snake_case(metric)))
+    """Return whether the name is that of a well-known metric that is not a mean over examples.
+
+    A name with "per_example", such as that of a question's token F1, declares a mean.
+    """
+    name = _to_snake_case(metric)
+    return "per_example" not in name and bool(_NOT_MEANS.search(name))
 
 
 def _to_snake_case(metric: str) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -17,6 +17,7 @@ import numpy.typing as npt
 from ..core.counts.layout import COUNTED_NAMES, MAX_COUNT, NOISY_STEPS, CountLayout, Counts
 from ..core.counts.predictions import CountedMetrics
 from ..core.counts.summary import summarise
+from ..core.metric_direction import needs_whole_dataset
 from ..core.metrics import warn_dropped
 from ..errors import TaskFailed
 from ..plan import Evaluation, EvaluationPrivacy
@@ -32,23 +33,44 @@ Contribution = Mapping[str, float] | list[Mapping[str, float]]  # the metrics of
 LAYOUT_DIGEST = hashlib.sha256(b"foedus/evaluation/v1").digest()  # marks a session that aggregates metrics
 WITH_COUNTS = "+counts"  # follows the digest in the request of a session that also aggregates counts
 
+# Why a private metric is omitted. The codes are sent to the server.
+NOT_A_MEAN, MOSTLY_CLIPPED, MISSING, TOO_FEW = "not-a-mean", "clipped", "missing", "too-few"
+
 _STEPS = 1 << 30  # fixed-point steps per unit of a normalised value; integer sums have no rounding error
 _SIGNIFICANT = 5  # noise standard deviations above which the count of skipped examples is significant
 _SIGNIFICANT_MISSING = 4  # the same for one metric; lower, because an error costs only that metric
+_LIKELY_MISSING = 2.5  # the same if most examples seem to lack the metric, whose mean would be the middle of its bounds
 _MAX_SKIPPED = 0.05  # share of examples; skipping often depends on the label, and then biases the metric
+_SIGNIFICANT_CLIPPED = 3  # the same for the count of clipped values
+_MAX_CLIPPED = 0.5  # share of examples; beyond it, the mean shows the bound rather than the metric
+_CLIPPING_TOLERANCE = 0.01  # of the range; a rounding error at a bound is no clipping
+# A clipped value adds these to its total and to its clipped count. Their squares sum to 1, so counting is almost free:
+# restoring the total adds 2% to its noise.
+_CLIPPED_TOTAL, _CLIPPED_COUNT = 12 / 13, 5 / 13
 _SCALE = 1 << 40  # fixed-point steps per unit of a metric's total
 _WORD = 1 << 48  # a total takes two words of this size, and 10,000 sites' words fit 64 bits
 _COUNTERS_PER_METRIC = 3  # example count, and the high and low word of the total
 _COUNTS_SHARE = 0.75  # of the squared sensitivity; a ratio of counts is noisier than a mean
 
+OMISSION_REASONS = {
+    NOT_A_MEAN: "it is not a mean over examples, and the task has no counts for it",
+    MOSTLY_CLIPPED: "most of its values lie outside its bounds",
+    MISSING: f"over {_MAX_SKIPPED:.0%} of the examples have no value",
+    TOO_FEW: "the site holds out too few examples for the noise",
+}
+
 
 @dataclass(frozen=True, slots=True)
 class NoisyEvaluation:
-    """A site's noisy number of examples, its noisy metrics, and the noisy counts behind those that are no means."""
+    """A site's noisy number of examples, its noisy metrics, and the noisy counts behind those that are no means.
+
+    ``omitted`` holds the metrics that would have been wrong, each with the code of its reason.
+    """
 
     num_examples: int
     metrics: dict[str, float]
     counts: Counts | None = None
+    omitted: dict[str, str] = field(default_factory=dict)
 
 
 def select_layout(available: CountLayout, evaluation: Evaluation) -> CountLayout | None:
@@ -89,16 +111,17 @@ def compute_count_noise(evaluation: Evaluation, rounds: int, layout: CountLayout
 def sum_clipped(
     examples: Iterable[Contribution], privacy: EvaluationPrivacy, layout: CountLayout | None = None
 ) -> npt.NDArray[np.float64]:
-    """Sum per-example metrics to (skipped, counted, *totals, *missing, *counts), with the metrics sorted by name.
+    """Sum per-example metrics to (skipped, counted, *totals, *missing, *clipped, *counts), with the metrics by name.
 
-    An example adds 1 to the count. For each metric, it adds either its value, clipped to the bounds and mapped to
-    [-1, 1], to the total, or 1 to the missing count if the value is absent or NaN. With a ``layout``, it also adds its
-    clipped counts. An example without any value adds ``sensitivity`` to the first coordinate instead. Raising an error
-    would reveal the example. A person adds the mean of their examples' vectors, which has the same bound.
+    An example adds 1 to the count. For each metric, it adds either its value, mapped from the bounds to [-1, 1], to the
+    total, or 1 to the missing count if the value is absent or NaN. A value outside the bounds divides its ±1 between
+    the total and the clipped count. With a ``layout``, an example also adds its clipped counts. An example without any
+    value adds ``sensitivity`` to the first coordinate instead. Raising an error would reveal the example. A person adds
+    the mean of their examples' vectors, which has the same bound.
     """
     bounds, norm = list_mean_bounds(privacy, layout), sensitivity(privacy, layout)
     skipped, counted, totals_M, missing_M = 0, 0, [0] * len(bounds), [0] * len(bounds)
-    counts_K = np.zeros(layout.size if layout else 0)
+    clipped_M, counts_K = np.zeros(len(bounds)), np.zeros(layout.size if layout else 0)
     people: Any = 0.0
     for example in examples:
         if isinstance(example, list):
@@ -113,7 +136,9 @@ def sum_clipped(
         counted += 1
         totals_M = [total + (steps or 0) for total, steps in zip(totals_M, steps_M, strict=True)]
         missing_M = [missing + (steps is None) for missing, steps in zip(missing_M, steps_M, strict=True)]
-    means = [skipped * norm, counted, *(total / _STEPS for total in totals_M), *missing_M]
+        clipped_M += [_find_side(example, name, low, high) for name, (low, high) in bounds.items()]
+    kept_M = np.array([total / _STEPS for total in totals_M]) - (1 - _CLIPPED_TOTAL) * clipped_M
+    means = [skipped * norm, counted, *kept_M, *missing_M, *(_CLIPPED_COUNT * clipped_M)]
     return np.asarray(np.concatenate([means, counts_K * norm * math.sqrt(_COUNTS_SHARE)]) + people)
 
 
@@ -134,8 +159,8 @@ def release_metrics(
     """Release the metrics, and the counts of ``layout``, at the cost of ``event``.
 
     The means may lie outside their bounds, and the counts may be negative. Clamping them before they are pooled would
-    bias the pooled value. A mean is omitted if its noisy count shows that too many examples lack it. Every such
-    decision uses noisy values only.
+    bias the pooled value. A metric is omitted if it is no mean and has no counts, if too many examples lack it, or if
+    most of its values are clipped. Every such decision uses noisy values only.
 
     Raises:
         TaskFailed: the noisy counts show that too many examples lack all metrics.
@@ -146,7 +171,7 @@ def release_metrics(
     gaussian_noise.to_grid(sums_K, deviation)
     gaussian_noise.add_noise(sums_K, gaussian_noise.fresh_secret(), "evaluation")
     gaussian_noise.from_grid(sums_K, deviation)
-    head_2, totals_M, missing_M, counts_K = np.split(sums_K, [2, 2 + len(bounds), 2 + 2 * len(bounds)])
+    head_2, means_3M, counts_K = np.split(sums_K, [2, 2 + 3 * len(bounds)])
     skipped, counted = head_2.tolist()
     if skipped > max(_SIGNIFICANT * deviation, _MAX_SKIPPED * (skipped + counted * norm)):
         raise TaskFailed(
@@ -154,21 +179,31 @@ def release_metrics(
             f"{', '.join(sorted(privacy.bounds))}",
             hint="the task must compute every metric in evaluation.privacy.bounds for any single example",
         )
-    count, means = max(1, round(counted)), {}
-    for (name, (low, high)), total, missing in zip(bounds.items(), totals_M.tolist(), missing_M.tolist(), strict=True):
-        if missing <= _SIGNIFICANT_MISSING * deviation:
+    count, means, omitted = max(1, round(counted)), {}, {}
+    rows = means_3M.reshape(3, -1).T.tolist()
+    for (name, (low, high)), (total, missing, marks) in zip(bounds.items(), rows, strict=True):
+        clipped = marks / _CLIPPED_COUNT
+        if missing <= min(_SIGNIFICANT_MISSING * deviation, max(count / 2, _LIKELY_MISSING * deviation)):
             missing = 0  # subtracting it would add noise to every complete metric
-        if missing <= _MAX_SKIPPED * count:
-            means[name] = low + (high - low) * (1 + total / (count - missing)) / 2
-    warn_dropped(sorted(bounds.keys() - means.keys()), f"over {_MAX_SKIPPED:.0%} of the examples have no value")
+        if needs_whole_dataset(name):
+            omitted[name] = NOT_A_MEAN
+        elif missing > _MAX_SKIPPED * count:
+            omitted[name] = MISSING
+        elif abs(clipped) > max(_MAX_CLIPPED * count, _SIGNIFICANT_CLIPPED * deviation / _CLIPPED_COUNT):
+            omitted[name] = MOSTLY_CLIPPED
+        else:
+            restored = total + (1 - _CLIPPED_TOTAL) * clipped
+            means[name] = low + (high - low) * (1 + restored / (count - missing)) / 2
+    for name, code in omitted.items():
+        warn_dropped([name], OMISSION_REASONS[code])
     if layout is None:
-        return NoisyEvaluation(count, means)
+        return NoisyEvaluation(count, means, omitted=omitted)
     scale_K = norm * math.sqrt(_COUNTS_SHARE) * compute_weights(layout)
     steps_K = np.clip(np.rint(counts_K / scale_K * NOISY_STEPS), 1 - MAX_COUNT, MAX_COUNT - 1)
     counts = Counts(layout, steps_K.astype(np.int64))
     own = summarise(layout, counts.to_floats(), deviation / scale_K).metrics
     means |= {name: value for name, value in own.items() if name in privacy.bounds and math.isfinite(value)}
-    return NoisyEvaluation(count, means, counts)
+    return NoisyEvaluation(count, means, counts, omitted)
 
 
 def clamp_metrics(metrics: Mapping[str, float], evaluation: Evaluation) -> dict[str, float]:
@@ -242,9 +277,19 @@ def session_fields(names: Sequence[str], request_sha256: str, layout: CountLayou
     }
 
 
-def _quantise(example: Mapping[str, float], name: str, low: float, high: float) -> int | None:
+def _read_value(example: Mapping[str, float], name: str) -> float:
     try:
-        value = float(example[name])
+        return float(example[name])
     except (KeyError, TypeError, ValueError, OverflowError):
-        return None
+        return math.nan
+
+
+def _find_side(example: Mapping[str, float], name: str, low: float, high: float) -> int:
+    """Return 1 for a value above the bounds, -1 for one below them, and otherwise 0."""
+    value, margin = _read_value(example, name), _CLIPPING_TOLERANCE * (high - low)
+    return int(value > high + margin) - int(value < low - margin)
+
+
+def _quantise(example: Mapping[str, float], name: str, low: float, high: float) -> int | None:
+    value = _read_value(example, name)
     return None if math.isnan(value) else round((2 * (min(max(value, low), high) - low) / (high - low) - 1) * _STEPS)

@@ -12,7 +12,9 @@ from collections.abc import Mapping
 from ..core.counts.layout import MAX_TEXT_LENGTH
 from ..core.metrics import is_valid_name
 from ..errors import ProtocolError
+from ..plan import EvaluationPrivacy
 
+MAX_OMITTED, MAX_OMISSION_CODE = 64, 32
 MAX_ROUND = 1_000_000  # highest round number
 MAX_PATCHES = 8  # patches that an assignment lists, and so the most rounds that a site can catch up on by patches
 MAX_TASKS = 256  # tasks that one site offers
@@ -84,6 +86,25 @@ def filter_metrics(values: Mapping[str, float]) -> dict[str, float]:
 def filter_counts(text: str) -> str:
     """Return a site's encoded counts, or "" if they are too long or hold characters that no encoding has."""
     return text if len(text) <= MAX_TEXT_LENGTH and text.isascii() and text.isprintable() else ""
+
+
+def require_evaluation_privacy(text: str) -> str:
+    """Validate the private evaluation that a site has chosen, if any, and return it in canonical form."""
+    if not text:
+        return ""
+    try:
+        privacy = EvaluationPrivacy.model_validate_json(text)
+    except ValueError:
+        raise ProtocolError("the settings of a site's private evaluation are invalid") from None
+    if privacy.noise_multiplier is None:
+        raise ProtocolError("the settings of a site's private evaluation lack noise_multiplier")
+    return privacy.model_dump_json(exclude_none=True)
+
+
+def filter_omitted(omitted: Mapping[str, str]) -> dict[str, str]:
+    """Return a bounded number of the metrics that a site has omitted, with the codes of their reasons."""
+    names = sorted(filter(is_valid_name, omitted))[:MAX_OMITTED]
+    return {name: omitted[name][:MAX_OMISSION_CODE] for name in names}
 
 
 def require_round(number: int) -> int:

@@ -178,7 +178,9 @@ class Evaluation:
     In a gossip run it also reports that the site has trained, mixed or adopted a model. ``seal`` is then the signed
     head of the site's merge ledger, and ``leaves`` means that the site leaves once its neighbours have the model.
     ``counts`` holds the encoded counts behind the pooled metrics or, under masks, only their layout. ``overlaps``
-    means that the site has trained on some of the records that it evaluated.
+    means that the site has trained on some of the records that it evaluated. ``privacy_json`` is the
+    ``EvaluationPrivacy`` that the site has chosen, if its budget forbids the exact metrics that the plan asks for.
+    ``omitted`` holds the private metrics that would have been wrong, each with the code of its reason.
     """
 
     work: Work
@@ -190,6 +192,8 @@ class Evaluation:
     leaves: bool = False
     counts: str = field(default="", repr=False)
     overlaps: bool = False
+    privacy_json: str = ""
+    omitted: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,7 +321,8 @@ class Assignment:
     ``evaluation`` is set if the plan asks for noisy or masked metrics. ``metric`` is the plan's
     ``evaluation.metric``, which a site with too many metrics must not drop. ``committee`` is set when a
     contribution to a committee is requested. ``counted`` selects the site's state; it differs between sites, and an
-    older server leaves it unset.
+    older server leaves it unset. ``evaluation_every`` is the plan's ``evaluation.every``, or 0 from an older server,
+    which would take a site's default private metrics for exact ones.
     """
 
     work: Work
@@ -349,6 +354,7 @@ class Assignment:
     patches: tuple[ModelPatch, ...] = field(default=(), compare=False)  # an optional way to the model, oldest first
     model_content: bytes = field(default=b"", compare=False, repr=False)  # a small model, to save its download
     chosen_compression: Compression | None = field(default=None, compare=False)  # this site's codec under "auto"
+    evaluation_every: int = 0
 
     @property
     def evaluation_settings(self) -> EvaluationPlan:
@@ -549,6 +555,7 @@ class StudyProposal:
     asks_review: bool = False
     model_sha256: str = ""
     rounds_done: int = 0
+    calibrated_rounds: int = 0  # over which a target ε is spread; an extension does not change them
 
     @property
     def sha256(self) -> str:
@@ -586,7 +593,7 @@ class StudyReview:
     """A site's review of a whole run.
 
     Attributes:
-        sha256: The digest of the plan, as in ``StudyProposal.sha256``.
+        sha256: The digest of the plan and the number of sites (``objections.hash_review``).
         metrics: The metrics that the site will send: "exact", "private" or "none".
         has_budget: Whether the run is charged to a limited privacy budget.
     """

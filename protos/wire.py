@@ -38,8 +38,10 @@ from .bounds import (
     MAX_WORDS_BYTES,
     filter_counts,
     filter_metrics,
+    filter_omitted,
     printable,
     require_digest,
+    require_evaluation_privacy,
     require_examples,
     require_identifier,
     require_round,
@@ -148,6 +150,8 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
                 leaves=message.leaves,
                 counts=message.counts,
                 overlaps=message.overlaps,
+                privacy_json=message.privacy_json,
+                omitted=dict(message.omitted),
             )
             return session_pb2.SiteMessage(evaluation=evaluation)
         case SecureMessage():
@@ -208,6 +212,8 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
                 evaluation.leaves,
                 filter_counts(evaluation.counts),
                 evaluation.overlaps,
+                require_evaluation_privacy(evaluation.privacy_json),
+                filter_omitted(evaluation.omitted),
             )
         case "secure":
             return _secure_from_pb(message.secure)
@@ -474,6 +480,7 @@ def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
         message.asks_review,
         message.model_sha256 and require_digest(message.model_sha256, "model_sha256"),
         min(message.rounds_done, MAX_ROUND),
+        min(message.calibrated_rounds, MAX_ROUND),
     )
 
 

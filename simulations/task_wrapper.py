@@ -6,7 +6,17 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from ..client_sdk.rounds.evaluation import SplitTask, evaluate_units, find_count_layout, require_per_example
-from ..client_sdk.task import DpSgdParameters, LocalResult, Measurement, Task, TrainingJob, as_private, get_privacy_unit
+from ..client_sdk.task import (
+    DpSgdParameters,
+    EvaluationOutline,
+    LocalResult,
+    Measurement,
+    Task,
+    TrainingJob,
+    as_private,
+    get_privacy_unit,
+    outline_evaluation,
+)
 from ..core.counts.layout import CountLayout
 from ..models.layout import Layout
 from ..models.modelfile import Model
@@ -52,6 +62,10 @@ class TaskWrapper:
     def describe_counts(self, model: Model) -> CountLayout | None:
         """Return the layout of the task's pooled metrics, if it has them."""
         return find_count_layout(self.task, model)
+
+    def outline_evaluation(self) -> EvaluationOutline:
+        """Describe the task's evaluation."""
+        return outline_evaluation(self.task)
 
     def evaluate_examples(self, model: Model) -> Iterable[Mapping[str, float]]:
         """Return the task's per-example metrics."""

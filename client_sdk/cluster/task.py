@@ -30,6 +30,7 @@ from ..frozen import build_frozen, with_own_base
 from ..home import SiteHome
 from ..task import (
     DpSgdParameters,
+    EvaluationOutline,
     LocalResult,
     Measurement,
     Task,
@@ -150,6 +151,10 @@ class ClusterTask:
     def describe_counts(self, model: Model) -> CountLayout | None:
         """Return the layout of the task's pooled metrics, if it has them."""
         return self.task.describe_counts(model)
+
+    def outline_evaluation(self) -> EvaluationOutline:
+        """Delegate to ``TorchTask.outline_evaluation``."""
+        return self.task.outline_evaluation()
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield per-example metrics, without starting ranks."""

@@ -13,15 +13,26 @@ from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
-from ...core.counts.layout import CountLayout, Counts
+from ...core.counts.layout import COUNTED_NAMES, CountLayout, Counts
 from ...core.counts.predictions import CountedMetrics
+from ...core.metric_direction import GLOBAL_PREFIX, needs_whole_dataset
 from ...core.metrics import flatten_metrics
 from ...core.parameters import use_parameters
 from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...models.site_state import SiteState
 from ...plan import AlgorithmPlan, Evaluation
-from ...privacy.evaluation import Contribution, calibrate, list_mean_bounds, release_metrics, select_layout
+from ...privacy.evaluation import (
+    NOT_A_MEAN,
+    TOO_FEW,
+    Contribution,
+    calibrate,
+    list_mean_bounds,
+    release_metrics,
+    select_layout,
+    sensitivity,
+)
+from ...privacy.events import Gaussian
 from ..held_out.overlap import SplitHistory, check_overlap
 from ..task import (
     JobOrigin,
@@ -31,14 +42,17 @@ from ..task import (
     evaluation_scope,
     get_privacy_unit,
     no_check,
+    outline_evaluation,
     unpadded_evaluation,
 )
 from ..tasks.personal.evaluation import EvaluatedModels
+from .private_metrics import choose_bounds, list_default_metrics
 from .validation import validate_measurement
 
 log = logging.getLogger(__name__)
 
 _NOTABLE_SHARE = 0.05  # warn if a larger fraction of a metric's values is clipped or missing
+_MIN_COUNT = 2.0  # noise standard deviations; with a smaller count, default private metrics are only noise
 
 
 @runtime_checkable
@@ -98,6 +112,35 @@ def require_per_example(task: Task) -> PerExampleTask:
     return task
 
 
+def find_private_obstacle(task: Task, evaluation: Evaluation) -> str:
+    """Return why a task cannot evaluate privately, with the fix, or "". This reads no record.
+
+    Without ``evaluation.privacy``, the question is whether the site's default private metrics can serve.
+    """
+    if not isinstance(task, PerExampleTask):
+        return (
+            f"task {task.name!r} has no evaluate_examples, which private evaluation needs; give it one that returns "
+            "the metrics of each held-out example, or set evaluation.every = 0"
+        )
+    if get_privacy_unit(task) == "person" and not isinstance(task, PerPersonTask):
+        return f'task {task.name!r} has the privacy unit "person", but no evaluate_people; give it one'
+    outline, metric = outline_evaluation(task), evaluation.metric.removeprefix(GLOBAL_PREFIX)
+    if outline.obstacle:
+        return outline.obstacle
+    is_counted = outline.may_count and metric in COUNTED_NAMES
+    if outline.counts is not None:
+        is_counted = metric in outline.counts.metrics
+    if needs_whole_dataset(metric) and not is_counted:
+        return (
+            f"the plan's metric {metric!r} is not a mean over examples, so private evaluation needs counts for it, "
+            f"which task {task.name!r} lacks; give the task metrics=PooledMetrics(...) and choose one of its metrics, "
+            'such as "auc", or set evaluation.metric = "loss"'
+        )
+    if evaluation.privacy is None and outline.metrics is not None and metric not in outline.metrics:
+        return f"task {task.name!r} has no metric {metric!r}; set evaluation.metric to {' or '.join(outline.metrics)}"
+    return ""
+
+
 def evaluate_units(task: Task, model: Model) -> Iterable[Sequence[Mapping[str, float]]]:
     """Return the metrics of the held-out examples, with those of each privacy unit in one sequence."""
     per_example = require_per_example(task)
@@ -119,6 +162,7 @@ def evaluate_task(
     dp_sgd: bool = False,
     history: SplitHistory | None = None,
     origin: JobOrigin | None = None,
+    is_default: bool = False,
 ) -> Measurement:
     """Evaluate ``model``. Under ``evaluation.privacy`` every call draws new noise and must be charged.
 
@@ -132,6 +176,7 @@ def evaluate_task(
         history: the run's checks for held-out records that were trained on, to which this call adds. A private run
             only logs an overlap, because that depends on the records and has no noise.
         origin: the run, round and site, which a task can read with ``current_evaluation``.
+        is_default: whether ``evaluation`` comes from ``add_default_privacy``, so that its bounds are still open.
 
     Raises:
         ConfigError, TaskFailed: the task cannot provide the metrics.
@@ -150,15 +195,53 @@ def evaluate_task(
             measured = _attach_counts(
                 models.evaluate(lambda one: evaluate_model(task, one, check)), declared, evaluation
             )
+        elif is_default:
+            reported = outline_evaluation(task).metrics
+            names = list_default_metrics(evaluation, declared, reported, has_global=models.beside is not None)
+            event = calibrate(evaluation, rounds)
+            measured = _release_default(list(models.evaluate_units(units)), evaluation, names, event, declared)
         else:
-            layout = declared and select_layout(declared, evaluation)
-            watched = _warn_of_bias(models.evaluate_units(units), list_mean_bounds(evaluation.privacy, layout))
-            noisy = release_metrics(watched, evaluation.privacy, calibrate(evaluation, rounds), layout)
-            counts = noisy.counts.to_text() if noisy.counts else ""
-            measured = Measurement(num_examples=noisy.num_examples, metrics=noisy.metrics, counts=counts)
+            measured = _release(models.evaluate_units(units), evaluation, calibrate(evaluation, rounds), declared)
         is_private = dp_sgd or evaluation.privacy is not None
         overlaps = history is not None and check_overlap(task, history, check) and not is_private
     return replace(validate_measurement(measured, (evaluation.metric, *evaluation.metrics)), overlaps=overlaps)
+
+
+def _release(
+    units: Iterable[Sequence[Mapping[str, float]]],
+    evaluation: Evaluation,
+    event: Gaussian,
+    declared: CountLayout | None,
+) -> Measurement:
+    assert evaluation.privacy is not None  # noqa: S101  (exact metrics take another path)
+    layout = declared and select_layout(declared, evaluation)
+    watched = _warn_of_bias(units, list_mean_bounds(evaluation.privacy, layout))
+    noisy = release_metrics(watched, evaluation.privacy, event, layout)
+    counts = noisy.counts.to_text() if noisy.counts else ""
+    return Measurement(num_examples=noisy.num_examples, metrics=noisy.metrics, counts=counts, omitted=noisy.omitted)
+
+
+def _release_default(
+    units: Sequence[Sequence[Mapping[str, float]]],
+    evaluation: Evaluation,
+    names: Sequence[str],
+    event: Gaussian,
+    declared: CountLayout | None,
+) -> Measurement:
+    """Choose the bounds and release the metrics, together at the cost of ``event``."""
+    assert evaluation.privacy is not None  # noqa: S101  (it holds the metrics that the plan names)
+    privacy = choose_bounds(evaluation, names, declared, units, event)
+    chosen = evaluation.model_copy(update={"privacy": privacy})
+    remaining = calibrate(chosen, 1)
+    result = _release(units, chosen, remaining, declared)
+    omitted = dict.fromkeys(set(names).difference(privacy.bounds), NOT_A_MEAN) | dict(result.omitted)
+    deviation = remaining.noise_multiplier * sensitivity(privacy, declared and select_layout(declared, chosen))
+    if result.num_examples < _MIN_COUNT * deviation:
+        result = replace(result, num_examples=0, metrics={})
+        omitted = dict.fromkeys(names, TOO_FEW)
+    # A task need not have a metric that only the site has added.
+    omitted = {name: code for name, code in omitted.items() if name in evaluation.privacy.bounds}
+    return replace(result, privacy_json=privacy.model_dump_json(exclude_none=True), omitted=omitted)
 
 
 def _attach_counts(measured: Measurement, declared: CountLayout | None, evaluation: Evaluation) -> Measurement:

@@ -14,7 +14,7 @@ from ...core.configuration import load
 from ...core.logs import log_event
 from ...errors import BaseUnavailable
 from ...models.modelfile import Model, ModelFile, write_round_model
-from ...plan import Protection
+from ...plan import Evaluation, Protection
 from ...protos.messages import ActivityKind
 from ..isolation.call import Call, Control
 from ..isolation.site_tasks import SiteTask, call_task
@@ -45,6 +45,7 @@ class JobExecutor:
         reporter: sends the ledger's figures after each charge.
         on_progress: reports progress, which keeps the round open.
         bases: fetches frozen tensors that have become unavailable since the model was downloaded.
+        default_evaluation: the private evaluation that replaces the assignment's exact one, if the budget forbids that.
     """
 
     job: Job
@@ -54,10 +55,11 @@ class JobExecutor:
     reporter: PrivacyReporter
     on_progress: Callable[[int], None]
     bases: BaseFetcher
+    default_evaluation: Evaluation | None = None
 
     async def plan_use(self) -> Use:
         """Check the job against the privacy budget and return its data use (see ``PrivacyBudgets.plan_use``)."""
-        phase, evaluation = self.job.work.phase, self.job.assignment.evaluation
+        phase, evaluation = self.job.work.phase, self._evaluation
         return await run_task_code(
             self.accounts.plan_use, self.task, self.training, phase, self._protection, evaluation, self.job.control
         )
@@ -109,7 +111,7 @@ class JobExecutor:
         has_budget = policy.limits_of(policy.dataset_of(assignment.task)).limited
         call = Evaluate(
             model,
-            assignment.evaluation_settings,
+            self._evaluation,
             assignment.rounds,
             assignment.training,
             state,
@@ -117,13 +119,19 @@ class JobExecutor:
             dp_sgd=assignment.privacy is not None or has_budget,
             history=self.accounts.home.splits / hashlib.sha256(assignment.work.run.encode()).hexdigest(),
             origin=JobOrigin(assignment.work.run, assignment.work.round, self.training.site),
+            is_default=self.default_evaluation is not None,
         )
         with self.job.timer.measure(ActivityKind.EVALUATE):
             result = await self._call(call, call.model, self._control_pass())
         self.accounts.require_examples(use, result.num_examples)
         overlaps = result.overlaps and load(Policy, self.accounts.home.policy).allows_overlap_report(assignment.task)
         return Measurement(
-            num_examples=result.num_examples, metrics=result.metrics, counts=result.counts, overlaps=overlaps
+            num_examples=result.num_examples,
+            metrics=result.metrics,
+            counts=result.counts,
+            overlaps=overlaps,
+            privacy_json=result.privacy_json,
+            omitted=result.omitted,
         )
 
     async def _train(self, use: Use, call: TrainUpdate | TrainModel) -> Summary:
@@ -150,7 +158,7 @@ class JobExecutor:
 
     async def _attach_split(self, use: Use) -> Use:
         assignment = self.job.assignment
-        if assignment.privacy is None and (assignment.evaluation is None or assignment.evaluation.privacy is None):
+        if assignment.privacy is None and self._evaluation.privacy is None:
             return use
         return await run_task_code(
             self.accounts.attach_split, use, self.task, self._control_pass(), assignment.training
@@ -169,6 +177,10 @@ class JobExecutor:
                 self.on_progress(1)
 
         return replace(self.job.control, check=check)
+
+    @property
+    def _evaluation(self) -> Evaluation:
+        return self.default_evaluation or self.job.assignment.evaluation_settings
 
     @property
     def _states(self) -> StateStore:

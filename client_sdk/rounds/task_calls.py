@@ -25,9 +25,9 @@ from ..held_out.overlap import keep_history
 from ..isolation.call import Call, Control, Interrupted
 from ..storage.local_buffers import restore_local_buffers, save_local_buffers
 from ..storage.state_store import StoredState
-from ..task import JobOrigin, LocalResult, Task, TrainingJob, get_layout, get_privacy_unit
+from ..task import JobOrigin, LocalResult, Task, TrainingJob, get_layout, get_privacy_unit, outline_evaluation
 from .encoding import encode_upload
-from .evaluation import SplitTask, evaluate_task, require_per_example
+from .evaluation import SplitTask, evaluate_task, find_private_obstacle, require_per_example
 from .validation import validate_result
 
 
@@ -106,6 +106,8 @@ class Summary:
     sha256: str = ""
     counts: str = field(default="", repr=False)
     overlaps: bool = False
+    privacy_json: str = ""
+    omitted: dict[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +172,7 @@ class Evaluate(Call[Summary]):
     dp_sgd: bool = False
     history: Path | None = None
     origin: JobOrigin | None = None
+    is_default: bool = False
 
     def perform(self, task: Task, control: Control) -> Summary:
         parameters, state = self.training.parameters, self.state.open()
@@ -186,8 +189,38 @@ class Evaluate(Call[Summary]):
                 dp_sgd=self.dp_sgd,
                 history=history,
                 origin=self.origin,
+                is_default=self.is_default,
             )
-        return Summary(result.num_examples, dict(result.metrics), counts=result.counts, overlaps=result.overlaps)
+        return Summary(
+            result.num_examples,
+            dict(result.metrics),
+            counts=result.counts,
+            overlaps=result.overlaps,
+            privacy_json=result.privacy_json,
+            omitted=dict(result.omitted),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationSupport:
+    """Whether a task has any held-out set, why it cannot evaluate privately (with the fix), and its privacy unit."""
+
+    has_held_out: bool
+    obstacle: str
+    unit: Coverage
+
+
+@dataclass(frozen=True, slots=True)
+class DescribeEvaluation(Call[EvaluationSupport]):
+    """Describe a task's evaluation under a plan's settings, without reading a record."""
+
+    training: LocalTraining
+    evaluation: Evaluation
+
+    def perform(self, task: Task, _control: Control) -> EvaluationSupport:
+        with use_parameters(self.training.parameters):
+            obstacle = find_private_obstacle(task, self.evaluation)
+            return EvaluationSupport(outline_evaluation(task).has_held_out, obstacle, get_privacy_unit(task))
 
 
 @dataclass(frozen=True, slots=True)

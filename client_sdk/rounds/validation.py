@@ -47,7 +47,13 @@ def validate_measurement(measured: Measurement, keep: Collection[str] = ()) -> M
     except ProtocolError as error:
         raise TaskFailed(f"invalid evaluation result: {error}") from None
     metrics = clean_metrics(measured.metrics, num_examples, keep)
-    return Measurement(num_examples=num_examples, metrics=metrics, counts=measured.counts)
+    return Measurement(
+        num_examples=num_examples,
+        metrics=metrics,
+        counts=measured.counts,
+        privacy_json=measured.privacy_json,
+        omitted=measured.omitted,
+    )
 
 
 def _validate_count(number: Any, name: str) -> int:

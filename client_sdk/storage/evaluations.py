@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 
 from ...core.files import private_folder, storage_errors, write_private
 from ...core.recency import mark_newest, sort_oldest_first
@@ -24,6 +24,8 @@ class StoredEvaluation:
         task: The evaluated task, whose limits apply. Empty in a result that an earlier release stored.
         counts: The encoded counts of the pooled metrics, if the task has them and the policy allows them.
         overlaps: Whether the site reports that it has trained on some of the evaluated records.
+        privacy_json: The private evaluation that the site has chosen, if the plan has none.
+        omitted: The private metrics that would have been wrong, each with the code of its reason.
     """
 
     run: str
@@ -35,6 +37,8 @@ class StoredEvaluation:
     task: str = ""
     counts: str = ""
     overlaps: bool = False
+    privacy_json: str = ""
+    omitted: dict[str, str] = field(default_factory=dict)
 
 
 class EvaluationStore:

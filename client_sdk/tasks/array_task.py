@@ -16,7 +16,7 @@ from ...errors import ConfigError, InvalidUpdate, LayoutMismatch
 from ...models.layout import Layout, Role, first_not_finite, infer_layout
 from ...models.modelfile import Model
 from ..algorithm.runner import with_proximal_term
-from ..task import LocalResult, Measurement, TrainingJob
+from ..task import EvaluationOutline, LocalResult, Measurement, TrainingJob
 from ..training.schedule import track_steps
 from .continual.row_set import Rows, RowSet
 from .pooled_metrics import PooledMetrics
@@ -85,6 +85,7 @@ class ArrayTask:
         self._train: Callable[..., Trained] = train
         self._data, self._gradient = data, gradient
         self._evaluate = evaluate
+        self._has_held_out = any((evaluate, evaluate_examples, evaluate_people))
         self._roles = dict(roles or {})
         if evaluate_examples is not None:  # only then is this a PerExampleTask
             self.evaluate_examples = lambda model: evaluate_examples(self._arrays(model))
@@ -179,6 +180,12 @@ class ArrayTask:
     def describe_counts(self, _model: Model) -> CountLayout | None:
         """Return the layout of the pooled metrics, if the task has them."""
         return self._pooled_metrics.layout if self._pooled_metrics else None
+
+    def outline_evaluation(self) -> EvaluationOutline:
+        """Describe the evaluation without running it."""
+        if self._pooled_metrics is None:
+            return EvaluationOutline(has_held_out=self._has_held_out, may_count=False)
+        return EvaluationOutline(has_held_out=self._has_held_out, counts=self._pooled_metrics.layout)
 
     def evaluate(self, model: Model) -> Measurement:
         """Call the evaluation function, or return an empty result if there is none."""

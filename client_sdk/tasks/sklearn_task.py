@@ -25,7 +25,7 @@ from ...models.modelfile import Model
 from ...plan import LocalTraining
 from ..people.evaluation import order_by_person
 from ..people.identifiers import People, fingerprint_held_out, group_by_person
-from ..task import LocalResult, TrainingJob
+from ..task import EvaluationOutline, LocalResult, TrainingJob
 from ..training.schedule import batches, must_stop, planned_steps
 from .array_task import ArrayTask
 from .pooled_metrics import PooledMetrics, Scores
@@ -104,6 +104,13 @@ def sklearn_task(
 
 
 class _EstimatorTask(ArrayTask):
+    def outline_evaluation(self) -> EvaluationOutline:
+        """Describe the evaluation without running it."""
+        outline = replace(super().outline_evaluation(), has_held_out=self._evaluate is not None)
+        if outline.counts is None:
+            return replace(outline, metrics=("loss",))
+        return replace(outline, metrics=("loss", *outline.counts.metrics))
+
     def train(self, received: Model, job: TrainingJob) -> LocalResult:
         """Train, and report the effective learning rates: ``partial_fit`` takes one step per example of a batch."""
         result = super().train(received, job)

@@ -43,7 +43,7 @@ from ..held_out.seed import SPLIT_SEED, draw_training_set, seed_data, split_seed
 from ..people.columns import Person, find_people, hide_person
 from ..people.evaluation import order_by_person, regroup
 from ..people.identifiers import People
-from ..task import DpSgdParameters, LocalResult, Measurement, TrainingJob, no_check
+from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
 from ..training.batch_types import map_batch
 from ..training.checkpoint import Checkpoint
 from ..training.conversion import frozen_parameters, load_model, module_to_layout, module_to_model
@@ -87,6 +87,10 @@ BUILD_SEED = SPLIT_SEED  # wherever no job supplies a seed; a split that the mod
 TensorStyle = Literal["colwise", "rowwise", "sequence", "vocabulary", "colwise_gather_output", "rowwise_split_input"]
 
 Train = Callable[[nn.Module, Any, TrainingJob], tuple[int, Mapping[Any, Any]]]
+
+
+def no_test_data() -> None:
+    """Return no held-out set; the default ``test_data``."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -163,7 +167,7 @@ class TorchTask:
     model: Callable[[], nn.Module]
     loss: Loss
     train_data: Callable[[], Data]
-    test_data: Callable[[], Data | None] = lambda: None
+    test_data: Callable[[], Data | None] = no_test_data
     metrics: Callable[[Any, Batches], Mapping[Any, Any]] | None = None
     evaluation_loss: Loss | None = None
     collate: Collate = default_collate
@@ -388,6 +392,22 @@ class TorchTask:
     def describe_counts(self, _model: Model) -> CountLayout | None:
         """Return the layout of the counts, if ``metrics`` is a ``PooledMetrics``."""
         return self.metrics.layout if isinstance(self.metrics, PooledMetrics) else None
+
+    def outline_evaluation(self) -> EvaluationOutline:
+        """Describe the evaluation without calling ``test_data``."""
+        outline = EvaluationOutline(
+            has_held_out=getattr(self.test_data, "function", None) is not no_test_data,
+            may_count=False,
+            obstacle="; ".join((self.recipe and self.recipe.private_obstacle) or ()),
+        )
+        if self.metrics is None:
+            return replace(outline, metrics=("loss",))
+        if not isinstance(self.metrics, PooledMetrics):
+            return outline
+        outline = replace(outline, may_count=True, counts=self.metrics.layout)
+        if self.metrics.extra is not None:
+            return outline
+        return replace(outline, metrics=("loss", *self.metrics.layout.metrics))
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield ``loss`` and ``metrics`` of each held-out example alone, for private evaluation."""

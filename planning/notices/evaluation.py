@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from ...core.counts.layout import COUNTED_NAMES
 from ...core.metric_direction import infer_goal, needs_whole_dataset
 from ...core.notice import Notice
-from ...plan import Plan
+from ...plan import Evaluation, Plan
 from ..rule_choice import distrusts_metrics
 
 
@@ -49,24 +49,35 @@ def describe_evaluation(plan: Plan) -> Iterator[Notice]:
         yield Notice("evaluation_not_robust", text)
 
 
+def find_metric_obstacle(evaluation: Evaluation) -> str:
+    """Return why private evaluation cannot compute the plan's metric for any task, with the fix, or ""."""
+    metric = evaluation.metric
+    if metric in COUNTED_NAMES or not needs_whole_dataset(metric):
+        return ""
+    return (
+        f"evaluation.metric {metric!r} is not a mean over examples, so private evaluation cannot compute it: choose a "
+        'mean such as "loss", or give the task metrics=PooledMetrics(...) and choose one of its metrics, such as '
+        '"auc". If it is a mean after all, put "per_example" into its name'
+    )
+
+
 def describe_private_metrics(plan: Plan) -> Iterator[Notice]:
     """Yield how the metrics of private evaluation differ from exact ones."""
     privacy = plan.evaluation.privacy
     if privacy is None or not plan.evaluation.every:
         return
     counted = [name for name in privacy.bounds if name in COUNTED_NAMES]
-    means = {name: one for name, one in privacy.bounds.items() if not (name in counted and needs_whole_dataset(name))}
+    means = {name: one for name, one in privacy.bounds.items() if not needs_whole_dataset(name)}
     if bounds := ", ".join(f"{name} to [{low:g}, {high:g}]" for name, (low, high) in means.items()):
         text = f"Evaluation metrics are noisy means of per-example values, after clipping {bounds}."
         yield Notice("evaluation_private", f"{text} Values outside the bounds bias the mean.", "info")
     if names := ", ".join(counted):
         text = f"Private evaluation computes {names} from noisy counts if the task has PooledMetrics."
         yield Notice("evaluation_private_counts", text, "info")
-    if names := ", ".join(filter(needs_whole_dataset, means)):
+    if names := ", ".join(name for name in privacy.bounds if name not in means and name not in counted):
         text = (
-            f"Private evaluation computes {names} on each example alone and averages the results, which is not the "
-            "value over the dataset (RMSE, for instance, becomes the mean absolute error). Release per-example means "
-            "such as squared error or log loss, and convert them afterwards."
+            f"Private evaluation omits {names}, because it sees each example alone and these are not means over "
+            "examples. Use the metrics of PooledMetrics, or release means such as the squared error and convert them."
         )
         yield Notice("evaluation_not_a_mean", text)
 

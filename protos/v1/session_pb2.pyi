@@ -196,7 +196,7 @@ class Refusal(_message.Message):
     def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., code: _Optional[str] = ..., reason: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ...) -> None: ...
 
 class Evaluation(_message.Message):
-    __slots__ = ("work", "model_sha256", "num_examples", "metrics", "attempt", "seal", "leaves", "counts", "overlaps")
+    __slots__ = ("work", "model_sha256", "num_examples", "metrics", "attempt", "seal", "leaves", "counts", "overlaps", "privacy_json", "omitted")
     class MetricsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -204,6 +204,13 @@ class Evaluation(_message.Message):
         key: str
         value: float
         def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
+    class OmittedEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     WORK_FIELD_NUMBER: _ClassVar[int]
     MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
     NUM_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
@@ -213,6 +220,8 @@ class Evaluation(_message.Message):
     LEAVES_FIELD_NUMBER: _ClassVar[int]
     COUNTS_FIELD_NUMBER: _ClassVar[int]
     OVERLAPS_FIELD_NUMBER: _ClassVar[int]
+    PRIVACY_JSON_FIELD_NUMBER: _ClassVar[int]
+    OMITTED_FIELD_NUMBER: _ClassVar[int]
     work: _common_pb2.Work
     model_sha256: str
     num_examples: int
@@ -222,7 +231,9 @@ class Evaluation(_message.Message):
     leaves: bool
     counts: str
     overlaps: bool
-    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., model_sha256: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., attempt: _Optional[int] = ..., seal: _Optional[str] = ..., leaves: bool = ..., counts: _Optional[str] = ..., overlaps: bool = ...) -> None: ...
+    privacy_json: str
+    omitted: _containers.ScalarMap[str, str]
+    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., model_sha256: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., attempt: _Optional[int] = ..., seal: _Optional[str] = ..., leaves: bool = ..., counts: _Optional[str] = ..., overlaps: bool = ..., privacy_json: _Optional[str] = ..., omitted: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ServerMessage(_message.Message):
     __slots__ = ("welcome", "assignment", "release", "secure", "question", "parcel_waits", "roster", "lost", "watermark", "committee_request", "committee_release", "keys_in_use", "schema_request", "split_request", "receipt", "study_proposal", "study_end", "review_request", "following")
@@ -267,7 +278,7 @@ class ServerMessage(_message.Message):
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., keys_in_use: _Optional[_Union[KeysInUse, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., study_proposal: _Optional[_Union[StudyProposal, _Mapping]] = ..., study_end: _Optional[_Union[StudyEnd, _Mapping]] = ..., review_request: _Optional[_Union[ReviewRequest, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class StudyProposal(_message.Message):
-    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures", "asks_review", "model_sha256", "rounds_done")
+    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures", "asks_review", "model_sha256", "rounds_done", "calibrated_rounds")
     RUN_FIELD_NUMBER: _ClassVar[int]
     REQUEST_JSON_FIELD_NUMBER: _ClassVar[int]
     IS_QUERY_FIELD_NUMBER: _ClassVar[int]
@@ -277,6 +288,7 @@ class StudyProposal(_message.Message):
     ASKS_REVIEW_FIELD_NUMBER: _ClassVar[int]
     MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_DONE_FIELD_NUMBER: _ClassVar[int]
+    CALIBRATED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     run: str
     request_json: str
     is_query: bool
@@ -286,7 +298,8 @@ class StudyProposal(_message.Message):
     asks_review: bool
     model_sha256: str
     rounds_done: int
-    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ..., asks_review: bool = ..., model_sha256: _Optional[str] = ..., rounds_done: _Optional[int] = ...) -> None: ...
+    calibrated_rounds: int
+    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ..., asks_review: bool = ..., model_sha256: _Optional[str] = ..., rounds_done: _Optional[int] = ..., calibrated_rounds: _Optional[int] = ...) -> None: ...
 
 class ReviewRequest(_message.Message):
     __slots__ = ("id", "plan_json", "num_sites", "model_sha256")
@@ -443,7 +456,7 @@ class Welcome(_message.Message):
     def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., accepts_inline_updates: bool = ..., accepts_privacy_units: bool = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "chosen_compression_json", "patches", "model_content")
+    __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "chosen_compression_json", "patches", "model_content", "evaluation_every")
     WORK_FIELD_NUMBER: _ClassVar[int]
     RUN_NAME_FIELD_NUMBER: _ClassVar[int]
     TASK_FIELD_NUMBER: _ClassVar[int]
@@ -475,6 +488,7 @@ class Assignment(_message.Message):
     CHOSEN_COMPRESSION_JSON_FIELD_NUMBER: _ClassVar[int]
     PATCHES_FIELD_NUMBER: _ClassVar[int]
     MODEL_CONTENT_FIELD_NUMBER: _ClassVar[int]
+    EVALUATION_EVERY_FIELD_NUMBER: _ClassVar[int]
     work: _common_pb2.Work
     run_name: str
     task: str
@@ -506,7 +520,8 @@ class Assignment(_message.Message):
     chosen_compression_json: str
     patches: _containers.RepeatedCompositeFieldContainer[ModelPatch]
     model_content: bytes
-    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., run_name: _Optional[str] = ..., task: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., layout_sha256: _Optional[str] = ..., training: _Optional[_Union[LocalTraining, _Mapping]] = ..., cohort_size: _Optional[int] = ..., rounds: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., seed: _Optional[int] = ..., local_buffers: bool = ..., protection: _Optional[str] = ..., examples_per_weight: _Optional[int] = ..., privacy: _Optional[_Union[ExamplePrivacy, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., staleness: _Optional[_Iterable[int]] = ..., evaluation_json: _Optional[str] = ..., protected_task: _Optional[str] = ..., metric: _Optional[str] = ..., committee_task: _Optional[str] = ..., committee: _Optional[_Union[CommitteeOffer, _Mapping]] = ..., counted: _Optional[_Union[CountedUpdate, _Mapping]] = ..., algorithm_json: _Optional[str] = ..., broadcast_sha256: _Optional[str] = ..., broadcast_bytes: _Optional[int] = ..., split_json: _Optional[str] = ..., compression_json: _Optional[str] = ..., chosen_compression_json: _Optional[str] = ..., patches: _Optional[_Iterable[_Union[ModelPatch, _Mapping]]] = ..., model_content: _Optional[bytes] = ...) -> None: ...
+    evaluation_every: int
+    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., run_name: _Optional[str] = ..., task: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., layout_sha256: _Optional[str] = ..., training: _Optional[_Union[LocalTraining, _Mapping]] = ..., cohort_size: _Optional[int] = ..., rounds: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., seed: _Optional[int] = ..., local_buffers: bool = ..., protection: _Optional[str] = ..., examples_per_weight: _Optional[int] = ..., privacy: _Optional[_Union[ExamplePrivacy, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., staleness: _Optional[_Iterable[int]] = ..., evaluation_json: _Optional[str] = ..., protected_task: _Optional[str] = ..., metric: _Optional[str] = ..., committee_task: _Optional[str] = ..., committee: _Optional[_Union[CommitteeOffer, _Mapping]] = ..., counted: _Optional[_Union[CountedUpdate, _Mapping]] = ..., algorithm_json: _Optional[str] = ..., broadcast_sha256: _Optional[str] = ..., broadcast_bytes: _Optional[int] = ..., split_json: _Optional[str] = ..., compression_json: _Optional[str] = ..., chosen_compression_json: _Optional[str] = ..., patches: _Optional[_Iterable[_Union[ModelPatch, _Mapping]]] = ..., model_content: _Optional[bytes] = ..., evaluation_every: _Optional[int] = ...) -> None: ...
 
 class ModelPatch(_message.Message):
     __slots__ = ("base_sha256", "sha256", "num_bytes")

@@ -32,11 +32,11 @@ def test_noise_matches_dp_accounting(every, rounds, releases):
 
 
 def test_count_and_clipped_sums_have_the_charged_noise():
-    examples = [{"accuracy": 0.75, "loss": 1e9}] * 50
+    examples = [{"accuracy": 0.75, "loss": 1e9}] * 10 + [{"accuracy": 0.75, "loss": 2}] * 190
     draws = [release_means(examples, PRIVACY, Gaussian(noise_multiplier=3)) for _ in range(1500)]
     sums = np.array([(n, n * (2 * means["accuracy"] - 1), n * (means["loss"] - 2) / 3) for n, means in draws])
-    np.testing.assert_allclose(sums.mean(0), [50, 25, 50], atol=0.7)
-    np.testing.assert_allclose(np.cov(sums.T), 27 * np.eye(3), atol=5)
+    np.testing.assert_allclose(sums.mean(0), [200, 100, 10], atol=0.7)
+    np.testing.assert_allclose(np.cov(sums.T), 27 * np.diag([1, 1.04, 1.04]), atol=5)
 
 
 def test_a_metric_that_examples_lack_costs_only_itself():

@@ -16,7 +16,7 @@ from ....core.name_lookup import nearest
 from ....errors import ConfigError
 from ...losses import ClassificationLoss, PerExampleLoss, TokenClassificationLoss
 from ..pooled_metrics import PooledMetrics
-from ..torch_task import TorchTask
+from ..torch_task import TorchTask, no_test_data
 from .batching import PERSON_COLUMN, Collator, encode_dataset
 from .encoding import Encoder
 from .objectives import OBJECTIVES, ObjectiveName
@@ -138,7 +138,7 @@ def huggingface_task(
         model=source.build,
         loss=loss,
         train_data=partial(encode_dataset, train_data, encoder, person),
-        test_data=partial(encode_dataset, test_data, encoder, person),
+        test_data=no_test_data if test_data is None else partial(encode_dataset, test_data, encoder, person),
         **fields | options,
     )
 

@@ -1,0 +1,113 @@
+"""The private evaluation that a site uses if its budget forbids exact metrics and the plan has no privacy settings.
+
+Its noise follows from the plan and the budget, and its metrics from the task's code. Neither depends on a record.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+
+from ...core.counts.layout import CountLayout
+from ...core.metric_direction import GLOBAL_PREFIX, infer_goal, needs_whole_dataset
+from ...plan import Evaluation, EvaluationPrivacy, Plan
+from ...privacy.evaluation import select_layout
+from ...privacy.events import Gaussian
+from ...privacy.mechanisms.range_estimation import estimate_ranges
+
+MAX_LOSS = 5.0  # the starting bound of a loss; the cross-entropy of a prediction of 0.7%
+MAX_BINARY_LOSS = 3.0  # the same for two classes; 5%
+MAX_F1_CLASSES = 10  # with more, the noise of each class's counts outweighs them
+RANGE_SHARE = 0.15  # of 1 / noise_multiplier², which adds up when Gaussian mechanisms are composed
+
+
+def find_default_obstacle(plan: Plan) -> str:
+    """Return why default private metrics cannot serve a plan, with the fix, or ""."""
+    if plan.gossip is not None:
+        return "a gossip run has no private evaluation; set evaluation.every = 0, or use another coordinator"
+    if plan.split is not None:
+        return "split learning sends the activations of held-out examples without noise; set evaluation.every = 0"
+    return ""
+
+
+def add_default_privacy(evaluation: Evaluation, every: int, epsilon: float, delta: float) -> Evaluation:
+    """Return the settings with the metrics that the plan names, and with the ε of all of the run's evaluations."""
+    names = sorted({"loss", evaluation.metric, *evaluation.metrics})
+    privacy = EvaluationPrivacy(bounds=dict.fromkeys(names, (0.0, MAX_LOSS)), target_epsilon=epsilon, delta=delta)
+    return evaluation.model_copy(update={"every": every, "metrics": (), "privacy": privacy})
+
+
+def list_default_metrics(
+    evaluation: Evaluation, declared: CountLayout | None, reported: Collection[str] | None, *, has_global: bool
+) -> list[str]:
+    """Return the metrics to release. They are few, because each one adds to the noise of all.
+
+    Args:
+        evaluation: The result of ``add_default_privacy``.
+        declared: The layout of the task's pooled metrics.
+        reported: The names of all the task's metrics, if they are known without running it.
+        has_global: Whether a personalised run also evaluates the global model.
+    """
+    assert evaluation.privacy is not None  # noqa: S101  (see above)
+    names = set(evaluation.privacy.bounds)
+    if evaluation.is_pooled:  # all sites of a masked sum have the same metrics
+        return sorted(names)
+    if reported is None or "accuracy" in reported:
+        names.add("accuracy")
+    if declared is not None:
+        names.update(_list_counted(declared))
+    if has_global:
+        names.update([GLOBAL_PREFIX + name.removeprefix(GLOBAL_PREFIX) for name in names])
+    return sorted(names)
+
+
+def choose_bounds(
+    evaluation: Evaluation,
+    names: Collection[str],
+    declared: CountLayout | None,
+    units: Sequence[Sequence[Mapping[str, float]]],
+    event: Gaussian,
+) -> EvaluationPrivacy:
+    """Return the bounds and the noise of one evaluation. Together with the release, choosing them costs ``event``.
+
+    A loss, or a metric that the task does not declare, may have any scale. Its range is therefore estimated first.
+    """
+    assert evaluation.privacy is not None  # noqa: S101  (the result of add_default_privacy)
+    named = dict.fromkeys(names, (0.0, 1.0))
+    wanted = evaluation.model_copy(update={"privacy": evaluation.privacy.model_copy(update={"bounds": named})})
+    layout = declared and select_layout(declared, wanted)
+    counted = layout.metrics if layout else []
+    bounds = {name: one for name, one in named.items() if name in counted or not needs_whole_dataset(name)}
+    scaled = [name for name in bounds if name not in counted and not _is_fraction(name, evaluation, declared)]
+    highs = {name: _guess_high(name, declared) for name in scaled}
+    bounds |= estimate_ranges(units, highs, event.noise_multiplier / math.sqrt(RANGE_SHARE))
+    multiplier = event.noise_multiplier / math.sqrt(1 - RANGE_SHARE)
+    return evaluation.privacy.model_copy(
+        update={"bounds": bounds, "noise_multiplier": multiplier, "target_epsilon": None}
+    )
+
+
+def _list_counted(declared: CountLayout) -> list[str]:
+    """Return the pooled metrics that stay useful under noise. The server derives further ones from their counts."""
+    if declared.is_segmentation:
+        return ["dice"]
+    if declared.kind == "binary":
+        return ["auc", "f1"]
+    if declared.num_classes <= MAX_F1_CLASSES:
+        return ["f1"]
+    return []
+
+
+def _is_fraction(name: str, evaluation: Evaluation, declared: CountLayout | None) -> bool:
+    """Return whether a metric is taken to lie in [0, 1]. A task's own accuracy, if it decides, may be in percent."""
+    if name.removeprefix(GLOBAL_PREFIX) != "accuracy":
+        return False
+    return declared is not None or name != evaluation.metric
+
+
+def _guess_high(name: str, declared: CountLayout | None) -> float:
+    if infer_goal(name) == "max":
+        return 1.0
+    if declared is not None and declared.kind == "binary":
+        return MAX_BINARY_LOSS
+    return MAX_LOSS
