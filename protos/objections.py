@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from typing import get_args
 
@@ -9,7 +10,14 @@ from ..errors import Objection, Remedy
 from .bounds import MAX_OBJECTIONS, MAX_PROPOSED_SITES, printable
 from .v1 import common_pb2
 
+AWAITS_APPROVAL = "study/approval"  # the rule of a review that another one follows once the study is approved
+
 _REMEDIES: dict[str, Remedy] = {remedy: remedy for remedy in get_args(Remedy)}
+
+
+def hash_review(plan_json: str, num_sites: int) -> str:
+    """Return the digest by which a ``StudyReview`` names what was asked."""
+    return hashlib.sha256(f"{num_sites} {plan_json}".encode()).hexdigest()
 
 
 def objections_to_pb(objections: Sequence[Objection]) -> list[common_pb2.Objection]:

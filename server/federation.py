@@ -27,7 +27,7 @@ from .monitoring.activity.recorder import ActivityRecorder
 from .monitoring.codec_changes import UPLOADS, find_codec
 from .monitoring.events import EventFeed
 from .monitoring.metrics import Metrics
-from .sessions import Sessions
+from .sessions import LiveSession, Sessions
 from .split_relay import SplitRelay
 from .storage.blobs import Blobs, Inbox
 from .storage.committee import CommitteeRecords
@@ -158,16 +158,27 @@ class Federation:
         return self.sessions.list_offering(task, peers=peers)
 
     def available_to(self, run: Run) -> list[str]:
-        """Return the connected sites that offer a run's task, except those that are left out or have not approved."""
+        """Return the connected sites that offer a run's task, except those that are left out or have not agreed."""
         cohort, removed = run.plan.cohort, self.run_sites.list_removed(run.id)
         offering = self.available(run.plan.task, peers=run.plan.gossip is not None)
         return [site for site in offering if cohort.admits(site) and site not in removed and self._consents(run, site)]
 
     def _consents(self, run: Run, site: str) -> bool:
         decision, session = self.studies.list_decisions(run.id).get(site), self.sessions.get(site)
+        if session is not None and not self._has_accepted(run, session):
+            return False
         if decision is not None:
             return decision.state == "approved"
         return session is None or STUDY_APPROVAL not in session.hello.features
+
+    def _has_accepted(self, run: Run, session: LiveSession) -> bool:
+        asked = session.reviews.get(run.id)
+        if asked is None:  # an older site judges each job when it arrives
+            return True
+        if asked.review is not None:
+            return asked.review.accepts
+        # A site that reconnects in the middle of a round has accepted the run before.
+        return session.site in self.run_sites.list_members(run.id)
 
 
 @lru_cache(maxsize=64)

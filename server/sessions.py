@@ -7,13 +7,23 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from ..protos.messages import BATCHES, SPLIT_WORKER, Hello, ServerMessage, TaskSchema, Work
+from ..protos.messages import BATCHES, SPLIT_WORKER, Hello, ServerMessage, StudyReview, TaskSchema, Work
 
 MAX_QUEUED = 256  # outgoing messages per site
 FEW_SITES = 20
 MANY_SITES = 100
 ARRIVAL_SECONDS = 1.0
 SCAN_SECONDS_PER_SITE = 0.001  # between scans; a scan takes about a hundredth of this
+
+
+@dataclass(slots=True)
+class AskedReview:
+    """A request to review a run. While ``is_pending``, ``review`` is the answer to the request before, if any."""
+
+    sha256: str
+    review: StudyReview | None = None
+    is_pending: bool = True
+    is_dry_run: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -30,6 +40,7 @@ class LiveSession:
     closing: str = ""  # reason for closing; empty while the session is open
     schema_requests: dict[asyncio.Future[TaskSchema], str] = field(default_factory=dict)  # awaited replies' tasks
     proposals: dict[str, str] = field(default_factory=dict)  # digest of the one last sent, by open run or query
+    reviews: dict[str, AskedReview] = field(default_factory=dict)  # by open run or dry run
 
     def settle_schema(self, reply: TaskSchema) -> None:
         """Pass a site's description of a task to those who wait for it. It is dropped if nobody does."""
@@ -80,7 +91,7 @@ class Sessions:
         self._live[session.site] = session
         if previous is not None:
             previous.end("replaced by a newer session of the same site")
-        self._announce_change()
+        self.announce_change()
 
     def close(self, session: LiveSession) -> None:
         """Remove a session, unless a newer one has replaced it."""
@@ -88,7 +99,7 @@ class Sessions:
             session.settle_schema(TaskSchema(task, refusal="it disconnected"))
         if self._live.get(session.site) is session:
             del self._live[session.site]
-            self._announce_change()
+            self.announce_change()
 
     def get(self, site: str) -> LiveSession | None:
         return self._live.get(site)
@@ -162,7 +173,7 @@ class Sessions:
         return len(self._live)
 
     async def wait_for_change(self) -> None:
-        """Wait until a session opens or closes."""
+        """Wait until a session opens or closes, or a site's review arrives."""
         await self._changed.wait()
 
     async def wait_for_arrivals(self, num_before: int, num_missing: int) -> None:
@@ -184,6 +195,7 @@ class Sessions:
                 await asyncio.sleep(seconds)
             self._next_scan = loop.time() + min(ARRIVAL_SECONDS, num_sites * SCAN_SECONDS_PER_SITE)
 
-    def _announce_change(self) -> None:
+    def announce_change(self) -> None:
+        """End every ``wait_for_change``."""
         self._changed.set()
         self._changed = asyncio.Event()

@@ -18,6 +18,7 @@ from ..rounds.attendance import choose_reconnect_seconds
 from ..rounds.compression.choices import adapt_uploads
 from ..rounds.membership import is_starting, list_sites, record_opening
 from ..rounds.retries import announce_wait
+from ..rounds.reviews import ReviewWait, confirm_start
 from ..rounds.shortfall import describe_attestation_refusals
 from ..rounds.whole_models import choose_start
 from ..sessions import FEW_SITES
@@ -104,12 +105,20 @@ async def _wait_for_cohort(
     brief_since = _find_brief_start(fed, fed.runs.find(run_id), attempt, began)
     wait: _ReconnectWait | None = None
     announced = skips = False
+    reviews = ReviewWait()
     while True:
         run, now = with_protection(fed.runs.find(run_id), protection), fed.clock.monotonic()
         if text := describe_awaited_approvals(fed, run):
             announce_wait(fed, run, attempt.number, text)
             await _wait_for_change(fed, run_id, float("inf"), 0)
             began, wait = fed.clock.monotonic(), None  # people take their time, which counts against no limit
+            continue
+        if (review := reviews.find(fed, run)) is not None:
+            text, seconds = review
+            if text:
+                announce_wait(fed, run, attempt.number, text)
+            await _wait_for_change(fed, run_id, seconds, 0)
+            began += fed.clock.monotonic() - now
             continue
         pool, cohort = find_pool(fed, run, attempt), run.plan.cohort
         selection = sample_cohort(fed, run, attempt, pool)
@@ -118,6 +127,7 @@ async def _wait_for_cohort(
             wait = wait or _ReconnectWait(attempt, brief_since, now)
             awaited, until = wait.find_awaited(fed, run)
             if not awaited or now >= until or skips:
+                confirm_start(fed, run, pool.connected)
                 return pool, selection
             announce_wait(fed, run, attempt.number, _describe_awaited(fed, run, awaited, until - wait.since))
             skips = await _wait_skippably(fed, run_id, until - now, len(awaited))

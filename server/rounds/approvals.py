@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from ...core.site_names import MAX_NAMED
+from ...protos.objections import AWAITS_APPROVAL
 from ..federation import Federation
 from ..storage.records import Run
-from ..studies.consent import list_missing, list_pending
+from ..studies.consent import list_pending, list_unapproved
+from ..studies.review import list_reviews
+from ..studies.verdict import format_objections
 from .attendance import expects_all
 from .membership import is_starting, list_sites
 from .shortfall import format_reasons
@@ -17,7 +22,7 @@ def describe_awaited_approvals(fed: Federation, run: Run) -> str:
     It waits for every site that has yet to decide, except one that has appeared since the start. It also waits for a
     site that has said no, unless the plan sets a quorum or samples its sites, and so allows for absent ones.
     """
-    if not (missing := list_missing(fed, run.id)):
+    if not (missing := list_unapproved(fed, run.id)):
         return ""
     sites = list_sites(fed, run).keys() - fed.registry.barred_sites().keys()
     if not is_starting(fed, run):
@@ -25,9 +30,19 @@ def describe_awaited_approvals(fed: Federation, run: Run) -> str:
     awaited = missing if expects_all(run.plan.cohort) else list_pending(missing)
     if not (awaited := {site: reason for site, reason in awaited.items() if site in sites}):
         return ""
-    text = f"waiting for {format_reasons(awaited)}"
+    text = f"waiting for {format_reasons(awaited)}{_describe_conflicts(fed, run)}"
     named = sorted(awaited.keys() - list_pending(awaited).keys() or awaited)
     if len(named) > MAX_NAMED or len(named) == len(list_sites(fed, run)):
         return text
     options = " ".join(f"--remove-site {site}" for site in named)
     return f"{text}; to go on without {', '.join(named)}, use 'foedus run amend {run.id} {options}'"
+
+
+def _describe_conflicts(fed: Federation, run: Run) -> str:
+    """Return a clause about the objections that no approval will end, so that nobody waits days to learn of them."""
+    reviews = {
+        site: replace(review, objections=tuple(one for one in review.objections if one.rule != AWAITS_APPROVAL))
+        for site, review in list_reviews(fed, run.id).items()
+    }
+    conflicts = format_objections(reviews)
+    return conflicts and f"; there are also objections from {conflicts}"

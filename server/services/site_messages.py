@@ -23,6 +23,7 @@ from ...protos.messages import (
     SecureMessage,
     SiteMessage,
     StudyDecision,
+    StudyReview,
     TaskSchema,
     Welcome,
     Work,
@@ -44,6 +45,7 @@ from ..sessions import LiveSession
 from ..storage.privacy_reports import save_report
 from ..storage.records import Verdict
 from ..studies.proposals import greet_site, record_decision
+from ..studies.review import record_review
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,6 +160,8 @@ class SessionHandler:
                 accept_new_keys(fed, session, message)
             case StudyDecision():
                 record_decision(fed, session, message)
+            case StudyReview():
+                record_review(fed, session, message)
             case Hello():
                 raise ProtocolError("the site sent its Hello message twice on one connection")
 

@@ -6,13 +6,25 @@ from collections.abc import Collection, Mapping
 
 from ...protos.messages import STUDY_APPROVAL
 from ..federation import Federation
+from .review import REVIEWED, list_reviewing, list_reviews
+from .verdict import describe_objections
 
-EVENTS = ("study_approved", "study_declined", "study_withdrawn", "study_waiting")
+EVENTS = ("study_approved", "study_declined", "study_withdrawn", "study_waiting", REVIEWED)
 AWAITED = "approval pending"
 
 
 def list_missing(fed: Federation, id: str, sites: Collection[str] | None = None) -> dict[str, str]:
-    """Return the reason for each site, of ``sites`` if given, that has not approved the current proposal.
+    """Return the reason for each site, of ``sites`` if given, that has not approved or accepted the proposal."""
+    missing = dict.fromkeys(list_reviewing(fed, id), "reviewing the study")
+    for site, review in list_reviews(fed, id).items():
+        if not review.accepts:
+            missing[site] = describe_objections(review.objections)
+    missing |= list_unapproved(fed, id)
+    return {site: reason for site, reason in missing.items() if sites is None or site in sites}
+
+
+def list_unapproved(fed: Federation, id: str) -> dict[str, str]:
+    """Return the reason for each site whose administrator has not approved the current proposal.
 
     Nothing is known of an offline site that has never seen it, so such a site counts as absent instead.
     """
@@ -27,7 +39,7 @@ def list_missing(fed: Federation, id: str, sites: Collection[str] | None = None)
             missing[site] = decision.reason or AWAITED
         elif proposed and (decision is None or decision.sha256 != proposed):
             missing[site] = AWAITED
-    return {site: reason for site, reason in missing.items() if sites is None or site in sites}
+    return missing
 
 
 def list_pending(missing: Mapping[str, str]) -> dict[str, str]:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 
 from ...core.configuration import validate_json
 from ...planning.tabular.plan import TabularPlan
 from ...protos.bounds import MAX_QUERY_BYTES, require_size
-from ...protos.messages import STUDIES, STUDY_APPROVAL, StudyDecision, StudyEnd, StudyProposal
+from ...protos.features import describe_missing_features
+from ...protos.messages import STUDIES, STUDY_APPROVAL, STUDY_REVIEW, StudyDecision, StudyEnd, StudyProposal
+from ...protos.objections import hash_review
 from ..federation import Federation
-from ..sessions import LiveSession
+from ..sessions import AskedReview, LiveSession
 from ..storage.queries import StoredQuery
-from ..storage.records import ALIVE, Run
+from ..storage.records import ALIVE, RoundState, Run
+from .review import list_invited, list_reviews
+from .verdict import list_possible
 
 RECENT_STUDIES = 20  # of the runs, and of the queries, whose end a reconnecting site is told
 
@@ -62,6 +66,24 @@ def propose_amended_run(fed: Federation, id: str) -> None:
     propose_run(fed, id)
 
 
+def update_review_sizes(fed: Federation, run: Run, *, is_starting: bool) -> None:
+    """Ask sites to review a run again if the number of its sites has changed. After the start, ask only objectors."""
+    asked = [session for session in _list_sessions(fed) if run.id in session.reviews]
+    if not is_starting:
+        objecting = {site for site, review in list_reviews(fed, run.id).items() if review.objections}
+        asked = [session for session in asked if session.site in objecting]
+    # Until all have answered, the number can change again.
+    if not asked or any(session.reviews[run.id].is_pending for session in asked):
+        return
+    stored = fed.runs.find(run.id)  # ``run`` may have its round's fallback mode
+    possible, text = _list_possible(fed, stored), stored.plan.model_dump_json()
+    digests = {size: hash_review(text, size) for size in (len(possible), len(possible) + 1)}
+    outdated = [one for one in asked if one.reviews[run.id].sha256 != digests[len(possible | {one.site})]]
+    for session in outdated:
+        session.proposals[run.id] = ""
+    _propose_run(fed, stored, outdated)
+
+
 def propose_query(fed: Federation, stored: StoredQuery) -> None:
     """Send a query to the connected sites that lack it."""
     _propose_query(fed, stored, _list_sessions(fed))
@@ -71,6 +93,7 @@ def announce_end(fed: Federation, id: str, outcome: str) -> None:
     """Tell the connected sites that a run or query has ended."""
     for session in _list_sessions(fed):
         session.proposals.pop(id, None)
+        session.reviews.pop(id, None)
         session.send(StudyEnd(id, outcome))
 
 
@@ -95,21 +118,53 @@ def _is_invited(fed: Federation, run: Run, session: LiveSession) -> bool:
 
 def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None:
     @cache
-    def build() -> StudyProposal:
-        sites = fed.registry.active_sites() - fed.registry.hosts() - fed.run_sites.list_removed(run.id)
-        num_sites = sum(map(run.plan.cohort.admits, sites - {*fed.sessions.list_lacking(run.plan.task)}))
-        return StudyProposal(
-            run.id, text, False, num_sites, fed.studies.find_tabular(run.id), fed.signatures.bundle(run.id)
+    def list_sites() -> set[str]:
+        return _list_possible(fed, run)
+
+    @cache
+    def describe() -> StudyProposal:
+        tabular, signatures = fed.studies.find_tabular(run.id), fed.signatures.bundle(run.id)
+        return StudyProposal(run.id, text, False, 0, tabular, signatures)
+
+    def build(session: LiveSession) -> StudyProposal:
+        proposal = replace(describe(), num_sites=len(list_sites() | {session.site}))
+        if STUDY_REVIEW not in session.hello.features or describe_missing_features(run.plan, session.hello):
+            return proposal
+        earlier = session.reviews.get(run.id)
+        session.reviews[run.id] = AskedReview(hash_review(text, proposal.num_sites), earlier and earlier.review)
+        rounds_done, model_sha256 = _find_progress(fed, run)
+        return replace(
+            proposal,
+            asks_review=True,
+            model_sha256=model_sha256,
+            rounds_done=rounds_done,
+            calibrated_rounds=run.announced_rounds,
         )
 
     text = run.plan.model_dump_json() if sessions else ""
     sha256 = StudyProposal.hash(text)
     for session in sessions:
         if not _is_invited(fed, run, session):
+            session.reviews.pop(run.id, None)
             if session.proposals.pop(run.id, None):
                 session.send(StudyEnd(run.id, "removed"))
         elif any(offer.name == run.plan.task for offer in session.hello.tasks):
-            _send(fed, session, run.id, sha256, build)
+            _send(fed, session, run.id, sha256, partial(build, session))
+
+
+def _list_possible(fed: Federation, run: Run) -> set[str]:
+    sites = list_invited(fed, run.plan, fed.run_sites.list_removed(run.id))
+    return list_possible(sites, list_reviews(fed, run.id))
+
+
+def _find_progress(fed: Federation, run: Run) -> tuple[int, str]:
+    """Return the number of finished rounds, and the model from which the next one starts."""
+    last = fed.rounds.last(run.id)
+    if last is None:
+        return 0, run.initial_sha256
+    if last.state in (RoundState.EVALUATED, RoundState.SPENT, RoundState.LOST):
+        return last.number, last.latest[0]
+    return last.number - 1, last.base_sha256
 
 
 def _propose_query(fed: Federation, stored: StoredQuery, sessions: list[LiveSession]) -> None:

@@ -1,0 +1,113 @@
+"""The wait for the sites' reviews before a round opens, so that nobody is charged for a run that cannot go ahead."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from ...core.notice import Notice
+from ...errors import PolicyRefused
+from ...protos.objections import AWAITS_APPROVAL
+from ..federation import Federation
+from ..notices import record_notice
+from ..storage.records import Run
+from ..studies.consent import list_unapproved
+from ..studies.proposals import update_review_sizes
+from ..studies.review import list_not_evaluating, list_reviewing, list_reviews
+from ..studies.verdict import expects_all, format_objections, judge_reviews
+from .membership import is_starting, list_sites
+from .retries import FIRST_DELAY_SECONDS
+from .shortfall import format_reasons
+
+QUIET_SECONDS = 3.0  # most reviews take less, and such a wait is not announced
+
+
+@dataclass(slots=True)
+class ReviewWait:
+    """One attempt's wait for reviews, and for the objections that end by themselves.
+
+    Attributes:
+        asked_since: When the wait for outstanding reviews began, if it is under way.
+        objected_since: The same for the wait for objections to end.
+    """
+
+    asked_since: float | None = None
+    objected_since: float | None = None
+
+    def find(self, fed: Federation, run: Run) -> tuple[str, float] | None:
+        """Return what the run waits for and for how many seconds, or None if it need not. The text may be empty.
+
+        Raises:
+            PolicyRefused: The sites' objections rule out the run, or have lasted longer than it waits.
+        """
+        starting, now = is_starting(fed, run), fed.clock.monotonic()
+        update_review_sizes(fed, run, is_starting=starting)
+        unapproved, reviews = list_unapproved(fed, run.id), list_reviews(fed, run.id)
+        sites = list_sites(fed, run).keys() - fed.registry.barred_sites().keys()
+        pending = list_reviewing(fed, run.id)
+        # An approval reaches the server before the review that follows it.
+        pending |= {
+            site for site, one in reviews.items() if any(each.rule == AWAITS_APPROVAL for each in one.objections)
+        }
+        pending -= unapproved.keys()
+        if pending:
+            self.asked_since = self.asked_since or now
+            patience = _choose_review_seconds(run, starting=starting, is_latecomer=pending.isdisjoint(sites))
+            if now - self.asked_since < QUIET_SECONDS:
+                return "", self.asked_since + QUIET_SECONDS - now
+            if now - self.asked_since < patience:
+                text = f"waiting for {format_reasons(dict.fromkeys(pending, 'reviewing the study'))}"
+                return text, self.asked_since + patience - now
+        else:
+            self.asked_since = None
+        current = {site: review for site, review in reviews.items() if site not in pending and site not in unapproved}
+        verdict = judge_reviews(run.plan, current, sites | current.keys(), is_starting=starting)
+        if verdict.state == "refused":
+            raise PolicyRefused(_explain(run, verdict.reason, starting=starting))
+        # A latecomer's passing objection must not hold up a run that has done without it.
+        verdict = judge_reviews(run.plan, current, sites, is_starting=False)
+        if verdict.state != "waiting":
+            self.objected_since = None
+            return None
+        self.objected_since = self.objected_since or now
+        seconds = self.objected_since + _choose_objection_seconds(run) - now
+        if seconds <= 0:
+            raise PolicyRefused(_explain(run, f"the run has given up {verdict.reason}", starting=starting))
+        return verdict.reason, seconds
+
+
+def confirm_start(fed: Federation, run: Run, connected: Collection[str]) -> None:
+    """Judge the reviews among the sites with which a round is about to open, and note those that send no metrics.
+
+    Raises:
+        PolicyRefused: Without the sites that are offline, the run is not worth its privacy cost.
+    """
+    reviews = list_reviews(fed, run.id)
+    if is_starting(fed, run):
+        verdict = judge_reviews(run.plan, reviews, {*connected} - list_unapproved(fed, run.id).keys())
+        if verdict.state == "refused":
+            raise PolicyRefused(_explain(run, verdict.reason, starting=True))
+    if silent := list_not_evaluating(fed, run.id):
+        text = f"The metrics do not cover {format_objections({site: reviews[site] for site in silent})}."
+        record_notice(fed, run.id, Notice("evaluation_declined", text))
+
+
+def _choose_review_seconds(run: Run, *, starting: bool, is_latecomer: bool) -> float:
+    if is_latecomer:
+        return 0.0
+    if starting and expects_all(run.plan.cohort):  # a review reads all records, which can take any time
+        return float("inf")
+    return run.plan.cohort.deadline_seconds
+
+
+def _choose_objection_seconds(run: Run) -> float:
+    """Return the time for which the plan would retry a round that a site refuses for now."""
+    plan = run.plan
+    if not plan.limits_attempts:
+        return plan.retry_seconds
+    return min(plan.retry_seconds, FIRST_DELAY_SECONDS * (2 ** min(plan.max_failed_rounds, 32) - 1))
+
+
+def _explain(run: Run, reason: str, *, starting: bool) -> str:
+    spent = " No site has trained or been charged." if starting else ""
+    return f"{reason}.{spent} Submit a changed plan, or change the policies and use 'foedus run resume {run.id}'"

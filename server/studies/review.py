@@ -1,0 +1,97 @@
+"""The sites' reviews of whole runs, as the server collects them. The sites keep theirs, so none is stored here."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Collection
+
+from ...plan import Plan
+from ...protos.features import describe_missing_features
+from ...protos.messages import STUDY_REVIEW, ReviewRequest, StudyReview
+from ...protos.objections import hash_review
+from ..federation import Federation
+from ..sessions import AskedReview, LiveSession
+from .verdict import describe_objections, list_possible
+from .verdict import format_objections as format_objections
+from .verdict import judge_reviews as judge_reviews
+
+REVIEWED = "study_reviewed"  # the event
+DRY_RUN_SECONDS = 120.0  # a site may have to start a worker for its task
+
+
+def list_invited(fed: Federation, plan: Plan, removed: Collection[str] = ()) -> set[str]:
+    """Return the sites that a plan admits, except those that are known not to have its task."""
+    sites = fed.registry.active_sites() - fed.registry.hosts() - {*removed, *fed.sessions.list_lacking(plan.task)}
+    return set(filter(plan.cohort.admits, sites))
+
+
+def list_reviews(fed: Federation, run: str) -> dict[str, StudyReview]:
+    """Return the latest review of a run by each connected site, even if the site has been asked again since."""
+    asked = {session.site: session.reviews[run] for session in fed.sessions if run in session.reviews}
+    return {site: one.review for site, one in asked.items() if one.review is not None}
+
+
+def list_reviewing(fed: Federation, run: str) -> set[str]:
+    """Return the connected sites whose review of a run is still to come."""
+    sessions = (session for session in fed.sessions if run in session.reviews and not session.closing)
+    return {session.site for session in sessions if session.reviews[run].is_pending}
+
+
+def list_not_evaluating(fed: Federation, run: str) -> set[str]:
+    """Return the sites that train in a run, but object to its evaluation."""
+    return {site for site, review in list_reviews(fed, run).items() if review.accepts and review.objections}
+
+
+def record_review(fed: Federation, session: LiveSession, review: StudyReview) -> None:
+    """Keep a review that was asked for, and wake whatever waits for it."""
+    asked = session.reviews.get(review.run)
+    if asked is None or asked.sha256 != review.sha256:
+        return
+    asked.review, asked.is_pending = review, False
+    fed.sessions.announce_change()
+    if not asked.is_dry_run:
+        detail = describe_objections(review.objections)
+        fed.feed.publish(REVIEWED, run=review.run, site=session.site, detail=detail)
+
+
+async def ask_sites(fed: Federation, plan: Plan, model_sha256: str) -> dict[str, StudyReview | str]:
+    """Return each invited site's review of a fitted plan that is not submitted, or why there is none."""
+    sites = list_invited(fed, plan)
+    answers = await _ask_each(fed, plan, model_sha256, dict.fromkeys(sites, len(sites)))
+    # As in a real run, the sites review the plan again for the number of those that remain.
+    possible = list_possible(sites, {site: one for site, one in answers.items() if isinstance(one, StudyReview)})
+    sizes = {site: len(possible | {site}) for site in sites}
+    answers |= await _ask_each(fed, plan, model_sha256, {site: n for site, n in sizes.items() if n != len(sites)})
+    return answers
+
+
+async def _ask_each(
+    fed: Federation, plan: Plan, model_sha256: str, sizes: dict[str, int]
+) -> dict[str, StudyReview | str]:
+    id, text, sites = f"dry-run-{secrets.token_hex(6)}", plan.model_dump_json(), sorted(sizes)
+    asked = [_ask(fed, site, plan, ReviewRequest(id, text, sizes[site], model_sha256)) for site in sites]
+    return dict(zip(sites, await asyncio.gather(*asked), strict=True))
+
+
+async def _ask(fed: Federation, site: str, plan: Plan, request: ReviewRequest) -> StudyReview | str:
+    session = fed.sessions.get(site)
+    if session is None:
+        return "not connected"
+    if STUDY_REVIEW not in session.hello.features:
+        return "its version of foedus cannot review a plan"
+    if lacking := describe_missing_features(plan, session.hello):
+        return lacking
+    asked = session.reviews[request.id] = AskedReview(
+        hash_review(request.plan_json, request.num_sites), is_dry_run=True
+    )
+    session.send(request)
+    try:
+        async with asyncio.timeout(DRY_RUN_SECONDS):
+            while asked.review is None and fed.sessions.get(site) is session:
+                await fed.sessions.wait_for_change()
+    except TimeoutError:
+        return f"it did not answer within {DRY_RUN_SECONDS:g} s"
+    finally:
+        del session.reviews[request.id]
+    return asked.review or "it disconnected"

@@ -1,0 +1,120 @@
+"""Whether a run can go ahead, given its sites' reviews. Real runs and dry runs both decide here, without I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from ...core.site_names import MAX_NAMED
+from ...errors import Objection
+from ...plan import Cohort, Plan
+from ...protos.messages import StudyReview
+from ..monitoring.refusals import group_sites
+
+_PASSING = ("approval", "time")  # the remedies for which a run waits
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """What the reviews mean for a run. ``reason`` names the sites, their objections and the fixes."""
+
+    state: Literal["accepted", "waiting", "refused"]
+    reason: str = ""
+
+
+def judge_reviews(
+    plan: Plan, reviews: Mapping[str, StudyReview], sites: Collection[str], *, is_starting: bool = True
+) -> Verdict:
+    """Decide on a run among ``sites``. One without a review, which may be offline or old, is assumed to accept."""
+    reviews = {site: review for site, review in reviews.items() if site in sites}
+    refusing = {site: review for site, review in reviews.items() if refuses(review)}
+    waiting = {site: review for site, review in reviews.items() if not review.accepts and site not in refusing}
+    willing = set(sites) - refusing.keys()
+    if obstacle := _find_obstacle(plan, reviews, willing, refusing.keys(), is_starting=is_starting):
+        return Verdict("refused", f"{obstacle}: {format_objections(reviews)}")
+    if not waiting:
+        return Verdict("accepted")
+    if expects_all(plan.cohort) or len(willing - waiting.keys()) < count_needed(plan):
+        return Verdict("waiting", f"waiting for {format_objections(waiting)}")
+    return Verdict("accepted")
+
+
+def refuses(review: StudyReview) -> bool:
+    """Return whether a site stays out of a run until someone changes the plan, the policy or the federation."""
+    return any(one.scope == "study" and one.remedy not in _PASSING for one in review.objections)
+
+
+def expects_all(cohort: Cohort) -> bool:
+    """Return whether a plan leaves it at the default that every site is in every round."""
+    return cohort.quorum is None and cohort.count is None and cohort.fraction == 1 and not cohort.over_selection
+
+
+def count_needed(plan: Plan) -> int:
+    """Return the number of sites without which no round opens."""
+    return max(plan.cohort.sites_needed, plan.fewest_updates)
+
+
+def list_possible(sites: Collection[str], reviews: Mapping[str, StudyReview]) -> set[str]:
+    """Return the sites that may yet take part. One that only wants more sites counts if there can be that many."""
+    needs: dict[str, int] = {}
+    for site in sites:
+        objections = reviews[site].objections if site in reviews else ()
+        lasting = [one for one in objections if one.scope == "study" and one.remedy not in _PASSING]
+        if all(one.remedy == "sites" for one in lasting):
+            needs[site] = max((one.sites_needed for one in lasting), default=0)
+    while max(needs.values(), default=0) > len(needs):
+        needs = {site: needed for site, needed in needs.items() if needed <= len(needs)}
+    return set(needs)
+
+
+def format_objections(reviews: Mapping[str, StudyReview]) -> str:
+    """Format the sites' objections, such as "anna, bert (SiteVeto: …)". Equal ones appear once."""
+    objecting = sorted(site for site, review in reviews.items() if review.objections)
+    pairs = [(site, describe_objections([one])) for site in objecting[:MAX_NAMED] for one in reviews[site].objections]
+    text = "; ".join(f"{sites} ({reason})" for sites, reason in group_sites(pairs))
+    if len(objecting) > MAX_NAMED:
+        return f"{text} and {len(objecting) - MAX_NAMED} more"
+    return text
+
+
+def describe_objections(objections: Iterable[Objection]) -> str:
+    """Return one site's objections with their fixes."""
+    return "; ".join(f"{one.code}: {one}" for one in objections)
+
+
+def _find_obstacle(
+    plan: Plan,
+    reviews: Mapping[str, StudyReview],
+    willing: Collection[str],
+    refusing: Collection[str],
+    *,
+    is_starting: bool,
+) -> str:
+    total, needed = len(willing) + len(refusing), count_needed(plan)
+    if len(willing) < needed <= total:  # a federation that is too small anyway waits for more sites
+        return f"the run needs {needed} of its {total} sites, but {len(refusing)} refused it"
+    if plan.aggregator.reference in refusing:
+        return "the run's reference site refused it"
+    if not is_starting:
+        return ""
+    accepted = {site: review for site, review in reviews.items() if site in willing}
+    spends_budget = any(review.has_budget for review in accepted.values())
+    # A budget is spent for good. A plan that states no size was not written for half of its sites.
+    if spends_budget and expects_all(plan.cohort) and plan.cohort.minimum == 1 and len(refusing) >= len(willing):
+        return (
+            f"{len(refusing)} of {total} sites refused the run, which would spend the others' privacy budgets; to go "
+            "on without them, remove them from the run"
+        )
+    if _yields_no_metrics(plan, accepted, willing) and (spends_budget or not plan.trains):
+        return "no metrics would come of the run"
+    return ""
+
+
+def _yields_no_metrics(plan: Plan, reviews: Mapping[str, StudyReview], sites: Collection[str]) -> bool:
+    """Return whether objections leave too few sites to evaluate. A task without held-out data is no objection."""
+    if not any(one.scope == "evaluation" for review in reviews.values() for one in review.objections):
+        return False
+    silent = [site for site, review in reviews.items() if review.metrics == "none"]
+    needed = plan.secure.min_sites if plan.evaluation.is_pooled else 1
+    return len(sites) - len(silent) < needed <= len(sites)
