@@ -84,19 +84,43 @@ def require_budget(entries: Iterable[Entry], use: Use, limits: DatasetSettings) 
         SiteVeto: the use does not protect the unit that the limits require.
         ConfigError: the events cannot be composed with the earlier ones.
     """
-    charged = [*list_uses(entries, use.dataset), use]
-    limits.require_unit(use, unit := find_budget_unit(charged, limits))
-    charged = convert_uses(charged, unit)
-    label = unit if charged[-1] is use else "example, since the dataset also has releases that name no person"
+    earlier = list_uses(entries, use.dataset)
+    unit = find_budget_unit([*earlier, use], limits)
+    limits.require_unit(use, unit)
+    before, events, after = compose_use(earlier, use, limits)
+    if events and limits.limited:
+        is_converted = (use.unit, unit) == ("person", "example")
+        label = "example, since the dataset also has releases that name no person" if is_converted else unit
+        alone, spent = (compute_privacy_loss(part, limits.delta).epsilon for part in (events, before))
+        limits.require(use, alone=alone, before=spent, after=after.epsilon, unit=label)
+    return after
+
+
+def compose_use(
+    earlier: Sequence[Use], use: Use, limits: DatasetSettings
+) -> tuple[tuple[Event, ...], tuple[Event, ...], PrivacyLoss]:
+    """Return the earlier events of the most exposed record that ``use`` reads, the use's own, and their total loss."""
+    charged = [*earlier, use]
+    charged = convert_uses(charged, find_budget_unit(charged, limits))
     use, groups = charged[-1], partition_uses(charged, limits)
     events = use.events if limits.counts(use) else ()
     histories = {list_events(filter(limits.counts, uses[:-1])) for uses in groups if uses and uses[-1] is use}
     losses = {history: compute_privacy_loss((*history, *events), limits.delta) for history in histories}
     before, after = max(losses.items(), key=lambda item: item[1].epsilon)
-    if events and limits.limited:
-        alone, spent = (compute_privacy_loss(part, limits.delta).epsilon for part in (events, before))
-        limits.require(use, alone=alone, before=spent, after=after.epsilon, unit=label)
-    return after
+    return before, events, after
+
+
+def require_unreserved(entries: Iterable[Entry], use: Use, limits: DatasetSettings, reserved: Sequence[Use]) -> None:
+    """Raise ``BudgetExhausted`` if a use fits the budget only by taking what other runs have ``reserved``."""
+    if not reserved or limits.max_epsilon is None:
+        return
+    _, events, after = compose_use([*list_uses(entries, use.dataset), *reserved], use, limits)
+    if events and not after.epsilon <= limits.max_epsilon:
+        runs = ", ".join(sorted({one.run for one in reserved}))
+        raise BudgetExhausted(
+            f"the rest of the privacy budget of dataset {use.dataset} is reserved for {runs}",
+            hint="ask for less, or stop that run; the site can also withdraw from it",
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,9 +143,18 @@ class Share:
 
 def require_share(entries: Iterable[Entry], use: Use, limits: DatasetSettings, share: Share | None) -> None:
     """Check a use against its study's share. Raises like ``require_budget``."""
-    if share is not None and use.events and limits.counts(use):
-        earlier = [one for one in list_uses(entries, use.dataset) if one.run in share.runs]
-        share.require(compute_spent([*earlier, use], limits))
+    if share is not None and use.events and limits.counts(use) and not _is_exact_metrics(use):
+        share.require(compute_share_spent([*list_uses(entries, use.dataset), use], limits, share))
+
+
+def compute_share_spent(uses: Sequence[Use], limits: DatasetSettings, share: Share) -> float:
+    """Return the ε of a study's uses. Exact metrics are left to the budget, so that they do not void the share."""
+    own = [use for use in uses if use.run in share.runs and not _is_exact_metrics(use)]
+    return compute_spent(own, limits)
+
+
+def _is_exact_metrics(use: Use) -> bool:
+    return use.purpose == "evaluation" and not use.activations and NoiselessRelease() in use.events
 
 
 def compute_spent(uses: Sequence[Use], limits: DatasetSettings) -> float:

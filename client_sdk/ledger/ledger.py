@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
 
 from ...core.clock import Clock, SystemClock
 from ...errors import SiteVeto
 from ...privacy.accounting.accountant import PrivacyLoss
 from ..config import LedgerSettings
 from ..home import SiteHome
-from .balance import Share, find_budget_unit, forecast_use, list_uses, require_budget, require_share
+from .balance import Share, find_budget_unit, forecast_use, list_uses, require_budget, require_share, require_unreserved
 from .chain import Chain
 from .entries import Charge, Entry, Released, Use
+from .reservations import Reservation, list_reserved, read_reservations, write_reservations
 from .settings import DatasetSettings
 
 
@@ -40,6 +43,7 @@ class Ledger:
         use = forecast_use(entries, use)
         after = require_budget(entries, use, limits)
         require_share(entries, use, limits, share)
+        self._require_unreserved(entries, use, limits)
         return after
 
     def charge(self, use: Use, limits: DatasetSettings, share: Share | None = None) -> None:
@@ -54,6 +58,7 @@ class Ledger:
                 return
             after = require_budget(entries, use, limits)
             require_share(entries, use, limits, share)
+            self._require_unreserved(entries, use, limits)
             unit = find_budget_unit([*list_uses(entries, use.dataset), use], limits)
             self.chain.append(
                 Charge(
@@ -87,6 +92,38 @@ class Ledger:
             self.chain.append(
                 Released(federation=federation, run=run, round=round, sha256=sha256, unix_seconds=self.clock.now())
             )
+
+    def list_reservations(self) -> list[Reservation]:
+        """Return the reservations of all federations that share the ledger."""
+        return read_reservations(self.reservations)
+
+    def find_reservation(self, federation: str, run: str) -> Reservation | None:
+        """Return a run's reservation, if it has one."""
+        return next((one for one in self.list_reservations() if (one.federation, one.run) == (federation, run)), None)
+
+    def reserve(self, federation: str, run: str, decide: Callable[[Sequence[Entry]], Reservation | None]) -> None:
+        """Replace a run's reservation with the result of ``decide``, during which nothing is charged or reserved."""
+        with self.chain.held() as entries:
+            others = [one for one in self.list_reservations() if (one.federation, one.run) != (federation, run)]
+            write_reservations(self.reservations, [*others, *filter(None, [decide(entries)])])
+
+    def unreserve(self, federation: str, run: str) -> None:
+        """Free what is left of a run's reservation."""
+        if self.find_reservation(federation, run) is not None:
+            self.reserve(federation, run, lambda _entries: None)
+
+    @property
+    def reservations(self) -> Path:
+        """The file with the reservations."""
+        return self.chain.path.with_name("reservations.json")
+
+    def _require_unreserved(self, entries: Sequence[Entry], use: Use, limits: DatasetSettings) -> None:
+        if limits.max_epsilon is None:
+            return
+        reservations = self.list_reservations()
+        own = (one for one in reservations if (one.federation, one.run) == (use.federation, use.run))
+        if not any(one.covers(entries, use) for one in own):
+            require_unreserved(entries, use, limits, list_reserved(reservations, entries, use))
 
 
 def open_ledger(home: SiteHome, place: LedgerSettings) -> Ledger:

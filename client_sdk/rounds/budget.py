@@ -121,6 +121,9 @@ class PrivacyBudgets:
         limits = policy.limits_of(policy.dataset_of(assignment.task))
         if not limits.forbids_exact_metrics or assignment.evaluation_settings.privacy is not None:
             return None
+        reservation = self.ledger.find_reservation(self.federation, assignment.work.run)
+        if reservation is not None and (reservation.metrics_epsilon or reservation.objections):
+            return reservation.metrics_epsilon  # None if the training needs all that is left
         return choose_metrics_epsilon(assignment.privacy, limits)
 
     def attach_split(self, use: Use, task: SiteTask, control: Control, training: LocalTraining) -> Use:
