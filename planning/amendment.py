@@ -16,9 +16,9 @@ from ..errors import ConfigError
 from ..models.layout import Layout
 from ..plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan, SecureAggregation
 from ..privacy.committee.limits import find_exposure, is_large_enough
-from .check.disclosure import find_strict_refusal
 from .outline import count_sites_needed
 from .resolver import RunSpec, resolve
+from .review import review_as_strict_site
 
 NOTICE_PREFIX = "amended_"  # of the codes of the notices that describe amendments
 AMENDED_TABLES = ("cohort", "buffer", "secure")
@@ -258,8 +258,9 @@ def _warn(stored: Plan, before: RunSpec | None, after: RunSpec) -> Iterator[str]
         return
     known = {notice.code for notice in before.notices} | {"plan_blocked"}
     yield from (notice.text for notice in after.notices if notice.level == "warning" and notice.code not in known)
-    was_accepted = before.outline is not None and not find_strict_refusal(before.outline)
-    if was_accepted and after.outline is not None and (refusal := find_strict_refusal(after.outline)):
+    if before.outline is None or after.outline is None or review_as_strict_site(before.plan, before.num_sites):
+        return
+    for refusal in review_as_strict_site(after.plan, after.num_sites)[:1]:
         yield f"A site whose policy requires secure aggregation will now refuse the rounds by default: {refusal}."
 
 

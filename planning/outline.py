@@ -6,22 +6,28 @@ from dataclasses import dataclass, replace
 
 from ..algorithms.compression.uploads import shrink_layout
 from ..algorithms.extras import build_update_layout
-from ..errors import ConfigError, SecureSumFailed
+from ..errors import ConfigError
 from ..models.layout import Layout, Role, TensorSpec
-from ..plan import MIN_MASKED_SITES, Plan
+from ..plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
 from ..privacy.committee.limits import resolve_quorum
 from ..privacy.committee.protocol.descriptor import MAX_UPLOADS
+from ..privacy.evaluation import session_fields
 from ..privacy.mechanisms.central_dp import count_rest_rounds
-from ..privacy.secagg.client.policy import SumPolicy
 from ..privacy.secagg.crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES
+from ..privacy.secagg.crypto.prg import Suite
 from ..privacy.secagg.crypto.roster import Roster
 from ..privacy.secagg.frozen.planning.validation import count_selected
-from ..privacy.secagg.parameters.descriptor import FRESH_WEIGHT, Mode, Noise, SessionDescriptor
-from ..privacy.secagg.planning.session import build_session, count_averaged_buffers, list_tensor_sizes
+from ..privacy.secagg.parameters.colluders import resolve_colluders
+from ..privacy.secagg.parameters.descriptor import FRESH_WEIGHT, NUM_DEADLINES, Mode, SessionDescriptor
+from ..privacy.secagg.parameters.mode_parameters import ModeParameters
+from ..privacy.secagg.planning.session import (
+    build_session,
+    choose_masking_parameters,
+    count_averaged_buffers,
+    list_tensor_sizes,
+)
+from .requirements import DEFAULT_REQUIREMENTS
 from .sampling import sample_uniform
-
-# The limits of a site that requires secure aggregation and sets nothing else.
-STRICT_LIMITS = SumPolicy(modes=frozenset(Mode), example_weights=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,20 +70,13 @@ def outline_round(plan: Plan, num_sites: int, layout: Layout) -> RoundOutline:
     num_needed = count_sites_needed(plan)
     if num_sites < num_needed:
         raise ConfigError(f"the plan needs {num_needed} sites, but there {_count(num_sites)}")
-    if plan.buffer is not None:
-        num_invited, quorum = min(plan.buffer.size, num_sites), plan.fewest_updates
-    else:
-        sampled = sample_uniform(plan.cohort, [str(site) for site in range(num_sites)], seed=0, round=1)
-        assert sampled is not None  # noqa: S101  (there are enough sites)
-        num_invited, quorum = len(sampled.cohort), plan.fewest_updates if plan.gossip else sampled.quorum
-        if plan.protection == "committee":
-            num_invited, quorum = min(num_invited, MAX_UPLOADS), resolve_quorum(plan, min(sampled.target, MAX_UPLOADS))
-    outline = RoundOutline(plan, layout, num_sites, num_needed, num_invited, quorum)
+    outline = outline_cohort(plan, num_sites, layout)
     if not plan.mode.uses_session:
         return outline
-    session = _build_session(outline)
-    if refusal := find_refusal(session, choose_default_limits(session)):
-        raise ConfigError(f"sites with the default policy refuse a round of {num_invited}: {refusal}")
+    session, num_invited = outline_session(outline), outline.num_invited
+    limits = DEFAULT_REQUIREMENTS.for_training(session.mode, noised=plan.noises_sum)
+    if objections := limits.list_objections(session, num_sites):
+        raise ConfigError(f"sites with the default policy refuse a round of {num_invited}: {objections[0].reason}")
     if session.mode in (Mode.SKETCH, Mode.SHARES) and count_selected(plan, num_invited) < session.needed_survivors:
         raise ConfigError(
             f"{plan.aggregator.name} selects {count_selected(plan, num_invited)} of {num_invited} updates, but sites "
@@ -86,35 +85,69 @@ def outline_round(plan: Plan, num_sites: int, layout: Layout) -> RoundOutline:
     return replace(outline, session=session)
 
 
+def outline_cohort(plan: Plan, num_sites: int, layout: Layout) -> RoundOutline:
+    """Return a round without its session, among ``num_sites`` sites or the fewest for which the run waits."""
+    num_needed = count_sites_needed(plan)
+    num_sites = max(num_sites, num_needed)
+    if plan.buffer is not None:
+        num_invited, quorum = min(plan.buffer.size, num_sites), plan.fewest_updates
+    else:
+        sampled = sample_uniform(plan.cohort, [str(site) for site in range(num_sites)], seed=0, round=1)
+        assert sampled is not None  # noqa: S101  (there are enough sites)
+        num_invited, quorum = len(sampled.cohort), plan.fewest_updates if plan.gossip else sampled.quorum
+        if plan.protection == "committee":
+            num_invited, quorum = min(num_invited, MAX_UPLOADS), resolve_quorum(plan, min(sampled.target, MAX_UPLOADS))
+    return RoundOutline(plan, layout, num_sites, num_needed, num_invited, quorum)
+
+
 def count_sites_needed(plan: Plan) -> int:
     """Return the fewest sites with which a fitted plan can finish all its rounds."""
     if plan.buffer is not None:
         return max(plan.cohort.minimum, plan.fewest_updates)
     if plan.gossip is not None and plan.gossip.mixing == "masked":
         return max(plan.cohort.sites_needed, MIN_MASKED_SITES)
-    return plan.cohort.sites_needed * min(plan.rounds, count_rest_rounds(plan) + 1)  # DP-FTRL rests each cohort
+    return plan.cohort.sites_needed * min(plan.last_round, count_rest_rounds(plan) + 1)  # DP-FTRL rests each cohort
 
 
-def choose_default_limits(session: SessionDescriptor) -> SumPolicy:
-    """Return the limits that a site with the default policy applies to a session."""
-    limits = replace(STRICT_LIMITS, repeats="always", mixed_models=True, example_weights=True)
-    if session.mode is not Mode.MASKS:
-        return limits
-    percent = 0 if session.noise is Noise.NONE and not session.shares_noise else limits.colluding_percent
-    fewest = MIN_MASKED_SITES
-    return replace(limits, min_sites=fewest, min_survivors=fewest, min_honest=2, colluding_percent=percent)
+def choose_metrics_parameters(plan: Plan, num_sites: int) -> tuple[int, ModeParameters]:
+    """Return the colluders and the masking parameters for the metrics of ``num_sites`` sites.
+
+    Raises:
+        ConfigError: The sites are too few.
+    """
+    colluders = resolve_colluders(plan, num_sites)
+    least = max(plan.secure.min_sites, colluders + plan.secure.min_honest)
+    if num_sites < least:
+        raise ConfigError(f"{num_sites} sites in the roster have evaluated, and {least} are needed")
+    # Where the cohort is large enough, also meet the limits of strict sites.
+    masking = choose_masking_parameters(num_sites, colluders, max(least, DEFAULT_MIN_SITES))
+    return colluders, replace(masking, min_survivors=min(num_sites, masking.min_survivors))
 
 
-def find_refusal(session: SessionDescriptor, limits: SumPolicy) -> str | None:
-    """Return why a site with these limits refuses a session, or None if it joins."""
-    try:
-        limits.require(session)
-    except SecureSumFailed as error:
-        return str(error)
-    return None
+def outline_metrics_session(plan: Plan, num_sites: int) -> SessionDescriptor:
+    """Return the session that sums the metrics of ``num_sites`` sites, or raise ConfigError if they are too few."""
+    colluders, masking = choose_metrics_parameters(plan, num_sites)
+    return SessionDescriptor(
+        suite=Suite.AES_256_CTR,
+        federation="check",
+        run="check",
+        round=1,
+        attempt=1,
+        roster_digest=bytes(DIGEST_BYTES),
+        participants=tuple(site.to_bytes(SITE_ID_BYTES) for site in range(num_sites)),
+        degree=masking.degree,
+        threshold=masking.threshold,
+        dropouts=masking.dropouts,
+        colluders=colluders,
+        min_sites=masking.min_survivors,
+        min_survivors=masking.min_survivors,
+        deadlines_seconds=(1,) * NUM_DEADLINES,
+        **session_fields(plan.evaluation.pooled_metrics, bytes(DIGEST_BYTES).hex()),
+    )
 
 
-def _build_session(outline: RoundOutline) -> SessionDescriptor:
+def outline_session(outline: RoundOutline) -> SessionDescriptor:
+    """Return the session that a server would offer for a round, or raise ConfigError."""
     plan, digest = outline.plan, bytes(DIGEST_BYTES)
     participants = tuple(site.to_bytes(SITE_ID_BYTES) for site in range(outline.num_invited))
     sent = shrink_layout(outline.layout, plan.upload_compression)

@@ -55,17 +55,7 @@ from ..ledger.balance import compute_guarantee, group_private_runs
 from ..ledger.entries import Use
 from ..ledger.units import find_unit
 from ..loading import InstalledTask, load_tasks
-from ..policy import (
-    Policy,
-    check_algorithm,
-    check_kept_optimizer,
-    check_parameters,
-    check_plain_metrics,
-    check_round,
-    check_shared_noise,
-    check_split,
-    check_task_round,
-)
+from ..policy import Policy, review_plan
 from ..protection.committee.preview import sign_member_record
 from ..protection.interface import PreviewRound, PreviewUpdate, UploadPreview
 from ..protection.plain.preview import PlainPreview
@@ -96,7 +86,8 @@ def preview(
     also receives ``ranges.bin``. For a gossip plan, ``parcel.safetensors``, the message to a neighbour, replaces
     ``update.bin``. Beyond these messages the server sees only the certificate (the site's name and public key) and
     which models the site downloads. For a split learning plan, ``step.bin`` holds the first step's activations, and
-    ``update.json`` describes them under ``split`` instead of the other messages.
+    ``update.json`` describes them under ``split`` instead of the other messages. A plan without rounds has only
+    ``evaluation``.
 
     The plan is resolved as at submission, for ``num_sites`` sites, or 0 if that is unknown.
 
@@ -137,6 +128,7 @@ def preview(
     )
     policy = load(Policy, site_home.policy)
     budgets = PrivacyBudgets(site_home, config.federation, open_ledger(site_home, config.ledger))
+    assumed = _require_accepted(policy, run_plan, task, num_sites) if run_plan else 0
     if stated and stated.split:  # this site may be too small to build the whole model
         return _preview_split(
             resolve_plan(stated, num_sites, None), stated.split, tasks, job, budgets, task, model, folder
@@ -145,10 +137,13 @@ def preview(
     protection: Protection = run_plan.protection if run_plan else "none"
     spec, use = resolve_plan(stated, num_sites, received.layout) if stated else None, None
     uploads: UploadPreview = PlainPreview(None)
+    if run_plan and not run_plan.trains:
+        digest = _hash_model(received, home)
+        metrics = _evaluate(policy, budgets, tasks[task], job, received, digest, Phase.EVALUATE, run_plan, num_sites)
+        return _write({"protection": protection, "upload": None, "evaluation": metrics} | _describe_spec(spec), folder)
     if run_plan:
-        _check_policy(run_plan, policy, task)
         use = budgets.plan_use(tasks[task], job, Phase.TRAIN, protection)
-        uploads = begin_preview(PreviewRound(run_plan, received.layout, task, policy, budgets, use))
+        uploads = begin_preview(PreviewRound(run_plan, received.layout, task, policy, budgets, use, assumed))
     clipped = compute_clipped_sum(installed, received, job) if run_plan and run_plan.shares_noise else None
     if clipped is None:
         result = train_model(installed, received, job)
@@ -196,13 +191,19 @@ def preview(
             for t in received.layout.tensors
             if t.role is not Role.FROZEN
         ],
-        "evaluation": _evaluate(budgets, tasks[task], job, received, model_sha256, evaluation_phase, run_plan)
+        "evaluation": _evaluate(
+            policy, budgets, tasks[task], job, received, model_sha256, evaluation_phase, run_plan, num_sites
+        )
         if evaluates
         else None,
         "refusal": asdict(Refusal(work, TaskFailed.__name__, REASON)),
         **_describe_spec(spec),
-    } | details
-    write(folder / "update.json", json.dumps(sent, indent=2) + "\n")
+    }
+    return _write(sent | details, folder)
+
+
+def _write(sent: dict[str, Any], folder: Path) -> dict[str, Any]:
+    write(private_folder(folder) / "update.json", json.dumps(sent, indent=2) + "\n")
     return sent
 
 
@@ -234,10 +235,6 @@ def _preview_split(
     model: Path | None,
     folder: Path,
 ) -> dict[str, Any]:
-    plan, policy = spec.plan, load(Policy, budgets.home.policy)
-    if refusal := check_split(policy, task, settings):
-        raise SiteVeto(refusal.reason)
-    _check_policy(plan, policy, task)
     use = budgets.plan_use(tasks[task], job, Phase.TRAIN, "none")
     sent = {
         "protection": "none",
@@ -246,8 +243,7 @@ def _preview_split(
         "refusal": asdict(Refusal(Work(RUN, 1, Phase.TRAIN), TaskFailed.__name__, REASON)),
         **_describe_spec(spec),
     }
-    write(folder / "update.json", json.dumps(sent, indent=2) + "\n")
-    return sent
+    return _write(sent, folder)
 
 
 def _build_hello(
@@ -278,25 +274,23 @@ def _prepares(plan: Plan) -> bool:
     return plan.buffer is not None and plan.mode.hides_updates
 
 
-def _check_policy(plan: Plan, policy: Policy, task: str) -> None:
-    sites_needed = to_round_plan(plan).cohort.sites_needed
-    if refusal := check_round(policy, sites_needed, plan.protection):
-        raise SiteVeto(refusal.reason)
-    if refusal := check_task_round(policy, task, sites_needed, plan.protection, prepares=_prepares(plan)):
-        raise SiteVeto(refusal.reason)
-    if plan.evaluation.every and not plan.evaluation.pooled_metrics and (refusal := check_plain_metrics(policy, task)):
-        raise SiteVeto(refusal.reason)
-    if refusal := check_parameters(policy, task, plan.training.parameters):
-        raise SiteVeto(refusal.reason)
-    dp_sgd = plan.example_privacy is not None
-    if refusal := check_algorithm(policy, task, plan.algorithm, dp_sgd=dp_sgd):
-        raise SiteVeto(refusal.reason)
-    if plan.training.keep_optimizer_state and (refusal := check_kept_optimizer(policy, task, dp_sgd=dp_sgd)):
-        raise SiteVeto(refusal.reason)
-    if plan.shares_noise and (refusal := check_shared_noise(policy)):
-        raise SiteVeto(refusal.reason)
-    if plan.gossip is not None and not policy.peers:
-        raise SiteVeto("the site's policy allows no peers: list them under [peers] in policy.toml")
+def _require_accepted(policy: Policy, plan: Plan, task: str, num_sites: int) -> int:
+    """Review the plan, and return the number of sites: ``num_sites``, or if that is 0 the fewest that the plan allows.
+
+    Raises:
+        SiteVeto: with all objections.
+    """
+    assumed = num_sites or to_round_plan(plan).cohort.sites_needed
+    # A mode checks the true ε once the training is planned.
+    objections = review_plan(policy, plan.model_copy(update={"task": task}), assumed, epsilon=0.0)
+    # A preview comes before the decision to allow a task, and shows that a site does not evaluate.
+    objections = [each for each in objections if each.rule not in ("policy/task", "policy/evaluate")]
+    if not objections:
+        return assumed
+    hint, needed = "", max(each.sites_needed for each in objections)
+    if needed:
+        hint = f"the preview assumes {assumed} sites; the site needs {needed} (--sites, or cohort.minimum in the plan)"
+    raise SiteVeto("; also, ".join(map(str, objections)), hint=hint, objections=objections)
 
 
 def _describe_algorithm(plan: Plan, layout: Layout) -> dict[str, Any] | None:
@@ -353,6 +347,7 @@ def _compute_charge(budgets: PrivacyBudgets, use: Use) -> dict[str, Any]:
 
 
 def _evaluate(
+    policy: Policy,
     budgets: PrivacyBudgets,
     task: InstalledTask,
     job: TrainingJob,
@@ -360,6 +355,7 @@ def _evaluate(
     model_sha256: str,
     phase: Phase,
     plan: Plan | None,
+    num_sites: int,
 ) -> dict[str, Any] | None:
     settings = plan.evaluation if plan else None
     try:
@@ -376,7 +372,7 @@ def _evaluate(
         budgets.require_examples(use, result.num_examples)
     except PolicyRefused:
         return None
-    is_allowed = load(Policy, budgets.home.policy).allows_counts(task.task.name, settings or EvaluationPlan())
+    is_allowed = policy.allows_counts(task.task.name, settings or EvaluationPlan(), num_sites)
     sends_counts = result.counts and phase is Phase.EVALUATE and is_allowed
     counts = {"counts": CountLayout.from_text(result.counts).describe() if sends_counts else ""}
     if settings is not None and settings.pooled_metrics:

@@ -12,13 +12,14 @@ from .checks import (
     check_membership,
     check_parameters,
     check_peer,
-    check_plain_metrics,
     check_round,
     check_shared_noise,
     check_split,
     check_task_round,
     is_within_hours,
 )
+from .history import read_model_uses
+from .review import review_plan
 from .schema import (
     ANY_CODE,
     ANY_KEY,
@@ -59,11 +60,12 @@ __all__ = [
     "check_membership",
     "check_parameters",
     "check_peer",
-    "check_plain_metrics",
     "check_round",
     "check_shared_noise",
     "check_split",
     "check_task_round",
     "format_policy_toml",
     "is_within_hours",
+    "read_model_uses",
+    "review_plan",
 ]

@@ -6,6 +6,7 @@ from collections.abc import MutableMapping
 from typing import Any, Final
 
 from ...errors import ConfigError
+from ...planning.consents import CONSENTS
 from .schema import Policy
 
 NUM_HONEST: Final = 3  # sites that the profile "competitors" assumes not to collude with the server
@@ -17,8 +18,7 @@ def find_profile(policy: Policy) -> str:
     """Return the strictest profile whose claims hold for a policy, which its owner may have edited."""
     secure, modes = policy.secure, set(policy.protections)
     is_hidden = secure.min_survivors >= 5 and secure.min_honest >= NUM_HONEST and secure.colluding_percent >= 20
-    trusts_committee = policy.committee.allow_exposure or policy.committee.allow_unchecked_rounds
-    has_exceptions = trusts_committee or secure.mixed_models or secure.example_weights or policy.peers
+    has_exceptions = policy.peers or policy.list_consents() & {each.key for each in CONSENTS if each.voids_profile}
     if not is_hidden or has_exceptions or not modes <= {*_PROTECTIONS["secure"]}:
         return "open"
     return "competitors" if secure.colluding_all_but == NUM_HONEST and "committee" not in modes else "secure"

@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Collection, Iterable
 from dataclasses import replace
+from operator import attrgetter
 from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field, NonNegativeInt, PositiveInt, PrivateAttr, field_validator, model_validator
@@ -14,17 +15,20 @@ from ...core.configuration import Settings
 from ...core.parameters import Scalar, to_json
 from ...errors import BudgetExhausted, SiteVeto
 from ...plan import (
-    MIN_MASKED_SITES,
     PROTECTIONS,
     Evaluation,
     Name,
     RegisteredProtection,
 )
+from ...planning.consents import CONSENTS
+from ...planning.requirements import DP_SGD_EPSILON, Requirements, require_sites
+from ...privacy.accounting.accountant import compute_privacy_loss
 from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.policy import NOISY_METHODS, ExposureLimits, MethodName, NoisyMethod, QueryPolicy
 from ...privacy.analytics.query import DELTA, KINDS, Column, Kind, Query
 from ...privacy.committee.roster import NUM_MEMBERS, Candidate
-from ...privacy.events import Event
+from ...privacy.evaluation import calibrate
+from ...privacy.events import Event, self_compose
 from ...privacy.peers.records import SERVER_NAME
 from ...privacy.secagg.client.policy import SumPolicy
 from ...privacy.secagg.parameters.descriptor import Mode
@@ -205,6 +209,8 @@ class SecAggSettings(Settings):
     The defaults are relaxed for a task whose plain updates the site allows, unless the site sets a limit here.
 
     Attributes:
+        strict: With false, setting other keys here does not make the site strict: they apply, and the rest keep their
+            lenient defaults. A site or task that refuses plain updates is always strict. True makes the site strict.
         min_sites: The minimum number of sites at any stage of the protocol.
         min_survivors: The minimum number of sites in the sum.
         min_honest: The minimum number of sites besides those that may collude with the server.
@@ -217,7 +223,8 @@ class SecAggSettings(Settings):
         trainings_per_model: The number of rounds in which an update from the same model may be sent. 2 allows one retry
             after a round that aborted after unmasking, and trusts the server not to fake such aborts.
         repeat_starts: Further cases in which a model may be trained from again: "same-participants" (every sum is over
-            exactly the same sites) and "dp-sgd" (the training is charged against the dataset's ``max_epsilon``).
+            exactly the same sites) and "dp-sgd" (the training is charged against the dataset's ``max_epsilon``). If
+            neither this nor ``trainings_per_model`` is set, "dp-sgd" applies if the earlier updates had noise.
         unequal_weights: Allow a sum to weight updates unequally, which can reveal one update entirely.
         example_weights: Allow masked updates to be weighted by example counts or staleness, which can reveal one
             update. If unset, a site with strict limits allows it only with DP-SGD. Otherwise the run falls back to
@@ -240,6 +247,7 @@ class SecAggSettings(Settings):
         largest_clip_norm: The largest clip norm that a run may use.
     """
 
+    strict: bool | None = None
     min_sites: PositiveInt = 5
     min_survivors: PositiveInt = 5
     min_honest: Annotated[int, Field(ge=2)] = 3
@@ -251,7 +259,7 @@ class SecAggSettings(Settings):
     repeat_starts: tuple[Literal["same-participants", "dp-sgd"], ...] = ()
     unequal_weights: bool = False
     example_weights: bool | None = None
-    dp_sgd_epsilon: Annotated[float, Field(ge=0)] = 10.0
+    dp_sgd_epsilon: Annotated[float, Field(ge=0)] = DP_SGD_EPSILON
     mixed_models: bool = False
     min_noise_multiplier: Annotated[float, Field(ge=0)] = 0.0
     shared_noise: bool = False
@@ -260,6 +268,34 @@ class SecAggSettings(Settings):
     share_ranges: bool = True
     smallest_clip_norm: Annotated[float, Field(gt=0)] = 1e-6
     largest_clip_norm: Annotated[float, Field(gt=0)] = 1e6
+
+    def find_strict_key(self) -> str:
+        """Return the key here that makes the site strict, or "" if none does."""
+        if self.strict is not None:
+            return "secure.strict" * self.strict
+        harmless = {"secure.strict", *(consent.key for consent in CONSENTS if not consent.makes_strict)}
+        return min({f"secure.{key}" for key in self.model_fields_set} - harmless, default="")
+
+    def to_limits(self, protections: Collection[str]) -> SumPolicy:
+        """Return the limits as written, with the strict defaults, for a site that allows ``protections``."""
+        return SumPolicy(
+            modes=frozenset(mode for mode in Mode if mode.name.lower() in protections),
+            min_sites=self.min_sites,
+            min_survivors=self.min_survivors,
+            min_honest=self.min_honest,
+            colluding_percent=self.colluding_percent,
+            colluding_all_but=self.colluding_all_but,
+            colluding_percent_in_groups=self.colluding_percent_in_groups,
+            regrouping=self.regrouping,
+            trainings_per_model=self.trainings_per_model,
+            repeats="same-participants" if "same-participants" in self.repeat_starts else "never",
+            unequal_weights=self.unequal_weights,
+            example_weights=bool(self.example_weights),
+            mixed_models=self.mixed_models,
+            min_noise_multiplier=self.min_noise_multiplier,
+            clip_norms=(self.smallest_clip_norm, self.largest_clip_norm),
+            shares_ranges=self.share_ranges,
+        )
 
     @model_validator(mode="after")
     def _validate_collusion(self) -> SecAggSettings:
@@ -296,7 +332,7 @@ class CommitteeSettings(Settings):
     serve: bool = True
     allow_exposure: bool = False
     allow_unequal_weights: bool = False
-    dp_sgd_epsilon: Annotated[float, Field(ge=0)] = 10.0
+    dp_sgd_epsilon: Annotated[float, Field(ge=0)] = DP_SGD_EPSILON
     allow_unchecked_rounds: bool = False
 
     def allows(self, candidate: Candidate) -> bool:
@@ -393,11 +429,78 @@ class Policy(Settings):
     @property
     def needs_roster_key(self) -> bool:
         """Whether the site refuses plain updates or sets a limit, which invented participants would defeat."""
-        consents = {"repeat_starts", "shared_noise", "optimizer_state", "error_feedback"}
-        return "none" not in self.protections or not self.secure.model_fields_set <= consents
+        return "none" not in self.protections or bool(self.secure.find_strict_key())
 
-    def allows_counts(self, task: str, evaluation: Evaluation) -> bool:
-        """Return whether a task's evaluation counts may be sent under the plan's settings."""
+    def derive_requirements(self, task: str = "") -> Requirements:
+        """Return what the site requires of a task's studies, or of any study without one."""
+        return self._derive(task, self.for_task(task))
+
+    def list_consents(self) -> frozenset[str]:
+        """Return the keys in ``CONSENTS`` with which the site accepts an exposure."""
+        values = {consent.key: attrgetter(consent.key)(self) for consent in CONSENTS}
+        return frozenset(key for key, value in values.items() if value and value != attrgetter(key)(_DEFAULTS))
+
+    def _derive(self, task: str, own: Policy) -> Requirements:
+        """Return the requirements for a task's dataset, with the strictness of ``own``."""
+        secure, dataset = self.secure, self.limits_of(self.dataset_of(task))
+        task_modes = self.tasks[task].protections if task in self.tasks else None
+        return Requirements(
+            task=task,
+            modes=self.protections,
+            task_modes=task_modes,
+            strict_key=own._find_strict_key(task),
+            needs_roster_key=own.needs_roster_key,
+            secure=secure.to_limits(own.protections),
+            stated=frozenset(key for key in secure.model_fields_set if getattr(secure, key) is not None),
+            consents=self.list_consents(),
+            smallest_cohort=self.smallest_cohort,
+            table_sites=self.get_min_sites(task),
+            max_rounds=self.max_rounds,
+            has_budget=dataset.max_epsilon is not None,
+            delta=dataset.delta,
+            sum_epsilon=secure.dp_sgd_epsilon,
+            committee_epsilon=self.committee.dp_sgd_epsilon,
+            repeats_dp_sgd="dp-sgd" in secure.repeat_starts,
+        )
+
+    def _find_strict_key(self, task: str) -> str:
+        if self.relaxed:
+            return ""
+        if "none" in self.protections:
+            return self.secure.find_strict_key()
+        if self.allows_plain_metrics(task):
+            return "protections"
+        return f"tasks.{task}.protections"
+
+    def allows_plain_metrics(self, task: str) -> bool:
+        """Return whether a task's metrics may be sent unmasked. A crafted model can make them reveal a record."""
+        modes = self.tasks[task].protections if task in self.tasks else None
+        return modes is None or "none" in modes
+
+    def needs_strict_sum(self, task: str, evaluation: Evaluation, rounds: int, *, has_counts: bool) -> bool:
+        """Return whether only the masks protect an evaluation's result, so that its sum needs the strict limits."""
+        limits = self.limits_of(self.dataset_of(task))
+        if limits.forbids_exact_metrics:  # the ledger charges the result as if it were public
+            return False
+        unmasked = evaluation.model_copy(update={"protection": "none"})
+        if self.allows_plain_metrics(task) and (not has_counts or self.allows_counts(task, unmasked)):
+            return False
+        if evaluation.privacy is None:
+            return True
+        # The server chooses the noise, so the site bounds ε itself.
+        releases = self_compose(calibrate(evaluation, rounds), max(1, math.ceil(rounds / max(1, evaluation.every))))
+        return not compute_privacy_loss([releases], limits.delta).epsilon <= self.secure.dp_sgd_epsilon
+
+    def allows_counts(self, task: str, evaluation: Evaluation, num_sites: int = 0) -> bool:
+        """Return whether a task's evaluation counts may be sent under the plan's settings.
+
+        Args:
+            num_sites: The number of sites that evaluate, if known. Exact counts stay out of a masked sum that is too
+                small to hide them, so that the means can still enter it.
+        """
+        is_exact_sum = evaluation.is_pooled and evaluation.privacy is None
+        if is_exact_sum and 0 < num_sites < self.for_metrics(task).count_needed():
+            evaluation = evaluation.model_copy(update={"protection": "none"})
         protected, limits = evaluation.protected, self.limits_of(self.dataset_of(task))
         if self.evaluation_counts is not None:
             return self.evaluation_counts == "any" or (protected and self.evaluation_counts == "protected")
@@ -417,12 +520,13 @@ class Policy(Settings):
 
     def allows_repeats(self, dp_sgd_task: str | None = None) -> bool:
         """Return whether updates from one model may enter any number of aggregates. See ``for_updates``."""
-        budgeted = dp_sgd_task is not None and self.has_budget(dp_sgd_task)
-        return self.relaxed or (budgeted and "dp-sgd" in self.secure.repeat_starts)
+        return self._derive(dp_sgd_task or "", self).allows_repeats(dp_sgd=dp_sgd_task is not None)
 
     def hides_updates(self, dp_sgd_task: str | None = None) -> bool:
         """Return whether the site relies on secure aggregation to hide its updates from a malicious server."""
-        return "none" not in self.protections and not self.allows_repeats(dp_sgd_task)
+        if "none" in self.protections:
+            return False
+        return not self._derive(dp_sgd_task or "", self).consents_to_repeats(dp_sgd=dp_sgd_task is not None)
 
     def allows_error_feedback(self, task: str, *, dp_sgd: bool) -> bool:
         """Return whether a task's masked updates may carry the rounding error of earlier ones."""
@@ -438,14 +542,12 @@ class Policy(Settings):
             dp_sgd: whether the update is trained with DP-SGD.
             epsilon: the run's total ε at this site. The server chooses the noise, so DP-SGD alone proves nothing.
         """
-        own = self.for_task(task)
-        limits = own.limit_task(own.for_updates(mode, noised=noised, dp_sgd_task=task if dp_sgd else None), task)
-        is_private = dp_sgd and (self.has_budget(task) or epsilon <= self.secure.dp_sgd_epsilon)
-        return replace(limits, example_weights=True) if is_private and self.secure.example_weights is None else limits
+        return self.derive_requirements(task).for_training(mode, noised=noised, dp_sgd=dp_sgd, epsilon=epsilon)
 
-    def for_metrics(self, task: str) -> SumPolicy:
-        """Return the limits for summing a task's evaluation metrics, which uses masks whatever mode trains the task."""
-        return replace(self.for_training(task, Mode.MASKS), modes=self.for_sums().modes)
+    def for_metrics(self, task: str, *, strict: bool = True) -> SumPolicy:
+        """Return the limits for summing a task's metrics. ``strict`` is the result of ``needs_strict_sum``."""
+        limits = self.derive_requirements(task).for_metrics(strict=strict)
+        return replace(limits, modes=self.secure.to_limits(self.protections).modes)  # whatever mode trains the task
 
     def for_updates(self, mode: Mode, *, noised: bool = False, dp_sgd_task: str | None = None) -> SumPolicy:
         """Return the limits for securely aggregating values that a plain run would send unmasked.
@@ -456,15 +558,8 @@ class Policy(Settings):
                 is therefore not relaxed.
             dp_sgd_task: the task, if the update is trained with DP-SGD.
         """
-        limits = self.for_sums()
-        if not self.relaxed:
-            return replace(limits, repeats="always") if self.allows_repeats(dp_sgd_task) else limits
-        limits = replace(limits, repeats="always", mixed_models=True, example_weights=True)
-        if mode is not Mode.MASKS:
-            return limits
-        fewest = min(limits.min_sites, max(MIN_MASKED_SITES, self.smallest_cohort))
-        percent = limits.colluding_percent if noised else 0
-        return replace(limits, min_sites=fewest, min_survivors=fewest, min_honest=2, colluding_percent=percent)
+        site = self._derive(dp_sgd_task or "", self)
+        return site.for_updates(mode, noised=noised, dp_sgd=dp_sgd_task is not None)
 
     def uses_table(self, columns: Collection[str]) -> bool:
         """Return whether a query on these columns is answered from a registered table, not from ``[records]``."""
@@ -486,7 +581,7 @@ class Policy(Settings):
         """Return the limits of the site as a whole, tightened to those of a task."""
         if self.relaxed and not (own := self.for_task(task)).relaxed:
             limits = own.for_sums()
-        return _require_sites(limits, self.get_min_sites(task))
+        return require_sites(limits, self.get_min_sites(task), "data.min_sites")
 
     def get_min_sites(self, task: str) -> int:
         """Return the task's own minimum of sites in a result: ``data.min_sites`` for the tabular task, or else 0."""
@@ -503,38 +598,22 @@ class Policy(Settings):
             num_sites: The number of sites in the query. Three cannot tolerate a colluder, which a site accepts by
                 setting ``data.min_sites`` to 3.
         """
-        limits = self.for_sums()
+        site = self.derive_requirements()
+        limits = site.for_sums()
         if self.uses_table(columns):
             if self.relaxed:
                 percent = 0 if num_sites == limits.min_honest else limits.colluding_percent
-                limits = replace(limits, min_sites=1, min_survivors=1, colluding_percent=percent)
-            return _require_sites(limits, max(self.for_columns(columns).analytics.min_sites, self.smallest_cohort))
+                limits = site.relax(limits, min_sites=1, min_survivors=1, colluding_percent=percent)
+            limits = require_sites(limits, self.for_columns(columns).analytics.min_sites, "data.min_sites")
+            return require_sites(limits, self.smallest_cohort, "smallest_cohort")
         if not self.relaxed:
             return limits
         fewest = min(limits.min_sites, self.analytics.min_sites)
-        return replace(limits, min_sites=fewest, min_survivors=fewest)
+        return site.relax(limits, min_sites=fewest, min_survivors=fewest)
 
     def for_sums(self) -> SumPolicy:
         """Return the limits of ``[secure]``, without any relaxation."""
-        required = self.secure
-        return SumPolicy(
-            modes=frozenset(mode for mode in Mode if mode.name.lower() in self.protections),
-            min_sites=required.min_sites,
-            min_survivors=required.min_survivors,
-            min_honest=required.min_honest,
-            colluding_percent=required.colluding_percent,
-            colluding_all_but=required.colluding_all_but,
-            colluding_percent_in_groups=required.colluding_percent_in_groups,
-            regrouping=required.regrouping,
-            trainings_per_model=required.trainings_per_model,
-            repeats="same-participants" if "same-participants" in required.repeat_starts else "never",
-            unequal_weights=required.unequal_weights,
-            example_weights=bool(required.example_weights),
-            mixed_models=required.mixed_models,
-            min_noise_multiplier=required.min_noise_multiplier,
-            clip_norms=(required.smallest_clip_norm, required.largest_clip_norm),
-            shares_ranges=required.share_ranges,
-        )
+        return self.derive_requirements().for_sums()
 
     def dataset_of(self, task: str) -> str:
         """Return the name of the dataset that a task uses."""
@@ -573,5 +652,4 @@ class Policy(Settings):
         return hours
 
 
-def _require_sites(limits: SumPolicy, fewest: int) -> SumPolicy:
-    return replace(limits, min_sites=max(limits.min_sites, fewest), min_survivors=max(limits.min_survivors, fewest))
+_DEFAULTS = Policy()

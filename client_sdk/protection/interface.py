@@ -104,6 +104,7 @@ class PreviewRound:
     Attributes:
         plan: the resolved plan.
         use: the training's data use, which is not charged.
+        num_sites: the number of sites that train, or 0 for the fewest that the plan allows.
     """
 
     plan: Plan
@@ -112,6 +113,7 @@ class PreviewRound:
     policy: Policy
     budgets: PrivacyBudgets
     use: Use
+    num_sites: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,11 +9,14 @@ from ...algorithms.tuning.algorithm import AutoTune
 from ...core.protections import MODES
 from ...errors import SiteVeto
 from ...plan import Protection
+from ...planning.review import check_earlier_noise
 from ...protos.messages import Assignment, Phase
 from ..approval import load_policy
-from ..home import PIN_ROSTER_KEY, SiteHome
+from ..home import SiteHome
 from ..isolation.site_tasks import SiteTask
-from ..policy import PolicyRefusal, WorkRequest, check, check_shared_noise
+from ..policy import PolicyRefusal, WorkRequest, check, check_shared_noise, read_model_uses
+from ..policy.checks import object_to_missing_roster_key, to_refusal
+from ..policy.schema import Policy
 
 
 def get_protection(assignment: Assignment) -> Protection:
@@ -25,10 +28,11 @@ def check_assignment(
     home: SiteHome, task: SiteTask, assignment: Assignment, rounds_done: int, *, trains: bool
 ) -> PolicyRefusal | None:
     """Reload the policy and return its objection, or None if allowed. ``WorkRequest`` explains the arguments."""
+    policy = load_policy(home)
     secure = MODES[assignment.protection].hides_updates
     if assignment.compression is not None and secure and (obstacle := find_secagg_obstacle(assignment.compression)):
         return PolicyRefusal(SiteVeto.__name__, ": ".join(obstacle))
-    if assignment.shares_noise and trains and (refusal := _check_shared_step(home, assignment)):
+    if assignment.shares_noise and trains and (refusal := _check_shared_step(home, policy, assignment)):
         return refusal
     request = WorkRequest(
         task=assignment.task,
@@ -47,10 +51,24 @@ def check_assignment(
         dp_sgd=assignment.privacy is not None,
         keeps_optimizer_state=assignment.training.keep_optimizer_state,
     )
-    return check(load_policy(home), request)
+    if refusal := check(policy, request):
+        return refusal
+    if trains:
+        return _check_repeated_start(home, policy, assignment)
+    return None
 
 
-def _check_shared_step(home: SiteHome, assignment: Assignment) -> PolicyRefusal | None:
+def _check_repeated_start(home: SiteHome, policy: Policy, assignment: Assignment) -> PolicyRefusal | None:
+    """Check the earlier uses of a model that only DP-SGD lets the site use again. The modes check all other cases."""
+    site, mode = policy.derive_requirements(assignment.task), MODES[get_protection(assignment)]
+    if assignment.privacy is None or not mode.hides_updates or mode.hides_model:
+        return None
+    if site.consents_to_repeats(dp_sgd=True) or not site.allows_repeats(dp_sgd=True):
+        return None
+    return to_refusal(check_earlier_noise(site, read_model_uses(home, assignment.model_sha256, assignment.work.run)))
+
+
+def _check_shared_step(home: SiteHome, policy: Policy, assignment: Assignment) -> PolicyRefusal | None:
     """Check, before anything is charged, that a step with shared noise can only end in one masked sum."""
     training, privacy = assignment.training, assignment.privacy
     has_algorithm = assignment.algorithm is not None and assignment.algorithm.name != AutoTune.name
@@ -59,9 +77,8 @@ def _check_shared_step(home: SiteHome, assignment: Assignment) -> PolicyRefusal 
     if has_other_route or not is_masked or training.steps != 1 or (privacy and privacy.clipping == "adaptive"):
         reason = "shared noise needs one step per synchronous round, a fixed clip norm, masks and nothing else"
         return PolicyRefusal(SiteVeto.__name__, f"{reason}: run 'foedus plan check'")
-    if refusal := check_shared_noise(load_policy(home)):
+    if refusal := check_shared_noise(policy):
         return refusal
     if home.pinned_roster_key() is None:  # the server could invent the sites whose shares this one relies on
-        reason = f"this site has pinned no roster key, which shared noise needs: {PIN_ROSTER_KEY}"
-        return PolicyRefusal(SiteVeto.__name__, reason)
+        return to_refusal([object_to_missing_roster_key("shared noise")])
     return None

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 
 from ...core.logs import log_event
-from ...errors import FoedusError, SiteVeto, StaleRound
+from ...errors import FoedusError, StaleRound
 from ...privacy.secagg.client.member import BufferedUpdate
 from ...protos.config_digest import training_sha256
 from ...protos.messages import ActivityKind, Assignment, Phase, Receipt, Work
@@ -63,7 +63,7 @@ def require_prepared(assignment: Assignment, payload: UploadPayload | None, poli
     if refusal := check_round(
         policy.for_task(assignment.task), assignment.cohort_size, assignment.protection, prepares=True
     ):
-        raise SiteVeto(refusal.reason)
+        raise refusal.error
     age = assignment.work.round - payload.header.round
     if age >= len(assignment.staleness):
         raise StaleRound(f"the update has staleness {age}, but the run allows at most {len(assignment.staleness) - 1}")

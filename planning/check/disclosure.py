@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from ...plan import Gossip
 from ...privacy.committee.limits import describe_opened
-from ...privacy.committee.upload_limits import STRICT_UPLOAD_LIMITS, RoundShape, UploadLimits
+from ...privacy.committee.upload_limits import RoundShape, UploadLimits
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ..notices.secagg import VISIBLE_TO_SERVER
-from ..outline import STRICT_LIMITS, RoundOutline, find_refusal
+from ..outline import RoundOutline
+from ..requirements import STRICT_REQUIREMENTS
+from ..review import review_as_strict_site
 
-DP_SGD_EPSILON = 10.0  # default of committee.dp_sgd_epsilon in a site's policy
 _MODELS = "every global model"
 
 
 def describe_disclosure(outline: RoundOutline) -> dict[str, str]:
     """Return what each party learns about the updates, by party."""
     plan, session = outline.plan, outline.session
+    if not plan.trains:
+        return {"server": "the sites' metrics, but no update", "sites": "the model"}
     if plan.gossip is not None:
         return _describe_gossip(plan.gossip)
     if session is not None:
@@ -73,36 +74,13 @@ def _describe_gossip(gossip: Gossip) -> dict[str, str]:
     return learns
 
 
-def find_strict_refusal(outline: RoundOutline) -> str | None:
-    """Return why a site that requires secure aggregation, and sets nothing else, refuses the plan, or None."""
-    plan = outline.plan
-    if plan.protection == "none":
-        return "the plan has no secure aggregation"
-    if plan.mode.hides_model:
-        return 'like every site, it must first add "homomorphic" to protections in its policy'
-    if plan.buffer is not None:
-        return "asynchronous rounds combine updates of different models, which needs secure.mixed_models in its policy"
-    if outline.session is not None:
-        # If such a site refuses only the weights, the run falls back to equal ones.
-        return find_refusal(outline.session, replace(STRICT_LIMITS, example_weights=True))
-    shape = RoundShape(plan.aggregator, outline.quorum, outline.num_invited, outline.num_sites)
-    obstacle = shape.find_obstacle(STRICT_UPLOAD_LIMITS)
-    if obstacle and shape.find_obstacle(replace(STRICT_UPLOAD_LIMITS, allows_weights=True)) is None:
-        obstacle += ", so it needs committee.allow_unequal_weights in its policy"
-    if obstacle is None or (privacy := plan.example_privacy) is None:
-        return obstacle
-    if privacy.target_epsilon is not None and privacy.target_epsilon <= DP_SGD_EPSILON:
-        return None
-    return f"{obstacle}; DP-SGD replaces their consent only if the run's ε is at most {DP_SGD_EPSILON:g}"
-
-
 def count_strict_uploads(outline: RoundOutline) -> int | None:
-    """Return the uploads that a committee round needs for such a site, or None if it tolerates as many dropouts."""
-    plan, privacy = outline.plan, outline.plan.example_privacy
-    if plan.protection != "committee" or find_strict_refusal(outline) is not None:
+    """Return the uploads that a committee round needs for a strict site, or None if it tolerates as many dropouts."""
+    plan, epsilon = outline.plan, None
+    if plan.protection != "committee" or review_as_strict_site(plan, outline.num_sites):
         return None
-    if privacy is not None and privacy.target_epsilon is not None and privacy.target_epsilon <= DP_SGD_EPSILON:
-        return None
+    if plan.example_privacy is not None:
+        epsilon = plan.example_privacy.target_epsilon
     shape = RoundShape(plan.aggregator, outline.quorum, outline.num_invited, outline.num_sites)
-    needed = shape.count_needed(STRICT_UPLOAD_LIMITS)
+    needed = shape.count_needed(STRICT_REQUIREMENTS.choose_upload_limits(shape, None, lambda: epsilon))
     return None if needed == shape.count_needed(UploadLimits()) else needed

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from ...core.configuration import validate
 from ...core.notice import Notice
-from ...errors import ConfigError
+from ...errors import ConfigError, Objection
 from ...models.layout import Layout
 from ...plan import Plan
 from ..outline import NOMINAL_LAYOUT, RoundOutline
 from ..resolver import RunSpec, resolve
-from .disclosure import count_strict_uploads, describe_disclosure, find_strict_refusal
+from ..review import review_as_strict_site
+from .disclosure import count_strict_uploads, describe_disclosure
 from .nearest import NearestPlan, find_nearest
 from .tolerance import Tolerance, find_tolerance
 from .traffic import RoundTraffic, estimate_round_traffic
@@ -79,16 +80,23 @@ def check_plan(values: Mapping[str, Any], num_sites: int, layout: Layout = NOMIN
         outline = spec.require_round()
     except ConfigError as error:
         return Blocked(error, refused, find_nearest(values, num_sites, partial(_require_alternative, layout=layout)))
+    objections = review_as_strict_site(outline.plan, outline.num_sites)
     return Runnable(
         outline,
         describe_disclosure(outline),
         find_tolerance(outline),
         estimate_round_traffic(outline),
-        find_strict_refusal(outline),
-        spec.notices,
+        "; ".join(str(each) for each in objections if each.scope == "study") or None,
+        (*spec.notices, *_warn_of_metrics(objections)),
         spec.privacy,
         count_strict_uploads(outline),
     )
+
+
+def _warn_of_metrics(objections: list[Objection]) -> Iterator[Notice]:
+    for objection in objections:
+        if objection.scope == "evaluation":
+            yield Notice("evaluation_not_pooled", f"The run would have no evaluation metrics: {objection}.")
 
 
 def require_runnable(plan: Plan, num_sites: int, layout: Layout = NOMINAL_LAYOUT) -> RoundOutline:

@@ -169,8 +169,12 @@ class RoundShape:
             return None
         size = min(self.cohort_size, MAX_UPLOADS)
         violation = limits.find_violation(self._describe(size)) or f"the round has only {size} sites"
-        enough = self._find_first(limits, range(size + 1, MAX_UPLOADS + 1))
+        enough = self.count_enough(limits)
         return violation if enough is None else f"{violation} (rounds of {enough} sites avoid this)"
+
+    def count_enough(self, limits: UploadLimits) -> int | None:
+        """Return the smallest larger cohort that meets the limits, or None if there is none."""
+        return self._find_first(limits, range(self.cohort_size + 1, MAX_UPLOADS + 1))
 
     def _find_first(self, limits: UploadLimits, counts: Iterable[int]) -> int | None:
         return next((n for n in counts if limits.find_violation(self._describe(n)) is None), None)

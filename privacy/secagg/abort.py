@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
-from ...errors import SecureSumFailed
+from ...errors import Objection, SecureSumFailed
 
 
 class AbortCode(StrEnum):
@@ -36,11 +36,13 @@ class Rejection:
     Attributes:
         reason: a human-readable explanation. It never contains a secret.
         blamed: the sites whose messages were at fault. Empty if the server's message was.
+        objections: the causes of a refusal by the site's policy. They are not stored.
     """
 
     code: AbortCode
     reason: str
     blamed: tuple[bytes, ...] = ()
+    objections: tuple[Objection, ...] = field(default=(), compare=False)
 
 
 def abort(code: AbortCode, reason: str, blamed: Iterable[bytes] = ()) -> SecureSumFailed:
@@ -50,7 +52,13 @@ def abort(code: AbortCode, reason: str, blamed: Iterable[bytes] = ()) -> SecureS
 
 def to_rejection(error: SecureSumFailed) -> Rejection:
     """Convert an exception built by ``abort`` to a value."""
-    return Rejection(AbortCode(error.reason), str(error), error.blamed)
+    return Rejection(AbortCode(error.reason), str(error), error.blamed, error.objections)
+
+
+def raise_objections(objections: Iterable[Objection]) -> None:
+    """Raise SecureSumFailed("policy") with the first objection as its message, if there is any."""
+    if found := list(objections):
+        raise SecureSumFailed(str(found[0]), reason=AbortCode.POLICY.value, objections=found)
 
 
 def require_all(*conditions: tuple[bool, str]) -> None:

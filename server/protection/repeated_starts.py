@@ -1,7 +1,7 @@
 """Guard against differencing attacks on secure aggregation when two runs train from the same model.
 
-Sites that allow unmasked updates accept such a "repeated start". If a site of the earlier run is missing from the later
-one, the difference of the two sums approximates that site's update.
+Sites that allow unmasked updates accept such a "repeated start", as do sites with a budget under DP-SGD.
+If a site of the earlier run is missing from the later one, the difference of the sums approximates its update.
 
 A "strict" site is one whose policy does not allow repeated starts.
 """
@@ -31,7 +31,7 @@ def warn_of_repeated_start(fed: Federation, run: Run) -> None:
                     "this run from that sum."
                 )
                 record_notice(fed, run.id, Notice("secagg_repeated_start", text))
-    elif earlier:
+    elif earlier := {work: sites for work, sites in earlier.items() if not _are_both_private(fed, run.id, work.run)}:
         text = (
             f"Run {list(earlier)[-1].run} also aggregated updates of this initial model. If the participants, weights "
             "or clipping differ, the server can subtract the sums and estimate a single site's update. Sites that "
@@ -45,13 +45,19 @@ def warn_of_changed_cohort(fed: Federation, round: Round, summed: Collection[str
     if round.number != fed.runs.find(round.run).extended_after + 1:  # the first round of the run or of its extension
         return
     for work, sites in fed.participations.find_masked_cohorts(round.base_sha256, except_run=round.run).items():
-        if 0 < len(changed := sites ^ set(summed)) <= 2:
+        changed = sites ^ set(summed)
+        if 0 < len(changed) <= 2 and not _are_both_private(fed, round.run, work.run):
             text = (
                 f"This run and run {work.run} start from the same model, and their participants differ only by "
                 f"{', '.join(sorted(changed))}. The server can subtract the two aggregates to estimate those "
                 "sites' updates."
             )
             record_notice(fed, round.run, Notice("secagg_cohort_changed", text), round.number)
+
+
+def _are_both_private(fed: Federation, run: str, other: str) -> bool:
+    """Return whether two runs use DP-SGD, whose ε covers an update even if the difference of their sums isolates it."""
+    return all(fed.runs.find(each).plan.example_privacy is not None for each in (run, other))
 
 
 def require_no_repeat_refused(fed: Federation, round: Round) -> None:

@@ -13,10 +13,10 @@ from foedus.client_sdk.protection.session.dry_run import dry_run_plan
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError, PolicyRefused
 from foedus.plan import PROTECTIONS, Plan
-from foedus.planning.check.disclosure import DP_SGD_EPSILON
 from foedus.planning.check.nearest import apply_changes
 from foedus.planning.check.verdict import Blocked, Runnable, check_plan
-from foedus.planning.outline import STRICT_LIMITS, choose_default_limits, make_flat_layout
+from foedus.planning.outline import make_flat_layout
+from foedus.planning.requirements import DEFAULT_REQUIREMENTS, STRICT_REQUIREMENTS
 from foedus.planning.resolver import prepare_plan
 from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.parameters.staleness import to_round_plan
@@ -131,15 +131,9 @@ def test_sites_with_the_default_policy_agree(num_sites, tmp_path, monkeypatch):
     assert verdicts == ({True} if num_sites == 3 else {True, False})
 
 
-@pytest.mark.parametrize(
-    "values",
-    [auto("mean", None), auto("mean", None, **OPTIONS[8]), auto("mda", protection="sketch", cohort={"minimum": 10})],
-)
-def test_assumed_limits_are_those_of_the_site_policy(values):
-    session = check_plan(values, 10).outline.session
-    assert choose_default_limits(session) == Policy().for_updates(session.mode, noised=session.noise_multiplier > 0)
-    assert Policy().for_sums() == STRICT_LIMITS
-    assert Policy().committee.dp_sgd_epsilon == DP_SGD_EPSILON
+def test_assumed_limits_are_those_of_the_site_policy():
+    assert Policy().derive_requirements() == DEFAULT_REQUIREMENTS
+    assert Policy(protections=STRICT_REQUIREMENTS.modes).derive_requirements() == STRICT_REQUIREMENTS
 
 
 @pytest.mark.parametrize(

@@ -1,12 +1,8 @@
-"""A contributor's checks of a round descriptor against its own work and its policy, without I/O.
-
-A policy is ``relaxed`` if it allows plain updates and sets no limit in ``[secure]``; otherwise it is strict.
-"""
+"""A contributor's checks of a round descriptor against its own work and its policy, without I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import replace
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout, list_uploads
@@ -15,21 +11,18 @@ from ....models.layout import Layout
 from ....privacy.committee.limits import (
     count_fewest_sites,
     count_tolerated,
-    describe_unequal_weights,
     find_exposure,
-    is_weighted,
 )
 from ....privacy.committee.protocol.descriptor import MIN_UPLOADS, RoundDescriptor
 from ....privacy.committee.roster import MAX_CANDIDATES, NUM_MEMBERS, Candidate
-from ....privacy.committee.upload_limits import Inputs, RoundShape, UploadLimits, merge_limits
+from ....privacy.committee.upload_limits import Inputs, RoundShape, UploadLimits
 from ....protos.config_digest import training_sha256
 from ....protos.messages import Assignment
 from ...policy import Policy, check_round
+from ...policy.checks import to_refusal
 
 # Largest share of the result's variance that staleness weights may give one update. The default weights stay below it.
 MAX_VARIANCE_SHARE = 0.9
-_CONSENT = "committee.allow_exposure = true in its policy.toml"
-_WEIGHTS_CONSENT = "committee.allow_unequal_weights = true in its policy.toml"
 _UNCHECKED = "the server or the committee runs foedus 0.2.0, which checks neither the ranges nor the number of uploads"
 _UPGRADE = "upgrade them, or trust the server with committee.allow_unchecked_rounds = true in the site's policy.toml"
 
@@ -71,65 +64,16 @@ def require_own_staleness(descriptor: RoundDescriptor, site: bytes, limit: int) 
 def choose_limits(
     policy: Policy, task: str, shape: RoundShape, dominance: str | None, forecast_epsilon: Callable[[], float | None]
 ) -> UploadLimits:
-    """Return the limits to sign into an upload. Consent or DP-SGD lifts the defaults, but not what the policy states.
-
-    Args:
-        dominance: the result of ``find_dominance``.
-        forecast_epsilon: returns the run's total ε for this site, or None without DP-SGD.
-
-    Raises:
-        SiteVeto: no round of this shape can meet the limits.
-    """
-    stated = list_stated_limits(policy, task, shape.roster_size)
-    for source, limits in stated.items():
-        if obstacle := shape.find_obstacle(limits):
-            raise SiteVeto(f"because of {source} in the site's policy.toml, {obstacle}")
-    limits = merge_limits(stated.values())
-    if obstacle := shape.find_obstacle(limits):
-        raise SiteVeto(f"because of [secure] in the site's policy.toml, {obstacle}")
-    if not needs_dp_sgd(policy):
-        return limits
-    epsilon, secure = forecast_epsilon(), policy.secure
-    if _explain_weak_dp_sgd(policy, task, epsilon) is None:
-        return limits
-    strict = UploadLimits(max(secure.min_sites, secure.min_survivors), secure.min_honest, secure.colluding_percent)
-    limits = replace(
-        merge_limits([limits, strict]), forbids_exposure=True, allows_weights=is_weighted(shape.aggregator)
-    )
-    if exposure := dominance or shape.find_obstacle(limits):
-        require_dp_sgd(policy, task, exposure, epsilon)
-    if limits.allows_weights and not policy.committee.allow_unequal_weights:
-        require_dp_sgd(policy, task, describe_unequal_weights(shape.aggregator), epsilon, _WEIGHTS_CONSENT)
-    return limits
-
-
-def list_stated_limits(policy: Policy, task: str, roster_size: int) -> dict[str, UploadLimits]:
-    """Return the limits that neither consent nor DP-SGD lifts, by the key that sets them."""
-    secure = policy.secure
-    num_colluders = 0 if secure.colluding_all_but is None else max(0, roster_size - secure.colluding_all_but)
-    by_key = {
-        "min_sites": UploadLimits(secure.min_sites),
-        "min_survivors": UploadLimits(secure.min_survivors),
-        "min_honest": UploadLimits(0, secure.min_honest, secure.colluding_percent),
-        "colluding_percent": UploadLimits(0, 2, secure.colluding_percent),
-        "colluding_all_but": UploadLimits(0, secure.min_honest, min_colluders=num_colluders),
-    }
-    return {
-        "smallest_cohort": UploadLimits(min(secure.min_sites, policy.smallest_cohort)),
-        "data.min_sites": UploadLimits(policy.get_min_sites(task)),
-        **{f"secure.{key}": limits for key, limits in by_key.items() if key in secure.model_fields_set},
-    }
+    """Return the limits to sign into an upload, as ``Requirements.choose_upload_limits`` does."""
+    return policy.derive_requirements(task).choose_upload_limits(shape, dominance, forecast_epsilon)
 
 
 def require_round(policy: Policy, descriptor: RoundDescriptor, cohort_size: int) -> None:
     """Check what holds in every round, whatever the members check, or raise ``SiteVeto``."""
     if refusal := check_round(policy, cohort_size, "committee", prepares=bool(descriptor.staleness)):
         raise refusal.error
-    if policy.secure.min_noise_multiplier:
-        raise SiteVeto(
-            "the committee adds no distributed DP noise, but the site's secure.min_noise_multiplier is "
-            f"{policy.secure.min_noise_multiplier:g}"
-        )
+    if refusal := to_refusal(policy.derive_requirements().check_enforceable("committee")):
+        raise refusal.error
     if descriptor.min_updates < (fewest := count_fewest_sites(descriptor.aggregator)):
         raise SiteVeto(
             f"the committee may aggregate as few as {descriptor.min_updates} updates, but the aggregation rule "
@@ -154,11 +98,17 @@ def require_unchecked_round(
         SiteVeto: the policy forbids the round.
     """
     require_limits(policy, descriptor, max(descriptor.min_updates, policy.smallest_cohort), task, roster_size)
-    if policy.committee.allow_unchecked_rounds:
-        if needs_dp_sgd(policy) and (exposure := find_site_exposure(descriptor, site, roster_size)):
-            require_dp_sgd(policy, task, exposure, forecast_epsilon())
-    elif needs_dp_sgd(policy) and _explain_weak_dp_sgd(policy, task, forecast_epsilon()) is not None:
+    site_limits = policy.derive_requirements(task)
+    if not site_limits.needs_dp_sgd:
+        return
+    epsilon = forecast_epsilon()
+    if site_limits.dp_sgd_replaces_consent(epsilon):
+        return
+    if not policy.committee.allow_unchecked_rounds:
         raise SiteVeto(f"{_UNCHECKED}, so the server could isolate this site's update: {_UPGRADE}")
+    if exposure := find_site_exposure(descriptor, site, roster_size):
+        objection = site_limits.object_to_exposure("committee/limits", exposure, epsilon)
+        raise SiteVeto(str(objection), objections=[objection])
 
 
 def require_limits(
@@ -171,7 +121,7 @@ def require_limits(
     trusts = policy.committee.allow_unchecked_rounds or not policy.needs_roster_key
     for count, fix in ((quorum, "raise cohort.quorum in the plan"), (quorum if trusts else worst, _UPGRADE)):
         inputs = Inputs(aggregator=rule, roster_size=roster_size, num_admitted=count)
-        for source, limits in list_stated_limits(policy, task, roster_size).items():
+        for source, limits in policy.derive_requirements(task).list_stated_limits(roster_size).items():
             if violation := limits.find_violation(inputs):
                 raise SiteVeto(f"{_UNCHECKED}, and in the worst case {violation} ({source}): {fix}")
 
@@ -189,41 +139,6 @@ def find_dominance(descriptor: RoundDescriptor, site: bytes) -> str | None:
     others = sorted(weights.values())[: descriptor.min_updates - 1]
     if own**2 > MAX_VARIANCE_SHARE * sum(weight**2 for weight in (own, *others)):
         return "the other updates are discounted so much for staleness that this site's would dominate the result"
-    return None
-
-
-def needs_dp_sgd(policy: Policy) -> bool:
-    """Return whether the policy accepts a result that exposes the update only under DP-SGD."""
-    return not policy.relaxed and not policy.committee.allow_exposure
-
-
-def require_dp_sgd(policy: Policy, task: str, exposure: str, epsilon: float | None, consent: str = _CONSENT) -> None:
-    """Check that DP-SGD protects an exposed update. The server chooses the noise, so the site bounds ε itself.
-
-    Args:
-        epsilon: the run's total ε for this site; None without DP-SGD.
-
-    Raises:
-        SiteVeto: it does not.
-    """
-    if (weakness := _explain_weak_dp_sgd(policy, task, epsilon, consent)) is not None:
-        raise SiteVeto(exposure + weakness)
-
-
-def _explain_weak_dp_sgd(policy: Policy, task: str, epsilon: float | None, consent: str = _CONSENT) -> str | None:
-    """Return the end of a refusal if DP-SGD does not replace the site's consent, or None if it does."""
-    limit, dataset = policy.committee.dp_sgd_epsilon, policy.limits_of(policy.dataset_of(task))
-    if not limit:
-        return f"; the site accepts that only with {consent}"
-    if epsilon is None:
-        return (
-            f'; the site accepts that only with DP-SGD ([privacy] with unit = "example" in the plan), or with {consent}'
-        )
-    if dataset.max_epsilon is None and not epsilon <= limit:
-        return (
-            f", and the run's DP-SGD gives only ε = {epsilon:.3g} at δ = {dataset.delta:g}; the site "
-            f"accepts that only up to its committee.dp_sgd_epsilon of {limit:g}, or with {consent}"
-        )
     return None
 
 

@@ -14,18 +14,16 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
 from ....core.files import atomic_write, private_folder
-from ....errors import SiteVeto
 from ....models.layout import Layout
 from ....plan import Plan
+from ....planning.outline import outline_cohort
 from ....privacy.committee.limits import TRUST_MODEL, describe_opened, find_exposure
-from ....privacy.committee.planning import count_lowest_quorum
 from ....privacy.committee.protocol import quantise
 from ....privacy.committee.protocol.descriptor import RoundDescriptor, Stage, group_tensors, tensor_sizes
 from ....privacy.committee.roster import MAX_CANDIDATES
 from ....privacy.committee.upload_limits import RoundShape, UploadLimits
 from ....privacy.peers.records import PeerRecord, sign_peer_record
 from ....privacy.secagg.crypto.keys import generate_secret, public_key
-from ....privacy.secagg.parameters.staleness import to_round_plan
 from ....protos.messages import UploadHeader
 from ...config import SiteConfig
 from ...home import SiteHome
@@ -45,7 +43,7 @@ _RANGES = "the largest magnitude in each tensor, rounded up to a power of two an
 
 @dataclass(frozen=True, slots=True)
 class CommitteePreview:
-    """The smallest round that a plan allows, which the policy has accepted.
+    """A round that the policy has accepted.
 
     Attributes:
         exposure: how the result can expose this site's update, if it can.
@@ -89,25 +87,21 @@ class CommitteePreview:
 
 
 def begin_preview(round: PreviewRound) -> CommitteePreview:
-    """Apply a real round's policy checks before the training.
+    """Choose a real round's limits before the training, with the ε that this site would spend.
 
     Raises:
         SiteVeto: the policy forbids the round.
     """
     plan, layout, task, budgets, planned = round.plan, round.layout, round.task, round.budgets, round.use
     policy = round.policy.for_task(task)
-    descriptor, num_sites = _simulate_round(plan, layout, planned), to_round_plan(plan).cohort.sites_needed
-    shape, dp_sgd = RoundShape(plan.aggregator, descriptor.min_updates, num_sites, num_sites), plan.example_privacy
+    outline, dp_sgd = outline_cohort(plan, round.num_sites, layout), plan.example_privacy
+    descriptor, num_sites = _simulate_round(plan, layout, planned, outline.quorum), outline.num_invited
+    shape = RoundShape(plan.aggregator, outline.quorum, num_sites, outline.num_sites)
 
     def forecast_epsilon() -> float | None:
         return budgets.forecast_run_epsilon(task, planned.run, plan.rounds, planned, dp_sgd) if dp_sgd else None
 
-    try:
-        checks.require_round(policy, descriptor, num_sites)
-        limits = checks.choose_limits(policy, task, shape, None, forecast_epsilon)
-    except SiteVeto as error:
-        hint = f"the preview assumes {num_sites} sites, the fewest that the plan allows; cohort.minimum raises that"
-        raise SiteVeto(str(error), hint=hint) from None
+    limits = checks.choose_limits(policy, task, shape, None, forecast_epsilon)
     allows_repeats = policy.allows_repeats(task if dp_sgd else None)
     is_hidden = limits.forbids_exposure and not limits.allows_weights
     exposure = None if is_hidden else find_exposure(plan.aggregator, descriptor.min_updates, num_sites)
@@ -125,7 +119,7 @@ def sign_member_record(home: SiteHome, config: SiteConfig, policy: Policy) -> by
     return sign_peer_record(signer, config.federation, record).to_bytes()
 
 
-def _simulate_round(plan: Plan, layout: Layout, use: Use) -> RoundDescriptor:
+def _simulate_round(plan: Plan, layout: Layout, use: Use, quorum: int) -> RoundDescriptor:
     sent = shrink_layout(build_update_layout(plan.algorithm, layout), plan.upload_compression)
     trainable_sizes, buffer_sizes = tensor_sizes(sent, plan.aggregator)
     placeholder = hashlib.sha256().digest()
@@ -141,7 +135,7 @@ def _simulate_round(plan: Plan, layout: Layout, use: Use) -> RoundDescriptor:
         trainable_sizes=trainable_sizes,
         buffer_sizes=buffer_sizes,
         aggregator=plan.aggregator,
-        min_updates=count_lowest_quorum(plan),
+        min_updates=quorum,
         candidates=tuple(map(_simulate_candidate, range(MAX_CANDIDATES))),
         groups=group_tensors(layout, plan.aggregator),
     )

@@ -20,11 +20,12 @@ import numpy.typing as npt
 
 from ....core.files import storage_errors
 from ....core.logs import log_event
-from ....errors import ConfigError, FoedusError, PolicyRefused, SecureSumFailed, StoreError
+from ....errors import ConfigError, FoedusError, Objection, PolicyRefused, SecureSumFailed, SiteVeto, StoreError
 from ....privacy.analytics.query import Query
 from ....privacy.secagg.abort import AbortCode
 from ....privacy.secagg.abort import Rejection as SumRefusal
 from ....privacy.secagg.client.member import BufferedUpdate, LocalContext
+from ....privacy.secagg.client.model_reuse import REUSE_FIX
 from ....privacy.secagg.client.policy import UNEQUAL_WEIGHTS
 from ....privacy.secagg.client.state import SiteState, Stage, Step
 from ....privacy.secagg.crypto.signing import Kind
@@ -59,11 +60,7 @@ MAX_WAITING = 64  # limit on queued server messages, and on offers that await th
 _MASKING_STAGES = (Stage.DELIVERED, Stage.RANGED, Stage.MASKED)
 _SENDING_STAGES = {Mode.SHARES: (Stage.SETTLED, Stage.DEALT)}  # stages in which the update is sent or resent
 _AGREEING_STAGES = (Stage.READY, Stage.VOTED)  # on the ranges of narrow words
-MODEL_REUSED = (
-    "; the difference of two aggregates can reveal an update: start from a model that no earlier run has used, "
-    "or ask the "
-    "site about secure.repeat_starts in its policy.toml"
-)
+MODEL_REUSED = f"; {REUSE_FIX}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,8 +262,8 @@ class SecAggClient:
         """Run a message handler, contain its errors, and wake the callers waiting in ``mask``."""
         try:
             await answer()
-        except (ConfigError, StoreError) as error:  # a local problem
-            self._refuse(work, error.code, str(error))
+        except (ConfigError, SiteVeto, StoreError) as error:  # a local problem, or work that the site refuses
+            self._refuse(work, error.code, str(error), error.objections)
         except FoedusError as error:  # a malformed message or an unknown session
             log_event(log, "message_refused", logging.WARNING, work=str(work), reason=str(error))
         except Exception as error:  # noqa: BLE001  (a bug must not stop the handling of later messages)
@@ -332,19 +329,19 @@ class SecAggClient:
             return
         self._weights_refused = work.run, sid
         log_event(log, "equal_weights_requested", work=str(work))
-        self.send(Refusal(work, PolicyRefused.__name__, f"{refusal.code}: {refusal.reason}"))
+        self.send(Refusal(work, PolicyRefused.__name__, f"{refusal.code}: {refusal.reason}", refusal.objections))
 
     def _leave(self, work: Work, refusal: SumRefusal) -> None:
         if refusal.code is AbortCode.LATE:
             self.refused(work)  # the server knows
             return
         code = PolicyRefused if refusal.code in (AbortCode.POLICY, AbortCode.ALREADY_REVEALED) else SecureSumFailed
-        hint = MODEL_REUSED if refusal.reason.startswith("model-reused") else ""
-        self._refuse(work, code.__name__, f"{refusal.code}: {refusal.reason}{hint}")
+        reason = refusal.objections[0] if refusal.objections else refusal.reason
+        self._refuse(work, code.__name__, f"{refusal.code}: {reason}", refusal.objections)
 
-    def _refuse(self, work: Work, code: str, reason: str) -> None:
+    def _refuse(self, work: Work, code: str, reason: str, objections: tuple[Objection, ...] = ()) -> None:
         log_event(log, "secure_sum_left", logging.WARNING, work=str(work), code=code, reason=reason)
-        self.send(Refusal(work, code, reason))
+        self.send(Refusal(work, code, reason, objections))
         self.refused(work)
 
 

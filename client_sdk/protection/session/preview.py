@@ -10,6 +10,9 @@ import numpy as np
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
+from ....plan import Plan
+from ....planning.outline import outline_cohort
+from ....planning.review import review_training
 from ....privacy.secagg.parameters.descriptor import Mode
 from ....privacy.secagg.parameters.staleness import to_round_plan
 from ....privacy.secagg.planning.session import count_averaged_buffers, is_example_weighted, list_tensor_sizes
@@ -22,7 +25,7 @@ from .dry_run import DryRun, describe_payload, dry_run_plan
 
 @dataclass(frozen=True, slots=True)
 class SessionPreview:
-    """The preview of a masked upload, for the smallest cohort that the plan allows."""
+    """The preview of a masked upload, for the smallest cohort that the plan and the policy allow."""
 
     round: PreviewRound
 
@@ -66,6 +69,18 @@ class SessionPreview:
             dp_sgd=dp_sgd,
             epsilon=epsilon,
         )
-        return dry_run_plan(
-            values, weight, to_round_plan(plan), limits, round.budgets.home.path, num_buffers, list_tensor_sizes(sent)
-        )
+        scratch, tensor_sizes = round.budgets.home.path, list_tensor_sizes(sent)
+        return dry_run_plan(values, weight, self._choose_cohort(), limits, scratch, num_buffers, tensor_sizes)
+
+    def _choose_cohort(self) -> Plan:
+        """Return the plan of one round, with a cohort that is large enough for the policy."""
+        round, plan = self.round, self.round.plan
+        if plan.buffer is not None or plan.cohort.count is not None:
+            return to_round_plan(plan)
+        site, size = round.policy.derive_requirements(round.task), plan.cohort.sites_needed
+        while size < round.num_sites and review_training(site, plan, size):
+            size += 1
+        if size == plan.cohort.sites_needed:
+            return plan
+        minimum = outline_cohort(plan, size, round.layout).num_invited
+        return plan.model_copy(update={"cohort": plan.cohort.model_copy(update={"minimum": minimum})})

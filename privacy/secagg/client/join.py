@@ -16,7 +16,7 @@ from ..frozen.parameters.groups import find_group_session
 from ..parameters.descriptor import Mode, SessionDescriptor
 from ..protocol.messages import Keys, Offer, unframe
 from .member import LocalContext, Member
-from .model_reuse import ModelUse, check_model_reuse, check_same_participants
+from .model_reuse import ModelUse, check_model_reuse, check_same_participants, object_to_reuse
 from .policy import SumPolicy
 from .state import SiteState, Stage, Step, record_reply
 
@@ -170,7 +170,8 @@ def require_safe_reuse(
         difference = check_same_participants(session, trainings)
         fault = f"{fault}; {difference}" if difference else ""
     if fault:
-        raise abort(AbortCode.POLICY, fault)
+        objection = object_to_reuse(fault, policy.causes.get("trainings_per_model", ""))
+        raise SecureSumFailed(fault, reason=AbortCode.POLICY.value, objections=[objection])
 
 
 def _require_fresh(session: SessionDescriptor, previous: SiteState | None) -> None:

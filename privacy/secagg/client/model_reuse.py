@@ -9,9 +9,15 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
+from ....errors import Objection
 from ..parameters.descriptor import Mode, SessionDescriptor
+from .policy import describe_cause
 
 Cohort = frozenset[bytes]
+REUSE_FIX = (
+    "the difference of two aggregates can reveal an update: start from a model that no earlier run has used, or ask "
+    "the site about secure.repeat_starts in its policy.toml"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,17 +27,24 @@ class ModelUse:
     Attributes:
         colluders: the number of participants that may collude with the server.
         summed: the sites in the only sum that can have been unmasked; None if this site does not know them.
+        noised: whether the ledger is known to bound the ε of the update.
     """
 
     run: str
     round: int
     colluders: int
     summed: Cohort | None
+    noised: bool = False
 
     @property
     def work(self) -> tuple[str, int]:
         """Run and round. At most one attempt per round is unmasked."""
         return self.run, self.round
+
+
+def object_to_reuse(reason: str, key: str) -> Objection:
+    """Return the objection to another update of a model. Servers match "model-reused" in its ``reason``."""
+    return Objection("policy/model-reused", reason, key, REUSE_FIX + describe_cause("trainings_per_model", key))
 
 
 def find_fixed_cohort(session: SessionDescriptor) -> Cohort:

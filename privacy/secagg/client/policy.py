@@ -5,12 +5,14 @@ Of n sites, c may collude and f may be Byzantine. ``session.whole`` marks a sum 
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import count
 from typing import Literal
 
-from ....errors import ConfigError
-from ..abort import AbortCode, abort, require_all
+from ....errors import ConfigError, Objection, SecureSumFailed
+from ....plan import DEFAULT_MIN_SITES
+from ..abort import AbortCode, abort, raise_objections, require_all
 from ..frozen.client.policy import require_frozen_session
 from ..parameters.descriptor import GRADIENT_SUM, INTEGER_SUM, Mode, Noise, SessionDescriptor
 from ..parameters.graph import num_holders
@@ -48,6 +50,7 @@ class SumPolicy:
         scales: minimum and maximum quantisation scale.
         min_noise_multiplier: minimum noise in a sum of updates, in units of the clip norm.
         shares_ranges: whether the site's update enters the vote on ranges. Otherwise it votes for wide words.
+        causes: for refusals, the key of ``policy.toml`` that causes each limit.
 
     Raises:
         ConfigError: a value is out of range, such as ``min_honest`` below 2.
@@ -70,6 +73,7 @@ class SumPolicy:
     example_weights: bool = True
     colluding_all_but: int | None = None
     shares_ranges: bool = True
+    causes: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         if self.min_honest < 2:
@@ -90,19 +94,40 @@ class SumPolicy:
         percent = self.colluding_percent_in_groups if mode is Mode.GROUPS else self.colluding_percent
         return max(-(-num_sites * percent // 100), num_sites - (self.colluding_all_but or num_sites))
 
+    def count_needed(self, colluders: int = 0) -> int:
+        """Return the fewest sites in a masked sum that meets the limits and tolerates at least ``colluders``."""
+        sizes = count(max(self.min_sites, self.min_survivors))
+        return next(n for n in sizes if n - max(colluders, self.colluders(n)) >= self.min_honest)
+
+    def list_objections(self, session: SessionDescriptor, roster_size: int) -> list[Objection]:
+        """Return what ``require_roster`` and ``require_parameters`` refuse. Equal weights are the server's to offer."""
+        found = list(self._check_roster(session, roster_size))
+        try:
+            self.require_parameters(session)
+        except SecureSumFailed as error:
+            known = {objection.key for objection in found}  # the roster's bound implies that of the participants
+            others = error.objections or [Objection("sum/parameters", str(error))]
+            found += [objection for objection in others if objection.key not in known]
+        return found
+
     def require_roster(self, session: SessionDescriptor, roster_size: int) -> None:
         """Check ``colluding_all_but`` against the whole roster, since the server may invite the colluders first.
 
         Raises:
             SecureSumFailed: "policy".
         """
+        raise_objections(self._check_roster(session, roster_size))
+
+    def _check_roster(self, session: SessionDescriptor, roster_size: int) -> Iterator[Objection]:
         expected = roster_size - (self.colluding_all_but or roster_size)
-        reason = (
-            f"secure aggregation tolerates {session.colluders} colluding sites, this site expects all but "
-            f"{self.colluding_all_but} of the {roster_size} on the roster: set secure.colluders = {expected}, with at "
-            f"least {expected + self.min_honest} sites in every sum"
-        )
-        require_all((session.colluders >= expected, reason))
+        if session.colluders < expected:
+            reason = (
+                f"secure aggregation tolerates {session.colluders} colluding sites, this site expects all but "
+                f"{self.colluding_all_but} of the {roster_size} on the roster: set secure.colluders = {expected}, with "
+                f"at least {expected + self.min_honest} sites in every sum"
+            )
+            objection = Objection("sum/roster", reason, "secure.colluding_all_but")
+            yield _await_sites(objection, session, self.count_needed(expected))
 
     def require(self, session: SessionDescriptor) -> None:
         """Check every condition on which the privacy of an update depends.
@@ -122,31 +147,14 @@ class SumPolicy:
             f"{UNEQUAL_WEIGHTS}: this site does not allow example_weights or unequal staleness weights, which can "
             f"reveal an update; unless the server falls back to equal weights, set {setting}"
         )
-        raise abort(AbortCode.POLICY, reason)
+        raise_objections([replace(self._object("sum/weights", "example_weights", reason), remedy="equal-weights")])
 
     def require_parameters(self, session: SessionDescriptor) -> None:
         """Check everything that ``require`` does except the weights."""
-        n, c, mode = session.num_sites, session.colluders, session.mode
-        expected = max(self.colluders(n, one) for one in ((mode, Mode.GROUPS) if session.in_groups else (mode,)))
-        require_all(
-            (mode in self.modes, f"this site does not allow the protection {mode.name.lower()!r}"),
-            *self._noise_conditions(session),
-            (c >= expected, f"secure aggregation tolerates {c} colluding sites, this site expects {expected} of {n}"),
-            (
-                session.whole or session.shares_noise or self.clip_norms[0] <= session.clip_norm <= self.clip_norms[1],
-                f"the clip norm {session.clip_norm:g} is outside this site's allowed range, {self.clip_norms[0]:g} "
-                f"to {self.clip_norms[1]:g}",
-            ),
-            (
-                self.scales[0] <= session.scale <= self.scales[1],
-                f"the quantisation scale {session.scale:g} is outside this site's allowed range, {self.scales[0]:g} "
-                f"to {self.scales[1]:g}",
-            ),
-            (
-                self.mixed_models or not session.staleness,
-                "the updates start from different models; this site does not allow mixed_models",
-            ),
-        )
+        mode, objections = session.mode, list(self._check_settings(session))
+        if objections and mode is Mode.MASKS:
+            objections += self._check_size(session)
+        raise_objections(objections)
         self.require_mixed(session, session.participants)
         if mode is not Mode.MASKS:
             require_frozen_session(self, session)
@@ -191,14 +199,74 @@ class SumPolicy:
             )
             raise abort(AbortCode.SELECTION_TOO_SMALL, reason)
 
+    def _check_settings(self, session: SessionDescriptor) -> Iterator[Objection]:
+        n, c, mode, z = session.num_sites, session.colluders, session.mode, session.noise_multiplier
+        if mode not in self.modes:
+            yield Objection("sum/mode", f"this site does not allow the protection {mode.name.lower()!r}", "protections")
+        if not session.whole and not z >= self.min_noise_multiplier:
+            reason = f"the noise multiplier is {z:g}, this site expects at least {self.min_noise_multiplier:g}"
+            yield Objection("sum/noise", reason, "secure.min_noise_multiplier")
+        for holds, reason in self._noise_conditions(session):
+            if not holds:
+                yield Objection("sum/parameters", reason)
+        expected = self.colluders(n, mode)
+        if session.in_groups:
+            expected = max(expected, self.colluders(n, Mode.GROUPS))
+        if c < expected:
+            reason = f"secure aggregation tolerates {c} colluding sites, this site expects {expected} of {n}"
+            objection = self._object("sum/colluders", "colluding_percent", reason)
+            if expected == n - (self.colluding_all_but or n):
+                objection = Objection("sum/colluders", reason, "secure.colluding_all_but")
+            yield replace(objection, fix=f"set secure.colluders = {expected} in the plan")
+        low, high = self.clip_norms
+        if not (session.whole or session.shares_noise or low <= session.clip_norm <= high):
+            reason = f"the clip norm {session.clip_norm:g} is outside this site's allowed range, {low:g} to {high:g}"
+            key = "secure.largest_clip_norm"
+            if session.clip_norm < low:
+                key = "secure.smallest_clip_norm"
+            yield Objection("sum/clip-norm", reason, key)
+        low, high = self.scales
+        if not low <= session.scale <= high:
+            reason = (
+                f"the quantisation scale {session.scale:g} is outside this site's allowed range, {low:g} to {high:g}"
+            )
+            yield Objection("sum/scale", reason)
+        if session.staleness and not self.mixed_models:
+            reason = "the updates start from different models; this site does not allow mixed_models"
+            yield self._object("policy/mixed-models", "mixed_models", reason)
+
+    def _check_size(self, session: SessionDescriptor) -> Iterator[Objection]:
+        """Yield one objection if a sum may have too few sites. These limits have a common remedy."""
+        n, c, fewest = session.num_sites, session.colluders, session.min_sites
+        survivors = max(self.min_survivors, c + self.min_honest, -(-n // 2))
+        if fewest < self.min_sites:
+            limit, reason = "min_sites", f"min_sites is {fewest}, this site expects {self.min_sites}"
+        elif fewest - c < self.min_honest:
+            limit = "min_honest"
+            honest = self.min_honest
+            reason = f"min_sites is {fewest}, but {c} colluding and {honest} honest sites need {c + honest}"
+        elif n < fewest:
+            limit, reason = "", f"{n} sites take part, fewer than min_sites {fewest}"
+        elif session.min_survivors < survivors:
+            limit = "min_survivors"
+            reason = (
+                f"min_survivors (the fewest updates in a sum) is {session.min_survivors}, this site expects {survivors}"
+            )
+        else:
+            return
+        objection, needed = self._object("sum/size", limit, reason), max(fewest, self.count_needed(c))
+        if n >= needed or needed > DEFAULT_MIN_SITES:  # by itself, a server meets only the strict defaults
+            objection = replace(objection, fix=f"set secure.min_sites and cohort.minimum to {needed} in the plan")
+        yield _await_sites(objection, session, needed)
+
+    def _object(self, rule: str, limit: str, reason: str) -> Objection:
+        key = self.causes.get(limit, "")
+        return Objection(rule, reason + describe_cause(limit, key), key)
+
     def _noise_conditions(self, session: SessionDescriptor) -> tuple[tuple[bool, str], ...]:
         """Return the conditions on distributed DP noise and on integer sums."""
-        mode, noiseless, z = session.mode, session.noise is Noise.NONE, session.noise_multiplier
+        mode, noiseless = session.mode, session.noise is Noise.NONE
         return (
-            (
-                session.whole or z >= self.min_noise_multiplier,
-                f"the noise multiplier is {z:g}, this site expects at least {self.min_noise_multiplier:g}",
-            ),
             (
                 noiseless or mode in (Mode.MASKS, Mode.GROUPS),
                 f"noise would distort the distances that protection {mode.name.lower()!r} uses",
@@ -217,23 +285,8 @@ class SumPolicy:
         """Check the thresholds of one sum over all participants."""
         n, c = session.num_sites, session.colluders
         t = share_threshold(n, c, session.degree)
-        survivors = max(self.min_survivors, c + self.min_honest, -(-n // 2))
+        raise_objections(self._check_size(session))
         require_all(
-            (
-                session.min_sites >= self.min_sites,
-                f"min_sites is {session.min_sites}, this site expects {self.min_sites}",
-            ),
-            (
-                session.min_sites - c >= self.min_honest,
-                f"min_sites is {session.min_sites}, but {c} colluding and {self.min_honest} honest sites need "
-                f"{c + self.min_honest}",
-            ),
-            (n >= session.min_sites, f"{n} sites take part, fewer than min_sites {session.min_sites}"),
-            (
-                session.min_survivors >= survivors,
-                f"min_survivors (the fewest updates in a sum) is {session.min_survivors}, this site expects "
-                f"{survivors}",
-            ),
             (
                 session.threshold == t,
                 f"the server's secret-sharing threshold is {session.threshold}, this site computes {t}",
@@ -249,3 +302,20 @@ class SumPolicy:
             ),
             (not (fault := check_noise(session)), fault),
         )
+
+
+def describe_cause(limit: str, key: str) -> str:
+    """Return the end of a refusal that names the ``key`` behind a limit, or "" if there is none."""
+    if not key:
+        return ""
+    if key in (f"secure.{limit}", "smallest_cohort", "data.min_sites"):
+        return f" ({key} in the site's policy.toml)"
+    if key.startswith("secure.") and key != "secure.strict":
+        return f" (setting {key} makes the site strict, unless it also sets secure.strict = false)"
+    return f" ({key} makes the site strict)"
+
+
+def _await_sites(objection: Objection, session: SessionDescriptor, needed: int) -> Objection:
+    if session.num_sites >= needed:
+        return objection
+    return replace(objection, remedy="sites", sites_needed=needed)

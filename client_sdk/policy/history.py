@@ -1,0 +1,33 @@
+"""A site's earlier updates from a model, read from its secure aggregation store and its ledger."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+
+from ...core.configuration import load
+from ...privacy.events import NoiselessRelease
+from ...privacy.secagg.client.model_reuse import ModelUse
+from ...protos.messages import Phase, Work
+from ..config import SiteConfig
+from ..home import SiteHome
+from ..ledger.entries import Charge
+from ..ledger.ledger import open_ledger
+from ..storage.secagg_store import SecAggStore
+
+
+def read_model_uses(home: SiteHome, model_sha256: str, run: str) -> tuple[ModelUse, ...]:
+    """Return the attempts of runs other than ``run`` in which the site sent a protected update from a model.
+
+    Raises:
+        ConfigError, Corrupt, StoreError: The store or the ledger cannot be read.
+    """
+    with closing(SecAggStore.open(home.sums)) as store:
+        found = [use for use in store.trainings(model_sha256, Work(run, 0, Phase.TRAIN)) if use.run != run]
+    if not found:
+        return ()
+    entries = open_ledger(home, load(SiteConfig, home.config).ledger).chain.entries()
+    charged = [entry.use for entry in entries if isinstance(entry, Charge) and entry.use.purpose != "evaluation"]
+    noised = {use.run for use in charged if use.events}
+    noised -= {use.run for use in charged if NoiselessRelease() in use.events}
+    return tuple(replace(use, noised=use.run in noised) for use in found)

@@ -1,0 +1,185 @@
+"""A forecast of a site's objections to the aggregations of a plan, made by the checks that the site applies to each.
+
+The forecast never replaces those checks: a site still verifies every descriptor.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+
+from ..errors import ConfigError, Objection, SiteVeto
+from ..plan import Plan
+from ..privacy.committee.upload_limits import RoundShape
+from ..privacy.mechanisms.central_dp import sampling_probability
+from ..privacy.secagg.client.model_reuse import ModelUse, find_fixed_cohort, object_to_reuse
+from ..privacy.secagg.parameters.colluders import MIN_HONEST, resolve_colluders
+from ..privacy.secagg.parameters.descriptor import SessionDescriptor
+from .outline import RoundOutline, make_flat_layout, outline_cohort, outline_metrics_session, outline_session
+from .requirements import STRICT_REQUIREMENTS, Requirements
+
+_SIZES_TRIED = 16  # beyond the size that an objection names
+_SMALL_MODEL = make_flat_layout(1000)  # a site's limits do not depend on the model
+
+
+def review_training(
+    site: Requirements,
+    plan: Plan,
+    num_sites: int,
+    *,
+    roster_size: int = 0,
+    epsilon: float | None = None,
+    earlier_uses: Sequence[ModelUse] = (),
+) -> list[Objection]:
+    """Return the objections to the size, mode and aggregation of a fitted plan's training rounds.
+
+    The server falls back to equal weights and raises the colluders by itself, so neither is an objection.
+
+    Args:
+        num_sites: Number of sites that train. A run waits for the fewest that its plan allows.
+        epsilon: The run's total ε at the site; None without DP-SGD.
+        earlier_uses: The site's updates from the initial model in other runs.
+    """
+
+    def review(size: int) -> Iterator[Objection]:
+        outline = outline_cohort(plan, size, _SMALL_MODEL)
+        return _review_round(site, outline, max(roster_size, outline.num_sites), epsilon, earlier_uses)
+
+    return _count_sites(review, num_sites, plan.cohort.fraction)
+
+
+def review_evaluation(
+    site: Requirements, plan: Plan, num_sites: int, *, roster_size: int = 0, needs_strict_sum: Callable[[int], bool]
+) -> list[Objection]:
+    """Return the objections to the size and the masked sum of a plan's evaluations, in which all sites take part.
+
+    Args:
+        needs_strict_sum: Returns whether the metrics rely on the masks, given the number of sites.
+    """
+
+    def review(size: int) -> Iterator[Objection]:
+        yield from site.check_round(size, None)
+        if not plan.evaluation.is_pooled:
+            return
+        roster, limits = max(roster_size, size), site.for_metrics(strict=needs_strict_sum(size))
+        try:
+            session = outline_metrics_session(_raise_colluders(site, plan, size, size, roster), size)
+        except ConfigError as error:
+            yield Objection("sum/size", f"the metrics cannot be masked: {error}", remedy="sites", sites_needed=size + 1)
+            return
+        for objection in limits.list_objections(session, roster):
+            yield replace(objection, reason=f"in the masked sum of the metrics, {objection.reason}")
+
+    num_sites = outline_cohort(plan, num_sites, _SMALL_MODEL).num_sites
+    return [replace(objection, scope="evaluation") for objection in _count_sites(review, num_sites, 1.0)]
+
+
+def review_as_strict_site(plan: Plan, num_sites: int) -> list[Objection]:
+    """Return the objections of a site that requires secure aggregation and sets nothing else."""
+    site, objections, epsilon = STRICT_REQUIREMENTS, [], None
+    if plan.example_privacy is not None:
+        epsilon = plan.example_privacy.target_epsilon or math.inf
+    if plan.trains:
+        objections += review_training(site, plan, num_sites, epsilon=epsilon)
+    if plan.evaluation.every:  # such a site would also send its metrics unmasked
+        objections += review_evaluation(site, plan, num_sites, needs_strict_sum=lambda _: False)
+    return objections
+
+
+def check_earlier_noise(site: Requirements, earlier_uses: Sequence[ModelUse]) -> Iterator[Objection]:
+    """Yield an objection to a DP-SGD update of a model from which the site has sent one without noise.
+
+    The new updates estimate the old ones, so the server could subtract them from the old sum, which no ε covers.
+    """
+    exact = [use for use in earlier_uses if not use.noised]
+    if exact and not site.consents_to_repeats(dp_sgd=True):
+        reason = f"model-reused: this model was used without noise in round {exact[-1].round} of run {exact[-1].run}"
+        yield object_to_reuse(reason, site.strict_key)
+
+
+def _review_round(
+    site: Requirements,
+    outline: RoundOutline,
+    roster_size: int,
+    epsilon: float | None,
+    earlier_uses: Sequence[ModelUse],
+) -> Iterator[Objection]:
+    plan, size, session = outline.plan, outline.num_invited, None
+    prepares = plan.buffer is not None and plan.mode.hides_updates
+    announced = size
+    if sampling_probability(plan) < 1:  # the size of a Poisson sample is secret
+        announced = plan.cohort.count or size
+    yield from site.check_round(announced, plan.protection, prepares=prepares)
+    if not site.allows_mode(plan.protection) or not plan.mode.hides_updates:
+        return
+    yield from site.check_enforceable(plan.protection)
+    if plan.mode.hides_model:  # the server has no sums to subtract
+        return
+    if plan.mode.uses_session:
+        adapted = _raise_colluders(site, plan, size, outline.quorum, roster_size)
+        try:
+            session = outline_session(replace(outline, plan=adapted.model_copy(update={"algorithm": None})))
+        except ConfigError:  # the server opens no such round, whatever the policy
+            return
+        limits = site.for_training(session.mode, noised=plan.noises_sum)
+        # ``check_round`` has judged the different models.
+        yield from replace(limits, mixed_models=True).list_objections(session, roster_size)
+    elif plan.protection == "committee":
+        try:
+            shape = RoundShape(plan.aggregator, outline.quorum, size, roster_size)
+            site.choose_upload_limits(shape, None, lambda: epsilon)
+        except SiteVeto as error:
+            yield from error.objections
+    if earlier_uses:
+        yield from _check_reuse(site, session, earlier_uses, roster_size - size, dp_sgd=epsilon is not None)
+
+
+def _check_reuse(
+    site: Requirements, session: SessionDescriptor | None, earlier: Sequence[ModelUse], num_idle: int, *, dp_sgd: bool
+) -> Iterator[Objection]:
+    """Yield an objection unless some choice of participants lets the site train from the model again.
+
+    Args:
+        session: None under the committee, to which any site on the roster may contribute.
+        num_idle: Number of sites on the roster that are not in the round.
+    """
+    if site.allows_repeats(dp_sgd=dp_sgd):
+        yield from check_earlier_noise(site, earlier)
+        return
+    limits = site.secure
+    if session is not None and all(use.summed is not None for use in earlier):
+        sizes = {len(use.summed or ()) for use in earlier}
+        if limits.repeats == "same-participants" and sizes == {len(find_fixed_cohort(session))}:
+            return
+        can_exclude = num_idle >= max(use.colluders for use in earlier) + limits.min_honest
+        if can_exclude and len({use.work for use in earlier}) < limits.trainings_per_model:
+            return
+    reason = f"model-reused: this model was used in round {earlier[-1].round} of run {earlier[-1].run}"
+    yield object_to_reuse(reason, site.find_key("trainings_per_model"))
+
+
+def _raise_colluders(site: Requirements, plan: Plan, num_sites: int, quorum: int, roster_size: int) -> Plan:
+    """Return the plan with the colluders that a server adopts for a site with ``colluding_all_but``."""
+    if site.secure.colluding_all_but is None or plan.secure.colluders is not None:
+        return plan
+    colluders = roster_size - site.secure.colluding_all_but
+    if colluders + MIN_HONEST > quorum or colluders <= resolve_colluders(plan, num_sites):
+        return plan
+    return plan.model_copy(update={"secure": plan.secure.model_copy(update={"colluders": colluders})})
+
+
+def _count_sites(review: Callable[[int], Iterator[Objection]], num_sites: int, fraction: float) -> list[Objection]:
+    """Return the objections at ``num_sites``. One asks for more sites only if that many end it under this plan."""
+
+    def settle(objection: Objection) -> Objection:
+        if objection.remedy != "sites":
+            return objection
+        for extra in range(_SIZES_TRIED):
+            size = max(num_sites + 1, math.floor((objection.sites_needed + extra - 1) / fraction) + 1)
+            if all(other.rule != objection.rule for other in review(size)):
+                return replace(objection, sites_needed=size)
+        fix = objection.fix or "the plan's [cohort], [buffer] or [secure] must allow larger rounds"
+        return replace(objection, remedy="nothing", sites_needed=0, fix=fix)
+
+    return [settle(objection) for objection in review(num_sites)]
