@@ -9,7 +9,7 @@ from ...core.configuration import load
 from ...privacy.events import NoiselessRelease
 from ...privacy.secagg.client.model_reuse import ModelUse
 from ...protos.messages import Phase, Work
-from ..config import SiteConfig
+from ..config import LedgerSettings, SiteConfig
 from ..home import SiteHome
 from ..ledger.entries import Charge
 from ..ledger.ledger import open_ledger
@@ -26,7 +26,10 @@ def read_model_uses(home: SiteHome, model_sha256: str, run: str) -> tuple[ModelU
         found = [use for use in store.trainings(model_sha256, Work(run, 0, Phase.TRAIN)) if use.run != run]
     if not found:
         return ()
-    entries = open_ledger(home, load(SiteConfig, home.config).ledger).chain.entries()
+    place = LedgerSettings()
+    if home.config.exists():  # a program may build its site without this file
+        place = load(SiteConfig, home.config).ledger
+    entries = open_ledger(home, place).chain.entries()
     charged = [entry.use for entry in entries if isinstance(entry, Charge) and entry.use.purpose != "evaluation"]
     noised = {use.run for use in charged if use.events}
     noised -= {use.run for use in charged if NoiselessRelease() in use.events}

@@ -29,6 +29,7 @@ from foedus.protos.messages import (
     SecureMessage,
     SiteMessage,
     StudyDecision,
+    StudyReview,
     TaskSchema,
     UploadHeader,
     Work,
@@ -95,7 +96,7 @@ def test_all_kinds_of_messages_are_shown_and_could_be_sent(home, tmp_path):
     shown = preview(home, "toy", tmp_path / "out", model=None, plan=None)
     kinds = {"hello": Hello, "heartbeat": Heartbeat, "refusal": Refusal, "evaluation": Evaluation}
     kinds["task_schema"] = TaskSchema
-    under_other_plans = {SecureMessage, Ready, PrivacyReport, Delivery, ParcelTaken, StudyDecision}
+    under_other_plans = {SecureMessage, Ready, PrivacyReport, Delivery, ParcelTaken, StudyDecision, StudyReview}
     assert {*kinds.values(), *under_other_plans, InlineUpdate, CommitteeKeys} == set(SiteMessage.__args__)
     assert [field.name for field in fields(CommitteeKeys)] == ["record", "held"]  # it updates these fields of Hello
     assert [field.name for field in fields(InlineUpdate)] == ["number", "header", "content"]  # the upload below
@@ -232,3 +233,39 @@ def test_preview_uses_the_plans_parameters_within_the_policy(home, tmp_path):
     (home / "policy.toml").write_text('[tasks.toy]\ncode_sha256 = "any"\nparameters.gamma.max = 2\n')
     with pytest.raises(PolicyRefused, match="at most 2"):
         preview(home, "toy", tmp_path / "out", model=None, plan=path)
+
+
+STRICT = 'protections = ["masks", "committee"]'
+MASKS = 'rounds = 2\nprotection = "masks"'
+COMMITTEE = 'rounds = 2\nprotection = "committee"\naggregator = { name = "trimmed-mean", f = 1 }'
+
+
+def preview_plan(home, policy, plan, num_sites):
+    (home / "policy.toml").write_text(policy)
+    (home / "plan.toml").write_text(f'name = "toy"\ntask = "toy"\n{plan}\n')
+    return preview(home, "toy", home / "out", model=None, plan=home / "plan.toml", num_sites=num_sites)
+
+
+@pytest.mark.parametrize(
+    ("policy", "plan"), [(STRICT, MASKS), (STRICT, COMMITTEE), ("smallest_cohort = 3", "rounds = 2")]
+)
+def test_preview_judges_the_given_number_of_sites(home, policy, plan):
+    assert preview_plan(home, policy, f"{plan}\ntraining.steps = 1", 5)["upload"]["num_bytes"] > 0
+
+
+@pytest.mark.parametrize(
+    ("policy", "plan", "refusal"),
+    [
+        ("max_rounds = 1", "rounds = 2", "max_rounds is 1"),
+        ("secure.share_ranges = false", MASKS, "setting secure.share_ranges makes the site strict"),
+        (f"{STRICT}\nmax_rounds = 1", "rounds = 2", "protection is none.*max_rounds is 1"),
+    ],
+)
+def test_preview_refuses_what_the_run_would_with_all_objections(home, policy, plan, refusal):
+    with pytest.raises(PolicyRefused, match=refusal):
+        preview_plan(home, policy, f"{plan}\ntraining.steps = 1", 4)
+
+
+def test_preview_of_a_plan_without_rounds_has_only_metrics(home):
+    shown = preview_plan(home, STRICT, "rounds = 0", 1)
+    assert (shown["upload"], shown["evaluation"]["metrics"]) == (None, {"auc": 0.0})

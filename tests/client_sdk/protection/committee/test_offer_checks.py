@@ -221,8 +221,20 @@ async def test_model_is_used_in_one_round_but_any_number_of_attempts(tmp_path):
         await site.accepts(again)
 
 
-async def test_budgeted_dp_sgd_may_repeat_a_start(tmp_path):
-    async with CommitteeSite(tmp_path, f'{STRICT}secure.repeat_starts = ["dp-sgd"]\n{BUDGET}').running() as site:
+async def test_dp_sgd_does_not_repeat_a_start_that_had_no_noise(tmp_path):
+    async with CommitteeSite(tmp_path, STRICT).running() as site:
+        await site.accepts(site.offer(site.assignment("run1")))
+        site.set_policy(f"{STRICT}[datasets.fresh]\nmax_epsilon = 100\n")
+        site.home.policy.write_text(
+            site.home.policy.read_text().replace("[tasks.toy]", '[tasks.toy]\ndataset = "fresh"')
+        )
+        refusal = await site.refuses(site.offer(site.assignment("run2", privacy=dp_sgd(2.0))))
+        assert "model-reused: this model was used without noise in round 1 of run run1" in refusal
+
+
+@pytest.mark.parametrize("consent", ["", 'secure.repeat_starts = ["dp-sgd"]\n'])
+async def test_budgeted_dp_sgd_may_repeat_a_start(tmp_path, consent):
+    async with CommitteeSite(tmp_path, f"{STRICT}{consent}{BUDGET}").running() as site:
         for run in ("run1", "run2"):
             assert (await site.accepts(site.offer(site.assignment(run, privacy=dp_sgd(2.0))))).header.allows_repeats
 
