@@ -178,7 +178,7 @@ def _count_sites(review: Callable[[int], Iterator[Objection]], num_sites: int, f
         for extra in range(_SIZES_TRIED):
             size = max(num_sites + 1, math.floor((objection.sites_needed + extra - 1) / fraction) + 1)
             if all(other.rule != objection.rule for other in review(size)):
-                return replace(objection, sites_needed=size)
+                return replace(objection, sites_needed=size, fix=objection.fix or f"run the plan with {size} sites")
         fix = objection.fix or "the plan's [cohort], [buffer] or [secure] must allow larger rounds"
         return replace(objection, remedy="nothing", sites_needed=0, fix=fix)
 

@@ -43,6 +43,8 @@ class RoundTraffic:
 def estimate_round_traffic(outline: RoundOutline) -> RoundTraffic:
     """Return the traffic of a round in which every invited site takes part."""
     plan, layout, n = outline.plan, outline.layout, outline.num_invited
+    if not plan.trains:
+        return RoundTraffic(0, round_bytes(layout), n * round_bytes(layout))
     if plan.gossip is not None:
         return _estimate_gossip(plan.gossip, n, layout.update_bytes)
     if plan.mode.hides_model:
