@@ -39,6 +39,7 @@ from ..protos.messages import (
     SPLIT_WORKER,
     STUDIES,
     STUDY_APPROVAL,
+    STUDY_REVIEW,
     Assignment,
     CommitteeRelease,
     CommitteeRequest,
@@ -54,6 +55,7 @@ from ..protos.messages import (
     Question,
     Refusal,
     Release,
+    ReviewRequest,
     SchemaRequest,
     SecureMessage,
     SiteMessage,
@@ -83,6 +85,8 @@ from .protection.committee.member import CommitteeMember
 from .protection.session.client import SecAggClient, read_update
 from .protection.session.frozen.transfers import upload_sum_shares
 from .renewal import CertificateKeeper
+from .review.assessment import Assessor
+from .review.reviewer import Reviewer
 from .rounds.budget import PrivacyBudgets
 from .rounds.download import fetch_share
 from .split_learning.worker_service import SplitWorker
@@ -138,6 +142,7 @@ class ServerConnection:
     member: CommitteeMember = field(init=False)
     certificate: CertificateKeeper = field(init=False)
     studies: StudyLiaison = field(init=False)
+    reviewer: Reviewer = field(init=False)
     connected: asyncio.Event = field(default_factory=asyncio.Event)
     _server: ServerLocator = field(init=False)
     _attester: Attester = field(init=False)
@@ -165,6 +170,8 @@ class ServerConnection:
             self.accounts.studies,
         )
         self.studies = StudyLiaison(self.accounts.studies, self._send, self._stop_run)
+        assessor = Assessor(self.site, self.tasks, self.accounts, self.outbox)
+        self.reviewer = Reviewer(assessor, self._send)
         candidate = CandidateIdentity(self.peer_transport.identity)
         self.member = CommitteeMember(self.home, candidate, self.sum_store, lambda: self._channel)
         self.secagg = SecAggClient(
@@ -252,6 +259,7 @@ class ServerConnection:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+            await self.reviewer.close()
             await self.member.interrupt()
             await self.split_worker.interrupt()
             await self._channel.close(None)
@@ -314,7 +322,7 @@ class ServerConnection:
                 reads_round_files=True,
                 describes_tasks=True,
                 features=list_features(self._read_colluding_all_but())
-                | ({SPLIT_WORKER} if self.is_split_worker else {STUDIES})
+                | ({SPLIT_WORKER} if self.is_split_worker else {STUDIES, STUDY_REVIEW})
                 | ({STUDY_APPROVAL} if needs_approval and not self.is_split_worker else set()),
                 device=join_labels(self.devices, has_tables=TASK_NAME in self.tasks),
             )
@@ -343,6 +351,7 @@ class ServerConnection:
             return error
         finally:
             self._outgoing = None
+            self.reviewer.end_session()
             self.worker.inline.reset(enabled=False)
             self.connected.clear()
             call.cancel()
@@ -397,7 +406,9 @@ class ServerConnection:
                             self._cohort_size = assignment.cohort_size
                             self.worker.assign(assignment)
                         case StudyProposal() | StudyEnd() as study:
-                            await self.studies.handle(study, self._find_code)
+                            await self._handle_study(study)
+                        case ReviewRequest() as draft if not self.is_split_worker:
+                            self.reviewer.review_draft(draft)
                         case InlineReceipt() as receipt:
                             self.worker.inline.settle(receipt)
                         case Question() as question:  # a federated analytics query
@@ -428,6 +439,13 @@ class ServerConnection:
             if heartbeat is not None:
                 heartbeat.cancel()
 
+    async def _handle_study(self, message: StudyProposal | StudyEnd) -> None:
+        failure = await self.studies.handle(message, self._find_code)
+        if isinstance(message, StudyEnd):
+            self.reviewer.end(message.run)
+        elif message.asks_review:
+            self.reviewer.review(message, failure)
+
     def _cancel(self, work: Work) -> None:
         if work.phase is Phase.QUERY:
             self.queries.cancel(work)
@@ -452,6 +470,7 @@ class ServerConnection:
             server_version=welcome.version,
             clock_skew_seconds=round(time.time() - welcome.unix_seconds, 3),
         )
+        self.reviewer.begin_session()
         self._server.learn(welcome.addresses, welcome.instance)
         self.worker.resume_reports(enabled=welcome.accepts_privacy_reports, accepts_units=welcome.accepts_privacy_units)
         self.worker.inline.reset(enabled=welcome.accepts_inline_updates)

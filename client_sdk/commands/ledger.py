@@ -13,7 +13,7 @@ from ...core.output import emit, json_option
 from .options import home_option
 
 if TYPE_CHECKING:
-    from ..ledger.chain import Chain
+    from ..ledger.ledger import Ledger
 
 
 @click.group()
@@ -34,22 +34,31 @@ def show(home: Path, as_json: bool) -> None:
     """Show each dataset's privacy loss and remaining budget."""
     from ...core.configuration import load
     from ..home import SiteHome
-    from ..ledger.balance import summarise_dataset
+    from ..ledger.balance import compute_spent, summarise_dataset
     from ..ledger.entries import Charge
     from ..policy import Policy
 
-    entries, policy = _open_chain(home).entries(), load(Policy, SiteHome(home).policy)
+    opened, policy = _open_ledger(home), load(Policy, SiteHome(home).policy)
+    entries = opened.chain.entries()
     used = {entry.use.dataset for entry in entries if isinstance(entry, Charge)}
     statements = [
         summarise_dataset(entries, name, policy.limits_of(name)) for name in sorted(used | set(policy.datasets))
     ]
-    data = [asdict(row) for row in statements]
+    data, lines = [asdict(row) for row in statements], []
     for row, source in zip(data, statements, strict=True):
+        lines.append(str(source))
+        row["reserved"] = []
+        for held in opened.list_reservations():
+            uses = [use for use in held.list_outstanding(entries) if use.dataset == source.dataset]
+            if uses:
+                epsilon = compute_spent(uses, policy.limits_of(source.dataset))
+                row["reserved"].append({"federation": held.federation, "run": held.run, "epsilon": epsilon})
+                lines.append(f"  reserved for the rest of run {held.run}: ε = {epsilon:.4g}")
         row["guarantee"] = source.guarantee.to_json()
         row["runs"] = [asdict(run) | {"guarantee": run.guarantee.to_json()} for run in source.runs]
         if math.isinf(row["price"]["epsilon"]):  # "price" is the privacy loss that counts against the budget
             row["price"]["epsilon"] = None
-    emit(data, "\n".join(map(str, statements)) or "the privacy ledger has recorded no data use yet", as_json=as_json)
+    emit(data, "\n".join(lines) or "the privacy ledger has recorded no data use yet", as_json=as_json)
 
 
 @ledger.command()
@@ -57,7 +66,7 @@ def show(home: Path, as_json: bool) -> None:
 @json_option
 def verify(home: Path, as_json: bool) -> None:
     """Check the ledger for tampering and rollback."""
-    chain = _open_chain(home)
+    chain = _open_ledger(home).chain
     entries = chain.entries()
     last = chain.hashes[-1] if entries else ""
     data = {"path": str(chain.path), "entries": len(entries), "sha256": last}
@@ -74,7 +83,7 @@ def export(home: Path, as_json: bool) -> None:
     """
     from ..ledger.entries import entry_fields, format_entry
 
-    chain = _open_chain(home)
+    chain = _open_ledger(home).chain
     entries = chain.entries()
     lines = (f"{digest} {format_entry(entry)}" for digest, entry in zip(chain.hashes, entries, strict=True))
     data = [entry_fields(entry) for entry in entries]
@@ -85,11 +94,11 @@ def export(home: Path, as_json: bool) -> None:
     emit(data, "\n".join(lines), as_json=as_json)
 
 
-def _open_chain(home: Path) -> Chain:
+def _open_ledger(home: Path) -> Ledger:
     from ...core.configuration import load
     from ..config import SiteConfig
     from ..home import SiteHome
     from ..rounds.budget import open_ledger
 
     site_home = SiteHome(home)
-    return open_ledger(site_home, load(SiteConfig, site_home.config).ledger).chain
+    return open_ledger(site_home, load(SiteConfig, site_home.config).ledger)

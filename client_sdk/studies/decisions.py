@@ -26,7 +26,7 @@ def approve_study(home: SiteHome, id: str, sha256: str, epsilon: float | None = 
 
     Args:
         sha256: ``Study.sha256`` as it was shown, or at least its first 16 digits.
-        epsilon: The ε that the whole study may spend. The default is ``Study.requested_epsilon``.
+        epsilon: The ε that the study may spend, apart from exact metrics. The default is ``Study.noisy_epsilon``.
     """
     study = find_study(list_studies(home), id)
     if not study.sha256:
@@ -43,15 +43,15 @@ def choose_epsilon(study: Study, epsilon: float | None) -> float | None:
     """Return the limit that an approval with this ``epsilon`` sets, or None if it sets none."""
     if epsilon is not None and not 0 < epsilon < math.inf:
         raise ConfigError(f"the study's ε is {epsilon}, expected a positive number")
-    if epsilon is not None and (study.requested_epsilon == math.inf or not study.dataset):
+    if epsilon is not None and (study.noisy_epsilon == math.inf or not study.dataset):
         cause = "sends results without differential privacy" if study.dataset else "is not charged to a dataset"
         raise ConfigError(f"study {study.id} {cause}, so no ε can limit it", hint="approve it without one, or decline")
-    if epsilon is None and study.requested_epsilon is None and study.max_epsilon is not None:
+    if epsilon is None and study.needs_epsilon:
         raise ConfigError(
             f"the ε of study {study.id} cannot be known before the data are read",
             hint=f"set its share of the budget of {study.max_epsilon:g} with --epsilon",
         )
-    share = epsilon or study.requested_epsilon
+    share = epsilon or study.noisy_epsilon
     return share if study.dataset and share != math.inf else None
 
 

@@ -32,8 +32,8 @@ def list_columns(terms: Terms) -> tuple[str, ...]:
     return tuple(map(str, (target, *features))) if isinstance(features, list) else ()
 
 
-def list_outputs(terms: Terms, delta: float) -> list[str]:
-    """Describe each kind of data that leaves the site."""
+def list_outputs(terms: Terms, delta: float, metrics: str = "") -> list[str]:
+    """Describe each kind of data that leaves the site. ``metrics`` are those that it sends, if not the plan's."""
     outputs = []
     if terms.tabular is not None:
         outputs.append("masked, noisy counts of each column's values")
@@ -51,12 +51,13 @@ def list_outputs(terms: Terms, delta: float) -> list[str]:
     noise = "with DP-SGD" if plan.example_privacy else "without DP-SGD"
     algorithm = f" and {plan.algorithm.name}" if plan.algorithm else ""
     rounds = "1 round" if plan.rounds == 1 else f"each of {plan.rounds} rounds"
-    outputs.append(f"in {rounds}, trained {noise}{algorithm}: {_describe_upload(plan)}")
-    if plan.evaluation.every:
+    if plan.trains:
+        outputs.append(f"in {rounds}, trained {noise}{algorithm}: {_describe_upload(plan)}")
+    if plan.evaluation.every and metrics != "none":
         masked = "masked, " if plan.evaluation.is_pooled else ""
-        count = math.ceil(plan.rounds / plan.evaluation.every)
-        times = "once" if count == 1 else f"{count} times"
-        outputs.append(f"{masked}{'noisy' if plan.evaluation.privacy else 'exact'} metrics on held-out data, {times}")
+        kind = "noisy" if plan.evaluation.privacy or metrics == "private" else "exact"
+        times = "once" if plan.num_evaluations == 1 else f"{plan.num_evaluations} times"
+        outputs.append(f"{masked}{kind} metrics on held-out data, {times}")
     return outputs
 
 
@@ -109,11 +110,14 @@ def describe_learning(terms: Terms, num_sites: int) -> dict[str, str]:
     return learns
 
 
-def estimate_epsilon(terms: Terms, limits: DatasetSettings) -> float | None:
+def estimate_epsilon(terms: Terms, limits: DatasetSettings, *, with_exact_metrics: bool = True) -> float | None:
     """Return the most ε that a study asks for, without reading any data.
 
     It is infinite if something leaves without noise. It is None if it depends on the number of records or of sites, or
     if the plan states it at a larger δ than the dataset's.
+
+    Args:
+        with_exact_metrics: If False, leave out metrics for which the plan has no privacy settings.
     """
     if terms.tabular is not None:
         total = terms.tabular.privacy
@@ -122,21 +126,48 @@ def estimate_epsilon(terms: Terms, limits: DatasetSettings) -> float | None:
         return estimate_query_epsilon(terms.query, limits.delta)
     if (plan := terms.plan) is None:
         return None
-    training, evaluation = plan.example_privacy, plan.evaluation.privacy
-    is_evaluation_free = not plan.evaluation.every or (evaluation is None and limits.metrics == "non-private")
-    if (training is None and plan.secure.noise == "none") or (evaluation is None and not is_evaluation_free):
+    training, evaluation = plan.example_privacy, plan.evaluation.privacy if plan.evaluation.every else None
+    if plan.evaluation.every and evaluation is None and with_exact_metrics and limits.metrics == "charged":
         return math.inf
+    if not plan.trains:
+        return math.inf if evaluation is None else _convert(evaluation.target_epsilon, evaluation.delta, limits)
     if training is None:
-        return None
+        return math.inf if plan.secure.noise == "none" else None
     if isinstance(stated := plan.training.parameters.get(TOTAL_EPSILON), float) and stated > 0:
         return _convert(stated, training.delta, limits)
-    parts = [_convert(training.target_epsilon, training.delta, limits)]
-    if evaluation is not None and not is_evaluation_free:
-        parts.append(_convert(evaluation.target_epsilon, evaluation.delta, limits))
+    parts = [_convert(one.target_epsilon, one.delta, limits) for one in (training, evaluation) if one is not None]
     known = [part for part in parts if part is not None]
     if len(known) < len(parts):
         return None
     return max(known) if limits.split == "disjoint" else sum(known)  # only the data can show that the sets are disjoint
+
+
+def list_costs(plan: Plan, limits: DatasetSettings, metrics: str, metrics_epsilon: float | None) -> list[str]:
+    """Say what a run costs the records that it trains on, and those that it evaluates on."""
+    costs, training, evaluation = [], plan.example_privacy, plan.evaluation.privacy
+    if plan.trains and training is not None:
+        costs.append(f"training records: {_describe_target(training.target_epsilon, training.delta)}")
+    elif plan.trains:
+        noise = "no differential privacy" if plan.secure.noise == "none" else _describe_target(None, 0)
+        costs.append(f"training records: {noise}")
+    if not plan.evaluation.every or metrics == "none":
+        return costs
+    if evaluation is not None:
+        costs.append(f"held-out records: {_describe_target(evaluation.target_epsilon, evaluation.delta)}")
+    elif metrics_epsilon is not None:
+        noised = "this site adds noise to the metrics, because the dataset has a budget"
+        costs.append(f"held-out records: {_describe_target(metrics_epsilon, limits.delta)}; {noised}")
+    else:
+        costs.append("held-out records: no differential privacy, because the metrics have no noise")
+    if len(costs) > 1 and training is not None and metrics == "private" and limits.split != "disjoint":
+        costs[-1] += ". A record that may be in both sets bears both costs"
+    return costs
+
+
+def _describe_target(target: float | None, delta: float) -> str:
+    if target is None:
+        return "an ε that depends on the number of records or sites"
+    return f"ε = {target:.3g} at δ = {delta:g}"
 
 
 def estimate_query_epsilon(query: Query, delta: float, num_answers: int = 1) -> float:

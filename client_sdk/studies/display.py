@@ -17,6 +17,7 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
         ("asked by", study.requester),
         ("changed by", ", ".join(study.changed_by)),
         ("refused", study.objection),
+        *(("conflict", conflict) for conflict in study.conflicts),
         ("first seen", format_time(study.unix_seconds)),
         ("purpose", study.purpose or "not stated"),
         ("approval reference", study.approval_reference),
@@ -27,6 +28,7 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
         *(("leaves the site", output) for output in study.outputs),
         *(("who learns what", f"{party}: {text}") for party, text in study.learns.items()),
         ("asks for", format_request(study) if study.sha256 else ""),
+        *(("privacy cost", cost) for cost in study.costs),
         ("spent", format_epsilon(study.spent_epsilon, study.max_epsilon)),
         *(("decision", format_decision(decision)) for decision in study.decisions),
         ("digest", study.sha256),
@@ -49,7 +51,10 @@ def format_request(study: Study) -> str:
     """Return the ε that a study asks for."""
     if study.requested_epsilon is None:
         return "an ε that cannot be known before the data are read"
-    return format_epsilon(study.requested_epsilon, study.max_epsilon, f" at δ = {study.delta:g}")
+    suffix = f" at δ = {study.delta:g}"
+    if study.noisy_epsilon is not None and study.noisy_epsilon < study.requested_epsilon:
+        return f"{format_epsilon(study.noisy_epsilon, study.max_epsilon, suffix)}, and exact metrics, which no ε covers"
+    return format_epsilon(study.requested_epsilon, study.max_epsilon, suffix)
 
 
 def format_epsilon(epsilon: float, budget: float | None, suffix: str = "") -> str:

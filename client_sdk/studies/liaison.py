@@ -57,13 +57,13 @@ class StudyLiaison:
         """Forget what the last server was told. It repeats its open proposals."""
         self._reported.clear()
 
-    async def handle(self, message: StudyProposal | StudyEnd, find_code: FindCode) -> None:
-        """Record a message. Await this before the next one, which may be the study's first assignment."""
+    async def handle(self, message: StudyProposal | StudyEnd, find_code: FindCode) -> FoedusError | None:
+        """Record a message, or return why that failed. Await this before the next one, which may be an assignment."""
         try:
             if isinstance(message, StudyEnd):
                 self._reported.pop(message.run, None)
                 await asyncio.to_thread(self.gate.end, message.run, message.outcome)
-                return
+                return None
             await asyncio.to_thread(self.gate.receive, message, find_code)
             self._reported[message.run] = None
             self._report()
@@ -72,6 +72,8 @@ class StudyLiaison:
             if isinstance(message, StudyProposal):  # or the server would wait for an approval that cannot be given
                 reason = f"the site cannot record the study: {error}"
                 self.send(StudyDecision(message.run, message.sha256, "waiting", reason))
+            return error
+        return None
 
     def note_release(self, release: Release) -> None:
         """Take the end of a study from an older server's release."""

@@ -14,6 +14,9 @@ from typing import Any, Literal, TypeAlias
 
 from ...core.configuration import load
 from ...errors import ConfigError, NotFound
+from ...plan import Plan
+from ...privacy.events import NoiselessRelease
+from ..approval import load_policy
 from ..config import SiteConfig
 from ..home import SiteHome
 from ..ledger.balance import compute_spent, list_uses
@@ -21,7 +24,15 @@ from ..ledger.entries import Charge, Released
 from ..ledger.entries import Entry as LedgerEntry
 from ..ledger.ledger import open_ledger
 from ..policy import Policy
-from .description import describe_learning, estimate_epsilon, estimate_query_epsilon, list_columns, list_outputs
+from .conflicts import Outlook, SiteFiles, describe_conflict, review_open_run
+from .description import (
+    describe_learning,
+    estimate_epsilon,
+    estimate_query_epsilon,
+    list_columns,
+    list_costs,
+    list_outputs,
+)
 from .entries import Decision, Disclosure, DisclosureKind, Proposal
 from .history import History
 from .intake import check_proposal
@@ -47,6 +58,8 @@ class Study:
         is_verified: Whether the site has verified the submitter's signature.
         changed_by: The operators who have amended or extended it.
         objection: Why the site refuses the study, whatever the administrator decides.
+        conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
+        costs: What a run costs the training records, and the held-out ones.
         deviation: Work that the server asked for beyond the plan, and that the policy did not forbid.
         purpose, approval_reference: As stated in the plan.
         columns: The columns that it reads; empty if the task's code chooses them.
@@ -55,6 +68,8 @@ class Study:
         request: The plan or query; empty if the study ran under an older release.
         sha256: The digest that an approval must name; empty if there is nothing to approve.
         requested_epsilon: The most that it asks for; infinite without DP, and None if it cannot be known in advance.
+        noisy_epsilon: The same without exact metrics. An approval limits the study to it by default.
+        needs_epsilon: Whether an approval must state a limit, because the study's share of the budget is unknown.
         approved_epsilon: The most that the approval in force allows; None without such a limit.
         spent_epsilon: What it has cost by itself; infinite without DP.
         max_epsilon: The dataset's whole budget, if it has one.
@@ -73,6 +88,8 @@ class Study:
     unverified_reason: str = ""
     changed_by: tuple[str, ...] = ()
     objection: str = ""
+    conflicts: tuple[str, ...] = ()
+    costs: tuple[str, ...] = ()
     deviation: str = ""
     purpose: str = ""
     approval_reference: str = ""
@@ -86,6 +103,8 @@ class Study:
     request: dict[str, Any] = field(default_factory=dict, hash=False)
     sha256: str = ""
     requested_epsilon: float | None = None
+    noisy_epsilon: float | None = None
+    needs_epsilon: bool = False
     approved_epsilon: float | None = None
     spent_epsilon: float
     max_epsilon: float | None
@@ -152,14 +171,15 @@ class Budget:
 
 def list_studies(home: SiteHome) -> list[Study]:
     """Return all studies, oldest first, including those that only the ledger has. This can take seconds."""
-    config, policy = load(SiteConfig, home.config), load(Policy, home.policy)
+    config, policy = load(SiteConfig, home.config), load_policy(home, keep_copies=False)
     entries = open_ledger(home, config.ledger).chain.entries()
+    files = SiteFiles(home, config.federation, config.ledger, policy, entries)
     histories = _gather_histories(home, entries)
     by_study: dict[str, list[LedgerEntry]] = {history.id: [] for history in histories.values()}
     for entry in entries:
         by_study[histories[entry.use.run if isinstance(entry, Charge) else entry.run].id].append(entry)
     unique = {history.id: history for history in histories.values()}
-    studies = [_summarise(history, by_study[id], policy, config.federation) for id, history in unique.items()]
+    studies = [_summarise(history, by_study[id], files) for id, history in unique.items()]
     return sorted(studies, key=lambda study: study.unix_seconds)
 
 
@@ -224,7 +244,8 @@ def _gather_histories(home: SiteHome, entries: Sequence[LedgerEntry]) -> dict[st
     return by_run
 
 
-def _summarise(history: History, entries: Sequence[LedgerEntry], policy: Policy, federation: str) -> Study:
+def _summarise(history: History, entries: Sequence[LedgerEntry], files: SiteFiles) -> Study:
+    policy, federation = files.policy, files.federation
     uses = [entry.use for entry in entries if isinstance(entry, Charge)]
     dataset = uses[-1].dataset if uses else history.proposals[-1].dataset if history.proposals else ""
     limits, disclosures = policy.limits_of(dataset), _list_disclosures(history, entries)
@@ -248,22 +269,31 @@ def _summarise(history: History, entries: Sequence[LedgerEntry], policy: Policy,
     if history.subject is None:
         return study
     try:
-        return _describe(study, history, history.subject, policy)
+        return _describe(study, history, history.subject, files)
     except ConfigError as error:  # such as a plan whose plugin was removed, which must not hide the other studies
         state: State = "done" if history.is_done else "running"
         return replace(study, name=history.subject.name, state=state, objection=f"its plan cannot be read: {error}")
 
 
-def _describe(study: Study, history: History, subject: Proposal, policy: Policy) -> Study:
+def _describe(study: Study, history: History, subject: Proposal, files: SiteFiles) -> Study:
+    policy = files.policy
     latest, limits = history.training or history.proposals[-1], policy.limits_of(study.dataset)
     terms, consent = read_terms(latest), history.get_consent(needs_approval=policy.approve_studies)
     if terms.tabular is not None and terms.plan is None:
         with suppress(ConfigError):
             terms = Terms(outline_tabular(terms.tabular, latest.num_sites), None, terms.tabular)
-    first = next(read_terms(one) for one in history.proposals if one.run == latest.run)
     requested, spent = estimate_epsilon(terms, limits), study.spent_epsilon
-    if first.plan and terms.plan and terms.plan.rounds > first.plan.rounds and requested != math.inf:
-        requested = None  # an extension keeps the noise, so its ε exceeds the plan's target
+    noisy = estimate_epsilon(terms, limits, with_exact_metrics=False)
+    needs_epsilon = requested is None
+    outlook = _find_outlook(study, history, latest, terms, files)
+    if terms.plan is not None and terms.tabular is None and _replaces_exact_metrics(terms.plan, outlook):
+        noisy = outlook.total_epsilon if outlook.total_epsilon and noisy is not None else noisy
+        noisy = requested = noisy if terms.plan.trains else outlook.metrics_epsilon
+    first = next(read_terms(one) for one in history.proposals if one.run == latest.run)
+    if first.plan and terms.plan and terms.plan.rounds > first.plan.rounds:
+        # An extension keeps the noise, so its ε exceeds the plan's target.
+        needs_epsilon = estimate_epsilon(terms, limits) != math.inf
+        requested, noisy = (one if one == math.inf else None for one in (requested, noisy))
     if terms.query is not None and not study.dataset and study.disclosures:  # the ledger does not have such a query
         spent = estimate_query_epsilon(terms.query, limits.delta, len(study.disclosures))
     state: State = "running" if consent == "approved" else consent
@@ -279,6 +309,10 @@ def _describe(study: Study, history: History, subject: Proposal, policy: Policy)
         unverified_reason="the work differs from the plan" if history.deviation else latest.unverified_reason,
         changed_by=tuple(latest.changed_by.split()),
         objection=refusal.reason if (refusal := check_proposal(policy, latest)) and not history.is_done else "",
+        conflicts=tuple(map(describe_conflict, outlook.objections)),
+        costs=tuple(list_costs(terms.plan, limits, outlook.metrics, outlook.metrics_epsilon))
+        if terms.plan and not terms.tabular
+        else (),
         deviation=history.deviation,
         purpose=latest.purpose,
         approval_reference=latest.approval_reference,
@@ -286,14 +320,42 @@ def _describe(study: Study, history: History, subject: Proposal, policy: Policy)
         code_sha256=latest.code_sha256,
         columns=list_columns(terms),
         num_sites=latest.num_sites,
-        outputs=tuple(list_outputs(terms, limits.delta)),
+        outputs=tuple(list_outputs(terms, limits.delta, outlook.metrics)),
         learns=describe_learning(terms, latest.num_sites),
         request=json.loads(stated.model_dump_json()) if stated else {},
         sha256=subject.sha256 if subject.request_json else "",
         requested_epsilon=requested,
+        noisy_epsilon=noisy,
+        needs_epsilon=needs_epsilon and limits.max_epsilon is not None,
         approved_epsilon=history.approval.epsilon if history.approval else None,
         spent_epsilon=spent,
     )
+
+
+def _find_outlook(study: Study, history: History, latest: Proposal, terms: Terms, files: SiteFiles) -> Outlook:
+    """Review a run that has yet to start or to be approved. Any other has what the ledger and its reservation show."""
+    plan, limits = terms.plan, files.policy.limits_of(study.dataset)
+    if plan is None:
+        return Outlook((), "")
+    held = open_ledger(files.home, files.ledger).find_reservation(files.federation, latest.run)
+    is_waiting = history.get_consent(needs_approval=files.policy.approve_studies) == "waiting"
+    has_begun = held is not None or any(one.run == latest.run for one in study.disclosures)
+    if not history.is_done and (is_waiting or not has_begun):
+        return review_open_run(files, history, latest, plan)
+    if held is not None:
+        return Outlook(held.objections, held.metrics, held.metrics_epsilon)
+    if plan.evaluation.privacy is not None:
+        return Outlook((), "private")
+    uses = [use for use in list_uses(files.entries, study.dataset) if use.run == latest.run]
+    releases = [use for use in uses if use.purpose == "evaluation"]
+    if not limits.forbids_exact_metrics or any(NoiselessRelease() in use.events for use in releases):
+        return Outlook((), "exact")
+    return Outlook((), "private", compute_spent(releases, limits)) if releases else Outlook((), "none")
+
+
+def _replaces_exact_metrics(plan: Plan, outlook: Outlook) -> bool:
+    """Return whether the plan asks for exact metrics, and the site sends noisy ones or none."""
+    return bool(plan.evaluation.every) and plan.evaluation.privacy is None and outlook.metrics != "exact"
 
 
 def _list_disclosures(history: History, entries: Sequence[LedgerEntry]) -> tuple[Disclosure, ...]:

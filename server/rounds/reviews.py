@@ -105,7 +105,7 @@ def _choose_objection_seconds(run: Run) -> float:
     plan = run.plan
     if not plan.limits_attempts:
         return plan.retry_seconds
-    return min(plan.retry_seconds, FIRST_DELAY_SECONDS * (2 ** min(plan.max_failed_rounds, 32) - 1))
+    return min(plan.retry_seconds, FIRST_DELAY_SECONDS * ((1 << min(plan.max_failed_rounds, 32)) - 1))
 
 
 def _explain(run: Run, reason: str, *, starting: bool) -> str:

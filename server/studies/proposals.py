@@ -130,8 +130,8 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
         proposal = replace(describe(), num_sites=len(list_sites() | {session.site}))
         if STUDY_REVIEW not in session.hello.features or describe_missing_features(run.plan, session.hello):
             return proposal
-        earlier = session.reviews.get(run.id)
-        session.reviews[run.id] = AskedReview(hash_review(text, proposal.num_sites), earlier and earlier.review)
+        earlier = session.reviews[run.id].review if run.id in session.reviews else None
+        session.reviews[run.id] = AskedReview(hash_review(text, proposal.num_sites), earlier)
         rounds_done, model_sha256 = _find_progress(fed, run)
         return replace(
             proposal,

@@ -1,0 +1,248 @@
+"""Review one run at the running site: gather the facts, ask the task, and reserve the cost.
+
+Records are read only once the policy allows the run and the administrator has approved it, and never for a dry run.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from ...core.configuration import validate_json
+from ...core.logs import log_event
+from ...errors import ConfigError, NotFound, Objection
+from ...plan import Plan
+from ...privacy.accounting.accountant import epsilon
+from ...protos.messages import ReviewRequest, StudyProposal, StudyReview
+from ...protos.objections import AWAITS_APPROVAL, hash_review
+from ..approval import load_policy
+from ..isolation.call import Control, Interrupted
+from ..isolation.failures import redact_error
+from ..isolation.site_tasks import SiteTask, refresh_task
+from ..ledger.entries import Entry, Use
+from ..ledger.forecast import BudgetState, read_budget
+from ..ledger.reservations import Reservation
+from ..policy import Policy, check_code, check_hours
+from ..policy.history import read_model_uses
+from ..rounds.budget import PrivacyBudgets
+from ..storage.outbox import Outbox
+from ..studies.cost import Cost, RunWork
+from ..studies.intake import check_proposal
+from ..studies.review import Review, RunRequest, TaskTraits, check_policy, conclude, outline_work, review_run
+from ..studies.review_notes import ReviewNotes, save_notes
+from .task_facts import plan_noised_sums, plan_training, read_traits
+
+log = logging.getLogger(__name__)
+
+_APPROVAL = Objection(
+    AWAITS_APPROVAL,
+    "the study awaits the approval of the site's administrator",
+    "approve_studies",
+    "the administrator reads and approves it with 'foedus site studies'",
+    remedy="approval",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Assessor:
+    """The reviews of one site. Its methods run task code and the accountant, so call them in a thread.
+
+    They raise ``Interrupted`` if cancelled, and a ``FoedusError`` if the plan or one of the site's files is unreadable.
+    """
+
+    site: str
+    tasks: Mapping[str, SiteTask]
+    budgets: PrivacyBudgets
+    outbox: Outbox
+
+    def review_draft(self, message: ReviewRequest, control: Control) -> StudyReview:
+        """Review a plan that is not submitted. Nothing is stored, and no record is read."""
+        plan, policy = validate_json(Plan, message.plan_json, "the plan"), load_policy(self.budgets.home)
+        task = self._find_task(plan)
+        request = self._build_request(task, plan, message.id, message.num_sites, message.model_sha256)
+        objections = _list_policy_objections(policy, request) + [_APPROVAL] * policy.approve_studies
+        traits = self._read_traits(task, policy, plan, control)
+        review = self._estimate(policy, request, objections, traits)
+        return _build_message(message.id, message.plan_json, message.num_sites, review, policy, plan)
+
+    def review_proposal(self, message: StudyProposal, control: Control) -> StudyReview:
+        """Review a recorded run. If the site accepts it, its cost is reserved on return."""
+        plan, policy = validate_json(Plan, message.request_json, "the plan"), load_policy(self.budgets.home)
+        task, run = self._find_task(plan), message.run
+        request = self._build_request(task, plan, run, message.num_sites, message.model_sha256, message.rounds_done)
+        request = replace(request, calibrated_rounds=message.calibrated_rounds)
+        objections = _list_policy_objections(policy, request) + self._check_consent(policy, run)
+        traits = self._read_traits(task, policy, plan, control)
+        if policy.approve_studies:
+            rounds = request.rounds_done, request.rounds_trained, request.calibrated_rounds
+            save_notes(self.budgets.home, run, ReviewNotes(traits, message.model_sha256, *rounds))
+        if any(one.scope == "study" for one in objections):
+            review = self._estimate(policy, request, objections, traits)
+        else:
+            self.budgets.studies.admit_code(run, task.code_sha256)
+            review = self._accept(task, policy, request, objections, traits, control)
+        return _build_message(run, message.request_json, message.num_sites, review, policy, plan)
+
+    def read_consent(self, run: str) -> tuple[str, float | None]:
+        """Return the site's position on a run, and the run's share of the budget."""
+        proposal, consent = self.budgets.studies.find_latest(run)
+        dataset = proposal.dataset if proposal else ""
+        use = Use(dataset=dataset, purpose="training", federation=self.budgets.federation, run=run, round=0, events=())
+        share = self.budgets.studies.find_share(use)
+        return consent, share.epsilon if share else None
+
+    def _estimate(
+        self, policy: Policy, request: RunRequest, objections: Sequence[Objection], traits: TaskTraits
+    ) -> Review:
+        budget = self._read_budget(policy, request, self.budgets.ledger.chain.entries())
+        review = review_run(policy, objections, outline_work(policy, request, budget, traits), budget, traits)
+        if not any(one.remedy in ("approval", "time") for one in objections) or not request.rounds_trained:
+            return review
+        # A run that is under way has its reservation, which an estimate must not overrule while the site waits.
+        return conclude(request.plan, objections, replace(review.cost, objections=()))
+
+    def _accept(
+        self,
+        task: SiteTask,
+        policy: Policy,
+        request: RunRequest,
+        objections: Sequence[Objection],
+        traits: TaskTraits,
+        control: Control,
+    ) -> Review:
+        """Review the run with the site's data, and reserve its cost unless something rules it out."""
+        ledger, plan = self.budgets.ledger, request.plan
+        budget = self._read_budget(policy, request, ledger.chain.entries())
+        terms_sha256 = _hash_terms(request, budget, objections)
+        held = ledger.find_reservation(request.federation, request.run)
+        if held is not None and held.terms_sha256 == terms_sha256:
+            return conclude(plan, objections, Cost(held.planned, held.objections, held.metrics, held.metrics_epsilon))
+        work = outline_work(policy, request, budget, traits)
+        if budget.is_limited or not request.rounds_trained:
+            work = self._read_work(task, request, work, budget, control)
+        if work.training and plan.example_privacy is not None and not _states_epsilon(policy, plan):
+            total = epsilon(work.training[-1].use.events * plan.rounds, budget.limits.delta)
+            objections = check_policy(policy, request, total)
+        if not budget.limits.limited:
+            return review_run(policy, objections, work, budget, traits)
+        reviews: list[Review] = []
+
+        def decide(entries: Sequence[Entry]) -> Reservation | None:
+            reviews.append(review_run(policy, objections, work, self._read_budget(policy, request, entries), traits))
+            cost = reviews[0].cost
+            if not reviews[0].accepts:
+                return held  # an amendment that is refused leaves the accepted rounds their budget
+            return Reservation(
+                federation=request.federation,
+                run=request.run,
+                terms_sha256=terms_sha256,
+                planned=cost.planned,
+                num_entries=len(entries),
+                metrics=cost.metrics,
+                metrics_epsilon=cost.metrics_epsilon,
+                objections=cost.objections,
+            )
+
+        control.check()
+        ledger.reserve(request.federation, request.run, decide)
+        return reviews[0]
+
+    def _read_work(
+        self, task: SiteTask, request: RunRequest, work: RunWork, budget: BudgetState, control: Control
+    ) -> RunWork:
+        """Replace the estimates with what the task finds in its data.
+
+        Raises:
+            ConfigError: The task or its data do not suit the plan.
+        """
+        plan = request.plan
+        is_private = plan.example_privacy is not None or plan.evaluation.privacy is not None
+        try:
+            if budget.is_limited and (is_private or budget.limits.forbids_exact_metrics):
+                use = self.budgets.attach_split(replace(work.use, split=""), task, control, plan.training)
+                work = replace(work, use=use)
+            if plan.example_privacy is not None:
+                return plan_training(task, work, self.site, control)
+            if budget.is_limited and plan.trains:
+                return plan_noised_sums(task, work, request.num_sites, control)
+        except (Interrupted, ConfigError):
+            raise
+        except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+            # A crash may not recur. The job reports it before any charge, and the server retries that.
+            log_event(log, "review_estimated", logging.WARNING, run=request.run, reason=str(redact_error(error)))
+        return work
+
+    def _read_traits(self, task: SiteTask, policy: Policy, plan: Plan, control: Control) -> TaskTraits:
+        limits = policy.limits_of(policy.dataset_of(plan.task))
+        if not limits.limited and limits.unit == "example" and plan.evaluation.privacy is None:
+            return TaskTraits()
+        if check_code(policy, plan.task, task.code_sha256) or check_hours(policy, datetime.now().time()):
+            return TaskTraits()  # the code must not run
+        try:
+            return read_traits(task, plan, control)
+        except Interrupted:
+            raise
+        except Exception as error:  # noqa: BLE001  (its message may quote data, so only the log has it)
+            log_event(log, "task_not_described", logging.WARNING, error, task=plan.task)
+            return TaskTraits()
+
+    def _check_consent(self, policy: Policy, run: str) -> list[Objection]:
+        proposal, consent = self.budgets.studies.find_latest(run)
+        objections = [_APPROVAL] * (consent != "approved")
+        if refusal := check_proposal(policy, proposal):
+            objections.append(Objection("policy/submitters", refusal.reason, "submitters", code=refusal.code))
+        return objections
+
+    def _find_task(self, plan: Plan) -> SiteTask:
+        if plan.task not in self.tasks:
+            raise NotFound(f"there is no task {plan.task!r} at this site")
+        return refresh_task(self.tasks[plan.task])
+
+    def _build_request(
+        self, task: SiteTask, plan: Plan, run: str, num_sites: int, model_sha256: str, rounds_done: int = 0
+    ) -> RunRequest:
+        return RunRequest(
+            plan=plan,
+            federation=self.budgets.federation,
+            run=run,
+            num_sites=num_sites,
+            code_sha256=task.code_sha256,
+            has_roster_key=self.budgets.home.pinned_roster_key() is not None,
+            rounds_done=rounds_done,
+            rounds_trained=self.outbox.rounds_done(run, besides=rounds_done + 1),
+            earlier_uses=() if rounds_done else read_model_uses(self.budgets.home, model_sha256, run),
+        )
+
+    def _read_budget(self, policy: Policy, request: RunRequest, entries: Sequence[Entry]) -> BudgetState:
+        use = request.name_use(policy)
+        share, reservations = self.budgets.studies.find_share(use), self.budgets.ledger.list_reservations()
+        return read_budget(entries, reservations, use, policy.limits_of(use.dataset), share)
+
+
+def _list_policy_objections(policy: Policy, request: RunRequest) -> list[Objection]:
+    objections = check_policy(policy, request)
+    if refusal := check_hours(policy, datetime.now().time()):
+        objections.append(Objection("policy/hours", refusal.reason, "hours", remedy="time"))
+    return objections
+
+
+def _states_epsilon(policy: Policy, plan: Plan) -> bool:
+    """Return whether the plan's target bounds the ε of its training at the dataset's δ."""
+    privacy, limits = plan.example_privacy, policy.limits_of(policy.dataset_of(plan.task))
+    return privacy is not None and privacy.target_epsilon is not None and privacy.delta <= limits.delta
+
+
+def _hash_terms(request: RunRequest, budget: BudgetState, objections: Sequence[Objection]) -> str:
+    """Hash what a run's cost depends on. The sites and the deadlines, which an amendment changes, are left out."""
+    plan = request.plan.model_dump_json(exclude={"cohort", "buffer", "secure"})
+    share = budget.share and budget.share.epsilon
+    terms = plan, request.code_sha256, request.calibrated_rounds, budget.limits.model_dump_json(), share, objections
+    return hashlib.sha256(repr(terms).encode()).hexdigest()
+
+
+def _build_message(run: str, plan_json: str, num_sites: int, review: Review, policy: Policy, plan: Plan) -> StudyReview:
+    has_budget = policy.limits_of(policy.dataset_of(plan.task)).limited
+    return StudyReview(run, hash_review(plan_json, num_sites), review.objections, review.cost.metrics, has_budget)

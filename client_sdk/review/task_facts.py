@@ -1,0 +1,100 @@
+"""Calls into task code for the review of a run. Only ``plan_training`` reads records."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from itertools import pairwise
+
+from ...algorithms.personalised import find_personal
+from ...algorithms.tuning.algorithm import list_measured_rounds
+from ...errors import ConfigError
+from ...plan import Plan
+from ...planning.outline import outline_round
+from ...privacy.events import Event, event_from_json
+from ...privacy.guarantee import Coverage
+from ...privacy.secagg.client.dp_events import make_example_event
+from ..isolation.call import Call, Control
+from ..isolation.site_tasks import SiteTask, call_task, read_layout
+from ..ledger.reservations import PlannedUse
+from ..rounds.evaluation import SplitTask
+from ..rounds.private_metrics import find_default_obstacle
+from ..rounds.task_calls import DescribeEvaluation, JobSettings, PlanDpSgd
+from ..studies.cost import RunWork, plan_rounds
+from ..studies.review import TaskTraits
+from ..task import Task, job_seed
+
+
+@dataclass(frozen=True, slots=True)
+class ChecksSplit(Call[bool]):
+    """Return whether the task can compare its training and held-out records."""
+
+    def perform(self, task: Task, _control: Control) -> bool:
+        return isinstance(task, SplitTask)
+
+
+def read_traits(task: SiteTask, plan: Plan, control: Control) -> TaskTraits:
+    """Return what the task says about itself under a plan."""
+    described = call_task(task, DescribeEvaluation(plan.training, plan.evaluation), control)
+    obstacle = described.obstacle
+    if plan.evaluation.privacy is None:
+        obstacle = find_default_obstacle(plan) or obstacle
+    return TaskTraits(
+        evaluates=described.has_held_out or plan.evaluation.privacy is not None,
+        private_obstacle=obstacle,
+        unit=described.unit,
+        checks_split=call_task(task, ChecksSplit(), control),
+    )
+
+
+def plan_training(task: SiteTask, work: RunWork, site: str, control: Control) -> RunWork:
+    """Return the work with the events that the site's own data give its rounds of DP-SGD.
+
+    Raises:
+        ConfigError: The task, its data or the target ε do not support DP-SGD.
+    """
+    plan, rounds = work.plan, work.calibrated_rounds
+    measured = list_measured_rounds(rounds) if plan.is_tuned else []
+    by_kind: dict[tuple[bool, bool], tuple[Event, ...]] = {}
+    training: list[PlannedUse] = []
+    # Rounds differ only in whether they measure, and the first of a tuned run does nothing else.
+    starts = {work.trained + 1, plan.rounds + 1, *measured, *(number + 1 for number in measured)}
+    for first, end in pairwise(sorted(start for start in starts if work.trained < start <= plan.rounds + 1)):
+        kind = (first in measured, first == 1)
+        if kind not in by_kind:
+            by_kind[kind], unit = _plan_round(task, work, site, first, control)
+            work = replace(work, use=replace(work.use, unit=unit))
+        training += plan_rounds(work, by_kind[kind], first, end - 1)
+    return replace(work, training=training)
+
+
+def plan_noised_sums(task: SiteTask, work: RunWork, num_sites: int, control: Control) -> RunWork:
+    """Return the work with the cost of distributed DP, which depends on the model's size and the number of sites."""
+    plan = work.plan
+    if plan.secure.noise == "none" or not plan.mode.uses_session or find_personal(plan.algorithm):
+        return work
+    try:
+        session = outline_round(plan, num_sites, read_layout(task, control, plan.training)).session
+    except ConfigError:  # the run waits for more sites, and is then reviewed again
+        return work
+    assert session is not None  # noqa: S101  (the mode uses one)
+    sums = replace(work, use=replace(work.use, purpose="sum", split="", unit="example"))
+    return replace(work, training=plan_rounds(sums, (make_example_event(session),), 1, plan.rounds))
+
+
+def _plan_round(
+    task: SiteTask, work: RunWork, site: str, number: int, control: Control
+) -> tuple[tuple[Event, ...], Coverage]:
+    plan = work.plan
+    job = JobSettings(
+        run=work.use.run,
+        round=number,
+        site=site,
+        training=plan.training,
+        seed=job_seed(plan.seed, number, site),
+        privacy=plan.example_privacy,
+        rounds=work.calibrated_rounds,
+        checkpoints=None,
+        algorithm=plan.algorithm,
+    )
+    events, unit = call_task(task, PlanDpSgd(job), control)
+    return tuple(map(event_from_json, events)), unit

@@ -1,0 +1,95 @@
+"""The review of an open study for the approval page, from the site's files alone."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from ...errors import Objection
+from ...plan import Plan
+from ..config import LedgerSettings
+from ..home import SiteHome
+from ..ledger.balance import Share
+from ..ledger.entries import Entry
+from ..ledger.forecast import read_budget
+from ..ledger.ledger import open_ledger
+from ..policy import Policy
+from ..policy.history import read_model_uses
+from .entries import Proposal
+from .history import History
+from .review import RunRequest, check_policy, outline_work, review_run
+from .review_notes import read_notes
+from .terms import read_terms
+
+
+@dataclass(frozen=True, slots=True)
+class Outlook:
+    """What a run would meet at this site.
+
+    Attributes:
+        metrics: The metrics that the site would send: "exact", "private" or "none".
+        metrics_epsilon: Their ε, if the site makes them private although the plan does not.
+        total_epsilon: The ε of the training with those metrics, if they draw on the same records' budget.
+    """
+
+    objections: tuple[Objection, ...]
+    metrics: str
+    metrics_epsilon: float | None = None
+    total_epsilon: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SiteFiles:
+    """What has been read of a site's home."""
+
+    home: SiteHome
+    federation: str
+    ledger: LedgerSettings
+    policy: Policy
+    entries: Sequence[Entry]
+
+
+def review_open_run(files: SiteFiles, history: History, proposal: Proposal, plan: Plan) -> Outlook:
+    """Review a run as the running site does before it reads any record. ``plan`` may be a tabular plan's outline."""
+    policy, notes = files.policy, read_notes(files.home, proposal.run)
+    first = next(read_terms(one).plan for one in history.proposals if one.run == proposal.run)
+    request = RunRequest(
+        plan=plan,
+        federation=files.federation,
+        run=proposal.run,
+        num_sites=proposal.num_sites,
+        code_sha256=proposal.code_sha256 or None,
+        has_roster_key=files.home.pinned_roster_key() is not None,
+        rounds_done=notes.rounds_done,
+        rounds_trained=notes.rounds_trained,
+        calibrated_rounds=notes.calibrated_rounds or (first or plan).rounds,
+        earlier_uses=read_model_uses(files.home, notes.model_sha256, proposal.run) if notes.model_sha256 else (),
+    )
+    objections = check_policy(policy, request)
+    if first is None:  # the noise of a tabular plan's run follows from its statistics
+        return Outlook(tuple(objections), "private" if plan.evaluation.privacy else "exact")
+    use = request.name_use(policy)
+    limits, reservations = policy.limits_of(use.dataset), open_ledger(files.home, files.ledger).list_reservations()
+    share = None
+    if limits.max_epsilon_per_study is not None:
+        runs = frozenset({*history.outcomes, *use.statistics})
+        share = Share(history.id, runs, limits.max_epsilon_per_study, "max_epsilon_per_study")
+    budget = read_budget(files.entries, reservations, use, limits, share)
+    work = outline_work(policy, request, budget, notes.traits)
+    review = review_run(policy, objections, work, budget, notes.traits)
+    outlook = Outlook(review.objections, review.cost.metrics, review.cost.metrics_epsilon)
+    if outlook.metrics_epsilon is None or work.use.split or limits.split == "disjoint":
+        return outlook
+    return replace(outlook, total_epsilon=review.cost.compute_epsilon(budget))
+
+
+def describe_conflict(objection: Objection) -> str:
+    """Say what an objection means for the study, whatever the administrator decides."""
+    effect = "This site will refuse the study"
+    if objection.scope == "evaluation":
+        effect = "This site will refuse to send metrics"
+    elif objection.remedy in ("approval", "time"):
+        effect = "This site will refuse the study for now"
+    cause = f" ({objection.key} in policy.toml)" if objection.key else ""
+    fix = f" To resolve it: {objection.fix}." if objection.fix else ""
+    return f"{effect}{cause}: {objection.reason}.{fix}"

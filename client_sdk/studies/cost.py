@@ -1,0 +1,166 @@
+"""A run's uses of a dataset, round by round, and whether a budget can pay for them. There is no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from ...algorithms.personalised import find_personal
+from ...errors import BudgetExhausted, Objection
+from ...plan import Evaluation, EvaluationPrivacy, Plan
+from ...privacy.accounting.calibration import find_noise_multiplier
+from ...privacy.evaluation import calibrate
+from ...privacy.events import Event, Gaussian, NoiselessRelease
+from ..ledger.balance import compute_spent
+from ..ledger.entries import Use
+from ..ledger.forecast import (
+    MIN_EPSILON,
+    BudgetState,
+    choose_metrics_epsilon,
+    find_overrun,
+    list_round_objections,
+    object_to_share,
+)
+from ..ledger.reservations import PlannedUse, merge_planned
+
+NO_EVALUATION = "set evaluation.every = 0 to train without metrics"
+_METRICS_SHARES = (1, 1 / 2, 1 / 4, 1 / 8)  # of the default ε, tried in turn
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunWork:
+    """The work that a run has left for a site.
+
+    Attributes:
+        use: A use that names the dataset, the run, the privacy unit and the split, and has no events.
+        calibrated_rounds: The rounds over which a target ε is spread.
+        trained, evaluated: The last round that needs no more training, and no more evaluation.
+        training: The training's uses as the task has stated them. If None, they are estimated from the plan.
+    """
+
+    plan: Plan
+    use: Use
+    calibrated_rounds: int
+    trained: int = 0
+    evaluated: int = 0
+    training: Sequence[PlannedUse] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Cost:
+    """A run's planned charges to a privacy budget, and the objections to them.
+
+    Attributes:
+        metrics: The metrics that the site would send: "exact", "private" or "none".
+        metrics_epsilon: The ε of all metrics, if the site makes them private although the plan does not.
+    """
+
+    planned: tuple[PlannedUse, ...]
+    objections: tuple[Objection, ...]
+    metrics: str = "none"
+    metrics_epsilon: float | None = None
+
+    def compute_epsilon(self, budget: BudgetState) -> float:
+        """Return the ε that the run would take from an unused budget."""
+        return compute_spent(merge_planned(self.planned), budget.limits)
+
+
+def review_cost(work: RunWork, budget: BudgetState, *, evaluates: bool, private_obstacle: str = "") -> Cost:
+    """Plan the rest of a run, and check it against a budget.
+
+    Args:
+        evaluates: Whether the site evaluates at all.
+        private_obstacle: Why its metrics cannot be private, or "".
+    """
+    training = tuple(_estimate_training(work) if work.training is None else work.training)
+    objections = _check_training(work, budget, training)
+    if not evaluates:
+        return Cost(training, objections)
+    # If the training does not fit, the evaluation is still checked, so that all objections are known at once.
+    cost = _plan_evaluation(work, budget if objections else budget.add(training), private_obstacle)
+    declined = tuple(replace(one, scope="evaluation") for one in cost.objections)
+    return replace(cost, planned=training + cost.planned, objections=objections + declined)
+
+
+def plan_rounds(work: RunWork, events: tuple[Event, ...], first: int, last: int) -> list[PlannedUse]:
+    """Return the training in those of the rounds that are still to come."""
+    first = max(first, work.trained + 1)
+    return [PlannedUse(replace(work.use, events=events), first, last)] if first <= last else []
+
+
+def _estimate_training(work: RunWork) -> list[PlannedUse]:
+    """Estimate without records. A target ε counts as Gaussian releases; other noise is left out as unknown."""
+    plan, privacy = work.plan, work.plan.example_privacy
+    events: tuple[Event, ...] = ()
+    if privacy is None:
+        if not plan.mode.uses_session or plan.secure.noise == "none" or find_personal(plan.algorithm):
+            events = (NoiselessRelease(),)
+    elif privacy.target_epsilon is not None:
+        multiplier = find_noise_multiplier(privacy.target_epsilon, privacy.delta, 1.0, work.calibrated_rounds)
+        events = (Gaussian(noise_multiplier=multiplier),)
+    return plan_rounds(work, events, 1, plan.rounds)
+
+
+def _check_training(work: RunWork, budget: BudgetState, training: Sequence[PlannedUse]) -> tuple[Objection, ...]:
+    objections = list_round_objections(budget, training, is_exact=work.training is not None)
+    if any(NoiselessRelease() in one.use.events for one in training) and budget.limits.limited:
+        return tuple(objections)
+    privacy, share = work.plan.example_privacy, budget.share
+    if training and share and privacy and privacy.target_epsilon and privacy.delta >= budget.limits.delta:
+        try:
+            share.require(privacy.target_epsilon)
+        except BudgetExhausted as error:
+            return *objections, object_to_share(error, share, work.use.dataset)
+    can_change = privacy is not None and not work.trained
+    overrun = find_overrun(budget, training, "privacy.target_epsilon" if can_change else "")
+    return *objections, *filter(None, [overrun])
+
+
+def _plan_evaluation(work: RunWork, budget: BudgetState, private_obstacle: str) -> Cost:
+    evaluation = work.plan.evaluation
+    if evaluation.privacy is None and not budget.limits.forbids_exact_metrics:
+        return Cost(_plan_releases(work, NoiselessRelease()), (), "exact")
+    if private_obstacle and evaluation.privacy is not None:
+        return Cost((), (Objection("evaluation/not-private", private_obstacle, code="ConfigError"),))
+    if private_obstacle:
+        reason = f"dataset {work.use.dataset} has a privacy budget, which forbids exact metrics, and {private_obstacle}"
+        fix = f'{NO_EVALUATION}, or the site sets metrics = "non-private"'
+        key = f"datasets.{work.use.dataset}.metrics"
+        return Cost((), (Objection("evaluation/not-private", reason, key, fix, code=BudgetExhausted.__name__),))
+    if evaluation.privacy is not None:
+        return _try_private(work, budget, evaluation, "evaluation.privacy.target_epsilon")
+    wanted = choose_metrics_epsilon(work.plan.example_privacy, budget.limits)
+    for target in (wanted * share for share in _METRICS_SHARES if share == 1 or wanted * share >= MIN_EPSILON):
+        privacy = EvaluationPrivacy(bounds={"loss": (0, 1)}, target_epsilon=target, delta=budget.limits.delta)
+        cost = _try_private(work, budget, evaluation.model_copy(update={"privacy": privacy}))
+        if not cost.objections:
+            return replace(cost, metrics_epsilon=target)
+    return replace(cost, objections=tuple(_explain_no_room(work, one) for one in cost.objections))
+
+
+def _try_private(work: RunWork, budget: BudgetState, evaluation: Evaluation, setting: str = "") -> Cost:
+    if not budget.is_limited and budget.limits.unit == "example":
+        return Cost((), (), "private")  # nothing can refuse it, so its noise need not be calibrated yet
+    planned = _plan_releases(work, calibrate(evaluation, work.calibrated_rounds))
+    objections = list_round_objections(budget, planned, is_exact=True)
+    objections += filter(None, [find_overrun(budget, planned, setting)])
+    return Cost((), tuple(objections)) if objections else Cost(planned, (), "private")
+
+
+def _explain_no_room(work: RunWork, objection: Objection) -> Objection:
+    if objection.rule not in ("budget/total", "budget/share") or not work.plan.trains:
+        return objection
+    reason = f"no ε is left for metrics: {objection.reason}"
+    fix = f"lower privacy.target_epsilon, or {NO_EVALUATION}"
+    if not work.use.split:
+        fix += "; held-out records have a budget of their own only if they are known to be no training records"
+    return replace(objection, reason=reason, fix=fix)
+
+
+def _plan_releases(work: RunWork, event: Event) -> tuple[PlannedUse, ...]:
+    """Return the evaluations that are still to come: in every ``every``-th round, and in the last."""
+    every, last = work.plan.evaluation.every, work.plan.last_round
+    use = replace(work.use, purpose="evaluation", events=(event,))
+    first = (work.evaluated // every + 1) * every
+    planned = [PlannedUse(use, first, last - 1, every), PlannedUse(use, last, last)]
+    return tuple(one for one in planned if one.list_rounds(work.evaluated))

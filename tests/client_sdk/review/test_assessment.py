@@ -1,0 +1,259 @@
+"""A site's review of a whole run, with a real task, ledger and record of studies."""
+
+import math
+import time
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+from foedus.client_sdk.config import LedgerSettings
+from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.isolation.call import NO_CONTROL
+from foedus.client_sdk.ledger.entries import Use
+from foedus.client_sdk.loading import InstalledTask
+from foedus.client_sdk.review.assessment import Assessor
+from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
+from foedus.client_sdk.storage.outbox import Outbox
+from foedus.client_sdk.studies.decisions import approve_study
+from foedus.client_sdk.studies.display import list_facts
+from foedus.client_sdk.studies.overview import list_studies
+from foedus.client_sdk.task import TrainingJob
+from foedus.core.clock import SystemClock
+from foedus.errors import BudgetExhausted, Corrupt
+from foedus.plan import Plan
+from foedus.planning.resolver import resolve
+from foedus.privacy.events import Gaussian, NoiselessRelease
+from foedus.privacy.pki import certificates
+from foedus.privacy.pki.identity import Identity
+from foedus.protos.messages import Phase, ReviewRequest, StudyProposal
+from reviewed_sites import list_charges, list_reserving, make_task, write_policy
+from scipy.optimize import brentq
+from scipy.stats import norm
+
+CODE, MODEL = "ab" * 32, "cd" * 32
+FULL_BATCH = {"steps": 1, "batch_size": 1000}
+
+
+def make_plan(epsilon=6.0, **keys):
+    privacy = {"unit": "example", "target_epsilon": epsilon}
+    keys = {"name": "p", "task": "risk", "rounds": 4, "training": FULL_BATCH, "privacy": privacy} | keys
+    return resolve(Plan.model_validate(keys), 4).plan
+
+
+def with_noise(multiplier, **keys):
+    return make_plan(privacy={"unit": "example", "noise_multiplier": multiplier}, **keys)
+
+
+def gaussian_epsilon(mu, delta=1e-5):
+    """The exact ε of μ-Gaussian differential privacy (Balle and Wang, 2018)."""
+
+    def excess(epsilon):
+        return norm.cdf(mu / 2 - epsilon / mu) - math.exp(epsilon) * norm.cdf(-mu / 2 - epsilon / mu) - delta
+
+    return brentq(excess, 0, 100)
+
+
+class Site:
+    def __init__(self, home, outbox):
+        self.home, self.outbox = home, outbox
+        self.budgets = PrivacyBudgets(home, "f", open_ledger(home, LedgerSettings()))
+        self.configure()
+
+    def configure(self, task=None, approves=False, **limits):
+        self.task = InstalledTask(task or make_task(), CODE)
+        write_policy(self.home, {"approve_studies": approves, "datasets": {"risk": limits or {"max_epsilon": 8.0}}})
+        self.assessor = Assessor("anna", {"risk": self.task}, self.budgets, self.outbox)
+
+    def review(self, plan, run="r1", **fields):
+        proposal = StudyProposal(run, plan.model_dump_json(), False, 4, asks_review=True, model_sha256=MODEL, **fields)
+        self.budgets.studies.receive(proposal, lambda _: CODE)
+        return self.assessor.review_proposal(proposal, NO_CONTROL)
+
+    def try_draft(self, plan):
+        return self.assessor.review_draft(ReviewRequest("draft", plan.model_dump_json(), 4, MODEL), NO_CONTROL)
+
+    def train(self, plan, rounds, run="r1"):
+        """Charge rounds as their jobs do."""
+        for number in rounds:
+            settings = {"training": plan.training, "privacy": plan.example_privacy, "algorithm": plan.algorithm}
+            job = TrainingJob(run=run, round=number, site="anna", seed=0, rounds=plan.rounds, **settings)
+            use = self.budgets.plan_use(self.task, job, Phase.TRAIN, "none")
+            self.budgets.charge(self.budgets.attach_split(use, self.task, NO_CONTROL, plan.training))
+
+    def charge(self, purpose, event, run="other"):
+        use = Use(dataset="risk", purpose=purpose, federation="f", run=run, round=1, events=(event,), unit="person")
+        self.budgets.charge(use)
+
+
+@pytest.fixture
+def site(tmp_path):
+    home = SiteHome(tmp_path)
+    home.create()
+    home.config.write_text('name = "anna"\nfederation = "f"\nserver = "127.0.0.1:1"\n')
+    key, authority = certificates.new_authority("f", time.time(), 7200)
+    request, identity = certificates.new_request(key, "anna"), Identity("f", "site", "anna")
+    home.key.write_bytes(key)
+    home.authority.write_bytes(authority)
+    home.certificate.write_bytes(certificates.issue(key, authority, request, identity, time.time(), 3600))
+    with closing(Outbox.open(home.outbox, SystemClock())) as outbox:
+        yield Site(home, outbox)
+
+
+def rules(review):
+    return [one.rule for one in review.objections]
+
+
+@pytest.mark.parametrize(("slack", "expected"), [(1.01, []), (0.99, ["budget/total"])])
+def test_all_rounds_are_counted(site, slack, expected):
+    site.configure(max_epsilon=slack * gaussian_epsilon(math.sqrt(4) / 2.0))
+    assert rules(site.review(with_noise(2.0, evaluation={"every": 0}))) == expected
+    assert list_reserving(site.home) == ["r1"] * (not expected)
+    assert not list_charges(site.home)
+
+
+def test_a_tuned_run_reserves_exactly_what_its_rounds_are_charged(site):
+    plan = make_plan(rounds=7, training={}, privacy={"tune": "auto", "target_epsilon": 8.0}, evaluation={"every": 0})
+    assert site.review(plan).accepts
+    held, entries = site.budgets.ledger.find_reservation("f", "r1"), site.budgets.ledger.chain.entries
+    (reserved,) = held.list_outstanding(entries())
+    site.train(plan, range(1, 8))
+    assert reserved.events == tuple(event for one in list_charges(site.home) for event in one.use.events)
+    assert held.list_outstanding(entries()) == []
+
+
+def test_a_reservation_keeps_other_studies_from_starving_a_run(site):
+    plan = make_plan(7.0)
+    assert site.review(plan).accepts
+    site.train(plan, [1])
+    (objection,) = site.review(plan, "r2").objections
+    assert "reserved for r1" in objection.reason
+    for purpose in ("answer", "training"):
+        with pytest.raises(BudgetExhausted, match="reserved for r1"):
+            site.charge(purpose, Gaussian(noise_multiplier=1.0))
+    site.train(plan, [2, 3, 4])
+    assert list_charges(site.home)[-1].epsilon == pytest.approx(7, abs=0.02)
+
+
+def test_the_suggested_epsilon_fits_and_wastes_little(site):
+    site.review(make_plan(7.0))
+    fix = site.review(make_plan(7.0), "r2").objections[0].fix
+    suggested = float(fix.split(" = ")[1].split()[0])
+    mus = {epsilon: brentq(lambda mu, e=epsilon: gaussian_epsilon(mu) - e, 0.1, 5) for epsilon in (7, 8)}
+    assert 0.9 < suggested / gaussian_epsilon(math.sqrt(mus[8] ** 2 - mus[7] ** 2)) <= 1
+    assert site.review(make_plan(suggested), "r3").objections == ()
+
+
+def test_an_ended_run_frees_what_it_has_not_spent(site):
+    site.review(make_plan(7.0))
+    site.budgets.ledger.unreserve("f", "r1")
+    assert site.review(make_plan(7.0), "r2").objections == ()
+
+
+def test_a_latecomer_pays_only_for_the_remaining_rounds(site):
+    site.configure(max_epsilon=1.01 * gaussian_epsilon(math.sqrt(2) / 2.0))
+    plan = with_noise(2.0, evaluation={"every": 0})
+    assert [site.review(plan, rounds_done=done).accepts for done in (1, 2)] == [False, True]
+
+
+def test_the_round_under_way_is_not_counted_twice(site):
+    plan = make_plan(8.0)
+    site.review(plan)
+    site.train(plan, [1, 2])
+    site.budgets.ledger.unreserve("f", "r1")
+    assert site.review(plan, rounds_done=1).objections == ()
+
+
+def test_a_refused_extension_leaves_the_reservation(site):
+    site.review(make_plan(8.0))
+    assert "budget/total" in rules(site.review(make_plan(8.0, rounds=6), calibrated_rounds=4))
+    assert list_reserving(site.home) == ["r1"]
+
+
+@pytest.mark.parametrize(
+    ("overlaps", "epsilon", "metrics_epsilon"), [(False, 8.0, 8.0), (True, 6.0, 3.0), (True, 8.0, None)]
+)
+def test_metrics_never_take_what_the_training_needs(site, overlaps, epsilon, metrics_epsilon):
+    site.configure(make_task(overlaps=overlaps))
+    review = site.review(make_plan(epsilon))
+    assert review.accepts
+    assert review.metrics == ("private" if metrics_epsilon else "none")
+    assert site.budgets.ledger.find_reservation("f", "r1").metrics_epsilon == metrics_epsilon
+
+
+@pytest.mark.parametrize(
+    ("limits", "task", "plan", "expected"),
+    [
+        ({"max_epsilon": 8.0}, {}, {"privacy": None}, "budget/max_epsilon"),
+        ({"max_epsilon": 8.0, "unit": "person"}, {"person": None}, {}, "budget/unit"),
+        ({"max_epsilon_per_study": 5.0}, {}, {}, "budget/share"),
+        ({"max_epsilon": 5.0}, {}, {}, "budget/total"),
+    ],
+)
+def test_dry_run_page_and_review_agree(site, limits, task, plan, expected):
+    site.configure(make_task(**task), approves=True, **limits)
+    plan = make_plan(evaluation={"every": 0}, **plan)
+    draft, real = site.try_draft(plan), site.review(plan)
+    assert rules(draft) == rules(real) == ["study/approval", expected]
+    (conflict,) = list_studies(site.home)[0].conflicts
+    assert real.objections[1].reason in conflict
+
+
+def test_the_limit_per_round_is_checked_on_the_real_rounds(site):
+    site.configure(max_epsilon_per_round=0.99 * gaussian_epsilon(1 / 2.0))
+    assert rules(site.review(with_noise(2.0, evaluation={"every": 0}))) == ["budget/max_epsilon_per_round"]
+
+
+def test_no_record_is_read_for_a_dry_run_or_before_approval(site):
+    reads, task = [], make_task()
+    task = replace(task, train_data=lambda t=task: reads.append(1) or t.train_data())
+    task = replace(task, test_data=lambda t=task: reads.append(1) or t.test_data())
+    site.configure(task)
+    assert site.try_draft(make_plan()).objections == ()
+    assert (list_studies(site.home), list_reserving(site.home)) == ([], [])
+    site.configure(task, approves=True)
+    assert rules(site.review(make_plan())) == ["study/approval"]
+    assert (reads, list_reserving(site.home)) == ([], [])
+    approve_study(site.home, "r1", list_studies(site.home)[0].sha256)
+    assert site.review(make_plan()).objections == ()
+    assert reads
+
+
+def test_the_page_states_the_cost_under_this_policy(site):
+    site.configure(approves=True)
+    site.review(make_plan(7.0))
+    facts = list_facts(list_studies(site.home)[0])
+    assert ("asks for", "ε = 7 at δ = 1e-05, 88% of the budget of 8") in facts
+    assert ("leaves the site", "noisy metrics on held-out data, 4 times") in facts
+    assert [text.split(" at ")[0] for label, text in facts if label == "privacy cost"] == [
+        "training records: ε = 7",
+        "held-out records: ε = 7",
+    ]
+
+
+def test_an_approval_covers_metrics_that_draw_on_the_same_records(site):
+    site.configure(approves=True, max_epsilon=8.0, split="shared")
+    site.review(make_plan(2.0))
+    (study,) = list_studies(site.home)
+    mu = brentq(lambda mu: gaussian_epsilon(mu) - 2, 0.1, 5)
+    assert study.requested_epsilon == pytest.approx(gaussian_epsilon(math.sqrt(2) * mu), rel=0.01)
+    approve_study(site.home, "r1", study.sha256)
+    assert site.review(make_plan(2.0)).metrics == "private"
+
+
+def test_an_approval_limits_the_training_although_metrics_are_exact(site):
+    site.configure(approves=True, delta=1e-5)
+    plan = make_plan(2.0)
+    site.review(plan)
+    assert approve_study(site.home, "r1", list_studies(site.home)[0].sha256).epsilon == 2
+    site.charge("evaluation", NoiselessRelease(), "r1")
+    site.train(plan, [1, 2, 3, 4])
+    with pytest.raises(BudgetExhausted, match="its approval allows 2"):
+        site.train(plan, [5])
+
+
+def test_damaged_reservations_name_the_fix(site):
+    site.review(make_plan())
+    site.budgets.ledger.reservations.write_text('[{"run": 1}]')
+    with pytest.raises(Corrupt) as caught:
+        site.charge("answer", Gaussian(noise_multiplier=9.0))
+    assert "delete the file" in caught.value.hint

@@ -1,0 +1,121 @@
+"""No site is charged for a run until enough have accepted all of it."""
+
+import foedus
+import pytest
+from foedus.client_sdk.studies.decisions import withdraw_study
+from reviewed_sites import (
+    approve,
+    find_study,
+    list_charges,
+    list_homes,
+    list_reserving,
+    make_task,
+    settle,
+    until,
+    write_policy,
+)
+
+pytestmark = pytest.mark.slow
+
+BUDGET = {"datasets": {"risk": {"max_epsilon": 8.0}}}
+PLAN = {
+    "rounds": 2,
+    "training": {"steps": 2, "batch_size": 1000},
+    "privacy": {"unit": "example", "target_epsilon": 7.0},
+}
+ALL = {"cohort": {"minimum": 3}}
+TASKS = {"anna": make_task(0, 30), "bert": make_task(1, 60), "cleo": make_task(2, 120)}
+
+
+@pytest.fixture
+def federation(tmp_path):
+    with foedus.local_federation(TASKS, policy=BUDGET, folder=tmp_path / "federation") as federation:
+        yield federation
+
+
+def test_one_objection_costs_nobody_anything_and_the_run_resumes_after_the_fix(federation):
+    client, homes = federation.client, list_homes(federation)
+    write_policy(homes["cleo"], {"max_rounds": 1, "datasets": {"risk": {"max_epsilon": 3.0}}})
+    run = settle(client, client.submit(PLAN | ALL, TASKS["anna"]))
+    assert (run.state, run.rounds) == ("failed", ())
+    assert "max_rounds" in run.reason
+    assert "set privacy.target_epsilon = 3 or less" in run.reason
+    until(lambda: not any(map(list_reserving, homes.values())))
+    assert not any(map(list_charges, homes.values()))
+
+    write_policy(homes["cleo"], BUDGET)
+    client.resume(run)
+    run = settle(client, run)
+    assert (run.state, len(run.curve("loss"))) == ("finished", 2)
+
+
+def test_budgets_are_not_spent_on_a_run_without_metrics(federation):
+    homes = list_homes(federation)
+    for home in homes.values():
+        write_policy(home, {"datasets": {"risk": {"max_epsilon": 7.0, "split": "shared"}}})
+    run = settle(federation.client, federation.client.submit(PLAN, TASKS["anna"]))
+    assert run.state == "failed"
+    assert "no ε is left for metrics" in run.reason
+    assert not any(map(list_charges, homes.values()))
+
+
+def test_a_site_that_cannot_send_metrics_still_trains(federation):
+    homes = list_homes(federation)
+    write_policy(homes["anna"], BUDGET | {"evaluate": False})
+    run = settle(federation.client, federation.client.submit(PLAN, TASKS["anna"]))
+    assert (run.state, len(run.curve("loss"))) == ("finished", 2)
+    assert [one.use.purpose for one in list_charges(homes["anna"])] == ["training"] * 2
+    assert "anna" in next(one.text for one in run.notices if one.code == "evaluation_declined")
+
+
+def test_a_waiting_study_keeps_its_budget_until_the_site_withdraws(federation):
+    client, homes = federation.client, list_homes(federation)
+    write_policy(homes["cleo"], BUDGET | {"approve_studies": True})
+    first = client.submit(PLAN | ALL, TASKS["anna"])
+    until(lambda: list_reserving(homes["anna"]) and list_reserving(homes["bert"]))
+    second = settle(client, client.submit(PLAN | {"cohort": {"sites": ["anna", "bert"]}}, TASKS["anna"]))
+    assert second.state == "failed"
+    assert f"reserved for {first.id}" in second.reason
+
+    for site in ("anna", "bert"):
+        withdraw_study(homes[site], first.id)
+    until(lambda: not any(map(list_reserving, homes.values())))
+    client.resume(second)
+    assert settle(client, second).state == "finished"
+    assert not any(list_charges(home, first.id) for home in homes.values())
+
+
+def test_a_latecomer_and_an_extension_are_reviewed_too(federation):
+    client, homes = federation.client, list_homes(federation)
+    write_policy(homes["cleo"], {"max_rounds": 1})
+    run = client.submit(PLAN | {"cohort": {"sites": ["anna", "bert"]}}, TASKS["anna"])
+    assert settle(client, run).state == "finished"
+    before = [len(list_charges(home)) for home in homes.values()]
+
+    client.extend(run, 2, exceed_epsilon=True)  # one more round would fit no budget of 8 either
+    ended = settle(client, run)
+    assert (ended.state, len(ended.rounds)) == ("failed", 2)
+    assert "privacy budget" in ended.reason
+    assert [len(list_charges(home)) for home in homes.values()] == before
+
+    for site in ("anna", "bert"):
+        write_policy(homes[site], {"datasets": {"risk": {"max_epsilon": 20.0}}})
+    client.amend(run, add_sites=["cleo"])
+    client.resume(run)
+    ended = settle(client, run)
+    assert (ended.state, len(ended.rounds)) == ("finished", 4)
+    assert "max_rounds" in ended.reason + " ".join(one.text for one in ended.notices)
+    assert not list_charges(homes["cleo"])
+
+
+def test_the_administrator_and_the_operator_see_a_conflict_before_any_approval(federation):
+    client, homes = federation.client, list_homes(federation)
+    write_policy(homes["anna"], BUDGET | {"approve_studies": True, "protections": ["masks"]})
+    run = client.submit(PLAN | ALL, TASKS["anna"])
+    (conflict,) = find_study(homes["anna"], run.id).conflicts
+    assert "protections" in conflict
+    until(lambda: "protection is none" in client.status(run).reason)
+
+    write_policy(homes["anna"], BUDGET | {"approve_studies": True})
+    assert approve(homes["anna"], run.id).conflicts == ()
+    assert settle(client, run).state == "finished"
