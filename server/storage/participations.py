@@ -196,6 +196,7 @@ class ParticipationRecords:
         upload: UploadHeader | None = None,
         contribution: bytes | None = None,
         counts: str = "",
+        privacy_json: str = "",
     ) -> None:
         """Record and audit the result of a site's assignment. A late update overwrites the status "absent".
 
@@ -207,7 +208,7 @@ class ParticipationRecords:
         with self.store.transaction(f"recording {site} in {work}") as db:
             db.execute(
                 "UPDATE participations SET verdict = ?, code = ?, reason = ?, num_examples = ?, num_steps = ?, "
-                "sha256 = ?, metrics = ?, seal = ?, contribution = ?, counts = ?, "
+                "sha256 = ?, metrics = ?, seal = ?, contribution = ?, counts = ?, privacy_json = ?, "
                 "allows_repeats = coalesce(?, allows_repeats) "
                 "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
                 (
@@ -221,6 +222,7 @@ class ParticipationRecords:
                     seal,
                     contribution,
                     counts,
+                    privacy_json,
                     upload.allows_repeats if upload else None,
                     work.run,
                     work.round,

@@ -164,6 +164,7 @@ class Participation:
         clock: The site's logical clock at the time of assignment, in an asynchronous run.
         seal: Signed head of the site's merge ledger, in a gossip run.
         counts: The encoded counts of an evaluation or, under masks, their layout. Erased when the evaluation ends.
+        privacy_json: The ``EvaluationPrivacy`` that the site chose for its metrics, if the plan has none.
     """
 
     site: str
@@ -182,6 +183,7 @@ class Participation:
     clock: int
     seal: str
     counts: str = field(default="", repr=False)
+    privacy_json: str = field(default="", repr=False)
 
 
 # Participation codes that are not error classes. They are stored, so their values must not change.
@@ -287,4 +289,5 @@ def participation_from(row: Row) -> Participation:
         clock=row["clock"],
         seal=row["seal"],
         counts=row["counts"],
+        privacy_json=row["privacy_json"],
     )

@@ -411,4 +411,10 @@ MIGRATIONS: tuple[str, ...] = (
         PRIMARY KEY (run, kind, site, number)
     ) STRICT;
     """,
+    """
+    CREATE TABLE roster_members (version INTEGER PRIMARY KEY REFERENCES rosters, signed BLOB NOT NULL) STRICT;
+    """,
+    """
+    ALTER TABLE participations ADD COLUMN privacy_json TEXT NOT NULL DEFAULT '';
+    """,
 )
