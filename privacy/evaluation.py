@@ -108,6 +108,17 @@ def compute_count_noise(evaluation: Evaluation, rounds: int, layout: CountLayout
     return calibrate(evaluation, rounds).noise_multiplier / math.sqrt(_COUNTS_SHARE) / compute_weights(layout)
 
 
+def compute_total_noise(privacy: EvaluationPrivacy) -> dict[str, float]:
+    """Return the typical noise in each mean's total, if every counted name in the bounds is released through counts.
+
+    The noise of the count adds to it, most for a mean near a bound. This takes the mean to be at a quarter.
+    """
+    bounds = {name: one for name, one in privacy.bounds.items() if name not in COUNTED_NAMES}
+    share = 1.0 if len(bounds) == len(privacy.bounds) else 1 - _COUNTS_SHARE
+    deviation = (privacy.noise_multiplier or 0.0) * math.sqrt((len(bounds) + 1) / share) * math.hypot(1, 0.5)
+    return {name: deviation * (high - low) / 2 for name, (low, high) in bounds.items()}
+
+
 def sum_clipped(
     examples: Iterable[Contribution], privacy: EvaluationPrivacy, layout: CountLayout | None = None
 ) -> npt.NDArray[np.float64]:

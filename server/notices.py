@@ -11,6 +11,7 @@ from ..protos.messages import Phase, Work
 from .federation import Federation
 from .monitoring.codec_changes import describe_changes
 from .monitoring.notice_sources.metrics import check_reported
+from .monitoring.notice_sources.private_metrics import ALL_PRIVATE, SOME_PRIVATE
 from .monitoring.notice_sources.weights import RECENT_ROUNDS, check_weights, relate_weights
 from .storage.records import Notice, RoundState, Run, RunState
 
@@ -18,6 +19,8 @@ from .storage.records import Notice, RoundState, Run, RunState
 def list_notices(fed: Federation, run: Run) -> list[Notice]:
     """Return the notices derived from a run's plan and metrics, followed by the recorded ones."""
     planned = list_plan_notices(run.plan)
+    if fed.runs.has_notice(run.id, ALL_PRIVATE) and not fed.runs.has_notice(run.id, SOME_PRIVATE):
+        planned = [notice for notice in planned if notice.code != "evaluation_exact"]
     overshoot = check_overshoot(run.plan, fed.rounds.list_losses(run.id)) if sparsifies(run.plan) else ()
     changes = describe_changes(fed.runs.store, run.id) if run.plan.compresses else ()
     return [

@@ -196,9 +196,8 @@ def evaluate_task(
                 models.evaluate(lambda one: evaluate_model(task, one, check)), declared, evaluation
             )
         elif is_default:
-            reported = outline_evaluation(task).metrics
-            names = list_default_metrics(evaluation, declared, reported, has_global=models.beside is not None)
-            event = calibrate(evaluation, rounds)
+            reported, event = outline_evaluation(task).metrics, calibrate(evaluation, rounds)
+            names = list_default_metrics(evaluation, declared, reported, event, has_global=models.beside is not None)
             measured = _release_default(list(models.evaluate_units(units)), evaluation, names, event, declared)
         else:
             measured = _release(models.evaluate_units(units), evaluation, calibrate(evaluation, rounds), declared)

@@ -18,6 +18,7 @@ from ...privacy.mechanisms.range_estimation import estimate_ranges
 MAX_LOSS = 5.0  # the starting bound of a loss; the cross-entropy of a prediction of 0.7%
 MAX_BINARY_LOSS = 3.0  # the same for two classes; 5%
 MAX_F1_CLASSES = 10  # with more, the noise of each class's counts outweighs them
+MAX_COUNTED_NOISE = 5.0  # noise multiplier above which counts, which double the noise of the means, are not worth it
 RANGE_SHARE = 0.15  # of 1 / noise_multiplier², which adds up when Gaussian mechanisms are composed
 
 
@@ -38,7 +39,12 @@ def add_default_privacy(evaluation: Evaluation, every: int, epsilon: float, delt
 
 
 def list_default_metrics(
-    evaluation: Evaluation, declared: CountLayout | None, reported: Collection[str] | None, *, has_global: bool
+    evaluation: Evaluation,
+    declared: CountLayout | None,
+    reported: Collection[str] | None,
+    event: Gaussian,
+    *,
+    has_global: bool,
 ) -> list[str]:
     """Return the metrics to release. They are few, because each one adds to the noise of all.
 
@@ -46,6 +52,7 @@ def list_default_metrics(
         evaluation: The result of ``add_default_privacy``.
         declared: The layout of the task's pooled metrics.
         reported: The names of all the task's metrics, if they are known without running it.
+        event: The cost of one evaluation.
         has_global: Whether a personalised run also evaluates the global model.
     """
     assert evaluation.privacy is not None  # noqa: S101  (see above)
@@ -54,7 +61,7 @@ def list_default_metrics(
         return sorted(names)
     if reported is None or "accuracy" in reported:
         names.add("accuracy")
-    if declared is not None:
+    if declared is not None and event.noise_multiplier <= MAX_COUNTED_NOISE:
         names.update(_list_counted(declared))
     if has_global:
         names.update([GLOBAL_PREFIX + name.removeprefix(GLOBAL_PREFIX) for name in names])

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol, TypeVar
@@ -32,6 +33,22 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _HINT = "give the task an evaluation_loss that accepts held-out batches"
+
+_separately = ContextVar("foedus_separate_evaluation", default=False)
+
+
+def evaluates_separately() -> bool:
+    """Return whether the caller's batches hold a single example, whose metrics will be averaged with the others'."""
+    return _separately.get()
+
+
+@contextmanager
+def _separate_evaluation() -> Iterator[None]:
+    token = _separately.set(True)
+    try:
+        yield
+    finally:
+        _separately.reset(token)
 
 
 class EvaluatedTask(Protocol):
@@ -160,7 +177,11 @@ class Evaluator:
 
     def _measure_separately(self, module: nn.Module, batches: Batches) -> Measurement:
         """Measure one example. Watching the model for reuse would cost as much as the second forward pass."""
-        with isolated_randomness(SEED, batches.device), autocast(self.precision, batches.device):
+        with (
+            isolated_randomness(SEED, batches.device),
+            autocast(self.precision, batches.device),
+            _separate_evaluation(),
+        ):
             total, count = sum_losses(module, batches, self.loss or (lambda _model, _batch: torch.zeros(())))
             return self._summarise(PassResult(total, count, self.metrics(module, batches) if self.metrics else {}))
 

@@ -15,8 +15,20 @@ def list_site_averages(metrics: Collection[str], pooled: Mapping[str, Any] | Non
     return tuple(sorted(set(metrics).difference(pooled["metrics"] if pooled else ())))
 
 
+def list_private_sites(pooled: Mapping[str, Any] | None) -> list[str]:
+    """Return the sites that have added noise to the metrics, although the plan does not ask for it."""
+    return list(pooled.get("private_sites", ())) if pooled else []
+
+
 def label_averages(metrics: Collection[str], pooled: Mapping[str, Any] | None) -> str:
-    """Return a short label for a line of metrics, or "" if none of them is an average."""
+    """Return a short label for a line of metrics, or "" if none of them is an average or has unplanned noise."""
+    label = _label_averages(metrics, pooled)
+    if metrics and list_private_sites(pooled):
+        return ", ".join(filter(None, ("private (noisy)", label)))
+    return label
+
+
+def _label_averages(metrics: Collection[str], pooled: Mapping[str, Any] | None) -> str:
     averages = list_site_averages(metrics, pooled)
     if len(averages) == len(metrics):
         return "averaged over sites" if averages else ""
@@ -27,14 +39,18 @@ def label_averages(metrics: Collection[str], pooled: Mapping[str, Any] | None) -
 
 def describe_pooling(metrics: Collection[str], pooled: Mapping[str, Any] | None) -> list[str]:
     """Return sentences that say which metrics are pooled and which are averages."""
-    sentences = []
-    if pooled:
-        errors = pooled.get("standard_errors", {})
-        names = [name + (f" (±{errors[name]:.2g})" if name in errors else "") for name in pooled["metrics"]]
-        noise = ", with the standard error of the noise" if errors else ""
-        sentences.append(f"Pooled over all sites' examples{noise}: {', '.join(names)}.")
+    sentences, errors = [], pooled.get("standard_errors", {}) if pooled else {}
+
+    def add_errors(names: Collection[str]) -> tuple[str, ...]:
+        return tuple(name + (f" (±{errors[name]:.2g})" if name in errors else "") for name in names)
+
+    if metrics and list_private_sites(pooled):
+        sentences.append("These metrics include noise for differential privacy; ± is its standard error.")
+    if pooled and pooled["metrics"]:
+        noise = ", with the standard error of the noise" if errors and not sentences else ""
+        sentences.append(f"Pooled over all sites' examples{noise}: {', '.join(add_errors(pooled['metrics']))}.")
     if averages := list_site_averages(metrics, pooled):
-        sentences.append(f"Averaged over sites: {_join(averages)}.")
+        sentences.append(f"Averaged over sites: {_join(add_errors(averages))}.")
     return sentences
 
 

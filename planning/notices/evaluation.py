@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from ...core.conflict import Conflict
 from ...core.counts.layout import COUNTED_NAMES
 from ...core.metric_direction import infer_goal, needs_whole_dataset
 from ...core.notice import Notice
-from ...plan import Evaluation, Plan
+from ...plan import Plan
 from ..rule_choice import distrusts_metrics
 
 
@@ -20,8 +21,8 @@ def describe_evaluation(plan: Plan) -> Iterator[Notice]:
         yield from describe_private_metrics(plan)
     elif plan.privacy is not None or plan.secure.noise != "none":
         text = (
-            "Evaluation metrics are exact, so differential privacy does not cover the records that sites evaluate on. "
-            "Add [evaluation.privacy], or set evaluation.every = 0."
+            "Evaluation metrics are exact at sites without a privacy budget, so differential privacy does not cover "
+            "the records that they evaluate on. Add [evaluation.privacy], or set evaluation.every = 0."
         )
         yield Notice("evaluation_exact", text)
     if not evaluation.is_pooled:
@@ -49,16 +50,17 @@ def describe_evaluation(plan: Plan) -> Iterator[Notice]:
         yield Notice("evaluation_not_robust", text)
 
 
-def find_metric_obstacle(evaluation: Evaluation) -> str:
-    """Return why private evaluation cannot compute the plan's metric for any task, with the fix, or ""."""
-    metric = evaluation.metric
-    if metric in COUNTED_NAMES or not needs_whole_dataset(metric):
-        return ""
-    return (
+def check_private_metric(plan: Plan) -> Iterator[Conflict]:
+    """Refuse a new plan whose private evaluation cannot compute its metric, whatever the task."""
+    evaluation, metric = plan.evaluation, plan.evaluation.metric
+    if evaluation.privacy is None or not evaluation.every or metric in COUNTED_NAMES or not needs_whole_dataset(metric):
+        return
+    text = (
         f"evaluation.metric {metric!r} is not a mean over examples, so private evaluation cannot compute it: choose a "
         'mean such as "loss", or give the task metrics=PooledMetrics(...) and choose one of its metrics, such as '
         '"auc". If it is a mean after all, put "per_example" into its name'
     )
+    yield Conflict("evaluation/private-metric", text)
 
 
 def describe_private_metrics(plan: Plan) -> Iterator[Notice]:

@@ -71,6 +71,7 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
         privacy=run.plan.example_privacy,
         evaluation=run.plan.evaluation if run.plan.evaluation.protected else None,
         metric=run.plan.evaluation.metric,
+        evaluation_every=run.plan.evaluation.every,
         broadcast_sha256=state.broadcast_sha256 if state else "",
         broadcast_bytes=state.broadcast.num_bytes if state else 0,
         peers=build_peers(fed, run, round, phase),

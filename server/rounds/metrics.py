@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
+from ...core.counts.labels import list_private_sites
 from ...core.metrics import MAX_METRICS, limit_metrics, warn_dropped
 from ...errors import NotFound
 from ...protos.messages import Evaluation, UploadHeader
 from ..federation import Federation
 from ..monitoring.notice_sources.metrics import Report, check_evaluation_complete, check_training_complete
+from ..monitoring.notice_sources.private_metrics import describe_mixed
 from ..notices import record_notice
 from ..storage.records import Participation, Run
 from .pooling.outcome import EvaluationOutcome, combine_reports
+from .pooling.private import combine_private, read_choices
 from .sampling import aggregate_metrics, weighted_mean
+from .selection_state import drop_departed, load_selection
 
 Message = TypeVar("Message", Evaluation, UploadHeader)
 
@@ -43,10 +48,19 @@ def combine_training(fed: Federation, run: Run, round: int, reports: Iterable[Re
 
 
 def combine_answers(fed: Federation, run: Run, round: int, answers: Sequence[Participation]) -> EvaluationOutcome:
-    """Combine the sites' unmasked evaluation metrics and counts."""
-    reports: list[Report] = [(part.site, part.num_examples, part.metrics) for part in answers]
-    counts = {part.site: part.counts for part in answers}
-    outcome = combine_reports(run.plan, round, reports, counts, _list_vanished(fed, run, reports))
+    """Combine the sites' unmasked evaluation metrics and counts.
+
+    Exact metrics are not mixed with the private ones that sites have chosen, which count only if there are no others.
+    """
+    choices, counts = read_choices(run.plan, answers), {part.site: part.counts for part in answers}
+    reports: list[Report] = [(p.site, p.num_examples, p.metrics) for p in answers if p.site not in choices]
+    if choices and not any(count for _, count, _ in reports) and not _awaits_exact(fed, run, choices):
+        reports = [(p.site, p.num_examples, p.metrics) for p in answers if p.site in choices]
+        outcome = combine_private(run.plan, round, choices, reports, counts, _list_vanished(fed, run, reports))
+    else:
+        outcome = combine_reports(run.plan, round, reports, counts, _list_vanished(fed, run, reports))
+        if choices:
+            outcome = replace(outcome, notices=(*outcome.notices, describe_mixed(run.plan, choices)))
     pooled = outcome.pooled["metrics"] if outcome.pooled else ()
     return replace(outcome, metrics=_limit(run, outcome.metrics, reports, pooled))
 
@@ -64,6 +78,15 @@ def combine_evaluation(
     for notice in check_evaluation_complete(run.plan, reports, expected):
         record_notice(fed, run.id, notice, round)
     return _limit(run, metrics, reports)
+
+
+def _awaits_exact(fed: Federation, run: Run, private: Collection[str]) -> bool:
+    """Return whether the best model was chosen on exact metrics, by sites that are only absent from this evaluation."""
+    best = load_selection(fed, run).best
+    if best is None or not drop_departed(fed, run, best.sites).difference(private):
+        return False
+    round = fed.rounds.find(run.id, best.round)
+    return round is not None and not list_private_sites(json.loads(round.pooled or "null"))
 
 
 def _list_vanished(fed: Federation, run: Run, reports: Sequence[Report]) -> list[str]:

@@ -34,6 +34,7 @@ from ..coordinators.gossip.relay import Relay
 from ..federation import Federation
 from ..hosting.backup.rollback import RollbackGuard
 from ..monitoring.notice_sources.overlap import warn_of_overlap
+from ..monitoring.notice_sources.private_metrics import warn_of_omitted
 from ..notices import record_notice
 from ..protection.committee.key_rotation import accept_new_keys, greet_candidate
 from ..protection.session.evaluation import list_open_requests
@@ -219,6 +220,8 @@ class SessionHandler:
         if message.model_sha256 != round.model_sha256:
             raise StaleRound(f"{site} evaluated the wrong model for {work}")
         self._record_overlap(site, message)
+        for notice in warn_of_omitted(site, message.omitted):
+            record_notice(fed, work.run, notice, work.round)
         fed.participations.settle(
             work,
             site,
@@ -226,6 +229,7 @@ class SessionHandler:
             num_examples=message.num_examples,
             metrics=message.metrics,
             counts=message.counts,
+            privacy_json=message.privacy_json,
         )
         fed.collector.settle(site, work, accepted=True)
 

@@ -25,6 +25,7 @@ from ...privacy.evaluation import encode_metrics
 from ...server.model_update.optimizers import build_optimizer
 from ...server.monitoring.notice_sources.exclusion import check_exclusions
 from ...server.monitoring.notice_sources.overlap import warn_of_overlap
+from ...server.monitoring.notice_sources.private_metrics import warn_of_omitted
 from ...server.monitoring.notice_sources.weights import check_weights, relate_weights
 from ...server.rounds.comparison import Score
 from ...server.rounds.model_selection import Attendance, Selection, has_reached_target, update_selection
@@ -100,6 +101,7 @@ class TaskExecutor:
     def _evaluate_sites(self, number: int) -> tuple[dict[str, float], Score]:
         plan, models = self.plan, self.get_site_models()
         reports, counts, overlapping = [], {}, []
+        omissions: dict[str, Notice] = {}
         for site, model in models.items():
             self.ledgers[site].charge_evaluation(plan.evaluation, plan.rounds)
             result = evaluate_task(
@@ -116,7 +118,9 @@ class TaskExecutor:
             )
             reports.append((site, result.num_examples, result.metrics))
             counts[site] = result.counts
+            omissions = {one.code: one for one in warn_of_omitted(site, result.omitted)} | omissions
             overlapping += [site] if result.overlaps else []
+        self._record(omissions.values(), number)
         if overlapping:
             self._record(warn_of_overlap(plan, overlapping[0]), number)
         if names := plan.evaluation.pooled_metrics:  # masks cancel exactly, so only the encoding is simulated

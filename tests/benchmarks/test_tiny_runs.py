@@ -56,6 +56,12 @@ def test_pooled_auc_is_measured() -> None:
     assert "| 2 | 0.000" in made.stdout
 
 
+def test_default_private_metrics_are_measured() -> None:
+    made = ran("default_metrics", "--draws", "1")
+    assert made.returncode == 0, made.stderr
+    assert "| 8 | 6 | median |" in made.stdout
+
+
 def test_boosted_trees_are_compared_with_xgboost() -> None:
     federated, *_, pooled = rows("boosted_trees", "--data", "heart", "--folds", "3")["heart"]["aucs"]
     assert federated == pytest.approx(pooled, abs=0.01)

@@ -66,7 +66,7 @@ def check_averages(plan: Plan, metrics: Collection[str], pooled: Collection[str]
             yield Notice("metrics_averaged", text, "info")
     elif names := [name for name in averaged if name in COUNTED_NAMES]:
         text = (
-            f"No site sent counts for {abridge(names)}. Without PooledMetrics in the task, private evaluation "
-            "averages the values of single examples, which does not give the value over the dataset."
+            f"The sites' values of {abridge(names)} are averaged, because there are no pooled counts. Without "
+            "PooledMetrics, a site of release 0.3 averages single examples, which is not the value over the dataset."
         )
         yield Notice("metrics_averaged", text)

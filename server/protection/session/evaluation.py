@@ -2,19 +2,23 @@
 
 Sites first evaluate, keep the result and report that they are ready. One session among the ready sites then sums the
 results, with their counts if every ready site offers the same layout. The session is recorded message by message, so a
-restarted server continues it.
+restarted server continues it. Sites that add noise of their own choice join it only if the others are too few.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
+
+import numpy as np
+import numpy.typing as npt
 
 from ....core.counts.layout import CountLayout
 from ....errors import ConfigError, SecureSumFailed
-from ....plan import DEFAULT_MIN_SITES
-from ....privacy.evaluation import WITH_COUNTS, session_fields
+from ....plan import DEFAULT_MIN_SITES, Plan
+from ....privacy.evaluation import WITH_COUNTS, decode_counts, session_fields, split_sum
 from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.parameters.colluders import resolve_colluders
 from ....privacy.secagg.planning.session import choose_masking_parameters
@@ -23,11 +27,13 @@ from ....privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from ....protos.config_digest import evaluation_sha256
 from ....protos.messages import Outcome, Phase, Question, Release, Work
 from ...federation import Federation
+from ...monitoring.notice_sources.private_metrics import describe_mixed
 from ...notices import record_notice
 from ...rounds.assignments import build_assignment
 from ...rounds.pooling.counts import choose_layout
 from ...rounds.pooling.outcome import EvaluationOutcome, combine_sum
-from ...storage.records import ALIVE, Notice, Round, Run, Verdict
+from ...rounds.pooling.private import apply_choices, estimate_sum_errors, label_private, read_choices
+from ...storage.records import ALIVE, Notice, Participation, Round, Run, Verdict
 from .descriptor import build_integer_descriptor
 from .phases import collect_phase, run_phases
 from .sessions import SecAggSession
@@ -78,15 +84,32 @@ async def _aggregate(fed: Federation, run: Run, round: Round) -> EvaluationOutco
             if session.attempt >= MAX_ATTEMPTS:
                 raise
             blamed = {session.names[id] for id in error.blamed}
-            _exclude(fed, evaluation, _find_ready(fed, round) & (silent | blamed))
+            _exclude(fed, evaluation, {part.site for part in _list_answers(fed, round)} & (silent | blamed))
             session = _open_session(fed, run, round, work, session.attempt + 1)
     rows, state = fed.secagg.list_masked_vectors(work), snapshot_state(session.state)
     assert isinstance(state, MaskingServer)  # noqa: S101  (integers are summed under masks)
     total = await asyncio.to_thread(lambda: unmask_sum(state.descriptor, recover_masks(state), rows))
-    _exclude(fed, evaluation, _find_ready(fed, round) - session.masked)
-    layout, lacking = _choose_layout(fed, run, round)
-    layout = layout if _has_counts(session) else None
-    return combine_sum(run.plan, round.number, total.sum_D, _find_ready(fed, round), layout, lacking)
+    answers = _list_answers(fed, round)
+    left_out = read_choices(run.plan, answers).keys() - session.names.values()
+    _exclude(fed, evaluation, {part.site for part in answers} - session.masked - left_out)
+    summed = [part for part in answers if part.site in session.masked]
+    outcome = _decode_sum(run.plan, round, total.sum_D, summed, has_counts=_has_counts(session))
+    if not left_out:
+        return outcome
+    return replace(outcome, notices=(*outcome.notices, describe_mixed(run.plan, left_out)))
+
+
+def _decode_sum(
+    plan: Plan, round: Round, sum_K: npt.NDArray[np.int64], summed: Sequence[Participation], *, has_counts: bool
+) -> EvaluationOutcome:
+    names, choices = plan.evaluation.pooled_metrics, read_choices(plan, summed)
+    layout, lacking = _choose_layout(plan, summed)
+    layout, applied = layout if has_counts else None, apply_choices(plan, choices)
+    outcome = combine_sum(applied, round.number, sum_K, {part.site for part in summed}, layout, lacking, names)
+    if not choices:
+        return outcome
+    counts = decode_counts(split_sum(sum_K, names, layout)[0], names)
+    return label_private(applied, outcome, choices, estimate_sum_errors(choices, counts))
 
 
 async def _run_phases(
@@ -112,14 +135,14 @@ def _exclude(fed: Federation, evaluation: Work, sites: set[str]) -> None:
         fed.sessions.send(site, Release(evaluation.pooling, Outcome.LATE, reason))
 
 
-def _find_ready(fed: Federation, round: Round) -> set[str]:
+def _list_answers(fed: Federation, round: Round) -> list[Participation]:
     parts = fed.participations.in_phase(round.run, round.number, Phase.EVALUATE)
-    return {part.site for part in parts if part.verdict is Verdict.ACCEPTED}
+    return [part for part in parts if part.verdict is Verdict.ACCEPTED]
 
 
-def _choose_layout(fed: Federation, run: Run, round: Round) -> tuple[CountLayout | None, set[str]]:
-    parts = fed.participations.in_phase(round.run, round.number, Phase.EVALUATE)
-    return choose_layout(run.plan.evaluation, {p.site: p.counts for p in parts if p.verdict is Verdict.ACCEPTED})
+def _choose_layout(plan: Plan, answers: Sequence[Participation]) -> tuple[CountLayout | None, set[str]]:
+    evaluation = apply_choices(plan, read_choices(plan, answers)).evaluation
+    return choose_layout(evaluation, {part.site: part.counts for part in answers})
 
 
 def _has_counts(session: SecAggSession) -> bool:
@@ -132,11 +155,25 @@ def _build_request(work: Work, session: SecAggSession) -> Question:
 
 
 def _open_session(fed: Federation, run: Run, round: Round, work: Work, attempt: int) -> SecAggSession:
+    """Open a session among the sites with exact results or, if they are too few, among all that are ready."""
+    answers = _list_answers(fed, round)
+    private = read_choices(run.plan, answers)
+    exact = [part for part in answers if part.site not in private]
+    if private and exact:
+        with suppress(ConfigError):
+            return _open_among(fed, run, round, work, attempt, exact)
+    return _open_among(fed, run, round, work, attempt, answers)
+
+
+def _open_among(
+    fed: Federation, run: Run, round: Round, work: Work, attempt: int, answers: Sequence[Participation]
+) -> SecAggSession:
     plan, roster, keys = run.plan, fed.rosters.latest(), fed.registry.signing_keys()
     if roster is None:
         raise ConfigError("there is no roster (signed list of site keys)", hint="sign one with 'foedus roster sign'")
-    ready = {site_id(keys[site]) for site in _find_ready(fed, round) & keys.keys()} & roster.by_id.keys()
-    plan = raise_colluders(fed, run, plan, _find_ready(fed, round), roster, len(ready))
+    sites = {part.site for part in answers}
+    ready = {site_id(keys[site]) for site in sites & keys.keys()} & roster.by_id.keys()
+    plan = raise_colluders(fed, run, plan, sites, roster, len(ready))
     colluders = resolve_colluders(plan, len(ready))
     least = max(plan.secure.min_sites, colluders + plan.secure.min_honest)
     if len(ready) < least:
@@ -145,7 +182,7 @@ def _open_session(fed: Federation, run: Run, round: Round, work: Work, attempt: 
     masking = choose_masking_parameters(len(ready), colluders, max(least, DEFAULT_MIN_SITES))
     masking = replace(masking, min_survivors=min(len(ready), masking.min_survivors))
     request_sha256 = evaluation_sha256(build_assignment(fed, run, round, Phase.EVALUATE))
-    layout, lacking = _choose_layout(fed, run, round)
+    layout, lacking = _choose_layout(plan, answers)
     fields = session_fields(plan.evaluation.pooled_metrics, request_sha256, None if lacking else layout)
     descriptor = build_integer_descriptor(
         work, attempt, roster, ready, masking, colluders, masking.min_survivors, plan.cohort.deadline_seconds, fields

@@ -55,14 +55,16 @@ def combine_sum(
     sites: Collection[str],
     layout: CountLayout | None = None,
     lacking: Collection[str] = (),
+    names: Sequence[str] = (),
 ) -> EvaluationOutcome:
     """Decode the securely aggregated results of ``sites``, or None if the aggregation failed.
 
     ``layout`` is that of the counts in the sum. If there are none, ``lacking`` names the sites that prevented them.
+    ``names`` are the metrics in the sum, by default the plan's.
     """
     if sum_K is None:
         return EvaluationOutcome({}, score_pooled(plan, round, {}, sites, {}), None, ())
-    names = plan.evaluation.pooled_metrics
+    names = names or plan.evaluation.pooled_metrics
     means_K, counts = split_sum(sum_K, names, layout)
     pooling = Pooling(notices=(warn_of_lacking(plan, lacking),) if lacking else ())
     if counts is not None:

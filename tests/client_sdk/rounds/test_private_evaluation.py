@@ -93,11 +93,11 @@ def simulate_privately(task, **bounds):
 @pytest.mark.parametrize("name", ["rmse", "valAUC", "macro_f1", "r2", "perplexity", "mse", "accuracy", "mape"])
 def test_metrics_that_are_not_means_get_a_warning(name):
     task = replace(TASK, metrics=lambda *_: {name: 0.1}, test_data=lambda: DATA[-3:])
-    warned = "evaluation_not_a_mean" in simulate_privately(task, **{name: [0, 1]})
+    warned = "evaluation_not_a_mean" in simulate_privately(task, loss=[0, 9], **{name: [0, 1]})
     assert warned == (name not in ("mse", "accuracy", "mape"))
 
 
-@pytest.mark.parametrize(("high", "warned"), [(0.5, True), (2, False)])
+@pytest.mark.parametrize(("high", "warned"), [(0.8, True), (2, False)])
 def test_tight_bounds_get_a_warning(caplog, high, warned):
     task = replace(TASK, metrics=lambda _, batches: {"mae": torch.cat(list(batches)).mean()})
     assert ("evaluation_near_bound" in simulate_privately(task, mae=[0, high])) == warned

@@ -1,0 +1,74 @@
+"""Notices about the private metrics that sites choose themselves, and about private metrics that they omit."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+
+from ....core.metric_direction import POOLED_PREFIX, infer_goal
+from ....core.notice import Notice
+from ....plan import Plan
+from ....privacy.evaluation import MISSING, MOSTLY_CLIPPED, NOT_A_MEAN, OMISSION_REASONS, TOO_FEW
+from .metrics import abridge
+from .pooled import MAX_ERROR
+
+ALL_PRIVATE, SOME_PRIVATE = "evaluation_private_default", "evaluation_private_by_site"
+
+_MAX_RELATIVE_ERROR = 0.1  # for a metric whose value exceeds 0.5
+
+_FIXES = {
+    NOT_A_MEAN: "Give the task metrics=PooledMetrics(...), whose metrics are computed from noisy counts.",
+    MOSTLY_CLIPPED: "Give it wider bounds under [evaluation.privacy].",
+    MISSING: "Private evaluation sees each example alone; metrics of a whole dataset need PooledMetrics.",
+    TOO_FEW: "Raise evaluation.every, or hold out more examples.",
+}
+
+
+def describe_default(sites: Collection[str]) -> Notice:
+    """State that the run's metrics are private although the plan does not ask for that."""
+    text = (
+        f"The evaluation metrics include noise for differential privacy, because the privacy budget forbids exact ones "
+        f"at {abridge(sorted(sites))}. To choose the metrics, their bounds and ε, add [evaluation.privacy]."
+    )
+    return Notice(ALL_PRIVATE, text, "info")
+
+
+def describe_mixed(plan: Plan, sites: Collection[str]) -> Notice:
+    """State that the run's metrics are exact, and leave out the sites that send private ones."""
+    shown = "They are not part of the masked sum." if plan.evaluation.is_pooled else "They are shown by site."
+    text = (
+        f"The run's metrics cover only the sites that send exact ones. The privacy budget requires noisy metrics at "
+        f"{abridge(sorted(sites))}. {shown} To cover all sites, add [evaluation.privacy]."
+    )
+    return Notice(SOME_PRIVATE, text, "info")
+
+
+def check_deciding_metric(plan: Plan, metrics: Mapping[str, float], errors: Mapping[str, float]) -> Iterator[Notice]:
+    """Warn if the noise, or the mean over single examples, may mislead the choice of the best model or the target."""
+    evaluation = plan.evaluation
+    metric = evaluation.metric
+    if metric not in metrics:
+        return
+    error = errors.get(metric) or errors.get(POOLED_PREFIX + metric, 0.0)  # a median is at least as noisy
+    if error > max(MAX_ERROR, _MAX_RELATIVE_ERROR * abs(metrics[metric])):
+        effect = "the best model may be worse than the last"
+        if evaluation.target is not None:
+            effect += ", and the target may be met by chance"
+        text = (
+            f"The noise of private evaluation moves {metric} by ±{error:.2g} (one standard error), so "
+            f"{effect}. Raise evaluation.every, or hold out more examples."
+        )
+        yield Notice("metric_noisy", text)
+    if infer_goal(metric) is None:
+        text = (
+            f"Private evaluation computes {metric} on each example alone and averages the results. That is its value "
+            "over the dataset only if it is a mean over examples."
+        )
+        yield Notice("metric_assumed_mean", text)
+
+
+def warn_of_omitted(site: str, omitted: Mapping[str, str]) -> Iterator[Notice]:
+    """Name the private metrics that a site leaves out because they would be wrong, with one notice for each reason."""
+    for code, reason in OMISSION_REASONS.items():
+        if names := [repr(name) for name in sorted(omitted) if omitted[name] == code]:
+            text = f"{site} omits each of these private metrics because {reason}: {abridge(names)}. {_FIXES[code]}"
+            yield Notice(f"private_metric_{code.replace('-', '_')}", text)

@@ -1,0 +1,104 @@
+"""Pool the private metrics that sites choose when their budgets forbid exact ones, as if the plan had asked for them.
+
+The sites' noise and bounds may differ.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from ....core.counts.layout import COUNTED_NAMES
+from ....plan import EvaluationPrivacy, Plan
+from ....planning.notices.evaluation import check_bounds
+from ....privacy.evaluation import compute_total_noise
+from ...monitoring.notice_sources.metrics import Report
+from ...monitoring.notice_sources.private_metrics import check_deciding_metric, describe_default
+from ...storage.records import Participation
+from ..sampling import uses_median
+from .outcome import EvaluationOutcome, combine_reports
+
+Choices = Mapping[str, EvaluationPrivacy]  # by site
+
+
+def read_choices(plan: Plan, answers: Iterable[Participation]) -> dict[str, EvaluationPrivacy]:
+    """Return the private evaluation of each site that has chosen one. A plan with its own leaves no choice."""
+    if plan.evaluation.privacy is not None:
+        return {}
+    return {one.site: EvaluationPrivacy.model_validate_json(one.privacy_json) for one in answers if one.privacy_json}
+
+
+def apply_choices(plan: Plan, choices: Choices) -> Plan:
+    """Return the plan with the widest of the sites' bounds, and with their root mean square noise."""
+    if not choices:
+        return plan
+    bounds: dict[str, tuple[float, float]] = {}
+    for privacy in choices.values():
+        for name, (low, high) in privacy.bounds.items():
+            lowest, highest = bounds.get(name, (low, high))
+            bounds[name] = min(low, lowest), max(high, highest)
+    multiplier = math.hypot(*(one.noise_multiplier or 0.0 for one in choices.values())) / math.sqrt(len(choices))
+    merged = EvaluationPrivacy.model_construct(bounds=bounds, noise_multiplier=multiplier)
+    return plan.model_copy(update={"evaluation": plan.evaluation.model_copy(update={"privacy": merged})})
+
+
+def combine_private(
+    plan: Plan,
+    round: int,
+    choices: Choices,
+    reports: Sequence[Report],
+    counts: Mapping[str, str],
+    expected: Collection[str] = (),
+) -> EvaluationOutcome:
+    """Combine the unmasked reports of the sites in ``choices``, as ``combine_reports`` does."""
+    plan, reports = apply_choices(plan, choices), _drop_rare_metrics(plan, reports)
+    outcome = combine_reports(plan, round, reports, counts, expected)
+    return label_private(plan, outcome, choices, _estimate_report_errors(plan, choices, reports))
+
+
+def _drop_rare_metrics(plan: Plan, reports: Sequence[Report]) -> list[Report]:
+    """Drop the means that sites have added, unless most report them. Noise can hide that a task lacks one."""
+    evaluated = [values for _, count, values in reports if count]
+    num_sites = Counter(name for values in evaluated for name in values)
+    kept = {"loss", plan.evaluation.metric, *COUNTED_NAMES}
+    kept.update(name for name, number in num_sites.items() if 2 * number > len(evaluated))
+    return [(site, count, {k: v for k, v in values.items() if k in kept}) for site, count, values in reports]
+
+
+def _estimate_report_errors(plan: Plan, choices: Choices, reports: Sequence[Report]) -> dict[str, float]:
+    """Return the standard error that the noise gives each mean, or median, of the sites' means."""
+    by_name: dict[str, list[tuple[int, float]]] = {}
+    for site, count, values in reports:
+        for name, deviation in compute_total_noise(choices[site]).items():
+            if count and name in values:
+                by_name.setdefault(name, []).append((count, deviation))
+    errors = {}
+    for name, pairs in by_name.items():
+        errors[name] = math.hypot(*(deviation for _, deviation in pairs)) / sum(count for count, _ in pairs)
+        if uses_median(plan):  # the large-sample error of a median of normal values with different variances
+            errors[name] = math.sqrt(math.pi / 2 * len(pairs)) / sum(count / noise for count, noise in pairs)
+    return errors
+
+
+def estimate_sum_errors(choices: Choices, counts: Mapping[str, int]) -> dict[str, float]:
+    """Return the standard error of each securely aggregated mean, given the number of examples that it covers."""
+    noise = [compute_total_noise(privacy) for privacy in choices.values()]
+    totals = {name: math.hypot(*(one.get(name, 0.0) for one in noise)) for name in counts}
+    return {name: total / counts[name] for name, total in totals.items() if total and counts[name] > 0}
+
+
+def label_private(
+    plan: Plan, outcome: EvaluationOutcome, choices: Choices, errors: Mapping[str, float]
+) -> EvaluationOutcome:
+    """Mark an outcome as private, and add the ``errors`` of its means. ``plan`` is the result of ``apply_choices``."""
+    pooled = {"metrics": [], **(outcome.pooled or {}), "private_sites": sorted(choices)}
+    known = {name: error for name, error in errors.items() if name in outcome.metrics}
+    pooled["standard_errors"] = known | pooled.get("standard_errors", {})
+    notices = (
+        describe_default(choices),
+        *check_deciding_metric(plan, outcome.metrics, pooled["standard_errors"]),
+        *check_bounds(plan, outcome.metrics),
+    )
+    return replace(outcome, pooled=pooled, notices=(*outcome.notices, *notices))
