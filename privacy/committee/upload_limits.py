@@ -5,7 +5,6 @@ Sites, members, the server and the planner all use this check. In formulas, n is
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from dataclasses import astuple, dataclass
 
@@ -182,12 +181,6 @@ class RoundShape:
     def _describe(self, n: int) -> Inputs:
         roster_size, num_missing = max(n, self.roster_size), max(0, self.quorum - n)
         return Inputs(aggregator=self.aggregator, roster_size=roster_size, num_admitted=n, num_missing=num_missing)
-
-
-def parse_cohort_needed(refusal: str) -> int | None:
-    """Return the cohort size that a refusal with the text of ``RoundShape.find_obstacle`` asks for, if any."""
-    found = re.search(r"\(rounds of (\d{1,3}) sites avoid this\)", refusal)
-    return int(found[1]) if found else None
 
 
 def _format_colluders(count: int) -> str:

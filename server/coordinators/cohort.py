@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from ...plan import Cohort
 from ...planning.sampling import SampledCohort, sample_poisson, sample_uniform
@@ -15,6 +15,7 @@ from ..protection.interface import Attempt
 from ..rounds.membership import describe_revoked, drop_backing_off, list_optional
 from ..rounds.peers import find_cyclic_holder
 from ..rounds.shortfall import describe_attestation_refusals, describe_silence, format_reasons
+from ..rounds.site_sizes import fit_size
 from ..storage.records import Run
 from ..studies.consent import list_missing
 
@@ -31,6 +32,7 @@ class Pool:
         most: The largest cohort, if there is a limit.
         reference: A site that the round needs.
         obstacle: What the round lacks other than sites, or "".
+        too_few: The reason for each connected site that needs a larger round, and is left out or waited for.
     """
 
     connected: list[str]
@@ -40,6 +42,7 @@ class Pool:
     most: int | None
     reference: str | None
     obstacle: str
+    too_few: Mapping[str, str] = field(default_factory=dict)
 
 
 def find_pool(fed: Federation, run: Run, attempt: Attempt) -> Pool:
@@ -54,19 +57,27 @@ def find_pool(fed: Federation, run: Run, attempt: Attempt) -> Pool:
     eligible, obstacle, settings = request.eligible, request.obstacle, [plan.cohort]
     if plan.buffer is not None:
         settings = [plan.cohort.model_copy(update={"minimum": max(plan.cohort.minimum, plan.fewest_updates)})]
-    if request.minimum > settings[0].minimum:
-        settings = [settings[0].model_copy(update={"minimum": request.minimum})]
+    reference = plan.aggregator.reference or find_cyclic_holder(fed, run, number)
+    size, too_few = fit_size(fed, run, number, eligible, request.needs, reference)
+    eligible = [site for site in eligible if site not in size.left_out]
+    settings = _raise_minimum(settings + request.fallbacks, size.minimum)
     available = eligible
     if rest := count_rest_rounds(plan):  # rounds that a site must skip after taking part
         available = sorted(set(eligible) - fed.participations.list_contributors(run.id, range(number - rest, number)))
     if plan.split is not None and not fed.sessions.has_split_worker(plan.split.worker):
         obstacle = f"waiting for the split worker {plan.split.worker!r} (see 'foedus site join --split-worker')"
         obstacle += describe_attestation_refusals(fed, [plan.split.worker])
-    reference = plan.aggregator.reference or find_cyclic_holder(fed, run, number)
     remaining = drop_backing_off(fed, run, number, available)
-    if (reference is None or reference in remaining) and len(remaining) >= request.minimum:
+    if (reference is None or reference in remaining) and len(remaining) >= size.minimum:
         available = remaining
-    return Pool(connected, eligible, available, settings + request.fallbacks, request.most, reference, obstacle)
+    return Pool(connected, eligible, available, settings, request.most, reference, obstacle, too_few)
+
+
+def _raise_minimum(settings: list[Cohort], minimum: int) -> list[Cohort]:
+    """Return the settings with at least this minimum, without the fallbacks that sample fewer sites."""
+    first, *fallbacks = settings
+    kept = [first, *(cohort for cohort in fallbacks if (cohort.count or minimum) >= minimum)]
+    return [cohort.model_copy(update={"minimum": max(cohort.minimum, minimum)}) for cohort in kept]
 
 
 def sample_cohort(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -> SampledCohort | None:
@@ -108,11 +119,11 @@ def sample_cohort(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -> Sa
 def explain_ineligible(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -> Mapping[str, str]:
     """Return why each connected site that is not eligible cannot take part."""
     absent = {*pool.connected} - {*pool.eligible}
-    unapproved = list_missing(fed, run.id, absent) if absent else {}
-    ineligible = sorted(absent - unapproved.keys())
+    known = {**pool.too_few, **list_missing(fed, run.id, absent)} if absent else {}
+    ineligible = sorted(absent - known.keys())
     if not ineligible or run.plan.gossip is not None:
-        return dict.fromkeys(ineligible, "gossip is disabled in its policy.toml") | unapproved
-    return {**fed.protection(run.plan.protection).explain_ineligible(run, attempt.number, ineligible), **unapproved}
+        return dict.fromkeys(ineligible, "gossip is disabled in its policy.toml") | known
+    return {**fed.protection(run.plan.protection).explain_ineligible(run, attempt.number, ineligible), **known}
 
 
 def describe_shortage(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -> str:
@@ -122,11 +133,13 @@ def describe_shortage(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -
     text = f"waiting for {needed} sites{among} with task {plan.task!r}, {len(connected)} connected"
     if len(pool.available) < len(connected):
         text += f" but {len(pool.available)} eligible"
+    if pool.too_few:
+        text += f"; {format_reasons(pool.too_few)}"
     if unapproved := list_missing(fed, run.id, connected):
         text += f"; not approved by {format_reasons(unapproved)}"
     for clause in fed.protection(plan.protection).describe_shortage(run, attempt.number, connected - {*unapproved}):
         text += f"; {clause}"
-    if plan.gossip is not None and (disabled := sorted(connected - {*pool.eligible, *unapproved})):
+    if plan.gossip is not None and (disabled := sorted(connected - {*pool.eligible, *pool.too_few, *unapproved})):
         text += f"; gossip is disabled at {', '.join(disabled)} ([peers] in a site's policy.toml)"
     if rest := count_rest_rounds(plan):
         text += f"; central DP excludes sites that took part in the last {rest} rounds"

@@ -50,14 +50,14 @@ class CohortRequest:
         fallbacks: Settings to try if the plan's cohort cannot be filled, in order of preference.
         most: The largest cohort, if there is a limit.
         obstacle: What the mode lacks other than sites, or "".
-        minimum: The number of sites to wait for and to require, if that is more than the plan's.
+        needs: The size of a round that sites have announced that they need, by site.
     """
 
     eligible: list[str]
     fallbacks: list[Cohort] = field(default_factory=list)
     most: int | None = None
     obstacle: str = ""
-    minimum: int = 0
+    needs: dict[str, int] = field(default_factory=dict)
 
 
 class ServerProtection(ABC):
@@ -89,6 +89,10 @@ class ServerProtection(ABC):
     def list_eligible(self, run: Run, number: int) -> list[str]:
         """Return the run's connected sites whose updates round ``number`` can use, once it is open."""
         return self.fed.available_to(run)
+
+    def filter_eligible(self, run: Run, number: int, sites: Collection[str]) -> list[str]:
+        """Return those of these sites whose updates round ``number`` can use, or could if they were connected."""
+        return sorted(sites)
 
     def filter_evaluators(self, run: Run, sites: set[str]) -> set[str]:
         """Return those of these sites that can read this mode's assignments and models."""

@@ -14,6 +14,7 @@ from ...errors import RoundFailed
 from ...protos.messages import Phase, Work
 from ..federation import Federation
 from ..notices import record_notice
+from ..rounds.objections import refuses_used_model
 from ..storage.records import Notice, Round, Run, Verdict
 
 
@@ -67,7 +68,7 @@ def require_no_repeat_refused(fed: Federation, round: Round) -> None:
         RoundFailed: going on would expose the update of the site that refused.
     """
     parts = fed.participations.in_phase(round.run, round.number, Phase.TRAIN)
-    refused = {p.site for p in parts if p.verdict is Verdict.REFUSED and "model-reused" in p.reason}
+    refused = {p.site for p in parts if p.verdict is Verdict.REFUSED and refuses_used_model(p)}
     if not refused:
         return
     willing = {p.site for p in parts if p.verdict in (Verdict.ASKED, Verdict.ACCEPTED)}

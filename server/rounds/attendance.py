@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from ...plan import Cohort, Plan
+from ...plan import Plan
 from ..storage.run_sites import RunSite, SiteStatus
+from ..studies.verdict import expects_all as expects_all
+from .cohort_size import NEVER
 
 RECONNECT_DEADLINES = 5  # the default of cohort.reconnect_seconds, in deadlines: ten minutes
 MAX_BACKOFF_ROUNDS = 8
@@ -28,11 +30,6 @@ class Miss:
     last: int
     reason: str
     lasting: bool = False
-
-
-def expects_all(cohort: Cohort) -> bool:
-    """Return whether a plan leaves it at the default that every site is in every round."""
-    return cohort.quorum is None and cohort.count is None and cohort.fraction == 1 and not cohort.over_selection
 
 
 def choose_reconnect_seconds(plan: Plan, *, starting: bool, num_offline: int, num_sites: int) -> float:
@@ -94,6 +91,8 @@ def note_failure(record: RunSite, number: int, reason: str, *, refuses: bool) ->
 
 def note_contribution(record: RunSite) -> RunSite:
     """Return the record of a site that has sent a valid update."""
+    if record.sites_needed == NEVER:
+        record = replace(record, sites_needed=0)
     if record.status is SiteStatus.MEMBER and not record.num_failures:
         return record
     return replace(record, status=SiteStatus.MEMBER, num_failures=0)

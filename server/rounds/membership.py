@@ -18,10 +18,12 @@ from ..notices import record_notice
 from ..storage.records import EXCLUDED, Participation, Round, Run, Verdict
 from ..storage.run_sites import RunSite, SiteStatus
 from ..studies.proposals import propose_amended_run
+from ..studies.verdict import count_needed
 from . import attendance
 from .attendance import Miss
 from .buffer import BufferEntry, make_training_work
-from .shortfall import Shortfall, describe_silence, format_reasons, is_policy_refusal
+from .objections import describe_refusal, is_policy_refusal
+from .shortfall import Shortfall, describe_silence, format_reasons
 from .stopping import is_last_round
 
 MISSING_CODE = "sites_missing"
@@ -29,6 +31,7 @@ MISSING_CODE = "sites_missing"
 
 def announce_amendment(fed: Federation, run_id: str) -> None:
     """Make a waiting run read its plan and its sites again. Call it after an amendment is stored."""
+    fed.run_sites.forget_sizes(run_id)
     propose_amended_run(fed, run_id)
     fed.feed.publish("run_amended", run=run_id)
 
@@ -73,23 +76,18 @@ def list_optional(fed: Federation, run: Run, sites: Iterable[str]) -> set[str]:
     return set() if is_starting(fed, run) else set(sites) - fed.run_sites.list_members(run.id)
 
 
-def count_needed(run: Run) -> int:
-    """Return the number of sites without which no round opens."""
-    return max(run.plan.cohort.sites_needed, run.plan.fewest_updates)
-
-
 def drop_backing_off(fed: Federation, run: Run, number: int, sites: list[str]) -> list[str]:
     """Return the sites without those that have recently failed, or all of them if the others are too few."""
     records, reference = fed.run_sites.all(run.id), run.plan.aggregator.reference
     failing = {site for site, record in records.items() if attendance.is_backing_off(record, number)} - {reference}
     others = [site for site in sites if site not in failing]
-    return others if len(others) >= count_needed(run) else sites
+    return others if len(others) >= count_needed(run.plan) else sites
 
 
-def end_backoff(fed: Federation, run: Run, number: int, sites: Collection[str]) -> None:
-    """Let the next attempt invite these sites despite their recent failures."""
-    records = fed.run_sites.all(run.id)
-    _save(fed, run, number, [replace(records[site], num_failures=0) for site in sites if site in records])
+def record_need(fed: Federation, run: Run, number: int, site: str, size: int) -> None:
+    """Record the size of a round that a site needs."""
+    record = fed.run_sites.all(run.id).get(site) or RunSite(site, SiteStatus.OPTIONAL, number)
+    _save(fed, run, number, [replace(record, sites_needed=size)])
 
 
 def describe_revoked(fed: Federation, run: Run, among: Collection[str] | None = None) -> str:
@@ -216,8 +214,8 @@ def _is_valid(part: Participation) -> bool:
 def _note_answer(run: Run, record: RunSite, origin: int, number: int, part: Participation) -> RunSite:
     """Return a site's record after the assignment of round ``origin`` has ended without a valid update."""
     timed_out = part.verdict in (Verdict.ASKED, Verdict.ABSENT, Verdict.LATE)
-    refuses = part.verdict is Verdict.REFUSED and is_policy_refusal(part.code, part.reason)
-    reason = (part.reason or "no update in time") if timed_out else f"{part.code}: {part.reason}"
+    refuses = part.verdict is Verdict.REFUSED and is_policy_refusal(part)
+    reason = (part.reason or "no update in time") if timed_out else describe_refusal(part)
     if refuses:  # asking again costs nothing, so it does not back off
         record = replace(record, status=SiteStatus.OPTIONAL)
     elif timed_out and record.status is SiteStatus.OPTIONAL:

@@ -12,7 +12,7 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import NoReturn
 
-from ...errors import QuorumNotMet, RunStateError
+from ...errors import QuorumNotMet, RunStateError, TaskFailed
 from ...plan import Plan
 from ...privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION
 from ..federation import Federation
@@ -20,8 +20,10 @@ from ..notices import record_notice
 from ..storage.privacy_reports import load_reports
 from ..storage.records import Notice, Round, Run
 from ..storage.retries import RetryState, load_retry_state, save_retry_state
+from ..studies.review import REVIEWED
 from .membership import describe_revoked, record_failures
-from .shortfall import Shortfall, format_reasons
+from .shortfall import Shortfall, format_reasons, list_training_parts
+from .site_sizes import await_more_sites, describe_unreachable
 
 FIRST_DELAY_SECONDS = 0.5
 MAX_DELAY_SECONDS = 120.0
@@ -60,10 +62,11 @@ async def retry_attempt(
         QuorumNotMet: No retry is left.
     """
     fed.metrics.record_round("failed", max(0.0, fed.clock.now() - round.started))
+    shortfall = await_more_sites(fed, run, round, shortfall)
     if record_failures(fed, run, round, shortfall) and not charged:
         return replace(round, reason=reason)
     if not await wait_to_retry(fed, run, round, shortfall, charged, fallback=reason):
-        raise QuorumNotMet(reason)
+        raise QuorumNotMet(reason + describe_unreachable(fed, run, round, shortfall))
     return replace(round, reason=reason)
 
 
@@ -149,6 +152,8 @@ async def _sleep(fed: Federation, run: Run, seconds: float) -> None:
                 async for event in events:
                     if event.name in WAKING_EVENTS and _concerns(fed, run, event.run, event.site):
                         return
+                    if event.name == REVIEWED and event.run == run.id and _is_substitute(fed, run, event.site):
+                        return
     finally:
         fed.backing_off.discard(run.id)
 
@@ -161,7 +166,13 @@ def _concerns(fed: Federation, run: Run, event_run: str, site: str) -> bool:
     state = load_retry_state(fed.runs.store, run.id, round.number) if round else None
     if round is None or state is None or site in state.sites:
         return True
-    return site not in round.available and site in fed.available_to(run)  # a possible substitute
+    return _is_substitute(fed, run, site)
+
+
+def _is_substitute(fed: Federation, run: Run, site: str) -> bool:
+    """Return whether a site is available now, but was not when the failed attempt opened."""
+    round = fed.rounds.last(run.id)
+    return round is not None and site not in round.available and site in fed.available_to(run)
 
 
 def _find_new_charges(
@@ -171,11 +182,12 @@ def _find_new_charges(
     if run.plan.example_privacy is None:
         return {}
     reports, charges = load_reports(fed.runs.store, run.id), {}
-    for site, reason in shortfall.temporary.items():
+    crashed = {part.site for part in list_training_parts(fed, round) if part.code == TaskFailed.__name__}
+    for site in shortfall.temporary.keys() - shortfall.waiting:
         report, session = reports.get(site), fed.sessions.get(site)
         if report is not None and report.round >= round.number:
             if report.training_epsilon != before.epsilons.get(site):
                 charges[site] = report.training_epsilon
-        elif session and session.hello.secagg_version < FIXED_POINT_VERSION and reason.startswith("TaskFailed"):
+        elif session and session.hello.secagg_version < FIXED_POINT_VERSION and site in crashed:
             charges[site] = 0.0  # release 0.1.0 sends no reports, so assume the worst
     return charges

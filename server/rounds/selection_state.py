@@ -9,7 +9,7 @@ from ..federation import Federation
 from ..storage.records import Participation, Round, Run, Verdict
 from .comparison import Score, score_pooled, score_reports
 from .model_selection import Attendance, Selection, SelectionStep, update_selection
-from .shortfall import is_permanent
+from .objections import is_permanent
 from .stopping import is_last_round
 
 
@@ -33,7 +33,7 @@ def drop_departed(fed: Federation, run: Run, sites: Iterable[str]) -> frozenset[
 
 def will_refuse(part: Participation) -> bool:
     """Return whether a site has refused for a reason that a retry does not change."""
-    return part.verdict is Verdict.REFUSED and is_permanent(part.code, part.reason)
+    return part.verdict is Verdict.REFUSED and is_permanent(part)
 
 
 def load_selection(fed: Federation, run: Run) -> Selection:

@@ -3,29 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from ... import errors
 from ...core.site_names import MAX_NAMED
 from ...protos.messages import Phase
 from ..federation import Federation
 from ..monitoring.refusals import group_sites
 from ..storage.members import Member, MemberState
 from ..storage.records import Participation, Round, Verdict
+from .objections import count_sites_needed, describe_refusal, is_permanent, is_policy_refusal
 
-# A site answers the same request with these errors until someone changes the plan, the policy or the task.
-_PERMANENT_ERRORS = (
-    errors.PolicyRefused,
-    errors.ConfigError,
-    errors.NotFound,
-    errors.ProtocolError,
-    errors.BaseUnavailable,
-    errors.SiteStateLost,
-)
-# Sites of every release word these cases so. The error code alone does not identify them.
-# They stand for working hours, and for code or a study that awaits approval.
-_TEMPORARY_VETOES = (" at the site, wh", "changed since the site allowed it", "awaits the approval of")
-_ROUND_RELEASED = "has finished with round"
 _ATTESTATION_REFUSED = "attestation refused; see 'foedus server sites ls'"
 
 
@@ -39,6 +26,7 @@ class Shortfall:
         recoverable: Whether the round can finish once the temporarily unavailable sites are back.
         refusing: The sites in ``permanent`` whose policy refuses the work, or whose budget is spent.
         waiting: The sites in ``temporary`` that refuse only until an absent site is back.
+        needs: The size of a round that each site in ``refusing`` asks for, if that would end its refusal.
     """
 
     temporary: Mapping[str, str]
@@ -46,6 +34,7 @@ class Shortfall:
     recoverable: bool
     refusing: frozenset[str] = frozenset()
     waiting: frozenset[str] = frozenset()
+    needs: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def sites(self) -> dict[str, str]:
@@ -56,22 +45,6 @@ class Shortfall:
     def culprits(self) -> dict[str, str]:
         """The reason for each site that a retry should avoid. A retry needs the waiting sites, so they are omitted."""
         return {site: reason for site, reason in self.sites.items() if site not in self.waiting}
-
-
-def is_permanent(code: str, reason: str) -> bool:
-    """Return whether a site is expected to repeat a refusal or an invalid response."""
-    error = errors.error_classes().get(code)
-    if error is errors.SiteVeto:
-        return not any(text in reason for text in _TEMPORARY_VETOES)
-    if error is errors.StaleRound:
-        return _ROUND_RELEASED in reason
-    return error is not None and error is not errors.CorruptTransfer and issubclass(error, _PERMANENT_ERRORS)
-
-
-def is_policy_refusal(code: str, reason: str) -> bool:
-    """Return whether a site's policy, privacy budget or ``max_rounds`` keeps it out of the run for now."""
-    error = errors.error_classes().get(code)
-    return error is not None and issubclass(error, errors.PolicyRefused) and is_permanent(code, reason)
 
 
 def diagnose(
@@ -91,18 +64,19 @@ def diagnose(
         indispensable: A site whose response is required.
     """
     temporary, permanent = describe_silence(fed, silent), dict[str, str]()
-    refusing = set()
+    refusing: dict[str, int] = {}
     for part in parts:
         if part.verdict is Verdict.ABSENT and part.site not in temporary:
             temporary[part.site] = part.reason
         # A site that left an aborted secure aggregation session is not the cause of the abort.
         elif part.verdict in (Verdict.REFUSED, Verdict.REJECTED, Verdict.LATE) and part.code != "SecureSumFailed":
-            lasts = part.code in fed.permanent_codes or is_permanent(part.code, part.reason)
-            (permanent if lasts else temporary)[part.site] = f"{part.code}: {part.reason}"
-            if part.verdict is Verdict.REFUSED and is_policy_refusal(part.code, part.reason):
-                refusing.add(part.site)
+            lasts = part.code in fed.permanent_codes or is_permanent(part)
+            (permanent if lasts else temporary)[part.site] = describe_refusal(part)
+            if part.verdict is Verdict.REFUSED and is_policy_refusal(part):
+                refusing[part.site] = count_sites_needed(part)
     recoverable = bool(temporary) and len(permanent) <= spare and indispensable not in permanent
-    return Shortfall(temporary, permanent, recoverable, frozenset(refusing))
+    needs = {site: size for site, size in refusing.items() if size}
+    return Shortfall(temporary, permanent, recoverable, frozenset(refusing), needs=needs)
 
 
 def list_training_parts(fed: Federation, round: Round) -> list[Participation]:

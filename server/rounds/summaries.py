@@ -10,6 +10,7 @@ from ..collection import Collection, CollectionDecision
 from ..federation import Federation
 from ..monitoring.refusals import group_sites
 from ..storage.records import Round, UpdateScore
+from .objections import describe_refusal
 from .shortfall import list_training_parts
 
 
@@ -34,7 +35,7 @@ def describe_timeout(cohort: Cohort, *, overdue: bool) -> str:
 def describe_absent(fed: Federation, round: Round) -> str:
     """List the sites that have an error code, with their reasons, as a suffix for a failure message."""
     parts = list_training_parts(fed, round)
-    groups = group_sites((p.site, f"{p.verdict} ({p.code}: {p.reason})") for p in parts if p.code)
+    groups = group_sites((p.site, f"{p.verdict} ({describe_refusal(p)})") for p in parts if p.code)
     return "".join(f"; {sites} {reason}" for sites, reason in groups)
 
 

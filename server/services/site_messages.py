@@ -41,7 +41,9 @@ from ..protection.session.evaluation import list_open_requests
 from ..protection.session.site_limits import is_weight_refusal_settled
 from ..rounds.assignments import list_outstanding, list_releases
 from ..rounds.metrics import limit_report
+from ..rounds.objections import describe_refusal
 from ..rounds.peers import handle_member_report
+from ..rounds.site_sizes import record_size_needed
 from ..sessions import LiveSession
 from ..storage.privacy_reports import save_report
 from ..storage.records import Verdict
@@ -194,9 +196,12 @@ class SessionHandler:
             protection = fed.protection(fed.runs.find(work.run).plan.protection)
             invalid = message.code == InvalidUpdate.__name__ and protection.sites_detect_invalid
             verdict = Verdict.REJECTED if invalid and work.phase is Phase.TRAIN else Verdict.REFUSED
-            fed.participations.settle(work, site, verdict, code=message.code, reason=message.reason)
+            fed.participations.settle(
+                work, site, verdict, code=message.code, reason=message.reason, objections=message.objections
+            )
+            record_size_needed(fed, site, message)
             fed.metrics.count_update(verdict, message.code)
-            detail = f"{message.code}: {message.reason}"
+            detail = describe_refusal(message)
             fed.feed.publish("work_refused", run=work.run, round=work.round, site=site, detail=detail)
         fed.refusals[site] = message
         fed.collector.settle(site, work, accepted=False)
@@ -206,7 +211,14 @@ class SessionHandler:
         fed = self.fed
         self._require_asked(site, evaluation)
         if (session := fed.secagg.find(message.work)) is not None and site not in session.masked:
-            fed.participations.settle(evaluation, site, Verdict.REFUSED, code=message.code, reason=message.reason)
+            fed.participations.settle(
+                evaluation,
+                site,
+                Verdict.REFUSED,
+                code=message.code,
+                reason=message.reason,
+                objections=message.objections,
+            )
         fed.collector.settle(site, message.work, accepted=False)
 
     def _handle_evaluation(self, site: str, message: Evaluation) -> None:

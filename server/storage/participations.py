@@ -6,16 +6,24 @@ The module-level functions run inside the caller's transaction.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
 
 from ...core.clock import Clock
-from ...errors import InvalidUpdate
+from ...errors import InvalidUpdate, Objection
 from ...protos.messages import CountedUpdate, Phase, UploadHeader, Work
 from .audit_log import append_event
 from .database import Connection, Store
-from .records import EXCLUDED, Participation, UpdateScore, Verdict, name_responder, participation_from
+from .records import (
+    EXCLUDED,
+    Participation,
+    UpdateScore,
+    Verdict,
+    format_objections_json,
+    name_responder,
+    participation_from,
+)
 
 _NONE: Mapping[str, int] = MappingProxyType({})
 
@@ -197,6 +205,7 @@ class ParticipationRecords:
         contribution: bytes | None = None,
         counts: str = "",
         privacy_json: str = "",
+        objections: Sequence[Objection] = (),
     ) -> None:
         """Record and audit the result of a site's assignment. A late update overwrites the status "absent".
 
@@ -208,7 +217,7 @@ class ParticipationRecords:
         with self.store.transaction(f"recording {site} in {work}") as db:
             db.execute(
                 "UPDATE participations SET verdict = ?, code = ?, reason = ?, num_examples = ?, num_steps = ?, "
-                "sha256 = ?, metrics = ?, seal = ?, contribution = ?, counts = ?, privacy_json = ?, "
+                "sha256 = ?, metrics = ?, seal = ?, contribution = ?, counts = ?, privacy_json = ?, objections = ?, "
                 "allows_repeats = coalesce(?, allows_repeats) "
                 "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
                 (
@@ -223,6 +232,7 @@ class ParticipationRecords:
                     contribution,
                     counts,
                     privacy_json,
+                    format_objections_json(objections),
                     upload.allows_repeats if upload else None,
                     work.run,
                     work.round,

@@ -5,14 +5,14 @@ from __future__ import annotations
 import hashlib
 import json
 import secrets
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
 import numpy as np
 
 from ...core.clock import Clock
-from ...errors import RunStateError
+from ...errors import Objection, RunStateError
 from ...privacy.analytics.analyses.results import Results
 from ...privacy.analytics.answer import Answers
 from ...privacy.analytics.query import Query
@@ -21,7 +21,7 @@ from ...privacy.events import event_from_json, event_to_json
 from ...protos.messages import Phase, Work
 from .audit_log import append_event
 from .database import Connection, Row, Store
-from .records import Verdict, name_responder
+from .records import Verdict, format_objections_json, name_responder, objections_from
 
 
 class QueryState(StrEnum):
@@ -80,6 +80,7 @@ class AskedSite:
     verdict: Verdict  # participation status
     code: str
     reason: str
+    objections: tuple[Objection, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,8 +145,8 @@ class QueryRecords:
         with self.store.transaction(f"asking query {id}") as db:
             self._move(db, id, "state = 'running', attempt = attempt + 1", ())
             db.execute("DELETE FROM asked_sites WHERE query = ? AND verdict <> 'refused'", (id,))
-            db.executemany("INSERT INTO asked_sites VALUES (?, ?, 'asked', '', '')", [(id, site) for site in sites])
-            sql = "INSERT INTO asked_sites VALUES (?, ?, 'absent', '', ?) ON CONFLICT DO NOTHING"
+            db.executemany("INSERT INTO asked_sites VALUES (?, ?, 'asked', '', '', '')", [(id, site) for site in sites])
+            sql = "INSERT INTO asked_sites VALUES (?, ?, 'absent', '', ?, '') ON CONFLICT DO NOTHING"
             db.executemany(sql, [(id, site, reason) for site, reason in absent])
             self._event(db, "query_asked", query=id, sites=sites)
         return self.find(id)
@@ -213,13 +214,22 @@ class QueryRecords:
         with self.store.transaction(f"describing query {id}") as db:
             self._move(db, id, "reason = ?", (reason,))
 
-    def settle(self, id: str, site: str, verdict: Verdict, *, code: str = "", reason: str = "") -> None:
+    def settle(
+        self,
+        id: str,
+        site: str,
+        verdict: Verdict,
+        *,
+        code: str = "",
+        reason: str = "",
+        objections: Sequence[Objection] = (),
+    ) -> None:
         """Set a site's participation status, unless it has already dropped out of the attempt."""
         with self.store.transaction(f"settling {site} of query {id}") as db:
             changed = db.execute(
-                "UPDATE asked_sites SET verdict = ?, code = ?, reason = ? "
+                "UPDATE asked_sites SET verdict = ?, code = ?, reason = ?, objections = ? "
                 "WHERE query = ? AND site = ? AND verdict IN ('asked', 'accepted')",
-                (verdict, code, reason, id, site),
+                (verdict, code, reason, format_objections_json(objections), id, site),
             ).rowcount
             if changed:
                 self._event(db, f"query_{verdict}", query=id, site=site, code=code, **name_responder(site, verdict))
@@ -294,4 +304,4 @@ def _query_from(row: Row) -> StoredQuery:
 
 
 def _asked_site_from(row: Row) -> AskedSite:
-    return AskedSite(row["site"], Verdict(row["verdict"]), row["code"], row["reason"])
+    return AskedSite(row["site"], Verdict(row["verdict"]), row["code"], row["reason"], objections_from(row))

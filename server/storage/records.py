@@ -6,14 +6,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from functools import lru_cache
 from typing import Any
 
 from ...core.notice import Notice as Notice
 from ...core.protections import MODES, ProtectionMode
+from ...errors import Objection
 from ...plan import Cohort, Plan, Protection
 from ...privacy.secagg.planning.fallback import replace_mode
 from ...protos.messages import Phase
@@ -165,6 +166,7 @@ class Participation:
         seal: Signed head of the site's merge ledger, in a gossip run.
         counts: The encoded counts of an evaluation or, under masks, their layout. Erased when the evaluation ends.
         privacy_json: The ``EvaluationPrivacy`` that the site chose for its metrics, if the plan has none.
+        objections: The fields of the site's refusal, if it has sent any.
     """
 
     site: str
@@ -184,6 +186,7 @@ class Participation:
     seal: str
     counts: str = field(default="", repr=False)
     privacy_json: str = field(default="", repr=False)
+    objections: tuple[Objection, ...] = ()
 
 
 # Participation codes that are not error classes. They are stored, so their values must not change.
@@ -290,4 +293,17 @@ def participation_from(row: Row) -> Participation:
         seal=row["seal"],
         counts=row["counts"],
         privacy_json=row["privacy_json"],
+        objections=objections_from(row),
     )
+
+
+def format_objections_json(objections: Sequence[Objection]) -> str:
+    """Encode the column ``objections``."""
+    return json.dumps([asdict(one) for one in objections]) if objections else ""
+
+
+def objections_from(row: Row) -> tuple[Objection, ...]:
+    """Decode the column ``objections``. It is void once the site's status is no longer a refusal."""
+    if not row["objections"] or row["verdict"] != Verdict.REFUSED:
+        return ()
+    return tuple(Objection(**fields) for fields in json.loads(row["objections"]))

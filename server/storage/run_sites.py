@@ -32,6 +32,7 @@ class RunSite:
         warned: Whether the run has a warning about the missed rounds.
         num_failures: Number of consecutive failures as an optional site, after which it backs off.
         last_failed: The latest round that it has failed or held up, or 0.
+        sites_needed: The size of a round that its latest refusal asked for, or 0.
     """
 
     site: str
@@ -44,6 +45,7 @@ class RunSite:
     warned: bool = False
     num_failures: int = 0
     last_failed: int = 0
+    sites_needed: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +71,16 @@ class RunSiteRecords:
         """Return the sites that an operator has removed from a run."""
         return {site for site, record in self.all(run).items() if record.status is SiteStatus.REMOVED}
 
+    def map_sizes(self, run: str) -> dict[str, int]:
+        """Return the size of a round that each site has asked for."""
+        return {site: record.sites_needed for site, record in self.all(run).items() if record.sites_needed}
+
+    def forget_sizes(self, run: str) -> None:
+        """Let the next attempt ask every site again, whatever size it has asked for."""
+        if self.map_sizes(run):
+            with self.store.transaction(f"forgetting the limits of the sites of run {run}") as db:
+                db.execute("UPDATE run_sites SET sites_needed = 0 WHERE run = ?", (run,))
+
     def save(self, run: str, records: Collection[RunSite], warning: Notice) -> None:
         """Store records, and replace the run's ``warning`` about them, or delete it if it has no text.
 
@@ -76,7 +88,8 @@ class RunSiteRecords:
         """
         with self.store.transaction(f"recording the sites of run {run}") as db:
             db.executemany(
-                "INSERT INTO run_sites VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (run, site) DO UPDATE SET "
+                "INSERT INTO run_sites VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) "
+                "ON CONFLICT (run, site) DO UPDATE SET sites_needed = excluded.sites_needed, "
                 "status = excluded.status, first_round = excluded.first_round, offline = excluded.offline, "
                 "num_missed = excluded.num_missed, last_missed = excluded.last_missed, reason = excluded.reason, "
                 "warned = excluded.warned, num_failures = excluded.num_failures, last_failed = excluded.last_failed "
@@ -120,6 +133,7 @@ def _site_from(row: Row) -> RunSite:
         warned=bool(row["warned"]),
         num_failures=row["num_failures"],
         last_failed=row["last_failed"],
+        sites_needed=row["sites_needed"],
     )
 
 

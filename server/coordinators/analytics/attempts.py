@@ -12,7 +12,8 @@ from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.parameters.colluders import MIN_HONEST
 from ....protos.features import ANALYSES
 from ...federation import Federation
-from ...rounds.shortfall import describe_attestation_refusals, describe_silence, is_permanent
+from ...rounds.objections import is_permanent
+from ...rounds.shortfall import describe_attestation_refusals, describe_silence
 from ...storage.queries import StoredQuery
 from ...storage.records import Verdict
 from .approvals import wait_for_approvals
@@ -85,7 +86,7 @@ def _list_eligible(fed: Federation, stored: StoredQuery) -> list[str]:
     known = roster.by_id if roster else {}
     refusals = [asked for asked in fed.queries.asked(stored.id) if asked.verdict is Verdict.REFUSED]
     # Analyses need every site, so one that had a temporary error is asked again.
-    refused = {one.site for one in refusals if not stored.query.analyses or is_permanent(one.code, one.reason)}
+    refused = {one.site for one in refusals if not stored.query.analyses or is_permanent(one)}
     excluded = fed.secagg.list_blamed(stored.work) | refused | fed.registry.hosts() | _list_outdated(fed, stored)
     keys, named = fed.registry.signing_keys(), stored.cohort or stored.query.sites
     wanted = keys.keys() if named is None else keys.keys() & set(named)

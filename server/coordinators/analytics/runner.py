@@ -102,7 +102,9 @@ class QueryRunner:
         fed, work = self._fed, refusal.work
         if work != fed.queries.find(work.run).work:  # it concerns an earlier sum
             return
-        fed.queries.settle(work.run, site, Verdict.REFUSED, code=refusal.code, reason=refusal.reason)
+        fed.queries.settle(
+            work.run, site, Verdict.REFUSED, code=refusal.code, reason=refusal.reason, objections=refusal.objections
+        )
         fed.feed.publish("query_refused", run=work.run, site=site, detail=f"{refusal.code}: {refusal.reason}")
         fed.collector.settle(site, work, accepted=False)
 

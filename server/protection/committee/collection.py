@@ -20,17 +20,15 @@ from ....privacy.committee.protocol.descriptor import RoundDescriptor, Stage
 from ....privacy.committee.protocol.header import ContributionHeader
 from ....privacy.committee.protocol.job import CHECKED_VERSION
 from ....privacy.committee.protocol.output import combine_ranges
-from ....privacy.committee.upload_limits import parse_cohort_needed
 from ....protos.messages import Phase, Work
 from ...collection import CollectionDecision, CollectionState
 from ...federation import Federation
 from ...monitoring.notice_sources.ranges import check_ranges
 from ...notices import record_notice
 from ...rounds.closing import close_round, explain_pending
-from ...rounds.membership import end_backoff, list_sites
 from ...rounds.responses import send_assignments
 from ...rounds.retries import fail_attempt, retry_attempt, wait_for_sites
-from ...rounds.shortfall import Shortfall, describe_silence, diagnose, format_reasons, list_training_parts
+from ...rounds.shortfall import Shortfall, diagnose, format_reasons, list_training_parts
 from ...rounds.summaries import describe_shortfall
 from ...storage.committee import CommitteeStage
 from ...storage.records import Notice, Round, Run, Verdict
@@ -155,7 +153,7 @@ async def _collect_stage(
         reason += f"; {num_rejected} updates are invalid, but {run.plan.aggregator.name} tolerates {tolerated}"
     if decision.state is CollectionState.MET and excluded:
         reason += f"; {describe_unavailable(fed, descriptor) or format_reasons(excluded)}"
-    shortfall = _await_offline(fed, run, round, _diagnose(fed, round, decision, replaceable))
+    shortfall = _diagnose(fed, round, decision, replaceable)
     on_failure(decision.silent)
     return await _retry(fed, run, round, reason, shortfall if shortfall.sites else None)
 
@@ -197,21 +195,6 @@ def _diagnose(fed: Federation, round: Round, decision: CollectionDecision, repla
     parts = list_training_parts(fed, round)
     spare = fed.participations.num_asked(Work(round.run, round.number, Phase.TRAIN)) - round.quorum + replaceable
     return diagnose(fed, [part for part in parts if part.verdict is not Verdict.ABSENT], decision.silent, spare=spare)
-
-
-def _await_offline(fed: Federation, run: Run, round: Round, shortfall: Shortfall) -> Shortfall:
-    """Treat a refusal as temporary if the round is too small only because some of the run's sites are absent."""
-    offline = (list_sites(fed, run).keys() & fed.registry.active_sites()) - {*round.available}
-    reachable = run.plan.cohort.count or len(round.available) + len(offline)
-    wanted = {site: parse_cohort_needed(reason) for site, reason in shortfall.permanent.items()}
-    waiting = frozenset(site for site, size in wanted.items() if size is not None and size <= reachable)
-    if not (offline and waiting):
-        return shortfall
-    permanent = {site: reason for site, reason in shortfall.permanent.items() if site not in waiting}
-    end_backoff(fed, run, round.number, offline)  # or the next attempt would be too small again
-    absent = format_reasons(describe_silence(fed, offline))
-    temporary = {site: f"its limits need {wanted[site]} sites, and the round lacks {absent}" for site in waiting}
-    return Shortfall({**shortfall.temporary, **temporary}, permanent, True, shortfall.refusing - waiting, waiting)
 
 
 async def _compute_ranges(fed: Federation, run: Run, round: Round, stage: CommitteeStage) -> CommitteeStage:

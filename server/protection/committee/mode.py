@@ -33,7 +33,7 @@ class CommitteeProtection(ServerProtection):
     sites_detect_invalid = True
 
     def shape_cohort(self, run: Run, attempt: Attempt, available: list[str]) -> CohortRequest:
-        eligible = self._filter_eligible(run, available)
+        eligible = self.filter_eligible(run, attempt.number, available)
         is_first = attempt.number == 1 and attempt.failed is None
         fallbacks = [] if is_first else _shrink_cohort(run.plan, len(eligible))
         return CohortRequest(
@@ -46,7 +46,7 @@ class CommitteeProtection(ServerProtection):
         return SampledCohort(selection.cohort, max(selection.target, needed), quorum)
 
     def list_eligible(self, run: Run, number: int) -> list[str]:
-        eligible = self._filter_eligible(run, self.fed.available_to(run))
+        eligible = self.filter_eligible(run, number, self.fed.available_to(run))
         if run.plan.buffer is not None:
             # A site that is always ready first, and then fails the attempt, must not keep the others out of the buffer.
             for culprits in list_culprits(self.fed.runs.store, run.id, number):
@@ -119,8 +119,8 @@ class CommitteeProtection(ServerProtection):
         stage = self.fed.committee.find(round.run, round.number)
         return stage is not None and stage.uploads is not None
 
-    def _filter_eligible(self, run: Run, available: Collection[str]) -> list[str]:
-        listed = {*available} & {*list_roster_sites(self.fed)}
+    def filter_eligible(self, run: Run, number: int, sites: Collection[str]) -> list[str]:
+        listed = {*sites} & {*list_roster_sites(self.fed)}
         return sorted(site for site in listed if not is_outdated(self.fed, site, run.plan.aggregator))
 
 

@@ -44,8 +44,10 @@ class HomomorphicProtection(PlainCollection):
     sites_detect_invalid = True
 
     def shape_cohort(self, run: Run, attempt: Attempt, available: list[str]) -> CohortRequest:
-        holders = self._list_key_holders(run)
-        return CohortRequest([site for site in available if site in holders], most=MAX_SITES)
+        return CohortRequest(self.filter_eligible(run, attempt.number, available), most=MAX_SITES)
+
+    def filter_eligible(self, run: Run, number: int, sites: Collection[str]) -> list[str]:
+        return sorted(self._list_key_holders(run).intersection(sites))
 
     def filter_evaluators(self, run: Run, sites: set[str]) -> set[str]:
         return sites & self._list_key_holders(run)

@@ -102,7 +102,9 @@ def _attach_refusal(fed: Federation, work: Work, part: Participation) -> Partici
     refusal = fed.refusals.get(part.site)
     if part.verdict is not Verdict.ACCEPTED or refusal is None or refusal.work != work:
         return part
-    return replace(part, verdict=Verdict.REFUSED, code=refusal.code, reason=refusal.reason)
+    return replace(
+        part, verdict=Verdict.REFUSED, code=refusal.code, reason=refusal.reason, objections=refusal.objections
+    )
 
 
 def _can_replace(

@@ -21,7 +21,7 @@ from .dropouts import leave_session
 from .eligibility import filter_eligible, find_fixed_members, list_eligible, reduce_cohort
 from .evaluation import close_session, pool_metrics
 from .recovery import RESTART_HINT, find_exclusions, select_next_mode
-from .site_limits import count_sites_to_await
+from .site_limits import map_announced_sizes
 from .step import aggregate_session
 from .uploads import MaskedUpload, SumSharesUpload, is_sum_shares_upload
 
@@ -36,7 +36,7 @@ class SessionProtection(ServerProtection):
         exclusions = find_exclusions(self.fed, run, attempt.number)
         eligible = filter_eligible(self.fed, run, available, exclusions)
         fallbacks = reduce_cohort(self.fed, run, attempt, exclusions)
-        return CohortRequest(eligible, fallbacks, minimum=count_sites_to_await(self.fed, run, eligible, exclusions.all))
+        return CohortRequest(eligible, fallbacks, needs=map_announced_sizes(self.fed, run, eligible))
 
     def fit_quorum(self, plan: Plan, cohort: Cohort, selection: SampledCohort, required: int) -> SampledCohort:
         # A strict site refuses a lower quorum. With distributed DP, a second attempt would be the greater cost.
@@ -46,6 +46,9 @@ class SessionProtection(ServerProtection):
 
     def list_eligible(self, run: Run, number: int) -> list[str]:
         return list_eligible(self.fed, run, number)
+
+    def filter_eligible(self, run: Run, number: int, sites: Collection[str]) -> list[str]:
+        return filter_eligible(self.fed, run, sites, find_exclusions(self.fed, run, number))
 
     def explain_ineligible(self, run: Run, number: int, sites: Collection[str]) -> dict[str, str]:
         listed, excluded = {*list_roster_sites(self.fed)}, find_exclusions(self.fed, run, number).all
@@ -59,8 +62,8 @@ class SessionProtection(ServerProtection):
             yield f"{faulty} sent invalid shares in secure aggregation"
         if held_out := ", ".join(sorted(exclusions.held_out)):
             yield f"held out because their updates of this model were already summed: {held_out}"
-        if count_sites_to_await(self.fed, run, self.list_eligible(run, number), exclusions.all):
-            yield "sites require that many in every sum (secure.colluding_all_but in their policy.toml)"
+        if max(map_announced_sizes(self.fed, run, connected).values(), default=0) > len(connected):
+            yield "sites require more in every sum (secure.colluding_all_but in their policy.toml)"
         yield from describe_roster_gaps(self.fed, connected)
 
     async def collect(self, run: Run, round: Round, on_failure: OnFailure) -> Round:

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from ....plan import DEFAULT_MIN_SITES, Plan
-from ....privacy.secagg.client.policy import UNEQUAL_WEIGHTS
+from ....plan import Plan
 from ....privacy.secagg.crypto.roster import Roster
 from ....privacy.secagg.parameters.colluders import MIN_HONEST, resolve_colluders
 from ....privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION, NARROW_VERSION
@@ -19,8 +18,8 @@ from ...federation import Federation
 from ...notices import record_notice
 from ...rounds.assignments import UNWEIGHTED_ASSIGNMENTS
 from ...rounds.buffer import list_buffered, make_training_work
+from ...rounds.objections import needs_only_equal_weights
 from ...storage.records import Notice, Round, Run
-from ..roster import list_roster_sites
 
 # The run's notice with this code is also the durable record of the decision.
 EQUAL_WEIGHTS = "secagg_weights_refused"
@@ -34,12 +33,12 @@ def uses_equal_weights(fed: Federation, run: Run) -> bool:
 def list_refusing_weights(fed: Federation, round: Round) -> list[str]:
     """Return the sites that have refused the round's attempt only because of its weights."""
     parts = fed.participations.in_phase(round.run, round.number, Phase.TRAIN)
-    return sorted(part.site for part in parts if UNEQUAL_WEIGHTS in part.reason)
+    return sorted(part.site for part in parts if needs_only_equal_weights(part))
 
 
 def is_weight_refusal_settled(fed: Federation, refusal: Refusal) -> bool:
     """Return whether a refusal concerns the weights of a session that one with equal weights has replaced."""
-    session = fed.secagg.find(refusal.work) if UNEQUAL_WEIGHTS in refusal.reason else None
+    session = fed.secagg.find(refusal.work) if needs_only_equal_weights(refusal) else None
     return session is not None and session.descriptor.has_equal_weights
 
 
@@ -112,24 +111,17 @@ def count_assumed_colluders(fed: Federation, sites: Collection[str], roster: Ros
     return max((colluders for colluders in assumed if colluders + MIN_HONEST <= num_summed), default=0)
 
 
-def count_sites_to_await(fed: Federation, run: Run, eligible: Collection[str], excluded: Collection[str]) -> int:
-    """Return the cohort size that sites with ``colluding_all_but`` need, or 0 if the round should not wait for it.
-
-    They refuse a smaller cohort, which would end the run whenever a site is offline. The round does not wait if the
-    plan rules out that size, or if enough other sites can train without them.
-    """
-    plan, cohort, roster = run.plan, run.plan.cohort, fed.rosters.latest()
-    is_adaptable = plan.protection == "masks" and plan.secure.colluders is None and plan.buffer is None
-    if roster is None or not is_adaptable or cohort.fraction < 1:
-        return 0
-    stated = [find_colluding_all_but(live.hello) for live in filter(None, map(fed.sessions.get, eligible))]
-    if not any(stated) or stated.count(None) >= max(DEFAULT_MIN_SITES, cohort.sites_needed):
-        return 0
-    absent = {*excluded, *fed.registry.hosts(), *fed.run_sites.list_removed(run.id)}
-    absent |= {*fed.sessions.list_lacking(plan.task)}
-    possible = sum(cohort.admits(site) and site not in absent for site in list_roster_sites(fed))
-    colluders = count_assumed_colluders(fed, eligible, roster, min(possible, cohort.quorum or cohort.count or possible))
-    return colluders + MIN_HONEST if colluders > 0 else 0
+def map_announced_sizes(fed: Federation, run: Run, sites: Collection[str]) -> dict[str, int]:
+    """Return the size of a sum that each site with ``colluding_all_but`` needs, if the plan leaves colluders open."""
+    plan, roster = run.plan, fed.rosters.latest()
+    if roster is None or plan.protection != "masks" or plan.secure.colluders is not None:
+        return {}
+    sizes = {}
+    for live in filter(None, map(fed.sessions.get, sites)):
+        all_but = find_colluding_all_but(live.hello)
+        if all_but and all_but < len(roster.public_keys):
+            sizes[live.site] = len(roster.public_keys) - all_but + MIN_HONEST
+    return sizes
 
 
 def raise_colluders(fed: Federation, run: Run, plan: Plan, sites: Collection[str], roster: Roster, quorum: int) -> Plan:

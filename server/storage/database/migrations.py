@@ -417,4 +417,9 @@ MIGRATIONS: tuple[str, ...] = (
     """
     ALTER TABLE participations ADD COLUMN privacy_json TEXT NOT NULL DEFAULT '';
     """,
+    """
+    ALTER TABLE participations ADD COLUMN objections TEXT NOT NULL DEFAULT '';
+    ALTER TABLE asked_sites ADD COLUMN objections TEXT NOT NULL DEFAULT '';
+    ALTER TABLE run_sites ADD COLUMN sites_needed INTEGER NOT NULL DEFAULT 0;
+    """,
 )
