@@ -21,13 +21,13 @@ from types import TracebackType
 from typing import Any
 
 from ..client_sdk.cluster_settings import ParallelLayout
-from ..client_sdk.config import RecordsEntry, TaskEntry, format_records_toml, format_toml_value
+from ..client_sdk.config import RecordsEntry, SiteConfig, TaskEntry, format_records_toml, format_toml_value
 from ..client_sdk.enrolment import join, mark_split_worker
 from ..client_sdk.gossip.model_store import GossipStore
 from ..client_sdk.home import SiteHome
 from ..core.blocking import run_blocking
 from ..core.clock import SystemClock
-from ..core.configuration import read_toml
+from ..core.configuration import load, read_toml
 from ..core.files import private_folder, write, write_private
 from ..errors import ConnectionFailed, FoedusError, RoundFailed
 from ..models.modelfile import Model, write_model
@@ -35,13 +35,16 @@ from ..plan import Plan
 from ..privacy.analytics.answer import Answers
 from ..privacy.analytics.query import Query
 from ..privacy.committee.proposal import Request
+from ..privacy.submitters.members import Role
 from ..protos.v1 import operations_pb2, operations_pb2_grpc
 from ..server.api.client import Client
 from ..server.api.credentials import OperatorHome
 from ..server.api.operator import ask, ask_query, fetch, invite, show, submit
 from ..server.commands.init import initialise
 from ..server.commands.roster_signing import (
+    Draft,
     add_committee,
+    assign_roles,
     draft,
     fetch_published,
     make_roster_key,
@@ -222,6 +225,9 @@ class LocalFederation:
     ) -> int:
         """Sign a roster of all sites added so far, trusting their keys, and return its version.
 
+        A split worker is signed in that role, a member that has connected without data as a host, and any other member
+        as a site. ``list_members`` returns the result.
+
         Args:
             members: Committee members to name, as for ``foedus roster sign``. By default they are proposed.
             substitutes: Substitutes to name.
@@ -232,6 +238,8 @@ class LocalFederation:
 
         async def sign(stub: operations_pb2_grpc.OperationsStub) -> int:
             roster = await draft(stub, home, key.public_key().public_bytes_raw())
+            if roster.signs_members:
+                roster = assign_roles(roster, self._find_roles(roster))
             roster = add_committee(roster, key, Request(tuple(members), tuple(substitutes)))
             if as_submitter and roster.submitters is not None:
                 roster = replace(roster, submitters=roster.submitters.include(roster.submitters.on_server))
@@ -240,6 +248,11 @@ class LocalFederation:
             return (await publish(stub, roster, key)).version
 
         return ask(self.operator, sign)
+
+    def list_members(self) -> dict[str, str]:
+        """Return the role of each member on the published roster, by name: "site", "host" or "split-worker"."""
+        members = ask(self.operator, fetch_published).members
+        return {name: role.value for name, role in members.roles.items()} if members else {}
 
     def list_committee(self) -> tuple[str, ...]:
         """Return the names of the published committee's members and substitutes, in order."""
@@ -338,6 +351,15 @@ class LocalFederation:
         """Return a site's local model in a gossip run, or raise ``NotFound``."""
         model = GossipStore(SiteHome(self.folder / site).gossip).load_model(run)
         return replace(model, frozen=dict(model.frozen))  # the site's files may be temporary
+
+    def _find_roles(self, roster: Draft) -> dict[str, Role]:
+        """Return the roles that an operator would set with ``foedus roster sign --role``."""
+        roles = {entry.name: Role.SITE for entry in roster.listed if entry.offers_data}
+        for member in roster.members:
+            config = SiteHome(self.folder / member.name).config
+            if config.exists() and load(SiteConfig, config).split_worker:
+                roles[member.name] = Role.SPLIT_WORKER
+        return roles
 
     def _enrol(self, site: str, tasks: dict[str, TaskEntry], policy: Mapping[str, Any] | None) -> SiteHome:
         request = operations_pb2.InviteRequest(name=site, role="site", lifetime_seconds=3600, approved=True)

@@ -253,6 +253,7 @@ def status(home: Path, as_json: bool) -> None:
     data["answers"], data["epsilon"] = _summarise_queries(site_home)
     data["changed_tasks"] = list_changed_tasks(site_home)
     data["tables"], table_lines = summarise_tables(site_home)
+    data["role"] = _find_role(site_home, has_tables=bool(table_lines))
     lines = [
         f"running: {'yes' if data['running'] else 'no'}, last updated {format_time(data['unix_seconds'])}",
         f"connected: {'yes' if data['running'] and data['connected'] else 'no'}",
@@ -262,6 +263,7 @@ def status(home: Path, as_json: bool) -> None:
         f"certificate {'expires' if expiry > time.time() else 'expired'}: {format_time(expiry)}",
         f"queries answered: {data['answers']}, {_format_epsilon(data)}",
         *table_lines,
+        f"role: {data['role']}",
         f"signing key: {signing[0] or 'none'}",
         "roster key: "
         f"{signing[1] or 'none pinned, so the keys of other sites are not verified (foedus site pin-roster-key)'}",
@@ -362,6 +364,24 @@ def _summarise_queries(home: SiteHome) -> tuple[int, float | None]:
 
 def _format_epsilon(status: dict[str, Any]) -> str:
     return "ε unbounded (exact answers)" if status["epsilon"] is None else f"ε = {status['epsilon']:.4g} in total"
+
+
+def _find_role(home: SiteHome, *, has_tables: bool) -> str:
+    """Return the role that the roster should state for this member."""
+    from ...core.configuration import load
+    from ...errors import ConfigError
+    from ...privacy.submitters.members import Role
+    from ..config import SiteConfig
+
+    try:
+        config = load(SiteConfig, home.config)
+    except ConfigError:
+        return "unknown"
+    if config.split_worker:
+        return Role.SPLIT_WORKER
+    if config.tasks or config.records or has_tables:
+        return Role.SITE
+    return Role.HOST
 
 
 def _describe_keys(home: SiteHome) -> str:

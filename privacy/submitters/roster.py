@@ -21,6 +21,8 @@ from ..secagg.crypto.signing import SIGNATURE_BYTES
 
 MAX_SUBMITTER_ROSTER_BYTES: Final = 96 << 10  # at least 900 submitters
 _LABEL: Final = b"foedus/submitters/v1/roster\0"
+# The entry that encodes ``has_members``. Earlier releases read it as a submitter for whom nobody has a key.
+_HAS_MEMBERS: Final = ("foedus.roster-names-its-members", "0" * 64)
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,15 +33,21 @@ class SubmitterRoster:
         version: Version of that roster.
         keys: The hex SHA-256 of each submitter's public key (DER), by name.
         signature: The roster key's, over "foedus/submitters/v1/roster" ‖ 0 ‖ SHA-256(fields).
+        has_members: That roster was signed with a list of members. A submitter needs the present list to create a
+            run's key, so it notices if the server withholds the other one.
     """
 
     federation: str
     version: int
     keys: Mapping[str, str]
     signature: bytes = field(default=b"", repr=False)
+    has_members: bool = False
 
     def _fields(self) -> bytes:
-        entries = encode_list(encode_text(name) + bytes.fromhex(key) for name, key in sorted(self.keys.items()))
+        keys = dict(self.keys)
+        if self.has_members:
+            keys.update([_HAS_MEMBERS])
+        entries = encode_list(encode_text(name) + bytes.fromhex(key) for name, key in sorted(keys.items()))
         return encode_text(self.federation) + encode_uint(self.version, 8) + entries
 
     def _signed_bytes(self) -> bytes:
@@ -64,7 +72,8 @@ class SubmitterRoster:
             raise ProtocolError(f"invalid list of submitters: {error}") from None
         if not all(map(is_name, keys)):
             raise ProtocolError("the list of submitters has an invalid name")
-        return SubmitterRoster(federation, version, keys, signature)
+        submitters = dict(entry for entry in keys.items() if entry != _HAS_MEMBERS)
+        return SubmitterRoster(federation, version, submitters, signature, _HAS_MEMBERS in keys.items())
 
     def is_signed_by(self, roster_key: bytes, federation: str) -> bool:
         """Return whether the public roster key signed the list for this federation."""
@@ -76,8 +85,8 @@ class SubmitterRoster:
 
 
 def create_submitter_roster(
-    key: Ed25519PrivateKey, federation: str, version: int, keys: Mapping[str, str]
+    key: Ed25519PrivateKey, federation: str, version: int, keys: Mapping[str, str], *, has_members: bool = False
 ) -> SubmitterRoster:
     """Sign a list of submitters with the roster key."""
-    unsigned = SubmitterRoster(federation, version, dict(keys))
+    unsigned = SubmitterRoster(federation, version, dict(keys), has_members=has_members)
     return replace(unsigned, signature=key.sign(unsigned._signed_bytes()))

@@ -71,6 +71,11 @@ class OperatorHome:
         return self.folder / "roster.pub"
 
     @property
+    def known_members(self) -> Path:
+        """Path of the newest signed list of the roster's members that this operator has verified."""
+        return self.folder / "roster.members"
+
+    @property
     def run_keys(self) -> Path:
         """Path of the folder with the keys of the homomorphic runs that this operator has submitted."""
         return self.folder / "run-keys"

@@ -2,50 +2,56 @@
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from ...core.files import atomic_write
 from ...core.inputs import read_text
 from ...errors import ConfigError, Corrupt, NotFound, SecureSumFailed
 from ...models.modelfile import Model, ModelFile
+from ...plan import Cohort
 from ...privacy.homomorphic.cipher import require_installed
 from ...privacy.homomorphic.files import EncryptedHeader
 from ...privacy.homomorphic.key_holder import decrypt_model
 from ...privacy.homomorphic.key_store import KeyStore
 from ...privacy.homomorphic.sealing import SealedKey, seal_key
 from ...privacy.pki.certificates import key_sha256, read_identity
-from ...privacy.pki.signing_keys import parse_public_key, read_signing_key
+from ...privacy.pki.signing_keys import read_signing_key
 from ...privacy.secagg.crypto.keys import generate_secret
 from ...privacy.secagg.crypto.roster import Roster
 from ...privacy.secrets import Secret
+from ...privacy.submitters.members import MemberRoster, Role
 from ...privacy.submitters.roster import SubmitterRoster
 from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
 from .credentials import OperatorHome
+from .known_members import read_known_members, read_pinned_roster_key, remember_members
 
+log = logging.getLogger(__name__)
+
+_SIGN_AGAIN = "ask the administrator to review 'foedus roster show' and to sign the roster again"
 _NEEDS = 'protection "homomorphic" needs'
 
 
-async def create_run_key(
-    home: OperatorHome, stub: OperationsStub, run: str, admits: Callable[[str], bool]
-) -> SealedKey:
-    """Create and store a run's key, and seal it to the roster's sites that ``admits`` accepts.
+async def create_run_key(home: OperatorHome, stub: OperationsStub, run: str, cohort: Cohort) -> SealedKey:
+    """Create and store a run's key, and seal it to the roster's sites with data that ``cohort`` admits.
 
     Raises:
-        ConfigError: TenSEAL is missing, the roster cannot be verified, or sites would not verify this operator.
+        ConfigError: TenSEAL is missing, the roster cannot be verified, sites would not verify this operator, or the
+            run would need a member whose role on the roster is not "site".
     """
     require_installed()
     key = generate_secret()
-    sealed = seal_key(key, run, await _list_receivers(home, stub, admits))
+    sealed = seal_key(key, run, await _list_receivers(home, stub, cohort.admits, cohort.sites))
     KeyStore(home.run_keys).add(run, key)
     return sealed
 
 
-async def share_run_key(home: OperatorHome, stub: OperationsStub, run: str, admits: Callable[[str], bool]) -> SealedKey:
+async def share_run_key(home: OperatorHome, stub: OperationsStub, run: str, sites: Collection[str]) -> SealedKey:
     """Seal a run's key to further sites. Raises like ``create_run_key``, and NotFound without the key."""
-    return seal_key(require_run_key(home, run), run, await _list_receivers(home, stub, admits))
+    return seal_key(require_run_key(home, run), run, await _list_receivers(home, stub, sites.__contains__, sites))
 
 
 def has_run_key(home: OperatorHome, run: str) -> bool:
@@ -80,36 +86,87 @@ def _list_vectors(model: Model) -> list[bytes]:
     return [vector.tobytes() for vector in (model.trainable_D, model.buffers_B, model.counters_C)]
 
 
-async def _list_receivers(home: OperatorHome, stub: OperationsStub, admits: Callable[[str], bool]) -> list[bytes]:
-    """The server names the sites, but it can choose only among the keys of a verified roster."""
+async def _list_receivers(
+    home: OperatorHome, stub: OperationsStub, admits: Callable[[str], bool], named: Collection[str]
+) -> list[bytes]:
+    """Return the keys of the admitted sites. If the roster has names, the server can remove keys but never add one."""
+    roster, members = await _fetch_verified_roster(home, stub)
+    reported = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
+    sites = [one for one in reported if (one.role, one.state) == ("site", "active") and admits(one.name)]
+    sites = [one for one in sites if not one.without_data and one.signing_key in roster.public_keys]
+    if members is None:
+        log.warning(
+            "roster %d does not name its members, so the server decides which of them receive the run's key. To "
+            "prevent that, upgrade foedus on the server and run 'foedus roster sign' with this release",
+            roster.version,
+        )
+        return [one.signing_key for one in sites]
+    owners, receivers = {member.signing_key: member for member in members.members}, []
+    for site in sites:
+        owner = owners[site.signing_key]
+        if owner.name != site.name:
+            raise ConfigError(
+                f"the server presents the key of {owner.name} as that of {site.name!r:.70}",
+                hint="compare 'foedus roster show' with 'foedus site status' at both members",
+            )
+        if owner.role is Role.SITE:
+            receivers.append(owner.signing_key)
+        elif site.connected or site.name in named:  # the run would ask it for work that it cannot do
+            raise ConfigError(
+                f'{site.name} has the role "{owner.role}" on the roster, so it cannot receive the run\'s key',
+                hint=f"leave it out of the run, or have the administrator run 'foedus roster sign --role "
+                f"{site.name}=site' if it has data",
+            )
+    return receivers
+
+
+async def _fetch_verified_roster(home: OperatorHome, stub: OperationsStub) -> tuple[Roster, MemberRoster | None]:
+    """Return a roster that lists this operator as a submitter, and its members unless it was signed without them."""
     identity, roster_key = read_identity(home.read_certificate()), _read_roster_key(home)
+    federation = identity.federation
     reply = await stub.ShowRoster(operations_pb2.ShowRosterRequest())
     if not reply.signed:
         raise ConfigError(f"{_NEEDS} a roster of the sites", hint="run 'foedus roster sign'")
     try:
         roster = Roster.from_bytes(reply.signed)
-        roster.verify(roster_key, federation=identity.federation, at_least=0)
+        roster.verify(roster_key, federation=federation, at_least=0)
     except SecureSumFailed:
         raise ConfigError(
             f"the server's roster is not signed by the roster key {roster_key.hex()}", hint="see 'foedus roster show'"
         ) from None
-    submitters = SubmitterRoster.from_bytes(reply.submitters).keys if reply.submitters else {}
-    if submitters.get(identity.name) != key_sha256(home.read_key()):
+    known = read_known_members(home, roster_key, federation)
+    if known is not None and roster.version < known.version:
+        raise ConfigError(
+            f"the server shows roster {roster.version}, but this operator has seen roster {known.version}",
+            hint=f"if the server was restored from a backup, run 'foedus roster sign --version {known.version + 1}'",
+        )
+    submitters = SubmitterRoster.from_bytes(reply.submitters) if reply.submitters else None
+    if submitters is None or submitters.keys.get(identity.name) != key_sha256(home.read_key()):
         raise ConfigError(
             f"{_NEEDS} a submitter whom the sites can verify, but the roster does not list {identity.name}",
             hint="join as an invited operator ('foedus server invite NAME --role researcher') and sign the roster "
             "again. The first operator's key was made on the server, which could then replace the run's key. "
             'For foedus.local_federation, list "homomorphic" in policy={"protections": [...]}',
         )
-    members = (await stub.ListSites(operations_pb2.ListSitesRequest())).sites
-    sites = [one for one in members if (one.role, one.state) == ("site", "active") and not one.without_data]
-    return [one.signing_key for one in sites if admits(one.name) and one.signing_key in roster.public_keys]
+    if submitters.version != roster.version or not submitters.is_signed_by(roster_key, federation):
+        raise ConfigError(f"the list of submitters was not signed with roster {roster.version}", hint=_SIGN_AGAIN)
+    if not submitters.has_members:
+        return roster, None
+    members = MemberRoster.from_bytes(reply.members) if reply.members else None
+    if members is None or not members.describes(roster) or not members.is_signed_by(roster_key, federation):
+        raise ConfigError(
+            f"the server does not show the names and roles that were signed with roster {roster.version}",
+            hint=_SIGN_AGAIN,
+        )
+    remember_members(home, members, roster_key)
+    return roster, members
 
 
 def _read_roster_key(home: OperatorHome) -> bytes:
     """Return the public roster key, from the operator's pin or else from the private key."""
-    if home.pinned_roster_key.exists():
-        return parse_public_key(read_text(home.pinned_roster_key).strip(), str(home.pinned_roster_key))
+    pinned = read_pinned_roster_key(home)
+    if pinned:
+        return pinned
     path = Path(os.environ.get("FOEDUS_ROSTER_KEY") or home.roster_key)
     missing = ConfigError(
         f"{_NEEDS} the public roster key, or the server could receive the run's key by inventing a site",

@@ -62,7 +62,7 @@ class Signer:
             plan_json = spec.plan.model_dump_json()
         sealed_key = None
         if plan is not None and plan.mode.hides_model:
-            sealed_key = await create_run_key(self._home, self._stub, study, plan.cohort.admits)
+            sealed_key = await create_run_key(self._home, self._stub, study, plan.cohort)
         return self._sign(RunRequest(plan_json=plan_json), study, tabular_json=tabular_json, sealed_key=sealed_key)
 
     def sign_query(self, query: Query, tabular_json: str = "") -> bytes:
@@ -80,7 +80,7 @@ class Signer:
         sealed_key = None
         added = request.add_sites if isinstance(request, AmendRequest) else ()
         if added and (mode := MODES.get(json.loads(shown.plan_json)["protection"])) and mode.hides_model:
-            sealed_key = await share_run_key(self._home, self._stub, shown.id, added.__contains__)
+            sealed_key = await share_run_key(self._home, self._stub, shown.id, added)
         return self._sign(request, shown.id, previous=shown.statement_sha256, sealed_key=sealed_key)
 
     def _sign(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...core.output import echo, emit, json_option, table
-from ...errors import ConfigError, NotFound
+from ...errors import ConfigError, NotFound, StoreError
 from .server import ask_server, operator_option
 
 if TYPE_CHECKING:
-    from .roster_signing import Draft
+    from ...privacy.submitters.members import MemberRoster, Role
+    from .roster_signing import Draft, DraftEntry
 
 MAX_SKIPPED_VERSIONS = 100
 
@@ -33,8 +34,9 @@ def file_option(command: Callable[..., Any]) -> Callable[..., Any]:
 def roster() -> None:
     """Manage the signed list of site keys (operators).
 
-    Only sites on the roster can take part in secure aggregation and gossip. The roster also names the committee, which
-    computes robust rules on secret-shared updates, and the submitters, whose signatures on studies the sites verify.
+    Only sites on the roster can take part in secure aggregation and gossip. The roster states each member's name and
+    role. It also names the committee, which computes robust rules on secret-shared updates, and the submitters, whose
+    signatures on studies the sites verify.
 
     \b
     foedus roster key --file roster.key
@@ -111,6 +113,13 @@ def pin(public_key: str, operator: Path) -> None:
     metavar="NAME",
     help="Also list this operator as a submitter, although the server made the key and could sign with it.",
 )
+@click.option(
+    "--role",
+    "roles",
+    multiple=True,
+    metavar="NAME=ROLE",
+    help="Sign this role for a member: site (has data), host (only serves on the committee) or split-worker.",
+)
 @operator_option
 @json_option
 def sign(
@@ -122,12 +131,14 @@ def sign(
     no_committee: bool,
     reset_committee: bool,
     submitters: tuple[str, ...],
+    roles: tuple[str, ...],
     operator: Path,
     as_json: bool,
 ) -> None:
-    """Sign and publish a roster of the active sites' keys.
+    """Sign and publish a roster of the active sites' names, keys and roles.
 
-    Compare each new key id out of band, for example by phone, with 'foedus site status' at that site.
+    Compare each new key id and role out of band, for example by phone, with 'foedus site status' at that site. Only
+    members with the role "site" can receive the key of a homomorphic run.
 
     The command also proposes four committee members and up to two substitutes, and keeps them at later signings. Any
     two of them who collude can read every update of a run with protection "committee".
@@ -138,14 +149,15 @@ def sign(
     from ...privacy.committee.proposal import Request
     from ..api.credentials import OperatorHome
     from .roster_committee import describe_proposed, format_proposed, read_copy, save_copy
-    from .roster_signing import add_committee, draft, publish, read_roster_key, sign_draft
+    from .roster_signing import add_committee, assign_roles, draft, publish, read_roster_key, sign_draft, sign_members
 
     request = Request(members, substitutes, none=no_committee, reset=reset_committee)
+    chosen_roles = _parse_roles(roles)
     key_file = file or _default_key_path(operator)
     secret = read_roster_key(key_file)
     public = secret.public_key().public_bytes_raw()
     pending = ask_server(operator, lambda stub: draft(stub, OperatorHome(operator), public))
-    pending = add_committee(pending, secret, request, read_copy(key_file))
+    pending = add_committee(assign_roles(pending, chosen_roles), secret, request, read_copy(key_file))
     if pending.submitters is not None:
         pending = replace(pending, submitters=pending.submitters.include(submitters))
     elif submitters:
@@ -161,11 +173,14 @@ def sign(
         "federation": pending.federation,
         "version": (version := max(pending.version, at_least)),
         "sites": [{"name": s.name, "key_id": s.key_id, "change": s.change} for s in pending.listed],
+        "roles": {member.name: member.role for member in pending.members if pending.signs_members},
         "without_key": list(pending.without_key),
         "committee": describe_proposed(pending),
         "submitters": pending.submitters.describe() if pending.submitters else [],
     }
     if is_current:
+        for note in _list_role_notes(pending):
+            echo(note, err=True)
         if pending.committee and pending.committee.reason:
             echo(format_proposed(pending), err=True)
         version = pending.version - 1
@@ -179,7 +194,9 @@ def sign(
     )
     echo("\n\n".join(filter(None, parts)), err=True)
     if not yes:
-        click.confirm(f"Have you confirmed every new key with its owner? Sign roster {version}?", abort=True, err=True)
+        click.confirm(
+            f"Have you confirmed every new key and role with its owner? Sign roster {version}?", abort=True, err=True
+        )
 
     async def publish_all(stub: Any) -> None:
         for number in (*skipped, version):  # the server accepts only consecutive versions
@@ -188,6 +205,7 @@ def sign(
     ask_server(operator, publish_all)
     if committee := sign_draft(replace(pending, version=version), secret)[1]:
         save_copy(key_file, committee)
+    _remember(operator, sign_members(replace(pending, version=version), secret), public)
     text = f"roster {version} of {pending.federation} is published, with {len(pending.public_keys)} keys"
     emit({**data, "signed": True}, text, as_json=as_json)
 
@@ -197,11 +215,12 @@ def sign(
 @operator_option
 @json_option
 def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
-    """Show and verify the current roster, committee and submitters."""
+    """Show and verify the current roster with its members, committee and submitters."""
     from ...privacy.pki.certificates import key_sha256, read_identity
     from ...privacy.secagg.crypto.signing import site_id
     from ...protos.v1 import operations_pb2
     from ..api.credentials import OperatorHome
+    from ..api.known_members import read_pinned_roster_key
     from .roster_committee import describe_published, format_published
     from .roster_signing import fetch_published, is_signed_by, parse_claims, public_roster_key
     from .roster_submitters import format_submitters
@@ -215,14 +234,26 @@ def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
     sites = ask_server(operator, lambda stub: stub.ListSites(operations_pb2.ListSitesRequest())).sites
     federation = read_identity(OperatorHome(operator).read_certificate()).federation
     claims = parse_claims(federation, sites)
-    members = {claim.public_key: (claim.name, claim.state.value) for claim in claims}
     own = public_roster_key(file, OperatorHome(operator))
+    trusted = own or read_pinned_roster_key(OperatorHome(operator))
     signed = is_signed_by(current, own, federation) if own else None
     candidates = describe_published(published, claims)
     committee_signed = published.signed_committee(own) is not None if own and published.committee else None
     submitters = published.submitters.keys if published.submitters else {}
     submitters_signed = published.signed_submitters(own, federation) is not None if own and submitters else None
-    rows = [(*members.get(public, ("?", "unknown")), site_id(public).hex()) for public in current.public_keys]
+    members_signed = None
+    if trusted and published.members:
+        members_signed = published.signed_members(trusted, federation) is not None
+    if members_signed:
+        _remember(operator, published.members, trusted)
+    owners = {claim.public_key: (claim.name, "-") for claim in claims}
+    if published.members:
+        owners |= {member.signing_key: (member.name, member.role) for member in published.members.members}
+    states = {claim.public_key: claim.state.value for claim in claims}
+    rows = sorted(
+        (*owners.get(public, ("?", "-")), states.get(public, "unknown"), site_id(public).hex())
+        for public in current.public_keys
+    )
     signature = {
         True: "signed by your key",
         False: "NOT signed by your key",
@@ -233,16 +264,23 @@ def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
         "version": current.version,
         "sha256": current.digest.hex(),
         "signed_by_you": signed,
-        "sites": [{"name": name, "state": state, "key_id": id} for name, state, id in rows],
+        "sites": [{"name": name, "state": state, "key_id": id} for name, _, state, id in rows],
+        "roles": published.members.roles if published.members else {},
+        "roles_signed_by_you": members_signed,
         "committee": candidates,
         "committee_signed_by_you": committee_signed,
         "submitters": [{"name": name, "key_sha256": key} for name, key in submitters.items()],
         "submitters_signed_by_you": submitters_signed,
     }
     head = f"roster {current.version} of {current.federation}, {signature[signed]}"
+    if published.members is None:
+        head += "\nThe names are the server's word. 'foedus roster sign' signs them, with each member's role."
+    elif members_signed != signed:
+        head += f"\nnames and roles: {signature[members_signed]}"
+    members = table(("SITE", "ROLE", "STATE", "KEY"), rows)
     committee = format_published(candidates, signature[committee_signed])
     listed = format_submitters(submitters, signature[submitters_signed])
-    emit(data, f"{head}\n{table(('SITE', 'STATE', 'KEY'), rows)}\n\n{committee}\n\n{listed}", as_json=as_json)
+    emit(data, f"{head}\n{members}\n\n{committee}\n\n{listed}", as_json=as_json)
 
 
 def _default_key_path(operator: Path) -> Path:
@@ -251,8 +289,56 @@ def _default_key_path(operator: Path) -> Path:
     return OperatorHome(operator).roster_key
 
 
+def _parse_roles(options: Iterable[str]) -> dict[str, Role]:
+    from ...privacy.submitters.members import Role
+
+    roles = {}
+    for option in options:
+        name, _, role = option.partition("=")
+        if role not in list(Role):
+            raise ConfigError(f"--role is {option!r:.90}", hint=f"give NAME=ROLE, with one of {', '.join(Role)}")
+        roles[name] = Role(role)
+    return roles
+
+
+def _remember(operator: Path, members: MemberRoster | None, roster_key: bytes) -> None:
+    """Keep a verified list of members in the operator's folder. A read-only folder causes only a warning."""
+    from ..api.credentials import OperatorHome
+    from ..api.known_members import remember_members
+
+    if members is None:
+        return
+    try:
+        remember_members(OperatorHome(operator), members, roster_key)
+    except StoreError as error:
+        echo(
+            f"warning: no local copy of the members was kept, so review their roles at every signing: {error}", err=True
+        )
+
+
+def _describe_change(entry: DraftEntry) -> str:
+    if entry.before is not None and entry.before.name != entry.name:
+        return f"RENAMED, was {entry.before.name}"
+    if entry.before is not None and entry.change == "new role":
+        return f"new role, was {entry.before.role}"
+    return entry.change or "unchanged"
+
+
+def _list_role_notes(pending: Draft) -> list[str]:
+    if not pending.signs_members:
+        return ["The server cannot store names and roles, so only the keys are signed. Upgrade it and sign again."]
+    return [
+        f"The server reports that {entry.name} has data. If that is true, pass --role {entry.name}=site."
+        for entry in pending.listed
+        if entry.offers_data and entry.role != "site"
+    ]
+
+
 def _format_draft(pending: Draft) -> str:
-    lines = [table(("SITE", "KEY", "CHANGE"), [(s.name, s.key_id, s.change or "unchanged") for s in pending.listed])]
+    rows = [(one.name, one.role, one.key_id, _describe_change(one)) for one in pending.listed]
+    lines = [table(("SITE", "ROLE", "KEY", "CHANGE"), rows), *_list_role_notes(pending)]
+    if pending.signs_members and pending.in_force and not any(one.before for one in pending.listed):
+        lines.append(f"roster {pending.version - 1} has no names or roles, so confirm them for every key")
     if pending.without_key:
         lines.append(
             f"no signing key, so excluded from secure aggregation and gossip: {', '.join(pending.without_key)}"

@@ -6,7 +6,7 @@ this operator signed it. Only an out-of-band comparison of key ids shows that a 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, Literal
@@ -24,25 +24,35 @@ from ...privacy.pki.signing_keys import new_signing_key_pem, read_signing_key
 from ...privacy.secagg.crypto.keys import KEY_BYTES
 from ...privacy.secagg.crypto.roster import Roster, create_roster
 from ...privacy.secagg.crypto.signing import site_id
+from ...privacy.submitters.members import MemberRoster, Role, RosterMember, create_member_roster
 from ...privacy.submitters.roster import SubmitterRoster, create_submitter_roster
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
 from ..api.credentials import OperatorHome
+from ..api.known_members import read_known_members
 from ..config import ServerHome
 from ..storage.members import MemberState
 from .roster_submitters import SubmitterDraft, draft_submitters
 
-Change = Literal["", "new", "gone"]
+Change = Literal["", "new", "gone", "renamed", "new role"]
 MAX_VERSION: Final = 1 << 62  # highest roster version
 
 
 @dataclass(frozen=True, slots=True)
 class ReportedSite:
-    """A site as reported by the server. ``public_key`` may be empty. A host is connected and offers no task."""
+    """A site as reported by the server.
+
+    Attributes:
+        public_key: Empty if the site has no signing key.
+        is_host: The site is connected and offers no task.
+        role: The role in which it last connected. It is ``SITE`` for one that has never connected.
+    """
 
     name: str
     public_key: bytes
     state: MemberState
     is_host: bool = False
+    role: Role = Role.SITE
+    is_connected: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +64,14 @@ class Published:
     server_key: bytes = b""
     submitters: SubmitterRoster | None = None
     accepts_submitters: bool = False
+    members: MemberRoster | None = None
+    accepts_members: bool = False
+
+    def signed_members(self, operator_key: bytes, federation: str) -> MemberRoster | None:
+        """Return the names and roles if ``operator_key`` signed them for this roster."""
+        if self.roster is None or self.members is None or not self.members.describes(self.roster):
+            return None
+        return self.members if self.members.is_signed_by(operator_key, federation) else None
 
     def signed_submitters(self, operator_key: bytes, federation: str) -> SubmitterRoster | None:
         """Return the submitters if ``operator_key`` signed them for this roster."""
@@ -74,11 +92,20 @@ class Published:
 
 @dataclass(frozen=True, slots=True)
 class DraftEntry:
-    """A key, its owner according to the server, and its change since the current roster."""
+    """A key, its owner according to the server, and its change since the current roster.
+
+    Attributes:
+        role: The role to sign.
+        before: The name and role that were last signed for the key.
+        offers_data: The server reports that the member is connected with data.
+    """
 
     name: str
     public_key: bytes
     change: Change
+    role: Role = Role.SITE
+    before: RosterMember | None = None
+    offers_data: bool = False
 
     @property
     def key_id(self) -> str:
@@ -99,6 +126,8 @@ class Draft:
         current_committee: The committee that this operator's key signed with the current roster.
         committee: The committee to sign, set by ``add_committee``.
         submitters: The submitters to sign, or None if the server predates them.
+        signs_members: Whether to sign the names and roles. A server that predates them cannot store them.
+        has_members: Whether this operator's key signed names and roles with the current roster.
     """
 
     federation: str
@@ -111,6 +140,8 @@ class Draft:
     current_committee: CommitteeRoster | None = None
     committee: Proposal | None = None
     submitters: SubmitterDraft | None = None
+    signs_members: bool = False
+    has_members: bool = False
 
     @property
     def public_keys(self) -> tuple[bytes, ...]:
@@ -118,9 +149,16 @@ class Draft:
         return tuple(listed.public_key for listed in self.listed if listed.change != "gone")
 
     @property
+    def members(self) -> tuple[RosterMember, ...]:
+        """Names and roles to sign."""
+        return tuple(RosterMember(one.name, one.public_key, one.role) for one in self.listed if one.change != "gone")
+
+    @property
     def changes(self) -> bool:
         """True if there is anything to sign."""
         if not self.in_force or any(listed.change for listed in self.listed):
+            return True
+        if self.signs_members and not self.has_members:
             return True
         if self.submitters is not None and self.submitters.before != self.submitters.after:
             return True
@@ -133,13 +171,37 @@ async def draft(stub: operations_pb2_grpc.OperationsStub, home: OperatorHome, op
     federation = read_identity(home.read_certificate()).federation
     published = await fetch_published(stub)
     reply = await stub.ListSites(operations_pb2.ListSitesRequest())
-    drawn = compare(federation, operator_key, reply.sites, published.roster)
+    members = published.signed_members(operator_key, federation)
+    # The operator's own copy counts too, so that the server cannot reset the roles by withholding the list.
+    lists = filter(None, (members, read_known_members(home, operator_key, federation)))
+    previous = max(lists, key=lambda one: one.version, default=None) if published.accepts_members else None
+    drawn = compare(federation, operator_key, reply.sites, published.roster, previous)
+    is_current = members is not None and set(members.members) == set(drawn.members)
+    drawn = replace(drawn, signs_members=published.accepts_members, has_members=is_current)
     committee = published.signed_committee(operator_key) if drawn.in_force else None
     current = published.signed_submitters(operator_key, federation)
     submitters = (
         draft_submitters(reply.sites, current.keys if current else {}) if published.accepts_submitters else None
     )
     return replace(drawn, server_key=published.server_key, current_committee=committee, submitters=submitters)
+
+
+def assign_roles(drawn: Draft, roles: Mapping[str, Role]) -> Draft:
+    """Return the draft with the roles that the operator has chosen, or raise ConfigError."""
+    if not roles:
+        return drawn
+    if not drawn.signs_members:
+        raise ConfigError("the server does not support roles on the roster", hint="upgrade foedus on the server")
+    unknown = sorted(roles.keys() - {member.name for member in drawn.members})
+    if unknown:
+        raise ConfigError(f"{unknown[0]!r:.70} is not an active site with a key", hint="see 'foedus server sites'")
+    listed = []
+    for entry in drawn.listed:
+        if entry.change == "gone" or entry.name not in roles:
+            listed.append(entry)
+        else:
+            listed.append(_mark_change(replace(entry, role=roles[entry.name])))
+    return replace(drawn, listed=tuple(listed))
 
 
 def add_committee(
@@ -184,17 +246,26 @@ async def show(stub: operations_pb2_grpc.OperationsStub) -> Roster | None:
 
 
 async def fetch_published(stub: operations_pb2_grpc.OperationsStub) -> Published:
-    """Fetch the current roster, committee and submitters without verifying them, or raise ProtocolError."""
+    """Fetch the current roster and the lists beside it without verifying them, or raise ProtocolError."""
     reply = await stub.ShowRoster(operations_pb2.ShowRosterRequest())
     if len(reply.server_signing_key) not in (0, KEY_BYTES):
         raise ProtocolError(f"the server's own key has {len(reply.server_signing_key)} bytes, expected {KEY_BYTES}")
     committee = CommitteeRoster.from_bytes(reply.committee) if reply.committee else None
     submitters = SubmitterRoster.from_bytes(reply.submitters) if reply.submitters else None
+    members = MemberRoster.from_bytes(reply.members) if reply.members else None
     try:
         roster = Roster.from_bytes(reply.signed) if reply.signed else None
     except SecureSumFailed as error:
         raise ProtocolError(f"the server returned an invalid roster: {error}") from None
-    return Published(roster, committee, reply.server_signing_key, submitters, reply.accepts_submitters)
+    return Published(
+        roster,
+        committee,
+        reply.server_signing_key,
+        submitters,
+        reply.accepts_submitters,
+        members,
+        reply.accepts_members,
+    )
 
 
 def sign_draft(drawn: Draft, key: Ed25519PrivateKey) -> tuple[Roster, CommitteeRoster | None]:
@@ -203,6 +274,13 @@ def sign_draft(drawn: Draft, key: Ed25519PrivateKey) -> tuple[Roster, CommitteeR
     if drawn.committee is None:
         return roster, None
     return roster, create_committee_roster(key, roster, drawn.committee.candidates, drawn.committee.selection)
+
+
+def sign_members(drawn: Draft, key: Ed25519PrivateKey) -> MemberRoster | None:
+    """Sign a draft's names and roles, if the server can store them."""
+    if not drawn.signs_members:
+        return None
+    return create_member_roster(key, sign_draft(drawn, key)[0], drawn.members)
 
 
 async def publish(stub: operations_pb2_grpc.OperationsStub, drawn: Draft, key: Ed25519PrivateKey) -> Roster:
@@ -216,8 +294,13 @@ async def publish(stub: operations_pb2_grpc.OperationsStub, drawn: Draft, key: E
     request = operations_pb2.Roster(
         version=roster.version, signed=roster.to_bytes(), committee=committee.to_bytes() if committee else b""
     )
+    members = sign_members(drawn, key)
+    if members is not None:
+        request.members = members.to_bytes()
     if drawn.submitters is not None:
-        submitters = create_submitter_roster(key, drawn.federation, drawn.version, drawn.submitters.after)
+        keys = drawn.submitters.after
+        has_members = bool(members and keys)  # earlier releases must still see an empty list as empty
+        submitters = create_submitter_roster(key, drawn.federation, drawn.version, keys, has_members=has_members)
         request.submitters = submitters.to_bytes()
     reply = await stub.PublishRoster(request)
     if (reply.signed, reply.committee) != (request.signed, request.committee):
@@ -226,9 +309,13 @@ async def publish(stub: operations_pb2_grpc.OperationsStub, drawn: Draft, key: E
 
 
 def compare(
-    federation: str, operator_key: bytes, sites: Iterable[operations_pb2.Site], published: Roster | None
+    federation: str,
+    operator_key: bytes,
+    sites: Iterable[operations_pb2.Site],
+    published: Roster | None,
+    previous: MemberRoster | None = None,
 ) -> Draft:
-    """Build a draft from the server's member list and its current roster.
+    """Build a draft from the server's member list, its current roster, and the verified ``previous`` names and roles.
 
     Raises:
         ProtocolError: A key or the version is invalid.
@@ -246,11 +333,41 @@ def compare(
         raise ProtocolError("the server lists the same key for two sites")
     if len({member.name for member in members}) < len(members):
         raise ProtocolError("the server lists two sites with the same name")
-    listed = [DraftEntry(m.name, m.public_key, "" if m.public_key in before else "new") for m in active if m.public_key]
-    names = {member.public_key: member.name for member in members}
-    listed += [DraftEntry(names.get(key, "?"), key, "gone") for key in sorted(before - set(now), key=site_id)]
+    signed = {member.signing_key: member for member in previous.members} if previous else {}
+    listed = [_draft_entry(m, m.public_key in before, signed.get(m.public_key)) for m in active if m.public_key]
+    owners = {m.public_key: (m.name, m.role) for m in members} | {key: (m.name, m.role) for key, m in signed.items()}
+    for key in sorted(before - set(now), key=site_id):
+        name, role = owners.get(key, ("?", Role.SITE))
+        listed.append(DraftEntry(name, key, "gone", role))
     without_key, hosts = tuple(m.name for m in active if not m.public_key), tuple(m.name for m in active if m.is_host)
     return Draft(federation, version, tuple(listed), without_key, in_force, hosts)
+
+
+def _draft_entry(site: ReportedSite, is_listed: bool, before: RosterMember | None) -> DraftEntry:
+    """Take the role that the server reports, except that only the operator can turn another role into "site"."""
+    role = site.role
+    if before is not None and before.role is not Role.SITE and role is not Role.SPLIT_WORKER:
+        role = before.role
+    offers_data = site.is_connected and site.role is Role.SITE
+    return _mark_change(DraftEntry(site.name, site.public_key, "" if is_listed else "new", role, before, offers_data))
+
+
+def _mark_change(entry: DraftEntry) -> DraftEntry:
+    if entry.change == "new" or entry.before is None:
+        return entry
+    if entry.before.name != entry.name:
+        return replace(entry, change="renamed")
+    if entry.before.role is not entry.role:
+        return replace(entry, change="new role")
+    return replace(entry, change="")
+
+
+def _read_role(site: operations_pb2.Site) -> Role:
+    if site.is_split_worker:
+        return Role.SPLIT_WORKER
+    if site.without_data:
+        return Role.HOST
+    return Role.SITE
 
 
 def parse_claims(federation: str, sites: Iterable[operations_pb2.Site]) -> list[ReportedSite]:
@@ -269,7 +386,8 @@ def parse_claims(federation: str, sites: Iterable[operations_pb2.Site]) -> list[
             raise ProtocolError(
                 f"the server lists {name} with an invalid key ({len(key)} bytes) or state ({site.state!r:.40})"
             )
-        claims.append(ReportedSite(name, key, MemberState(site.state), site.connected and not site.tasks))
+        is_host = site.connected and not site.tasks
+        claims.append(ReportedSite(name, key, MemberState(site.state), is_host, _read_role(site), site.connected))
     return sorted(claims, key=lambda claim: claim.name)
 
 

@@ -11,7 +11,7 @@ from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...protos.assignments import PHASES
 from ...protos.features import AGREEMENT_RULE
-from ...protos.messages import Phase
+from ...protos.messages import SPLIT_WORKER, Phase
 from ...protos.v1 import operations_pb2
 from ..federation import Federation
 from ..monitoring.activity.shares import find_counting_round
@@ -128,6 +128,7 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
     if session is not None:
         message.last_seen_unix_seconds = session.last_seen
         message.tasks.extend(offer.name for offer in session.hello.tasks)
+        message.is_split_worker = SPLIT_WORKER in session.hello.features
         message.version = session.hello.version
         message.device = session.hello.device
         message.clock_skew_seconds = session.hello.unix_seconds - session.since

@@ -18,6 +18,7 @@ from ...errors import (
 from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...privacy.secagg.crypto.signing import site_id
+from ...privacy.submitters.members import MemberRoster
 from ...privacy.submitters.roster import SubmitterRoster
 from .audit_log import append_event
 from .database import Store
@@ -66,13 +67,18 @@ class Rosters:
         rows = self._store.query("SELECT submitters FROM rosters ORDER BY version DESC LIMIT 1")
         return SubmitterRoster.from_bytes(rows[0]["submitters"]) if rows and rows[0]["submitters"] else None
 
-    def publish(self, signed: bytes, committee: bytes = b"", submitters: bytes = b"") -> Roster:
-        """Store the next roster with its committee and submitters. Repeating the last publication has no effect.
+    def members(self, version: int) -> MemberRoster | None:
+        """Return the names and roles that were signed with a roster version, if any."""
+        rows = self._store.query("SELECT signed FROM roster_members WHERE version = ?", version)
+        return MemberRoster.from_bytes(rows[0]["signed"]) if rows else None
+
+    def publish(self, signed: bytes, committee: bytes = b"", submitters: bytes = b"", members: bytes = b"") -> Roster:
+        """Store the next roster with the lists signed beside it. Repeating the last publication has no effect.
 
         Raises:
-            MessageTooLarge, ProtocolError: The bytes are not a valid roster, or not a committee or submitters for it.
+            MessageTooLarge, ProtocolError: The bytes are not a valid roster, or a list does not belong to it.
             ConfigError: The roster belongs to another federation.
-            RunStateError: Its version is not the next one, or it lists a key or candidate that is no active site.
+            RunStateError: Its version is not the next one, or it lists a key or name that is no active site's.
         """
         roster = _read(signed)
         latest = self.latest()
@@ -80,16 +86,24 @@ class Rosters:
         listed = SubmitterRoster.from_bytes(submitters) if submitters else None
         if listed and (listed.federation, listed.version) != (roster.federation, roster.version):
             raise ProtocolError("the list of submitters belongs to another roster", hint="run 'foedus roster sign'")
+        named = MemberRoster.from_bytes(members) if members else None
+        if named and not named.describes(roster):
+            raise ProtocolError("the list of members belongs to another roster", hint="run 'foedus roster sign'")
         is_same = latest is not None and signed == latest.to_bytes() and listed in (None, self.latest_submitters())
+        is_same = is_same and named in (None, self.members(roster.version))
         if latest is not None and is_same and candidates in (None, self.committee(latest.version)):
             return latest
         self._require_next(roster, latest.version + 1 if latest else 1)
         if candidates:
             self._require_valid(candidates, roster)
+        if named:
+            self._require_true_names(named)
         digest = hashlib.sha256(signed).hexdigest()
         with self._store.transaction(f"publishing roster {roster.version}") as db:
             row = (roster.version, signed, committee or None, submitters or None)
             db.execute("INSERT INTO rosters VALUES (?, ?, ?, ?)", row)
+            if named:
+                db.execute("INSERT INTO roster_members VALUES (?, ?)", (roster.version, members))
             fields = {"version": roster.version, "sha256": digest, "sites": len(roster.public_keys)}
             if candidates and candidates.candidates:
                 fields |= {"committee": ",".join(candidates.names), "committee_sha256": candidates.digest.hex()}
@@ -108,6 +122,16 @@ class Rosters:
             if not candidate.is_server and keys.get(candidate.name) != candidate.signing_key:
                 raise RunStateError(
                     f"the committee lists {candidate.name} with the key {candidate.id.hex()}, which is not that site's",
+                    hint="'foedus roster sign' lists the active sites and signs again",
+                )
+
+    def _require_true_names(self, named: MemberRoster) -> None:
+        keys = self._registry.signing_keys()
+        for member in named.members:
+            if keys.get(member.name) != member.signing_key:
+                raise RunStateError(
+                    f"the roster lists {member.name} with the key {site_id(member.signing_key).hex()}, "
+                    "which is not that site's",
                     hint="'foedus roster sign' lists the active sites and signs again",
                 )
 

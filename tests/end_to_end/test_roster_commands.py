@@ -82,7 +82,7 @@ async def test_roster_key_sign_and_show(tmp_path):
         _, err = await shell.run("roster", "sign", code=130)
         assert all(
             text in err
-            for text in (id_of(a), id_of(b), "Have you confirmed every new key with its owner? Sign roster 1?")
+            for text in (id_of(a), id_of(b), "Have you confirmed every new key and role with its owner?", "roster 1?")
         )
         assert await published(local) == (0, b"")
         signed = await shell.json("roster", "sign", "--yes")
@@ -124,6 +124,28 @@ async def test_roster_key_sign_and_show(tmp_path):
         _, err = await other.run("roster", "sign", code=130)
         assert "roster 2 is NOT signed by this key" in err
         assert "unchanged" not in err
+
+
+@pytest.mark.slow
+async def test_the_operator_signs_and_sees_each_members_role(tmp_path):
+    async with loopback(tmp_path) as local:
+        shell = Shell(tmp_path, local.home.operator)
+        shell.environment["FOEDUS_ROSTER_KEY"] = "roster.key"
+        await shell.json("roster", "key")
+        for name in ("a", "b"):
+            await joined(local, shell, name)
+        for option, cause in (("b=boss", "one of site, host, split-worker"), ("c=host", "'c' is not an active site")):
+            assert cause in (await shell.run("roster", "sign", "--yes", "--role", option, code=2))[1]
+        assert (await shell.json("site", "status", "--home", "b"))["role"] == "host"
+        signed = await shell.json("roster", "sign", "--yes", "--role", "b=host")
+        assert signed["roles"] == {"a": "site", "b": "host"}
+        assert not (await shell.json("roster", "sign", "--yes"))["signed"]
+        shown = await shell.json("roster", "show")
+        assert (shown["roles"], shown["roles_signed_by_you"]) == (signed["roles"], True)
+        assert "new role, was host" in (await shell.run("roster", "sign", "--yes", "--role", "b=site"))[1]
+        assert ["b", "site", "active"] in [
+            line.split()[:3] for line in (await shell.run("roster", "show"))[0].splitlines()
+        ]
 
 
 @pytest.mark.slow

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.errors import ConfigError, ProtocolError
 from foedus.privacy.secagg.crypto.roster import create_roster
 from foedus.privacy.secagg.crypto.signing import site_id
+from foedus.privacy.submitters.members import Role, RosterMember, create_member_roster
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.credentials import OperatorHome
-from foedus.server.commands.roster_signing import compare, make_roster_key, public_roster_key, publish, read_roster_key
+from foedus.server.commands.roster_signing import (
+    assign_roles,
+    compare,
+    make_roster_key,
+    public_roster_key,
+    publish,
+    read_roster_key,
+)
 from foedus.server.config import ServerHome
 
 OPERATOR, OTHER = (Ed25519PrivateKey.from_private_bytes(seed * 32) for seed in (b"o", b"p"))
@@ -46,6 +56,28 @@ def test_the_first_roster():
     assert draft.listed[0].key_id == site_id(A).hex()
     assert draft.public_keys == (A, B)
     assert draft.without_key == ("rome",)
+
+
+@pytest.mark.parametrize(
+    ("signed", "reported", "role", "change"),
+    [
+        (Role.SITE, {}, "site", ""),
+        (Role.SITE, {"without_data": True}, "host", "new role"),
+        (Role.HOST, {"without_data": True, "is_split_worker": True}, "split-worker", "new role"),
+        (Role.SPLIT_WORKER, {"without_data": True}, "split-worker", ""),
+        (Role.SPLIT_WORKER, {"connected": True}, "split-worker", ""),
+        (Role.HOST, {"connected": True, "tasks": ["toy"]}, "host", ""),
+        (Role.HOST, {"name": "paris"}, "host", "renamed"),
+    ],
+)
+def test_only_the_operator_can_make_another_member_a_site(signed, reported, role, change):
+    published, site = roster(1, A), member("berlin", A)
+    site.MergeFrom(operations_pb2.Site(**reported))
+    previous = create_member_roster(OPERATOR, published, [RosterMember("berlin", A, signed)])
+    draft = replace(compare("hearts", PUBLIC, [site], published, previous), signs_members=True, has_members=True)
+    assert [(one.role, one.change) for one in draft.listed] == [(role, change)]
+    assert draft.changes == bool(change)
+    assert assign_roles(draft, {site.name: Role.SITE}).members == (RosterMember(site.name, A, Role.SITE),)
 
 
 def test_what_changed_since():
