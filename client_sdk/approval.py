@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from ..core.configuration import load
 from ..core.files import lock_folder, private_folder
 from ..errors import ConfigError, StoreError
-from .config import SiteConfig
+from .config import SiteConfig, TaskEntry
 from .home import SiteHome
 from .policy import ANY_CODE, Policy
 from .source.diff import FileChange, compare_files
@@ -102,13 +102,20 @@ def list_changed_tasks(home: SiteHome) -> list[str]:
     return changed
 
 
-def review_task(home: SiteHome, task: str, entry: str) -> Review:
-    """Compare a task's code with its approved version, without running it.
+def review_tasks(home: SiteHome, entries: Mapping[str, TaskEntry], task: str | None = None) -> list[Review]:
+    """Compare the code of ``task``, or of each task that the policy lists, with its approved version. Runs no code.
 
     Raises:
         ConfigError: the policy or the code cannot be read.
     """
-    listed, code = load(Policy, home.policy).tasks.get(task), read_code(entry, home.path)
+    policy = load(Policy, home.policy)
+    if task is None:
+        return [_review_task(home, policy, name, entries[name].entry) for name in entries if name in policy.tasks]
+    return [_review_task(home, policy, task, entries[task].entry)]
+
+
+def _review_task(home: SiteHome, policy: Policy, task: str, entry: str) -> Review:
+    listed, code = policy.tasks.get(task), read_code(entry, home.path)
     copy = read_copy(get_copy_path(home.path, task, listed.code_sha256)) if listed else None
     allowed = copy.sha256 == code.sha256 if copy else listed is not None and listed.allows(code.sha256)
     files = {file.name: file for file in code.files.values()}

@@ -16,6 +16,7 @@ import sys
 import textwrap
 from collections.abc import Iterable, Iterator
 from functools import cache
+from itertools import chain
 from pathlib import Path
 from typing import Any, get_args
 
@@ -31,7 +32,9 @@ from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.capabilities import COORDINATORS, SETTINGS, Coordination, find_missing
 from foedus.planning.check.verdict import Runnable, check_plan, require_runnable
+from foedus.planning.consents import CONSENTS
 from foedus.planning.effects import CONDITIONS
+from foedus.planning.requirements import DEFAULT_REQUIREMENTS, DP_SGD_EPSILON, STRICT_REQUIREMENTS
 from foedus.planning.resolver import fit_plan
 from foedus.planning.tabular.plan import TabularPlan
 from foedus.privacy.analytics.query import Query
@@ -351,6 +354,34 @@ def render_combinations() -> Iterator[str]:
     yield from render_capabilities()
 
 
+def render_limits() -> Iterator[str]:
+    yield "## Limits and consents"
+    yield (
+        "`foedus site doctor` prints a site's effective limits for each task, with the key that causes each. "
+        "[Site policy](../operations/site-policy.md#default-and-strict-limits) explains when the strict limits apply."
+    )
+    default, strict = (
+        {one.name: one.value for one in site.list_limits()} for site in (DEFAULT_REQUIREMENTS, STRICT_REQUIREMENTS)
+    )
+    rows = [
+        (name.capitalize(), default.get(name, "no limit"), value) for name, value in strict.items() if name != "modes"
+    ]
+    yield render_table(("Limit", "Default", "Strict"), rows)
+    yield (
+        "A strict site accepts each of the following only if its policy sets the key. DP-SGD replaces some consents, "
+        f"provided that the dataset has a `max_epsilon`. For weights and committee results, a run with ε ≤ "
+        f"{DP_SGD_EPSILON:g} is enough (`dp_sgd_epsilon`). Only `max_epsilon` bounds the total over several runs."
+    )
+    answer = {True: "yes", False: "no"}
+    yield render_table(
+        ("Key", "Consents to", "Risk", "DP-SGD replaces it", "Makes a site strict"),
+        (
+            (f"`{one.key}`", one.exposure, one.risk, answer[one.replaced_by_dp_sgd], answer[one.makes_strict])
+            for one in CONSENTS
+        ),
+    )
+
+
 def render_capabilities() -> Iterator[str]:
     """Render the resolver's declarations."""
     for title, kind, providers in (("coordinator", Coordination, COORDINATORS), ("mode", Access, MODES)):
@@ -427,6 +458,7 @@ def render_errors() -> Iterator[str]:
 def main(check: bool, out: Path) -> None:
     pages = {name: (title, render_settings(model)) for name, (title, model) in FORMATS.items()}
     pages |= {"cli": ("Command line", render_command(cli.root, "foedus")), "python-api": ("Python API", render_api())}
+    pages["policy"] = (pages["policy"][0], chain(pages["policy"][1], render_limits()))
     pages["combinations"] = ("Combinations of settings", render_combinations())
     pages["algorithms"] = ("Algorithms", render_algorithms())
     pages["errors"] = ("Errors", render_errors())

@@ -29,18 +29,17 @@ def approve(task: str | None, yes: bool, dry_run: bool, home: Path, as_json: boo
     you confirm. A running site needs no restart. Without TASK, reviews every task that the policy lists.
     """
     from ...core.configuration import load
-    from ..approval import approve_review, list_changed_tasks, review_task
+    from ..approval import approve_review, list_changed_tasks, review_tasks
     from ..config import SiteConfig
     from ..home import SiteHome
-    from ..policy import Policy
 
     site_home = SiteHome(home)
-    entries, listed = load(SiteConfig, site_home.config).tasks, load(Policy, site_home.policy).tasks
+    entries = load(SiteConfig, site_home.config).tasks
     if task is not None and task not in entries:
         raise ConfigError(f"{site_home.config} has no task {task!r}", hint=f"its tasks: {', '.join(entries) or 'none'}")
-    names = [task] if task is not None else [name for name in entries if name in listed]
+    reviews = review_tasks(site_home, entries, task)
     results, lines = [], []
-    for review in [review_task(site_home, name, entries[name].entry) for name in names]:
+    for review in reviews:
         if not review.allowed and not (as_json and (yes or dry_run)):
             echo(_format_review(review), err=as_json)
         approved = not review.allowed and not dry_run
@@ -53,7 +52,7 @@ def approve(task: str | None, yes: bool, dry_run: bool, home: Path, as_json: boo
         if approved and review.task in list_changed_tasks(site_home):
             echo(f"warning: the code of {review.task} changed again during the review; repeat this command", err=True)
     if task is None:
-        unlisted = [name for name in entries if name not in listed]
+        unlisted = [name for name in entries if name not in {review.task for review in reviews}]
         lines += [f"{name}: not in the policy; to add it, run 'foedus site approve {name}'" for name in unlisted]
     if not dry_run and not all(result["allowed"] for result in results):
         echo("\n".join(lines), err=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -161,18 +162,23 @@ def doctor(home: Path, as_json: bool) -> None:
     """Check the site's setup and suggest fixes.
 
     Covers tasks, data, GPUs, policy, privacy ledger, disk space, keys, committee, certificate, network, clock
-    and attestation.
+    and attestation. For each task, it prints the site's effective limits, each with the key that causes it.
     """
     from ..diagnostics.doctor import examine
     from ..home import SiteHome
 
     findings = asyncio.run(examine(SiteHome(home), SystemClock()))
-    lines = [
-        f"{'ok  ' if f.ok else 'FAIL'} {CHECK_LABELS.get(f.name, f.name)}: {escape(f.detail)}"
-        + (f"\n     {escape(f.hint)}" if not f.ok and f.hint else "")
+    lines = []
+    for finding in findings:
+        label = CHECK_LABELS.get(finding.name, finding.name)
+        lines.append(f"{'ok  ' if finding.ok else 'FAIL'} {escape(label)}: {escape(finding.detail)}")
+        lines += [escape(f"     {one.name}: {one.value} ({one.key or 'default'})") for one in finding.limits]
+        if not finding.ok and finding.hint:
+            lines.append(f"     {escape(finding.hint)}")
+    data = [
+        {"name": f.name, "ok": f.ok, "detail": f.detail, "mend": f.hint, "limits": list(map(asdict, f.limits))}
         for f in findings
     ]
-    data = [{"name": f.name, "ok": f.ok, "detail": f.detail, "mend": f.hint} for f in findings]
     emit(data, "\n".join(lines), as_json=as_json)
     if not all(f.ok for f in findings):
         raise SystemExit(EXIT_FAILED)

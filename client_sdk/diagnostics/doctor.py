@@ -45,6 +45,7 @@ from .doctor_attestation import examine_attestation
 from .doctor_committee import examine_committee
 from .doctor_devices import check_device, check_listed_gpus
 from .doctor_peers import examine_peers
+from .doctor_requirements import describe_requirements
 from .findings import Finding, fail_check
 
 WAIT_SECONDS: Final = 10.0  # timeout of each network check
@@ -67,20 +68,13 @@ async def examine(home: SiteHome, clock: Clock) -> list[Finding]:
     except FoedusError as error:
         return [fail_check("configuration", error)]
     findings = [Finding("configuration", True, f"site {config.name} of {config.federation}")]
-    tasks, codes, needed_bytes = check_tasks(
-        config.tasks, home.path, _list_split_tasks(home), has_data=not config.split_worker, devices=config.devices
-    )
-    tables = check_tables(home)
-    if tables and not config.tasks:
-        tasks, policy = [], Finding("policy", True, "allows the use of registered tables; see 'foedus site data show'")
-    else:
-        policy = check_policy_file(home, codes) if config.tasks else check_host_policy(home)
-    findings += [*tasks, policy, check_ledger(home, config.ledger), *tables]
-    if config.tasks:
-        with suppress(FoedusError):  # reported by the policy check
-            rules = load(Policy, home.policy)
-            hides_updates = any(rules.for_task(task).hides_updates() for task in ("", *rules.tasks))
-            findings += check_algorithms(rules.algorithms, hides_updates=hides_updates)
+    policy: Policy | FoedusError
+    try:
+        policy = load_policy(home, keep_copies=False)
+    except FoedusError as error:
+        policy = error
+    local, needed_bytes = _examine_work(home, config, policy)
+    findings += local
     if config.records is not None:
         findings.append(check_records(config.records, home.path))
     findings.append(Finding("kernel", True, f"aggregation kernel on this machine: {best_kernel().name}"))
@@ -89,8 +83,12 @@ async def examine(home: SiteHome, clock: Clock) -> list[Finding]:
         credentials = home.credentials()
     except FoedusError as error:
         return [*findings, fail_check("certificate", error)]
-    findings += [check_key(home.key), check_signing(home, required=_needs_roster(home.policy))]
-    findings += await examine_peers(home, config.peers, credentials)
+    findings += [
+        check_key(home.key),
+        check_signing(home, required=isinstance(policy, Policy) and _needs_roster(policy)),
+    ]
+    if isinstance(policy, Policy):
+        findings += await examine_peers(home, policy, config.peers, credentials)
     if ignored := describe_ignored_proxy():
         findings.append(Finding("proxy", True, f"warning: {ignored}"))
     try:
@@ -102,9 +100,35 @@ async def examine(home: SiteHome, clock: Clock) -> list[Finding]:
         findings.append(await check_port(address))
     connection = await examine_connection(home, address, credentials, clock)
     if all(finding.ok for finding in connection):
-        findings += await examine_committee(home, address, credentials)
+        if isinstance(policy, Policy):
+            findings += await examine_committee(home, policy, address, credentials)
         findings += await examine_attestation(home, config, address)
     return [*findings, *connection]
+
+
+def _examine_work(home: SiteHome, config: SiteConfig, policy: Policy | FoedusError) -> tuple[list[Finding], int]:
+    """Check the tasks, tables, policy and ledger. Also return the disk space that the largest task needs."""
+    split = []
+    if isinstance(policy, Policy):
+        split = [name for name, task in policy.tasks.items() if task.split_learning != "none"]
+    tasks, codes, needed_bytes = check_tasks(
+        config.tasks, home.path, split, has_data=not config.split_worker, devices=config.devices
+    )
+    ledger = check_ledger(home, config.ledger)
+    if isinstance(policy, FoedusError):
+        return [*tasks, fail_check("policy", policy), ledger], needed_bytes
+    tables = check_tables(home, policy)
+    if config.tasks:
+        findings = [*tasks, check_policy(policy, codes)]
+    elif tables:
+        findings = [Finding("policy", True, "allows the use of registered tables; see 'foedus site data show'")]
+    else:
+        findings = [*tasks, check_host_policy(policy)]
+    findings += [*describe_requirements(policy), ledger, *tables]
+    if config.tasks:
+        hides_updates = any(policy.for_task(task).hides_updates() for task in ("", *policy.tasks))
+        findings += check_algorithms(policy.algorithms, hides_updates=hides_updates)
+    return findings, needed_bytes
 
 
 async def find_active_server(
@@ -215,12 +239,6 @@ def _check_examples(name: str, task: Task, *, run_model: bool) -> list[Finding]:
         return [Finding(f"examples of {name}", False, f"{type(error).__name__}: {error}", hint)]
 
 
-def _list_split_tasks(home: SiteHome) -> list[str]:
-    with suppress(FoedusError):  # reported by the policy check
-        return [name for name, task in load(Policy, home.policy).tasks.items() if task.split_learning != "none"]
-    return []
-
-
 def _read_split_layout(task: Task) -> Layout:
     from ..split_learning.parts import require_splittable
     from ..split_learning.site_model import build_skeleton
@@ -246,14 +264,10 @@ def check_records(entry: RecordsEntry, base_folder: Path) -> Finding:
     return Finding("records", True, f"{len(columns)} columns: {', '.join(columns)}")
 
 
-def check_tables(home: SiteHome) -> list[Finding]:
+def check_tables(home: SiteHome, policy: Policy) -> list[Finding]:
     """Check that each registered table can still be read."""
-    try:
-        entries = load(Policy, home.policy).data.tables
-    except FoedusError:
-        return []  # reported by the policy check
     findings = []
-    for name, entry in entries.items():
+    for name, entry in policy.data.tables.items():
         try:
             detail = f"{len(read_entry(entry, home.path)):,} records; columns {', '.join(entry.columns)}"
             findings.append(Finding(f"table {name}", True, detail))
@@ -262,21 +276,9 @@ def check_tables(home: SiteHome) -> list[Finding]:
     return findings
 
 
-def check_policy_file(home: SiteHome, codes: Mapping[str, str]) -> Finding:
-    """Check that the policy can be read and allows an installed task."""
-    try:
-        return check_policy(load_policy(home, keep_copies=False), codes)
-    except FoedusError as error:
-        return fail_check("policy", error)
-
-
-def check_host_policy(home: SiteHome) -> Finding:
+def check_host_policy(policy: Policy) -> Finding:
     """Check that the policy of a site without a task lets it serve on a committee."""
-    try:
-        refusal = check_membership(load_policy(home, keep_copies=False))
-    except FoedusError as error:
-        return fail_check("policy", error)
-    if refusal is None:
+    if check_membership(policy) is None:
         return Finding("policy", True, "allows serving on a committee")
     return Finding("policy", False, "allows neither a task nor serving on a committee", "edit policy.toml")
 
@@ -346,14 +348,10 @@ def check_signing(home: SiteHome, *, required: bool) -> Finding:
     return Finding(name, True, f"{identity}, rosters are signed by {roster_key.hex()}")
 
 
-def _needs_roster(policy: Path) -> bool:
-    try:
-        allowed = load(Policy, policy)
-        policies = map(allowed.for_task, ("", *allowed.tasks))
-        is_strict = any(own.needs_roster_key and set(own.protections) - {"none"} for own in policies)
-        return is_strict or bool(allowed.peers or allowed.data.tables)
-    except FoedusError:
-        return False  # reported by the policy check
+def _needs_roster(policy: Policy) -> bool:
+    policies = map(policy.for_task, ("", *policy.tasks))
+    is_strict = any(own.needs_roster_key and set(own.protections) - {"none"} for own in policies)
+    return is_strict or bool(policy.peers or policy.data.tables)
 
 
 def check_certificate(credentials: Credentials, now: float | None, response: str | FoedusError = "") -> Finding:

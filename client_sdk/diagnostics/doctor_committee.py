@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...core.configuration import load
 from ...errors import FoedusError
 from ...privacy.committee.limits import TRUST_MODEL
 from ...privacy.committee.roster import NUM_MEMBERS, CommitteeRoster
@@ -20,16 +19,16 @@ WAIT_SECONDS: Final = 10.0
 _NAME: Final = "committee"
 
 
-async def examine_committee(home: SiteHome, address: str, credentials: Credentials) -> list[Finding]:
+async def examine_committee(home: SiteHome, policy: Policy, address: str, credentials: Credentials) -> list[Finding]:
     """Fetch and check the operator's candidates. There is no finding if the server names none, or predates them."""
     try:
-        policy, signer = load(Policy, home.policy), home.signer()
+        signer = home.signer()
         async with credentials.channel(address) as channel:
             with translate_rpc_errors():
                 ask = enrolment_pb2_grpc.EnrolmentStub(channel).GetCandidates
                 reply = await ask(enrolment_pb2.CandidatesRequest(), timeout=WAIT_SECONDS)
     except FoedusError:
-        return []  # other checks report the policy, the key and the connection
+        return []  # other checks report the key and the connection
     if not reply.committee_roster or signer is None:
         return []
     try:

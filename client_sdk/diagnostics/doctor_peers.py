@@ -7,7 +7,6 @@ import json
 from collections.abc import Mapping
 from typing import Final
 
-from ...core.configuration import load
 from ...errors import FoedusError, ProtocolError
 from ...privacy.pki.certificates import peer_name, read_identity, serves_peers
 from ..config import PeerSettings
@@ -22,12 +21,10 @@ WAIT_SECONDS: Final = 10.0  # timeout for each peer
 MAX_PROBED: Final = 32  # neighbours contacted in one check
 
 
-async def examine_peers(home: SiteHome, place: PeerSettings | None, credentials: Credentials) -> list[Finding]:
+async def examine_peers(
+    home: SiteHome, policy: Policy, place: PeerSettings | None, credentials: Credentials
+) -> list[Finding]:
     """Check the peer policy and both directions of connection, if the site listens or allows peers."""
-    try:
-        policy = load(Policy, home.policy)
-    except FoedusError:
-        return []  # reported by the policy check
     if not policy.peers and place is None:
         return []
     findings = [check_peers(policy)]

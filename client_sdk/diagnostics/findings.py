@@ -5,16 +5,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from ...errors import FoedusError
+from ...planning.requirements import Limit
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of one check, with a suggested fix if it failed."""
+    """The result of one check, with a suggested fix if it failed. ``limits`` are listed below ``detail``."""
 
     name: str
     ok: bool
     detail: str
     hint: str = ""
+    limits: tuple[Limit, ...] = ()
 
 
 def fail_check(name: str, error: FoedusError, hint: str = "") -> Finding:

@@ -24,7 +24,7 @@ from ..studies.description import describe_analysis, estimate_query_epsilon
 RUN = "preview"  # placeholder for the query ID, which the server assigns
 
 
-def preview_analyses(home: SiteHome, query: Query) -> dict[str, Any]:
+def preview_analyses(home: SiteHome, policy: Policy, query: Query) -> dict[str, Any]:
     """Check each analysis as the site would check its first step. Nothing is charged or recorded.
 
     Later steps depend on the other sites' data, so the site can still refuse one for its cell sizes.
@@ -33,7 +33,6 @@ def preview_analyses(home: SiteHome, query: Query) -> dict[str, Any]:
         SiteVeto: no registered table has the columns.
         ConfigError, InvalidUpdate: the table cannot be read, or does not fit the query.
     """
-    policy = load(Policy, home.policy)
     records = read_analysis_records(policy.data.find(query.columns), home.path, query, preview=True)
     delta, over_budget = policy.limits_of(policy.data.dataset).delta, _check_budget(home, policy, query)
     analyses = []

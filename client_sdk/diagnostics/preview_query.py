@@ -54,7 +54,7 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     site_home = SiteHome(home)
     config, policy, query = load(SiteConfig, site_home.config), load(Policy, site_home.policy), load(Query, path)
     if query.analyses:
-        outline = preview_analyses(site_home, query)
+        outline = preview_analyses(site_home, policy, query)
         write_private(private_folder(folder) / "query.json", json.dumps(outline, indent=2) + "\n")
         return outline
     limits = policy.for_queries(query.columns)

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...core.clock import Clock
-from ...core.configuration import load
 from ...core.files import write
 from ...core.logs import log_event
 from ...errors import FoedusError
@@ -20,7 +19,6 @@ from ...privacy.secrets import Secret
 from ...protos.messages import ParcelWaits, PublishedRoster, SiteMessage
 from ..config import PeerSettings
 from ..home import SiteHome
-from ..policy import Policy
 from ..storage.secagg_store import SecAggStore
 from ..studies.gate import StudyGate
 from ..transport.transfer import Connect, ProgressCallback
@@ -92,7 +90,7 @@ class GrpcPeerTransport:
         """Reset the relay queue and return this site's signed address and keys, or b"" if it cannot have peers."""
         self._receiver.begin_session()
         try:
-            if not load(Policy, self.home.policy).peers:
+            if not self._verifier.allows_peers():
                 return b""
             self._verifier.pinned_key()
             return self.record.to_bytes()

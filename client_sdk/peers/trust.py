@@ -65,6 +65,10 @@ class PeerVerifier:
         self._keys = frozenset(roster.public_keys)
         self._signed.clear()  # keeps outdated records from accumulating
 
+    def allows_peers(self) -> bool:
+        """Return whether the policy lists any peer."""
+        return bool(load(Policy, self.home.policy).peers)
+
     def require_permitted(self, site: str, id: bytes | None = None) -> None:
         """Raise SiteVeto unless the policy allows this peer."""
         refusal = check_peer(load(Policy, self.home.policy), site, id)

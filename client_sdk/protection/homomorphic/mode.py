@@ -8,7 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from ....algorithms.registry import algorithm_for
-from ....core.configuration import load
 from ....core.files import atomic_write, private_folder, storage_errors
 from ....errors import MessageTooLarge, SiteVeto
 from ....models.modelfile import MAX_HEADER_BYTES, model_bytes, write_round_model
@@ -21,7 +20,6 @@ from ....protos.messages import Phase, UploadHeader, Work
 from ...home import SiteHome
 from ...isolation.site_tasks import read_layout
 from ...ledger.entries import Use
-from ...policy import Policy
 from ...rounds.download import download_for_job, fetch_model
 from ...rounds.encoding import apply_update
 from ...rounds.executor import JobExecutor
@@ -51,8 +49,6 @@ class HomomorphicProtection(SiteProtection):
         is_synchronous = assignment.work.phase is Phase.TRAIN and not assignment.staleness
         if not is_synchronous or assignment.compression or (algorithm and algorithm.has_server_half()):
             raise SiteVeto("homomorphic encryption needs synchronous rounds without compression or a server half")
-        if load(Policy, self._home.policy).secure.min_noise_multiplier:
-            raise SiteVeto("the site's policy sets secure.min_noise_multiplier, but an encrypted sum has no such noise")
 
     async def fetch_model(self, executor: JobExecutor) -> StoredModel:
         job, connect, moved = executor.job, executor.bases.connect, executor.bases.moved

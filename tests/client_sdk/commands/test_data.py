@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from foedus.cli import root
 from foedus.client_sdk.analytics.records import read_table_records
 from foedus.client_sdk.analytics.responder import choose_source
+from foedus.client_sdk.approval import load_policy
 from foedus.client_sdk.config import LedgerSettings, RecordsEntry, format_site_toml
 from foedus.client_sdk.diagnostics.doctor import check_tables
 from foedus.client_sdk.diagnostics.preview_query import preview_query
@@ -235,7 +236,7 @@ def test_a_file_saved_again_gets_the_same_checks(site):
     site.file.write_text("sex,age\nF,young\nM,old\n")  # the type stays the registered one
     with pytest.raises(ConfigError, match="not a number"):
         site.count(count("sex"))
-    (finding,) = check_tables(site.home)
+    (finding,) = check_tables(site.home, load_policy(site.home))
     assert not finding.ok
     assert "row 2, column B is 'young'" in finding.hint
 

@@ -1,5 +1,9 @@
+import json
+
 import pytest
+from click.testing import CliRunner
 from foedus.aggregators.compute.kernel_compiled import best_kernel
+from foedus.cli import root
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.diagnostics import doctor
 from foedus.client_sdk.diagnostics.doctor import examine
@@ -66,12 +70,36 @@ async def test_a_well_site_has_nothing_to_mend(federation, home):
     named = by_name(findings)
     assert set(named) == {
         "configuration", "task heart", "policy", "ledger", "kernel", "disk", "key", "certificate", "secure sums",
-        "clock", "network", "server"
+        "clock", "network", "server", "requirements of heart"
     }  # fmt: skip
     assert "20 trainable values" in named["task heart"].detail
     assert "3 examples" in named["task heart"].detail
     assert named["kernel"].detail.endswith(best_kernel().name)
     assert "30.0 days left" in named["certificate"].detail
+
+
+def test_each_requirement_is_printed_with_the_key_that_causes_it(home):
+    home.config.write_text('name = "berlin"\nfederation = "hearts"\nserver = "h:1"\n')
+    home.policy.write_text("""
+        max_rounds = 7
+        secure = { strict = false, min_sites = 4, error_feedback = true }
+        datasets.lungs = { max_epsilon = 3 }
+        tasks.heart = { code_sha256 = "any" }
+        tasks.scans = { code_sha256 = "any", protections = ["masks"], dataset = "lungs" }
+    """)
+    shown = CliRunner().invoke(root, ["site", "doctor", "--home", str(home.path)]).stdout
+    heart, scans = shown.split("ok   requirements of ")[1:]
+    assert heart.startswith("heart: default limits")
+    assert scans.startswith("scans: strict limits, because of tasks.scans.protections")
+    for line in ("masked sum: 4 (secure.min_sites)", "colluders: 0% (default)", "budget: none", "run: 7 (max_rounds)"):
+        assert line in heart
+    for line in ("modes: masks (tasks.scans.protections)", "colluders: 20% (tasks.scans.protections)"):
+        assert line in scans
+    assert "ε = 3 at δ = 1e-05 (datasets.lungs.max_epsilon)" in scans
+    assert "(secure.error_feedback)" in scans
+    data = json.loads(CliRunner().invoke(root, ["site", "doctor", "--json", "--home", str(home.path)]).stdout)["data"]
+    limits = next(one["limits"] for one in data if one["name"] == "requirements of heart")
+    assert {"name": "rounds per run", "value": "7", "key": "max_rounds"} in limits
 
 
 async def test_an_empty_home_says_what_to_do_first(tmp_path):

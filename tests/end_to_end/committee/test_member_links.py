@@ -13,6 +13,7 @@ import pytest
 from committee_members import committee
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus import __version__
+from foedus.client_sdk.approval import load_policy
 from foedus.client_sdk.config import PeerSettings
 from foedus.client_sdk.diagnostics.doctor_peers import examine_peers
 from foedus.client_sdk.protection.committee import links as site_links
@@ -109,7 +110,9 @@ async def test_members_bypass_the_relay_if_one_of_each_pair_listens(tmp_path):
         group.check(job, await group.run(job))
         assert group.count("committee", "up") == group.count("committee", "down") == 0
         home = group.homes["a"]
-        findings = await examine_peers(home, PeerSettings(listen=job.records[0].address), home.credentials())
+        findings = await examine_peers(
+            home, load_policy(home), PeerSettings(listen=job.records[0].address), home.credentials()
+        )
         assert [(finding.ok, finding.hint) for finding in findings] == [(True, "")] * 2, findings
 
 

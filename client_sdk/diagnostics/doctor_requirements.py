@@ -1,0 +1,38 @@
+"""The site's effective requirements in ``foedus site doctor``, each with the key of ``policy.toml`` that causes it."""
+
+from __future__ import annotations
+
+from ...planning.consents import CONSENTS
+from ...planning.requirements import Limit
+from ...planning.tabular import TASK_NAME
+from ..policy import Policy
+from .findings import Finding
+
+
+def describe_requirements(policy: Policy) -> list[Finding]:
+    """Return one finding for each task that the policy allows, including training on registered tables."""
+    tasks = list(policy.tasks)
+    if policy.trains_on_tables(TASK_NAME) and TASK_NAME not in tasks:
+        tasks.append(TASK_NAME)
+    return [_describe_task(policy, task) for task in tasks]
+
+
+def _describe_task(policy: Policy, task: str) -> Finding:
+    required = policy.derive_requirements(task)
+    limits = [*required.list_limits(), _describe_budget(policy, task)]
+    if policy.approve_studies:
+        limits.append(Limit("approval of each study", "required", "approve_studies"))
+    limits += [Limit("consents to", one.exposure, one.key) for one in CONSENTS if one.key in required.consents]
+    detail = "default limits"
+    if required.is_strict:
+        detail = f"strict limits, because of {required.strict_key}"
+    return Finding(f"requirements of {task}", True, detail, limits=tuple(limits))
+
+
+def _describe_budget(policy: Policy, task: str) -> Limit:
+    dataset = policy.dataset_of(task)
+    budget = policy.limits_of(dataset)
+    if budget.max_epsilon is None:
+        return Limit("privacy budget", "none")
+    value = f"ε = {budget.max_epsilon:g} at δ = {budget.delta:g}"
+    return Limit("privacy budget", value, f"datasets.{dataset}.max_epsilon")
