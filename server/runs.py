@@ -84,6 +84,7 @@ class RunManager:
             _verify_updates(fed, run)
         if fed.held.pop(id, None) is None:
             run = fed.runs.move(id, RunState.RUNNING, allowed=(RunState.PAUSED, RunState.FAILED))
+        fed.run_sites.forget_sizes(id)  # a site may have changed its policy
         self._publish(run)
         self._drive(id)
         return run
