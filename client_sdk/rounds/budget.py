@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
 from ...algorithms.personalised import find_personal
@@ -27,15 +29,24 @@ from ...protos.messages import Assignment, Phase, UploadHeader, Work
 from ..home import SiteHome
 from ..isolation.call import NO_CONTROL, Control, Interrupted
 from ..isolation.site_tasks import SiteTask, call_task, get_name
-from ..ledger.balance import RunStatement, find_budget_unit, group_private_runs, list_events, list_uses, summarise_run
+from ..ledger.balance import (
+    RunStatement,
+    Share,
+    find_budget_unit,
+    group_private_runs,
+    list_events,
+    list_uses,
+    summarise_run,
+)
 from ..ledger.entries import Charge, Purpose, Use
 from ..ledger.forecast import choose_metrics_epsilon
 from ..ledger.ledger import Ledger
 from ..ledger.ledger import open_ledger as open_ledger
+from ..ledger.settings import DatasetSettings
 from ..ledger.units import convert_uses, find_unit
 from ..policy import Policy
 from ..studies.entries import DisclosureKind
-from ..studies.gate import StudyGate
+from ..studies.gate import APPROVAL, StudyGate
 from ..task import TrainingJob
 from .task_calls import FingerprintSample, FingerprintSplit, JobSettings, PlanDpSgd, RequirePerExample
 
@@ -87,6 +98,7 @@ class PrivacyBudgets:
         """
         policy = load(Policy, self.home.policy)
         self.studies.admit_code(job.run, task.code_sha256)
+        self.studies.admit_result(Work(job.run, job.round, phase))
         events, unit = (
             _plan_training(task, job, protection, control)
             if phase.trains
@@ -205,7 +217,8 @@ class PrivacyBudgets:
     def require(self, use: Use) -> PrivacyLoss:
         """Check a use and return the dataset's privacy loss including it."""
         limits = load(Policy, self.home.policy).limits_of(use.dataset)
-        return self.ledger.require(use, limits, self.studies.find_share(use))
+        with self._find_share(use, limits) as share:
+            return self.ledger.require(use, limits, share)
 
     def find_unit(self, use: Use) -> Unit:
         """Return the privacy unit of the result of ``require``."""
@@ -214,7 +227,9 @@ class PrivacyBudgets:
 
     def charge(self, use: Use) -> None:
         """Charge a use. Call this just before reading the data or masking the update."""
-        self.ledger.charge(use, load(Policy, self.home.policy).limits_of(use.dataset), self.studies.find_share(use))
+        limits = load(Policy, self.home.policy).limits_of(use.dataset)
+        with self._find_share(use, limits) as share:
+            self.ledger.charge(use, limits, share)
 
     def charge_training(
         self, use: Use, task: SiteTask, job: TrainingJob, protection: Protection, control: Control = NO_CONTROL
@@ -232,10 +247,12 @@ class PrivacyBudgets:
         """
         self.ledger.release(self.federation, work.run, work.round, sha256)
 
-    def disclose_upload(self, header: UploadHeader, kind: DisclosureKind) -> None:
-        """Record an upload in its study before it is sent. Raises like ``StudyGate.disclose``."""
-        run, round, model_sha256 = header.run, header.round, header.model_sha256
-        self.studies.disclose(run, round, kind, header.num_bytes, header.sha256, model_sha256=model_sha256)
+    def disclose_upload(self, header: UploadHeader, kind: DisclosureKind, update_sha256: str = "") -> None:
+        """Record an upload in its study before it is sent. See ``StudyGate.disclose``."""
+        run, round, model = header.run, header.round, header.model_sha256
+        self.studies.disclose(
+            run, round, kind, header.num_bytes, header.sha256, model_sha256=model, update_sha256=update_sha256
+        )
 
     def require_examples(self, use: Use, num_examples: int) -> None:
         """Check that metrics cover enough examples to be sent. The error does not reveal the count.
@@ -248,6 +265,20 @@ class PrivacyBudgets:
             raise SiteVeto(
                 f"metrics of dataset {use.dataset} cover fewer examples than the site's min_examples {minimum}"
             )
+
+    @contextmanager
+    def _find_share(self, use: Use, limits: DatasetSettings) -> Iterator[Share | None]:
+        """Yield the share of a use's study. If only the approval is too small for a round, ask for another."""
+        share = self.studies.find_share(use)
+        try:
+            yield share
+        except BudgetExhausted as error:
+            if share is None or share.source != APPROVAL or use.purpose not in ("training", "sum"):
+                raise
+            self.ledger.require(use, limits)
+            reason = f"round {use.round} needs more than the approved ε of {share.epsilon:.4g}"
+            objections = [replace(one, code=error.code) for one in self.studies.request_approval(use.run, reason)]
+            raise BudgetExhausted(str(error), objections=objections or error.objections) from None
 
     def _build_session_use(self, session: SessionDescriptor, dataset: str, purpose: Purpose, *events: Event) -> Use:
         return Use(

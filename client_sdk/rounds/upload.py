@@ -112,7 +112,8 @@ class Uploader:
             times_assigned = job.times_assigned
             try:
                 outgoing = await protect(job, payload) if protect else payload
-                await asyncio.to_thread(self.accounts.disclose_upload, outgoing.header, kind or _classify(outgoing))
+                sent_as = kind or _classify(outgoing)
+                await asyncio.to_thread(self.accounts.disclose_upload, outgoing.header, sent_as, payload.header.sha256)
                 with job.timer.measure(ActivityKind.UPLOAD):
                     receipt = await self._upload(outgoing)
             except FoedusError as error:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, Literal, TypeAlias, get_args
 
 from ...errors import Corrupt
@@ -45,6 +45,11 @@ class Proposal:
         purpose, approval_reference: As the submitter has stated them.
         changed_by: The operators who have amended or extended it, separated by spaces.
         signed_rounds: The rounds of a verified run before any extension, and otherwise 0.
+        first_rounds: The rounds in the run's first statement, verified or not; 0 without one.
+        signed_at: Unix time of the study's latest statement, by its signer's clock; 0 without one.
+        reason: Why this version needs another approval, if its plan does not show that.
+        reopens: Whether it reopens a run or query that had ended. No earlier approval then covers it.
+        repeated_updates, repeated_evaluations: How many results it asks for beyond the plan, as after a restore.
     """
 
     study: str
@@ -66,6 +71,12 @@ class Proposal:
     approval_reference: str = ""
     changed_by: str = ""
     signed_rounds: int = 0
+    first_rounds: int = 0
+    signed_at: float = 0.0
+    reason: str = ""
+    reopens: bool = False
+    repeated_updates: int = 0
+    repeated_evaluations: int = 0
 
     @property
     def sha256(self) -> str:
@@ -75,7 +86,11 @@ class Proposal:
     def get_attribution(self) -> dict[str, Any]:
         """Return the fields that say who asks, and why."""
         names = ("submitter", "is_verified", "unverified_reason", "purpose", "approval_reference", "changed_by")
-        return {name: getattr(self, name) for name in (*names, "signed_rounds")}
+        return {name: getattr(self, name) for name in (*names, "signed_rounds", "first_rounds", "signed_at")}
+
+    def revise(self, **changes: Any) -> Proposal:
+        """Return a later proposal of the same run or query. It does not inherit the cause of this one."""
+        return replace(replace(self, reason="", reopens=False), **changes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,6 +123,7 @@ class Disclosure:
         sha256: The digest of those bytes; empty if unknown.
         recipient: "server", or the name of a site.
         model_sha256: The model from which it was computed, if any.
+        update_sha256: The digest of the update before it was masked, shared or encrypted, if it was.
     """
 
     study: str
@@ -119,6 +135,7 @@ class Disclosure:
     unix_seconds: float
     recipient: str = "server"
     model_sha256: str = ""
+    update_sha256: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,11 +160,19 @@ class Deviation:
 
 Entry: TypeAlias = Proposal | Decision | Disclosure | Ending | Deviation
 _CLASSES: dict[str, type[Entry]] = {one.__name__: one for one in get_args(Entry)}
+# These are left out while they are unset, so that a proposal of release 0.3.0 keeps its digest.
+_LATER_FIELDS: dict[type[Entry], tuple[str, ...]] = {
+    Proposal: ("first_rounds", "signed_at", "reason", "reopens", "repeated_updates", "repeated_evaluations"),
+    Disclosure: ("update_sha256",),
+}
 
 
 def format_entry(entry: Entry) -> bytes:
     """Encode an entry as one line of canonical JSON."""
     fields = {"entry": type(entry).__name__, **asdict(entry)}
+    for name in _LATER_FIELDS.get(type(entry), ()):
+        if not fields[name]:
+            del fields[name]
     return json.dumps(fields, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
 
 

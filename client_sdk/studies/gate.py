@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import json
 import logging
-import math
 import time
+from collections.abc import Callable
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 
 from ...core.configuration import load, validate_json
 from ...core.logs import log_event
 from ...core.protections import MODES
-from ...errors import SiteVeto
+from ...errors import Objection, SiteVeto
 from ...plan import Plan
 from ...privacy.analytics.query import Query
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
-from ...protos.messages import Assignment, Phase, Question, StudyDecision, StudyProposal
+from ...protos.messages import Assignment, Phase, Question, StudyDecision, StudyProposal, Work
+from ...protos.objections import AWAITS_APPROVAL
 from ..config import SiteConfig
 from ..home import SiteHome
 from ..ledger.balance import Share
@@ -24,18 +25,19 @@ from ..ledger.entries import Use
 from ..policy import Policy
 from ..run_keys import has_run_key
 from .entries import Deviation, Disclosure, DisclosureKind, Ending, Proposal
-from .history import Consent, History, identify
-from .intake import FindCode, check_proposal, describe_assignment, describe_question, place_proposal
+from .history import Consent, History, Result, identify, identify_result
+from .intake import FindCode, check_proposal, describe_assignment, describe_question, is_signed, place_proposal
 from .record import StudyRecord
-from .terms import SPARE_ROUNDS, find_excess, find_session_excess, read_terms
+from .releases import EVALUATIONS, UPDATES, allow_repeats, count_results, describe_repeats, find_repetition
+from .sessions import find_pooling_excess, find_session_excess
+from .terms import find_excess, find_first_rounds, read_terms, restore_sizes
 
 log = logging.getLogger(__name__)
 
 MAX_ANSWERS = 2  # the server tries a query, or a step of an analysis, twice
 AWAITING = "awaits the approval of the site's administrator"  # the server retries a refusal with these words
+APPROVAL = "its approval"  # the source of a share that another approval can raise
 UNINVITED = "work from this site"  # of a study that is only for other sites
-_TRAINED: tuple[DisclosureKind, ...] = ("update", "masked update", "encrypted update", "secret shares", "activations")
-_EVALUATED: tuple[DisclosureKind, ...] = ("metrics", "masked metrics", "evaluation activations")
 
 
 class StudyGate:
@@ -60,13 +62,17 @@ class StudyGate:
             if (proposal := place_proposal(histories, message, self._home, policy, find_code, time.time())) is not None:
                 self._record.append(proposal)
                 log_event(log, "study_proposed", study=proposal.study, run=proposal.run, name=proposal.name)
-            self._set_outcome(histories.by_run[message.run], message.run, "")
+            self._resume(histories.by_run[message.run], message.run, policy)
 
     def end(self, run: str, outcome: str) -> None:
         """Record that a run or query has ended, if the site knows it."""
         with self._record.read() as histories:
-            if run in histories.by_run:
-                self._set_outcome(histories.by_run[run], run, outcome)
+            history = histories.by_run.get(run)
+            if history is None or not outcome:
+                return
+            # A failed run can be resumed, so that outcome must not replace a final one.
+            if outcome != "failed" or not history.has_ended(run):
+                self._set_outcome(history, run, outcome)
 
     def end_undescribed(self, run: str) -> None:
         """Record the end of a run or query whose server is too old to describe it, or to say how it has ended."""
@@ -84,16 +90,30 @@ class StudyGate:
             history = histories.by_run[run]
             if has_run_key(self._home, run):
                 _admit_encrypted(history, policy, assignment)
-            if (plan := self._find_plan(history, run, policy)) is not None:
-                kinds = _EVALUATED if assignment.work.phase is Phase.EVALUATE else _TRAINED
-                signed_rounds = max(one.signed_rounds for one in history.proposals if one.run == run)
-                excess = (
-                    ("" if plan.cohort.admits(self._name) else UNINVITED)
-                    or find_excess(plan, assignment, signed_rounds)
-                    or _find_repetition(history, plan, policy, kinds, assignment.work.round, assignment.model_sha256)
-                )
-                self._handle_excess(history, run, policy, excess)
-                self._set_outcome(history, run, "")  # a study that seems to have ended could not be stopped
+            plan = self._find_plan(history, run, policy)
+            _require_open(history, run, policy)
+            if plan is None:
+                return
+            if not plan.cohort.admits(self._name):
+                self._handle_excess(history, run, policy, UNINVITED)
+            work, kinds = assignment.work, _list_kinds(assignment.work.phase)
+            check = partial(find_excess, assignment=assignment, first_rounds=find_first_rounds(history, run))
+            self._handle_excess(history, run, policy, _check_round(history, work, policy, plan, check))
+            count = count_results(history, kinds, Result(work.round, assignment.model_sha256))
+            if policy.approve_studies and kinds == UPDATES and count > count_results(history, kinds):
+                count += max(0, plan.rounds - work.round)  # ask at once if the remaining rounds will not fit
+            self._limit_results(history, run, work.round, policy, kinds, count)
+            self._resume(history, run, policy)
+
+    def admit_result(self, work: Work) -> None:
+        """Check that the study has room for a new result. Call this before the data are charged for one.
+
+        ``admit`` cannot tell a request for a stored result from one that computes another in the same round.
+        """
+        policy, kinds = load(Policy, self._home.policy), _list_kinds(work.phase)
+        with self._record.read() as histories:
+            if (history := histories.by_run.get(work.run)) is not None:
+                self._limit_results(history, work.run, work.round, policy, kinds, count_results(history, kinds) + 1)
 
     def admit_query(self, question: Question) -> None:
         """Check a query, or the pooling of an evaluation, before anything is read or sent for it."""
@@ -104,13 +124,14 @@ class StudyGate:
                 self._record.append(describe_question(question, policy, time.time()))
             history = histories.by_run.get(run) or History(run)
             proposal = self._require_consent(history, run, policy)
+            _require_open(history, run, policy)
             is_step = evaluation is None and _admit_step(history, proposal, question)
             if evaluation is None and proposal is not None and proposal.request_json:
                 is_same = proposal.kind == "query" and _is_same_json(proposal.request_json, question.query_json)
                 self._handle_excess(history, run, policy, "" if is_step or is_same else "another query")
                 if (query := read_terms(proposal).query) and query.sites is not None and self._name not in query.sites:
                     self._handle_excess(history, run, policy, UNINVITED)
-                self._set_outcome(history, run, "")
+                self._resume(history, run, policy)
 
     def admit_code(self, run: str, code_sha256: str) -> None:
         """Check the code that is about to read the data. Other code than before makes a new version of the study."""
@@ -120,17 +141,50 @@ class StudyGate:
                 return
             if latest.code_sha256 != code_sha256:
                 version = history.proposals[-1].version + 1
-                self._record.append(replace(latest, code_sha256=code_sha256, version=version, unix_seconds=time.time()))
+                self._record.append(latest.revise(code_sha256=code_sha256, version=version, unix_seconds=time.time()))
             if (proposal := self._require_consent(history, run, policy)) and proposal.code_sha256 != code_sha256:
-                raise SiteVeto(f"the code of study {history.id} has changed, so the study {AWAITING}")
+                raise _await_approval(history, f"the code of study {history.id} has changed, so the study")
 
     def admit_session(self, session: SessionDescriptor) -> None:
-        """Check a secure aggregation session before an update is masked for it."""
+        """Check the secure aggregation of an update or of metrics before the site joins it."""
+        policy, evaluation = load(Policy, self._home.policy), None
+        if session.whole:
+            evaluation = Work(session.run, session.round, Phase.QUERY).pooled_evaluation
+        run = (evaluation or session).run
+        with self._record.read() as histories:
+            history = histories.by_run.get(run) or History(run)
+            if (plan := self._find_plan(history, run, policy)) is None:
+                return
+            if evaluation is not None:
+                excess = _check_round(history, evaluation, policy, plan, partial(find_pooling_excess, session=session))
+            else:
+                num_sites = (history.subject or history.proposals[-1]).num_sites
+                check = partial(find_session_excess, session=session, num_sites=num_sites)
+                excess = _check_round(history, Work(run, session.round, Phase.TRAIN), policy, plan, check)
+            self._handle_excess(history, run, policy, excess)
+
+    def request_approval(self, run: str, reason: str) -> tuple[Objection, ...]:
+        """Make an approved study wait for another approval, and return the objection to the work that needs it.
+
+        There is none if the site does not approve studies. The administrator and the server see the clause ``reason``.
+        """
         policy = load(Policy, self._home.policy)
         with self._record.read() as histories:
-            history = histories.by_run.get(session.run) or History(session.run)
-            if (plan := self._find_plan(history, session.run, policy)) is not None:
-                self._handle_excess(history, session.run, policy, find_session_excess(plan, session))
+            history = histories.by_run.get(run) or History(run)
+            if not policy.approve_studies or history.approval is None or (latest := history.find_latest(run)) is None:
+                return ()
+            self._renew(history, latest.revise(reason=reason))
+            return _await_approval(history, f"{reason}, so the study").objections
+
+    def list_objections(self, run: str) -> tuple[Objection, ...]:
+        """Return why the site refuses all work of a run or query, unless it only awaits an approval."""
+        policy = load(Policy, self._home.policy)
+        with self._record.read() as histories:
+            try:
+                _require_open(histories.by_run.get(run) or History(run), run, policy)
+            except SiteVeto as error:
+                return error.objections
+        return ()
 
     def find_latest(self, run: str) -> tuple[Proposal | None, Consent]:
         """Return the latest proposal of a run or query, if any, and the site's consent to it.
@@ -156,7 +210,7 @@ class StudyGate:
             history = histories.by_run.get(use.run) or History(use.run)
             runs, approval = frozenset({use.run, *use.statistics, *history.outcomes}), history.approval
         if approval and approval.epsilon is not None and (cap is None or approval.epsilon < cap):
-            return Share(history.id, runs, approval.epsilon, "its approval")
+            return Share(history.id, runs, approval.epsilon, APPROVAL)
         return None if cap is None else Share(history.id, runs, cap, "max_epsilon_per_study")
 
     def disclose(
@@ -169,11 +223,13 @@ class StudyGate:
         *,
         recipient: str = "server",
         model_sha256: str = "",
+        update_sha256: str = "",
         is_sent: bool = False,
     ) -> None:
         """Durably record something that is about to leave the site. It must not be sent if this raises.
 
-        ``is_sent`` completes the entry of a stream that has ended, whatever the site's consent is by now.
+        ``update_sha256`` identifies an update under any masks. ``is_sent`` completes the entry of a stream that has
+        ended, whatever the site's consent is by now.
         """
         policy = load(Policy, self._home.policy)
         with self._record.held() as histories:
@@ -189,19 +245,19 @@ class StudyGate:
                 unix_seconds=time.time(),
                 recipient=recipient,
                 model_sha256=model_sha256,
+                update_sha256="" if update_sha256 == sha256 else update_sha256,
             )
             if identify(sent) in history.disclosures:
                 return
             if kind == "masked answer" and _count_answers(history, proposal, run, round) >= MAX_ANSWERS:
                 self._handle_excess(history, run, policy, f"more than {MAX_ANSWERS} answers to one query")
             # The server can assign many jobs before the first one has a result.
-            if proposal and (plan := read_terms(proposal).plan) and kind in (*_EVALUATED, *_TRAINED):
-                kinds = _EVALUATED if kind in _EVALUATED else _TRAINED
-                excess = _find_repetition(history, plan, policy, kinds, round, model_sha256)
-                self._handle_excess(history, run, policy, excess)
-            if kind in _EVALUATED and has_run_key(self._home, run):
-                plan = _find_signed_plan(history, run)
-                _refuse_unsigned(run, _find_repetition(history, plan, policy, _EVALUATED, round, model_sha256))
+            for kinds in (UPDATES, EVALUATIONS):
+                if kind in kinds and not is_sent:
+                    count = count_results(history, kinds, identify_result(sent))
+                    self._limit_results(history, run, round, policy, kinds, count)
+            if kind in EVALUATIONS and has_run_key(self._home, run):
+                _limit_encrypted_evaluations(history, run, policy, identify_result(sent))
             self._record.append(sent)
 
     def stamp_files(self) -> tuple[tuple[int, int, int], ...] | None:
@@ -222,6 +278,8 @@ class StudyGate:
                 latest, reason = history.find_latest(run), history.decisions[-1].reason if history.decisions else ""
                 sha256 = StudyProposal.hash(latest.request_json if latest else "")
                 state = history.get_consent(needs_approval=policy.approve_studies)
+                if state == "waiting" and history.waiting_reason:
+                    reason = f"approval pending, because {history.waiting_reason}"
                 if (
                     policy.approve_studies
                     and state in ("waiting", "approved")
@@ -243,62 +301,146 @@ class StudyGate:
         consent = history.get_consent(needs_approval=policy.approve_studies)
         if consent in ("declined", "withdrawn"):
             reason, verb = history.decisions[-1].reason, "declined" if consent == "declined" else "withdrawn from"
-            raise SiteVeto(f"the site's administrator has {verb} study {history.id}{f': {reason}' if reason else ''}")
+            text = f"the site's administrator has {verb} study {history.id}{f': {reason}' if reason else ''}"
+            raise _veto(Objection(f"study/{consent}", text))
         latest = history.find_latest(run)
         if refusal := check_proposal(policy, latest):
             raise refusal.error
         if not policy.approve_studies:
             return latest
         if latest is None or not latest.request_json:
-            raise SiteVeto("this site approves each study, but the server has not sent its plan: upgrade the server")
-        if (approved := history.find_approved(run)) is None:
-            raise SiteVeto(f"study {history.id} {AWAITING}")
+            text = "this site approves each study, but the server has not sent its plan: upgrade the server"
+            raise _veto(Objection("study/undescribed", text, "approve_studies"))
+        approved = history.find_approved(run)
+        # The submitter of a later version does not vouch for the approved one.
+        if approved is None or check_proposal(policy, approved):
+            raise _await_approval(history, f"study {history.id}")
         return approved
+
+    def _limit_results(
+        self, history: History, run: str, round: int, policy: Policy, kinds: tuple[DisclosureKind, ...], count: int
+    ) -> None:
+        """Refuse or note more results than the study allows. An approving site asks its administrator for them."""
+        if (proposal := self._require_consent(history, run, policy)) is None:
+            return
+        excess = find_repetition(proposal, kinds, count, _count_extensions(history, policy))
+        if excess and policy.approve_studies:
+            renewed = allow_repeats(history, proposal.revise(), round)
+            cause = f"the server repeats work, as it does after a restore, and is now in round {round}"
+            self._renew(history, replace(renewed, reason=cause + describe_repeats(renewed)))
+        self._handle_excess(history, run, policy, excess)
+
+    def _renew(self, history: History, proposal: Proposal) -> None:
+        """Record a proposal as a new version, unless the study already waits for an approval."""
+        if history.get_consent(needs_approval=True) == "approved":
+            self._record.append(replace(proposal, version=history.proposals[-1].version + 1, unix_seconds=time.time()))
+            log_event(log, "study_needs_approval", logging.WARNING, study=history.id, reason=proposal.reason)
 
     def _handle_excess(self, history: History, run: str, policy: Policy, excess: str) -> None:
         """Refuse work that exceeds a study's terms, or note it if the policy does not bind studies to them."""
         if not excess:
             return
         if history.get_consent(needs_approval=policy.approve_studies) == "waiting":
-            raise SiteVeto(f"study {history.id} now asks for {excess}, and {AWAITING}")
+            raise _await_approval(history, f"study {history.id} now asks for {excess}, and")
         if policy.binds_studies:
-            raise SiteVeto(f"the server asks for {excess}, which is not part of study {history.id}")
+            text = f"the server asks for {excess}, which is not part of study {history.id}"
+            raise _veto(Objection("study/plan", text, _get_binding_key(policy), "submit it as a new study"))
         if not history.deviation:
             log_event(log, "study_deviates", logging.WARNING, study=history.id, excess=excess)
             self._record.append(Deviation(study=history.id, run=run, excess=excess, unix_seconds=time.time()))
+
+    def _resume(self, history: History, run: str, policy: Policy) -> None:
+        """Show a run or query as open if the site works for it, so that the administrator can withdraw from it."""
+        if not (policy.binds_studies and history.has_ended(run)):
+            self._set_outcome(history, run, "")
 
     def _set_outcome(self, history: History, run: str, outcome: str) -> None:
         if history.outcomes[run] != outcome:
             self._record.append(Ending(study=history.id, run=run, outcome=outcome, unix_seconds=time.time()))
 
 
+def _veto(objection: Objection) -> SiteVeto:
+    return SiteVeto(objection.reason, objections=[objection])
+
+
+def _await_approval(history: History, subject: str) -> SiteVeto:
+    fix = f"the site's administrator decides with 'foedus site studies approve {history.id}'"
+    return _veto(Objection(AWAITS_APPROVAL, f"{subject} {AWAITING}", "approve_studies", fix, remedy="approval"))
+
+
+def _get_binding_key(policy: Policy) -> str:
+    return "approve_studies" if policy.approve_studies else "submitters"
+
+
+def _list_kinds(phase: Phase) -> tuple[DisclosureKind, ...]:
+    return EVALUATIONS if phase is Phase.EVALUATE else UPDATES
+
+
+def _count_extensions(history: History, policy: Policy) -> int:
+    """Return an upper bound on the number of times that a run was extended."""
+    if policy.approve_studies:
+        return len(history.decisions) - 1
+    return history.proposals[-1].version - 1
+
+
+def _check_round(history: History, work: Work, policy: Policy, plan: Plan, check: Callable[[Plan], str]) -> str:
+    """Return the excess that ``check`` finds. A round that is under way may keep the sizes of before an amendment."""
+    if not (excess := check(plan)):
+        return ""
+    for proposal in history.list_recent(work.run, work.round):
+        if check_proposal(policy, proposal) or (policy.approve_studies and proposal not in history.covered):
+            continue
+        earlier = read_terms(proposal).plan
+        if earlier is not None and earlier != plan and not check(restore_sizes(plan, earlier)):
+            return ""
+    return excess
+
+
+def _require_open(history: History, run: str, policy: Policy) -> None:
+    """Refuse work for a study that has ended. Only a proposal can reopen it; see ``intake``."""
+    if not policy.binds_studies or not history.has_ended(run):
+        return
+    text = f"study {history.id} has ended at this site ({history.outcomes[run]})"
+    fix = "submit a new study, or have a listed submitter extend or amend the run"
+    if policy.approve_studies:
+        fix = "submit a new study, or extend or amend the run for the site to approve"
+    raise _veto(Objection("study/ended", text, _get_binding_key(policy), fix))
+
+
 def _admit_encrypted(history: History, policy: Policy, assignment: Assignment) -> None:
     """Hold a homomorphic run to its signed plan under any policy, since metrics and refusals depend on its model."""
     work = assignment.work
     if not MODES[assignment.protection].hides_model or assignment.peers is not None:  # the site's state reveals it too
-        raise SiteVeto(f"run {work.run} is encrypted, but the server asks for work without encryption")
-    plan = _find_signed_plan(history, work.run)
+        text = f"run {work.run} is encrypted, but the server asks for work without encryption"
+        raise _veto(Objection("study/encrypted", text))
+    _, plan = _find_signed(history, work.run)
     # More training only gives the server more ciphertexts, and a restored server adds rounds that nobody has signed.
     longer = plan.model_copy(update={"rounds": max(plan.rounds, assignment.rounds, work.round)})
-    excess = find_excess(longer, assignment)
-    if work.phase is Phase.EVALUATE and not excess:
-        excess = _find_repetition(history, plan, policy, _EVALUATED, work.round, assignment.model_sha256)
-    _refuse_unsigned(work.run, excess)
+    _refuse_unsigned(work.run, find_excess(longer, assignment, assignment.rounds))
+    if work.phase is Phase.EVALUATE:
+        _limit_encrypted_evaluations(history, work.run, policy, Result(work.round, assignment.model_sha256))
 
 
-def _find_signed_plan(history: History, run: str) -> Plan:
-    """Return a run's latest verified plan. The server can propose other plans at any time."""
-    verified = [one for one in history.proposals if one.run == run and one.is_verified]
-    if not verified or (plan := read_terms(verified[-1]).plan) is None:
-        raise SiteVeto(f"run {run} is encrypted, but the server has not sent its signed plan")
-    return plan
+def _limit_encrypted_evaluations(history: History, run: str, policy: Policy, result: Result) -> None:
+    proposal, _ = _find_signed(history, run)
+    count = count_results(history, EVALUATIONS, result)
+    _refuse_unsigned(run, find_repetition(proposal, EVALUATIONS, count, _count_extensions(history, policy)))
+
+
+def _find_signed(history: History, run: str) -> tuple[Proposal, Plan]:
+    """Return a run's latest verified proposal and its plan. The server can propose other plans at any time."""
+    approved = history.find_approved(run)
+    for one in reversed(history.proposals):
+        is_valid = one.is_verified or (one is approved and is_signed(one))
+        if one.run == run and is_valid and (plan := read_terms(one).plan) is not None:
+            return one, plan
+    raise _veto(Objection("study/encrypted", f"run {run} is encrypted, but the server has not sent its signed plan"))
 
 
 def _refuse_unsigned(run: str, excess: str) -> None:
     if excess:
-        raise SiteVeto(
-            f"run {run} is encrypted, and the server asks for {excess}, which no listed submitter has signed"
-        )
+        text = f"run {run} is encrypted, and the server asks for {excess}, which no listed submitter has signed"
+        raise _veto(Objection("study/encrypted", text))
 
 
 def _admit_step(history: History, proposal: Proposal | None, question: Question) -> bool:
@@ -308,7 +450,8 @@ def _admit_step(history: History, proposal: Proposal | None, question: Question)
     if not asked.analyses and not (proposed and proposed.analyses):
         return False
     if asked.step is None or proposed is None or asked.model_copy(update={"step": None}).digest != proposed.digest:
-        raise SiteVeto(f"the request is not a step of the analyses that the server has proposed as study {history.id}")
+        text = f"the request is not a step of the analyses that the server has proposed as study {history.id}"
+        raise _veto(Objection("study/plan", text))
     return True
 
 
@@ -317,25 +460,6 @@ def _count_answers(history: History, proposal: Proposal | None, run: str, round:
     query = read_terms(proposal).query if proposal else None
     has_steps = bool(query and query.analyses)
     return sum(one.run == run and (one.round == round or not has_steps) for one in history.disclosures.values())
-
-
-def _find_repetition(
-    history: History, plan: Plan, policy: Policy, kinds: tuple[DisclosureKind, ...], round: int, model_sha256: str
-) -> str:
-    """Check that one more result, of one of these ``kinds``, does not give the server more than the plan states."""
-    if plan.gossip is not None:  # the sites continue from their own models
-        return ""
-    results = {(round, model_sha256)}.union(*(history.models.get(kind, ()) for kind in kinds))
-    named = {number for number, model in results if model}
-    count = sum(bool(model) or number not in named for number, model in results)  # masked metrics name no model
-    if count > plan.rounds + SPARE_ROUNDS:
-        return f"results for more than {plan.rounds} models"
-    if kinds != _EVALUATED or not plan.evaluation.every:
-        return ""
-    # A run is also evaluated at each end from which it was extended.
-    extensions = len(history.decisions) - 1 if policy.approve_studies else history.proposals[-1].version - 1
-    planned = math.ceil(plan.rounds / plan.evaluation.every)
-    return f"more than {planned} evaluations" if count > planned + extensions + SPARE_ROUNDS else ""
 
 
 def _is_same_json(one: str, other: str) -> bool:

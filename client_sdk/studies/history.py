@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from .entries import Decision, Deviation, Disclosure, Ending, Entry, Proposal
 
 Consent: TypeAlias = Literal["waiting", "approved", "declined", "withdrawn"]
+
+
+class Result(NamedTuple):
+    """An update or an evaluation that has left the site. A digest is empty if it is unknown."""
+
+    round: int
+    model_sha256: str = ""
+    sha256: str = ""
 
 
 @dataclass(slots=True)
@@ -17,7 +25,9 @@ class History:
     Attributes:
         outcomes: How each of its runs and queries has ended; "" for an open one.
         disclosures: Keyed by what they hold, so that sending the same bytes again adds none.
-        models: By kind of disclosure, each round and model from which one was computed.
+        results: What the disclosures of each kind were computed from.
+        covered: The proposals that an approval has covered at any time.
+        sent_under: By round, the index of the latest proposal when the round's first disclosure was recorded.
         deviation: How the work has exceeded the plan, if it has.
     """
 
@@ -26,7 +36,9 @@ class History:
     decisions: list[Decision] = field(default_factory=list)
     disclosures: dict[tuple[object, ...], Disclosure] = field(default_factory=dict)
     outcomes: dict[str, str] = field(default_factory=dict)
-    models: dict[str, set[tuple[int, str]]] = field(default_factory=dict)
+    results: dict[str, set[Result]] = field(default_factory=dict)
+    covered: set[Proposal] = field(default_factory=set)
+    sent_under: dict[int, int] = field(default_factory=dict)
     deviation: str = ""
 
     @property
@@ -52,6 +64,16 @@ class History:
         awaits_run = self.training is None and any(one.tabular_json for one in self.proposals)
         return not awaits_run or self.outcomes[self.proposals[-1].run] != "answered"
 
+    @property
+    def waiting_reason(self) -> str:
+        """Why the study needs another approval, if its plan does not show that."""
+        version = self.approval.version if self.approval else 0
+        return "; ".join(dict.fromkeys(one.reason for one in self.proposals if one.reason and one.version > version))
+
+    def has_ended(self, run: str) -> bool:
+        """Return whether a run or query is over for this site. A failed run is not, because it can be resumed."""
+        return self.outcomes.get(run, "") not in ("", "failed")
+
     def get_consent(self, *, needs_approval: bool) -> Consent:
         """Return the site's position on the study's latest version."""
         if self.decisions and self.approval is None:
@@ -66,7 +88,22 @@ class History:
     def find_approved(self, run: str) -> Proposal | None:
         """Return the latest proposal of a run or query that the approval in force covers."""
         version = self.approval.version if self.approval else 0
-        return next((one for one in reversed(self.proposals) if one.run == run and one.version <= version), None)
+        for one in reversed(self.proposals):
+            if one.run == run and one.version <= version:
+                return one
+            if one.run == run and one.reopens:
+                return None
+        return None
+
+    def list_recent(self, run: str, round: int) -> list[Proposal]:
+        """Return the proposals under which the server may have opened a round: those since the round before."""
+        start = max((index for earlier, index in self.sent_under.items() if earlier < round), default=0)
+        return [one for one in self.proposals[start:] if one.run == run]
+
+    def note_covered(self) -> None:
+        """Remember the proposal of the study's run that the approval now covers, if any."""
+        if self.training is not None and (approved := self.find_approved(self.training.run)) is not None:
+            self.covered.add(approved)
 
 
 @dataclass(slots=True)
@@ -81,15 +118,21 @@ class Histories:
         history = self.by_id.setdefault(entry.study, History(entry.study))
         if isinstance(entry, Decision):
             history.decisions.append(entry)
+            history.note_covered()
             return
         self.by_run[entry.run] = history
         history.outcomes.setdefault(entry.run, "")
         match entry:
             case Proposal():
                 history.proposals.append(entry)
+                if entry.reopens:
+                    history.outcomes[entry.run] = ""
+                history.note_covered()
             case Disclosure():
+                if history.training is not None and entry.run == history.training.run:
+                    history.sent_under.setdefault(entry.round, len(history.proposals) - 1)
                 history.disclosures.setdefault(identify(entry), entry)
-                history.models.setdefault(entry.kind, set()).add((entry.round, entry.model_sha256))
+                history.results.setdefault(entry.kind, set()).add(identify_result(entry))
             case Ending():
                 history.outcomes[entry.run] = entry.outcome
             case Deviation():
@@ -99,3 +142,10 @@ class Histories:
 def identify(sent: Disclosure) -> tuple[object, ...]:
     """Return what a repeated transmission has in common with the first."""
     return sent.run, sent.round, sent.kind, sent.sha256, sent.recipient, sent.model_sha256
+
+
+def identify_result(sent: Disclosure) -> Result:
+    """Return what all transmissions of one result have in common, even under different masks."""
+    if sent.kind in ("update", "metrics", "activations", "evaluation activations"):
+        return Result(sent.round, sent.model_sha256, sent.sha256)
+    return Result(sent.round, sent.model_sha256, sent.update_sha256)

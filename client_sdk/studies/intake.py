@@ -9,7 +9,7 @@ from ...core.configuration import validate_json
 from ...errors import ConfigError
 from ...planning.tabular import TASK_NAME
 from ...privacy.analytics.query import Query
-from ...privacy.submitters.attribution import UNSIGNED, Attribution
+from ...privacy.submitters.attribution import OTHER_ROUNDS, UNSIGNED, Attribution
 from ...protos.messages import Assignment, Question, StudyProposal
 from ..home import SiteHome
 from ..policy import Policy, PolicyRefusal
@@ -17,23 +17,27 @@ from ..policy.submitters import check_submitter, identify_submitter
 from ..run_keys import store_run_key
 from .entries import Proposal
 from .history import Histories, History
+from .releases import allow_repeats, describe_repeats
 from .terms import find_increase, is_part_of, read_terms
 
 FindCode = Callable[[str], str]  # returns the digest of an installed task's code
+SIGNATURE_DAYS = 30  # for which a statement can start a study at a site
 
 
 def place_proposal(
     histories: Histories, message: StudyProposal, home: SiteHome, policy: Policy, find_code: FindCode, now: float
 ) -> Proposal | None:
-    """Return the entry for a message, or None if the record already has it.
+    """Return the entry for a message, or None if the record already has it or its study stays ended.
 
     Raises:
         ConfigError: The message has no valid plan or query, or would hide a request from the administrator.
     """
-    proposal = _attribute(_parse(message, policy, find_code, now), message, home)
     history = histories.by_run.get(message.run)
+    proposal = _attribute(_parse(message, policy, find_code, now), message, home, history)
     if history is not None:
         _require_visible(history, proposal)
+        if policy.binds_studies and history.has_ended(message.run):
+            return _reopen(history, proposal, policy)
         return _revise(history, proposal)
     if proposal.tabular_json:
         for candidate in reversed(histories.by_id.values()):
@@ -57,15 +61,27 @@ def check_proposal(policy: Policy, proposal: Proposal | None) -> PolicyRefusal |
     if proposal is None or not proposal.request_json:
         return check_submitter(policy, UNSIGNED)
     changed_by = tuple(proposal.changed_by.split())
-    who = Attribution(proposal.submitter, proposal.is_verified, proposal.unverified_reason, changed_by=changed_by)
+    # Nobody can sign the rounds that a restored server adds, so the administrator's approval covers them.
+    is_accepted = proposal.is_verified or (policy.approve_studies and is_signed(proposal))
+    who = Attribution(proposal.submitter, is_accepted, proposal.unverified_reason, changed_by=changed_by)
     return check_submitter(policy, who)
 
 
-def _attribute(proposal: Proposal, message: StudyProposal, home: SiteHome) -> Proposal:
+def is_signed(proposal: Proposal) -> bool:
+    """Return whether the site has verified everything about a proposal, except perhaps its number of rounds."""
+    return proposal.is_verified or proposal.unverified_reason == OTHER_ROUNDS
+
+
+def _attribute(proposal: Proposal, message: StudyProposal, home: SiteHome, history: History | None) -> Proposal:
     terms = read_terms(proposal)
     settings = terms.plan or terms.query
     assert settings is not None  # noqa: S101  (``_parse`` has checked it)
     who = identify_submitter(home, message.run, message.signatures, settings, message.tabular_json)
+    has_started = history is not None and any(one.run == message.run and is_signed(one) for one in history.proposals)
+    is_valid = who.verified or who.reason == OTHER_ROUNDS
+    if is_valid and not has_started and _has_expired(who.changed_at, proposal.unix_seconds):
+        reason = f"its signature is more than {SIGNATURE_DAYS} days old: submit the study again, or amend the run"
+        who = replace(who, verified=False, reason=reason, signed_rounds=0)
     if who.verified:
         store_run_key(home, message.run, message.signatures)
     stated = terms.tabular if terms.tabular and terms.query else who
@@ -78,7 +94,13 @@ def _attribute(proposal: Proposal, message: StudyProposal, home: SiteHome) -> Pr
         approval_reference=stated.approval_reference,
         changed_by=" ".join(who.changed_by),
         signed_rounds=who.signed_rounds,
+        first_rounds=who.first_rounds,
+        signed_at=who.changed_at,
     )
+
+
+def _has_expired(signed_at: float, now: float) -> bool:
+    return now - signed_at > SIGNATURE_DAYS * 86400
 
 
 def _parse(message: StudyProposal, policy: Policy, find_code: FindCode, now: float) -> Proposal:
@@ -131,14 +153,47 @@ def _require_visible(history: History, proposal: Proposal) -> None:
         raise ConfigError(f"the server has changed a query of study {history.id}")
 
 
+def _reopen(history: History, proposal: Proposal, policy: Policy) -> Proposal | None:
+    """Return a version that continues an ended study once it is approved, or None if the study stays ended."""
+    earlier = [one for one in history.proposals if one.run == proposal.run]
+    if not earlier:
+        return None
+    revised = _revise(history, proposal) or earlier[-1].revise()
+    version, outcome = history.proposals[-1].version + 1, history.outcomes[proposal.run]
+    reopened = replace(revised, version=version, reopens=True, unix_seconds=proposal.unix_seconds)
+    if not policy.approve_studies:
+        return reopened if _is_signed_anew(earlier, proposal) else None
+    if outcome == "removed":
+        return replace(reopened, reason="the site had been removed from the study")
+    if proposal.signed_at > earlier[-1].signed_at or _count_rounds(reopened) > _count_rounds(earlier[-1]):
+        return reopened  # an extension
+    # The site cannot know to which round a restored server has returned.
+    reopened = allow_repeats(history, reopened, round=1)
+    reason = "the server has reopened the ended study, as it does after a restore" + describe_repeats(reopened)
+    return replace(reopened, reason=reason)
+
+
+def _is_signed_anew(earlier: list[Proposal], proposal: Proposal) -> bool:
+    """Return whether a proposal has a valid statement that is newer than all that the site has verified."""
+    if not proposal.is_verified or _has_expired(proposal.signed_at, proposal.unix_seconds):
+        return False
+    # Release 0.3.0 recorded only when a statement arrived.
+    return all(proposal.signed_at > (one.signed_at or one.unix_seconds) for one in earlier if one.is_verified)
+
+
+def _count_rounds(proposal: Proposal) -> int:
+    plan = read_terms(proposal).plan
+    return plan.rounds if plan else 0
+
+
 def _revise(history: History, proposal: Proposal) -> Proposal | None:
     last = history.find_latest(proposal.run)
     version = history.proposals[-1].version if history.proposals else 0
     if last is None or not last.request_json:
         return replace(proposal, study=history.id, version=version + 1, tabular_json="")
     # The first proposal has settled whether it is part of a tabular plan. ``admit_code`` notices changed code.
-    revised = replace(last, request_json=proposal.request_json, **proposal.get_attribution())
-    if revised == last:
+    revised = last.revise(request_json=proposal.request_json, **proposal.get_attribution())
+    if revised == last.revise():
         return None
     if revised.is_verified and not last.is_verified and _get_subject(last) != _get_subject(proposal):
         return replace(proposal, study=history.id, version=version + 1, tabular_json="")  # the first was made up
@@ -153,6 +208,11 @@ def _revise(history: History, proposal: Proposal) -> Proposal | None:
         revised = proposal
     if asks_for_more and not _keeps_tabular_plan(last, revised):
         revised = replace(revised, tabular_json="")
+    added = _count_rounds(revised) - _count_rounds(last)
+    is_extension = revised.signed_at > last.signed_at or (not revised.signed_at and history.has_ended(last.run))
+    if added > 0 and not is_extension:
+        reason = f"the server has added {added} rounds that nobody has signed, as it does after a restore"
+        revised = replace(revised, reason=reason)
     return replace(
         revised,
         study=history.id,

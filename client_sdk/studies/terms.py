@@ -5,7 +5,7 @@ Each ``find_*`` function returns what exceeds the terms, or "" if nothing does.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
@@ -13,18 +13,29 @@ from ...algorithms.compression.auto import CODECS, FULL
 from ...core.configuration import Settings, validate, validate_json
 from ...core.parameters import DICTIONARY
 from ...errors import ConfigError
-from ...plan import Plan
-from ...planning.amendment import LIMITS
+from ...plan import Compression, Plan, Protection
+from ...planning.amendment import AMENDED_TABLES, LIMITS
+from ...planning.assignments import plan_assignment
 from ...planning.resolver import resolve
 from ...planning.tabular.plan import TabularPlan
 from ...planning.tabular.recipe import draft_plan
 from ...privacy.analytics.query import Query
+from ...privacy.committee.limits import resolve_quorum
 from ...privacy.committee.protocol.descriptor import RoundDescriptor
-from ...privacy.secagg.parameters.descriptor import Mode, Noise, SessionDescriptor
-from ...protos.messages import Assignment, Phase
+from ...privacy.secagg.planning.fallback import replace_mode
+from ...protos.messages import Assignment, CommitteeOffer, Peers, Phase
 from .entries import Proposal
+from .history import History
+from .server_values import ASSIGNMENT, COMMITTEE_ROUND, list_differences, take_values
 
 SPARE_ROUNDS = 3  # a round that aborts after unmasking is replaced by one with the next number
+_DESCRIPTIONS = {  # of the fields of an assignment that the plan names differently
+    "examples_per_weight": "other weights",
+    "staleness": "other staleness weights",
+    "local_buffers": "another aggregator.buffers",
+    "chosen_compression": "another compression",
+    "peers": "another gossip",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +57,16 @@ def read_terms(proposal: Proposal) -> Terms:
     if proposal.kind == "query":
         return Terms(query=validate_json(Query, text, what), tabular=tabular)
     return Terms(plan=validate_json(Plan, text, what), tabular=tabular)
+
+
+def find_first_rounds(history: History, run: str) -> int:
+    """Return the rounds that a run had before any extension, over which the site spreads a target ε; 0 if unknown."""
+    proposals = [one for one in history.proposals if one.run == run and one.request_json]
+    if signed := max((one.signed_rounds for one in proposals), default=0):
+        return signed
+    if not proposals or (plan := read_terms(proposals[0]).plan) is None:
+        return 0
+    return proposals[0].first_rounds or plan.rounds
 
 
 def outline_tabular(tabular: TabularPlan, num_sites: int) -> Plan:
@@ -94,6 +115,13 @@ def find_increase(before: Plan, after: Plan) -> str:
     return _find_weakening(before, after) or (f"another {changed[0]}" if changed else "")
 
 
+def restore_sizes(plan: Plan, earlier: Plan) -> Plan:
+    """Return a plan with the sizes that it had before an amendment, or as it is if anything else has changed."""
+    if _dump_fixed(plan) != _dump_fixed(earlier):
+        return plan
+    return plan.model_copy(update={key: getattr(earlier, key) for key in AMENDED_TABLES})
+
+
 def _find_weakening(before: Plan, after: Plan) -> str:
     if after.rounds > before.rounds:
         return f"{after.rounds} rounds instead of {before.rounds}"
@@ -117,58 +145,120 @@ def _dump_fixed(plan: Plan) -> dict[str, Any]:
     return plan.model_dump(mode="json", exclude=free)
 
 
-def find_excess(plan: Plan, assignment: Assignment, signed_rounds: int = 0) -> str:
-    """Check an assignment against a plan, which was first signed with ``signed_rounds`` rounds."""
-    work, peers = assignment.work, assignment.peers
-    last = plan.rounds + (SPARE_ROUNDS if plan.mode.hides_updates else 0)
-    noised = [privacy for privacy in (plan.example_privacy, plan.evaluation.privacy) if privacy is not None]
-    # An extended run with DP still announces its original rounds, over which the site spreads a target ε.
-    if work.round > last or (assignment.rounds > plan.rounds and not noised):
-        return f"more than {plan.rounds} rounds"
-    if assignment.rounds < signed_rounds and any(privacy.target_epsilon for privacy in noised):
-        return f"the noise of {assignment.rounds} rounds instead of {signed_rounds}"
-    if (work.phase is Phase.EVALUATE or (peers and peers.evaluates)) and not plan.evaluation.every:
-        return "an evaluation"
-    if (work.phase is Phase.PREPARE or assignment.staleness) and plan.buffer is None:
-        return "an asynchronous round"
-    if assignment.protection not in _list_modes(plan):
+def find_excess(plan: Plan, assignment: Assignment, first_rounds: int = 0) -> str:
+    """Check an assignment against a plan, which had ``first_rounds`` rounds before any extension."""
+    first_rounds = first_rounds or plan.rounds
+    if excess := _find_extra_rounds(plan, assignment, first_rounds) or _find_extra_phase(plan, assignment):
+        return excess
+    if assignment.protection not in list_modes(plan):
         return f"the protection {assignment.protection}"
-    if assignment.examples_per_weight not in (0, plan.secure.examples_per_weight):
-        return "other weights"
-    if (chosen := assignment.chosen_compression) and not (plan.adapts_uploads and chosen.name in (FULL, *CODECS)):
-        return "another compression"
-    evaluation = plan.evaluation if plan.evaluation.protected else None
-    rule = RoundDescriptor.from_bytes(assignment.committee.descriptor).aggregator if assignment.committee else None
-    pairs = {
-        "task": (assignment.task, plan.task),
-        "seed": (assignment.seed, plan.seed),
-        "aggregator.buffers": (assignment.local_buffers, plan.aggregator.buffers == "local"),
-        "aggregator.name": ((rule or plan.aggregator).name, plan.aggregator.name),
-        "training": (_dump(assignment.training, "stated_defaults"), _dump(plan.training, "stated_defaults")),
-        "privacy": (_dump(assignment.privacy), _dump(plan.example_privacy)),
-        "evaluation": (_dump(assignment.evaluation, "target"), _dump(evaluation, "target")),
-        "algorithm": (_dump(assignment.algorithm), _dump(plan.algorithm)),
-        "split": (_dump(assignment.split), _dump(plan.split)),
-        "gossip": (_dump(peers.settings if peers else None), _dump(plan.gossip)),
-        "compression": (_dump(assignment.compression), _dump(plan.upload_compression if work.phase.trains else None)),
-    }
-    return next((f"another {key}" for key, (asked, planned) in pairs.items() if asked != planned), "")
+    differences = list_differences(_derive_assignment(plan, assignment), assignment)
+    if differences:
+        return _DESCRIPTIONS.get(differences[0], f"another {differences[0]}")
+    if assignment.committee is not None:
+        return find_committee_excess(plan, RoundDescriptor.from_bytes(assignment.committee.descriptor))
+    return ""
 
 
-def find_session_excess(plan: Plan, session: SessionDescriptor) -> str:
-    """Check the secure aggregation of an update against a plan."""
-    if (mode := session.mode.name.lower()) not in _list_modes(plan):
-        return f"the protection {mode}"
-    if session.mode is Mode.MASKS and session.needed_survivors < plan.secure.min_sites:
-        return f"a sum of {session.needed_survivors} sites instead of {plan.secure.min_sites}"
-    return "a sum without noise" if plan.secure.noise != "none" and session.noise is Noise.NONE else ""
+def find_committee_excess(plan: Plan, descriptor: RoundDescriptor) -> str:
+    """Check a committee's round descriptor against a plan."""
+    if changed := _list_changed_keys(plan.aggregator, descriptor.aggregator):
+        return f"another aggregator.{changed[0]}"
+    fewest = plan.fewest_updates
+    if plan.buffer is None:
+        fewest = resolve_quorum(plan, plan.cohort.sites_needed)
+    if descriptor.min_updates < fewest:
+        return f"a result of {descriptor.min_updates} updates instead of {fewest}"
+    taken = take_values(descriptor, COMMITTEE_ROUND)
+    expected = RoundDescriptor(aggregator=plan.aggregator, min_updates=descriptor.min_updates, **taken)
+    return next((f"another {name}" for name in list_differences(expected, descriptor)), "")
 
 
-def _list_modes(plan: Plan) -> set[str]:
+def _list_changed_keys(before: Settings, after: Settings) -> list[str]:
+    """Return the keys in which two tables differ."""
+    old, new = before.model_dump(mode="json"), after.model_dump(mode="json")
+    return [key for key in old | new if old.get(key) != new.get(key)]
+
+
+def _find_extra_rounds(plan: Plan, assignment: Assignment, first_rounds: int) -> str:
+    last = plan.last_round
+    if plan.mode.hides_updates:
+        last += SPARE_ROUNDS
+    if assignment.work.round > last or assignment.rounds > max(plan.rounds, first_rounds):
+        return f"more than {plan.rounds} rounds"
+    # The site spreads a target ε over the announced rounds, and an extension keeps that noise.
+    has_target = any(privacy and privacy.target_epsilon for privacy in (plan.example_privacy, plan.evaluation.privacy))
+    if has_target and assignment.rounds < first_rounds:
+        return f"the noise of {assignment.rounds} rounds instead of {first_rounds}"
+    if assignment.rounds < min(plan.rounds, first_rounds):
+        return f"the schedule of {assignment.rounds} rounds instead of {plan.rounds}"
+    return ""
+
+
+def _find_extra_phase(plan: Plan, assignment: Assignment) -> str:
+    phase, peers = assignment.work.phase, assignment.peers
+    if phase is not Phase.EVALUATE and not plan.trains:
+        return "training"
+    if (phase is Phase.EVALUATE or (peers and peers.evaluates)) and not plan.evaluation.every:
+        return "an evaluation"
+    if phase is Phase.PREPARE and (plan.buffer is None or not plan.mode.hides_updates):
+        return "an asynchronous round"
+    if phase in (Phase.MIX, Phase.UNITE) and plan.gossip is None:
+        return "gossip"
+    if phase is Phase.EVALUATE and plan.gossip is not None:  # its metrics come with the mixed models
+        return "an evaluation of the server's model"
+    return ""
+
+
+def _derive_assignment(plan: Plan, asked: Assignment) -> Assignment:
+    """Return the assignment that the plan implies, with the server's values and the adaptations that it may make."""
+    if asked.protection != plan.protection:
+        plan = replace_mode(plan, asked.protection)
+    expected = replace(plan_assignment(plan, asked.work), rounds=asked.rounds, **take_values(asked, ASSIGNMENT))
+    if not asked.examples_per_weight:  # equal weights reveal less
+        expected = replace(expected, examples_per_weight=0)
+    if not asked.training.stated_defaults:  # the digest of an older site would not cover them
+        expected = replace(expected, training=plan.training.model_copy(update={"stated_defaults": ()}))
+    if not asked.evaluation_every:  # an older server does not send it
+        expected = replace(expected, evaluation_every=0)
+    if expected.evaluation is not None and asked.evaluation is not None:
+        target = take_values(asked.evaluation, ASSIGNMENT, "evaluation")
+        expected = replace(expected, evaluation=expected.evaluation.model_copy(update=target))
+    if asked.committee is not None and plan.protection == "committee" and asked.work.phase is Phase.TRAIN:
+        expected = replace(expected, committee=CommitteeOffer(**take_values(asked.committee, ASSIGNMENT, "committee")))
+    return replace(expected, peers=_derive_peers(plan, asked), chosen_compression=_derive_codec(plan, asked))
+
+
+def _derive_peers(plan: Plan, asked: Assignment) -> Peers | None:
+    if plan.gossip is None:
+        return None
+    if asked.peers is None:
+        return Peers(plan.gossip)
+    work, rule = asked.work, None
+    if work.phase is Phase.UNITE and plan.gossip.topology == "leader":
+        rule = plan.aggregator
+    is_due = work.phase is not Phase.TRAIN and plan.evaluation.due(work.round, plan.rounds)
+    evaluates = asked.peers.evaluates and is_due
+    return Peers(plan.gossip, evaluates=evaluates, aggregator=rule, **take_values(asked.peers, ASSIGNMENT, "peers"))
+
+
+def _derive_codec(plan: Plan, asked: Assignment) -> Compression | None:
+    """Under "auto", the server chooses the codec's name from a fixed list."""
+    chosen = asked.chosen_compression
+    if chosen is None or plan.compression is None or not plan.adapts_uploads:
+        return None
+    if chosen.name == FULL:
+        return Compression(name=FULL)
+    if chosen.name in CODECS:
+        return Compression(name=chosen.name, error_feedback=plan.compression.error_feedback)
+    return None
+
+
+def list_modes(plan: Plan) -> set[Protection]:
     """Return the plan's protection and the mode that it may fall back to."""
     fallback = plan.secure.fallback or ("shares" if plan.protection == "sketch" else "none")
     return {plan.protection} if fallback == "none" else {plan.protection, fallback}
 
 
-def _dump(table: Settings | None, *ignored: str) -> dict[str, Any] | None:
-    return None if table is None else table.model_dump(mode="json", exclude={*ignored})
+def _dump(table: Settings | None) -> dict[str, Any] | None:
+    return None if table is None else table.model_dump(mode="json")

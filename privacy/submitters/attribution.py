@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final
@@ -16,6 +17,8 @@ from .roster import SubmitterRoster
 from .statements import AmendRequest, ExtendRequest, QueryRequest, RunRequest, SignedStatement
 
 _MAX_LISTED_KEYS: Final = 4
+_DIFFERS: Final = "the plan differs from the signed one in"
+OTHER_ROUNDS: Final = f"{_DIFFERS} rounds"  # all else is verified, as after a restore that has added lost rounds
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +31,8 @@ class Attribution:
         changed_by: Names of the operators who amended or extended it.
         signed_at: Unix time of the submission, by the submitter's clock.
         signed_rounds: The rounds of a verified run before any extension, and otherwise 0.
+        first_rounds: The same rounds, whether or not the run is verified.
+        changed_at: Unix time of the latest statement, by its signer's clock, or 0 if there is none.
     """
 
     submitter: str = ""
@@ -38,6 +43,8 @@ class Attribution:
     changed_by: tuple[str, ...] = ()
     signed_at: float | None = None
     signed_rounds: int = 0
+    first_rounds: int = 0
+    changed_at: float = 0.0
 
     @property
     def label(self) -> str:
@@ -70,7 +77,10 @@ def attribute(study: Study, statements: Sequence[bytes], submitters: SubmitterRo
     first, *changes = (signed.statement for signed in chain)
     described = first.request if isinstance(first.request, QueryRequest) else study.settings
     reason = _check_signers(chain, submitters) or find_mismatch(study, chain)
-    signed = None if reason or not isinstance(first.request, RunRequest) else _read_plan(first.request)
+    first_rounds = 0
+    if isinstance(first.request, RunRequest):
+        with suppress(ConfigError):
+            first_rounds = _read_plan(first.request).rounds
     return Attribution(
         submitter=first.submitter,
         verified=not reason,
@@ -79,7 +89,9 @@ def attribute(study: Study, statements: Sequence[bytes], submitters: SubmitterRo
         approval_reference=described.approval_reference,
         changed_by=tuple(dict.fromkeys(change.submitter for change in changes)),
         signed_at=first.signed_at,
-        signed_rounds=signed.rounds if signed else 0,
+        signed_rounds=0 if reason else first_rounds,
+        first_rounds=first_rounds,
+        changed_at=max(signed.statement.signed_at for signed in chain),
     )
 
 
@@ -102,7 +114,7 @@ def find_mismatch(study: Study, chain: Sequence[SignedStatement]) -> str:
     except ConfigError:
         return "the signed plan cannot be read"
     keys = list_unsigned_keys(signed_plan, changes, study.settings)
-    return f"the plan differs from the signed one in {', '.join(keys[:_MAX_LISTED_KEYS])}" if keys else ""
+    return f"{_DIFFERS} {', '.join(keys[:_MAX_LISTED_KEYS])}" if keys else ""
 
 
 def _read_plan(request: RunRequest) -> Plan:

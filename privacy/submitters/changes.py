@@ -38,6 +38,7 @@ def list_unsigned_keys(signed: Plan, changes: Sequence[AmendRequest | ExtendRequ
         expected["rounds"] = min(expected["rounds"], actual["rounds"])
         if actual["evaluation.target"] is None:  # an extension removes a target that was reached
             expected["evaluation.target"] = None
+    expected["training"], actual["training"] = signed.trains, plan.trains  # no extension makes an evaluation train
     expected["secure.min_sites"] = max(expected["secure.min_sites"], _find_fewest_sites(signed, changes))
     return sorted(key for key in expected.keys() | actual.keys() if expected.get(key) != actual.get(key))
 

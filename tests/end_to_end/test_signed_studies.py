@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -15,6 +17,7 @@ from foedus.cli import root
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.policy.submitters import check_submitter, identify_submitter
+from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.gate import StudyGate
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import ProtocolError, RunStateError, SiteVeto
@@ -312,6 +315,68 @@ async def test_noise_is_calibrated_to_the_signed_rounds(tmp_path):
         gate.admit(assignment)
         with pytest.raises(SiteVeto, match="noise of 5 rounds instead of 10"):
             gate.admit(replace(assignment, rounds=5))
+
+
+def pass_days(monkeypatch, days):
+    later = time.time() + days * 86400
+    monkeypatch.setattr("foedus.client_sdk.studies.gate.time", SimpleNamespace(time=lambda: later))
+
+
+@pytest.mark.adversarial
+async def test_an_old_signature_continues_a_study_but_starts_none(tmp_path, monkeypatch):
+    async with federation(tmp_path) as made:
+        gate, propose = open_gate(made)
+        seen, unseen = await made.submit(), await made.submit()
+        pass_days(monkeypatch, 29)
+        gate.admit(propose(seen))
+        pass_days(monkeypatch, 31)
+        gate.admit(propose(seen))
+        with pytest.raises(SiteVeto, match="more than 30 days old"):
+            gate.admit(propose(unseen))
+
+
+@pytest.mark.adversarial
+async def test_only_a_new_statement_reopens_an_ended_study(tmp_path):
+    async with federation(tmp_path) as made, made.connect() as stub:
+        gate, propose = open_gate(made)
+        run = await made.submit()
+        gate.admit(propose(run))
+        for outcome, seconds in (("removed", 70), ("finished", 80)):
+            gate.end(run, outcome)
+            with pytest.raises(SiteVeto, match="has ended at this site"):
+                gate.admit(propose(run))
+            await operator.amend(stub, run, limits={"deadline_seconds": seconds})
+            gate.admit(propose(run))
+
+
+@pytest.mark.adversarial
+async def test_an_approval_covers_only_the_unsigned_rounds_of_a_restore(tmp_path):
+    async with federation(tmp_path) as made:
+        gate, propose = open_gate(made)
+        run = await made.submit(rounds=3)
+        assignment = replace(propose(run), work=Work(run, 9, Phase.TRAIN), rounds=9)
+
+        def restore(**changes):
+            plan, bundle = made.fed.runs.find(run).plan.model_copy(update=changes), made.fed.signatures.bundle(run)
+            gate.receive(StudyProposal(run, plan.model_dump_json(), False, 5, "", bundle), lambda _: "ab" * 32)
+
+        def approve():
+            approve_study(made.home, run, list_studies(made.home)[0].sha256)
+
+        restore(rounds=9)
+        with pytest.raises(SiteVeto, match="differs from the signed one in rounds"):
+            gate.admit(assignment)
+        made.home.policy.write_text('submitters = ["*"]\napprove_studies = true\n')
+        assert "added 6 rounds that nobody has signed" in gate.list_decisions()[0].reason
+        approve()
+        gate.admit(assignment)
+
+        restore(rounds=9, seed=5)
+        approve()
+        for _ in ("as the latest version", "behind a signed one"):
+            with pytest.raises(SiteVeto):
+                gate.admit(replace(assignment, seed=5))
+            restore()
 
 
 @pytest.mark.adversarial

@@ -135,7 +135,7 @@ class Contributor:
             except FoedusError:
                 job.check()  # a release deletes the update
                 raise
-            await asyncio.to_thread(self.budgets.disclose_upload, payload.header, "secret shares")
+            await asyncio.to_thread(self.budgets.disclose_upload, payload.header, "secret shares", trained.sha256)
             try:
                 with job.timer.measure(ActivityKind.UPLOAD):
                     receipt = await job.run_until_cancelled(upload(self.connect, payload, self.on_progress))

@@ -120,7 +120,6 @@ class SessionProtection(SiteProtection):
                 raise InvalidUpdate(
                     "this site's update was trained from another model than it declared for secure aggregation"
                 )
-            self._budgets.studies.admit_session(session)
             repeated = joined.sent
             if job.assignment.shares_noise:
                 clipped = self._sums.take(payload.header, joined)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
 import numpy as np
@@ -40,6 +40,7 @@ from ...home import PIN_ROSTER_KEY, SiteHome
 from ...policy import Policy, check_shared_noise
 from ...storage.residuals import ResidualStore
 from ...storage.secagg_store import SecAggStore
+from ...studies.gate import StudyGate
 from .frozen.files import SecAggFiles
 
 Update: TypeAlias = npt.NDArray[np.float32] | npt.NDArray[np.int64] | ClippedSum
@@ -82,6 +83,10 @@ class SecAggSteps:
     home: SiteHome
     store: SecAggStore
     kept: Callable[[SessionDescriptor], npt.NDArray[np.float32]]
+    _studies: StudyGate = field(init=False, compare=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "_studies", StudyGate(self.home))
 
     @property
     def files(self) -> SecAggFiles:
@@ -147,6 +152,7 @@ class SecAggSteps:
 
         Raises:
             SecureSumFailed: the offer is malformed.
+            SiteVeto: the session is not the one that follows from the study's plan.
             ConfigError, StoreError: the site lacks a key, or the state cannot be saved.
         """
         session = SessionDescriptor.from_bytes(Offer.from_bytes(unframe(offer)[2]).descriptor)
@@ -160,7 +166,11 @@ class SecAggSteps:
         local = replace(local, trainings=trainings, roster_version=self.store.roster_version(), group=group)
         before = self.store.find(work.run, work.round)
         step = join(offer, member, local, before)
-        return self._save(step, before) if isinstance(step, Step) else step
+        if not isinstance(step, Step):
+            return step
+        if query is None and step.state != before:  # a repeated offer was checked the first time
+            self._studies.admit_session(session)
+        return self._save(step, before)
 
     def answer(self, state: SiteState, message: bytes) -> Step:
         """Answer a message of a joined session. Raises the errors of ``receive`` and ``join``."""

@@ -82,7 +82,7 @@ def list_lost_rounds(fed: Federation, run: Run, loss: Loss) -> range:
 def skip_rounds(fed: Federation, run: Run, lost: range, loss: Loss) -> str:
     """Record lost rounds in one transaction. If the run cannot continue, stop it and return the reason."""
     plan = run.plan
-    if run.state not in ENDED and not _uses_tree(plan):  # a tree's cost depends on its rounds
+    if run.state not in ENDED and plan.trains and not _uses_tree(plan):  # a tree's cost depends on its rounds
         # Gossip loses no training, because the sites hold the models. It needs only a round for the global merge.
         rounds = max(plan.rounds + (0 if plan.gossip else len(lost)), lost.stop)
         plan = plan.model_copy(update={"rounds": min(rounds, MAX_ROUND)})
@@ -138,6 +138,8 @@ def _find_obstacle(run: Run, accounts: Sequence[str]) -> str:
         return f"{gossip.mixing!r} mixing in the topology {gossip.topology!r} needs the record of the lost rounds"
     if run.state is RunState.FINISHED:  # an extension checks the budget itself, and starts a new tree
         return ""
+    if not run.plan.trains:
+        return "the run's only evaluation was lost"
     if _uses_tree(run.plan):
         return "tree aggregation needs the noise of the lost rounds"
     if privacy is not None and (account := read_account(accounts[-1])).rounds_left == 0:

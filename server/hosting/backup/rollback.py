@@ -16,6 +16,7 @@ from ....protos.messages import Outcome, Phase, Refusal, Release, Work
 from ...federation import Federation
 from ...notices import record_notice
 from ...rounds.assignments import RECENT_RUNS
+from ...rounds.objections import refuses_finished_round
 from ...runs import RunManager
 from ...sessions import LiveSession
 from ...storage.audit_log import append_event
@@ -35,9 +36,6 @@ from .restore import RESTORED
 from .watermarks import Progress, Watermarks
 
 log = logging.getLogger(__name__)
-
-# Refusals of a round that is over at the site: by the outbox, by that of 0.1.0, and by secure aggregation.
-_FINISHED = ("has finished with round", "was counted already", "already-revealed")
 
 
 def require_watermarks(fed: Federation, run: Run) -> None:
@@ -93,7 +91,7 @@ class RollbackGuard:
         A refusal proves nothing. Unless the server knows that it was restored, most of the cohort must agree.
         """
         fed, work = self._fed, refusal.work
-        if not work.phase.trains or not any(text in refusal.reason for text in _FINISHED):
+        if not work.phase.trains or not refuses_finished_round(refusal):
             return
         run, rounds = fed.runs.find(work.run), fed.rounds.all(work.run)
         if run.state not in ALIVE or rounds[-1].state not in OPEN or rounds[work.round - 1].state is RoundState.LOST:

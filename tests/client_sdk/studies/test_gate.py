@@ -1,6 +1,7 @@
 """The site's own checks of a study, against a server that sends whatever it likes."""
 
 import fcntl
+import hashlib
 import math
 import time
 from dataclasses import replace
@@ -13,6 +14,7 @@ from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.ledger.entries import Use
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
+from foedus.client_sdk.rounds.job import build_refusal
 from foedus.client_sdk.studies.decisions import approve_study, decline_study, withdraw_study
 from foedus.client_sdk.studies.entries import parse_entry
 from foedus.client_sdk.studies.overview import list_budgets, list_studies
@@ -30,7 +32,7 @@ from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity
 from foedus.protos.assignments import assignment_from_pb, assignment_to_pb
 from foedus.protos.messages import Assignment, Peers, Phase, Question, StudyProposal, Work
-from foedus.server.rounds.shortfall import is_permanent
+from foedus.server.rounds.objections import is_permanent
 
 CODE, MODEL = "ab" * 32, "cd" * 32
 APPROVAL = "approve_studies = true\n"
@@ -107,7 +109,9 @@ def test_nothing_is_admitted_or_sent_before_approval(tmp_path):
     ):
         with pytest.raises(SiteVeto) as refusal:
             call()
-        assert not is_permanent(refusal.value.code, str(refusal.value))
+        sent = build_refusal(Work("r1", 1, Phase.TRAIN), refusal.value)
+        assert not is_permanent(sent)
+        assert not is_permanent(replace(sent, objections=()))  # as a server of release 0.3.0 reads it
     assert site.approve(plan).epsilon == 2.0
     site.gate.admit(assign(plan))
 
@@ -168,6 +172,19 @@ def test_sum_of_fewer_sites_than_approved_is_refused(tmp_path):
     small = resolve(validate(Plan, PLAN | {"cohort": {"minimum": 3}}, "a test"), 3).plan
     with pytest.raises(SiteVeto, match="a sum of 3 sites"):
         site.gate.admit_session(replace(outline_round(small, 3, NOMINAL_LAYOUT).session, run="r1"))
+
+
+@pytest.mark.parametrize("was_approved", [True, False])
+def test_only_the_open_round_keeps_an_approved_quorum_after_an_amendment(tmp_path, was_approved):
+    site, loose = make_site(tmp_path), make_plan(cohort={"minimum": 6, "quorum": 5})
+    session = replace(outline_round(loose, 6, NOMINAL_LAYOUT).session, run="r1")
+    (site.approve if was_approved else site.propose)(loose)
+    site.approve(make_plan(cohort={"minimum": 6, "quorum": 6}))
+    if was_approved:
+        site.gate.admit_session(session)
+        site.gate.disclose("r1", 1, "masked update", 4, MODEL, model_sha256=MODEL)
+    with pytest.raises(SiteVeto, match="min_survivors 5 instead of 6"):
+        site.gate.admit_session(replace(session, round=1 + was_approved))
 
 
 def test_one_round_cannot_be_repeated_with_ever_new_models(tmp_path):
@@ -231,6 +248,23 @@ def test_study_cannot_spend_more_than_its_share(tmp_path, limit):
     (budget,) = list_budgets(site.home)
     assert [point.study for point in budget.points] == ["earlier", *["r1"] * fits, "later"]
     assert budget.spent_epsilon == pytest.approx(epsilon([Gaussian(noise_multiplier=5.0, releases=fits + 2)], 1e-5))
+
+
+def test_study_that_has_spent_its_approved_epsilon_waits_for_a_larger_one(tmp_path):
+    site, plan = make_site(tmp_path), make_plan()
+    site.approve(plan)
+    with pytest.raises(BudgetExhausted) as refusal:  # no approval could allow this
+        site.budgets.charge(use(1, event=Gaussian(noise_multiplier=0.1)))
+    assert all(one.remedy != "approval" for one in refusal.value.objections)
+    assert site.gate.find_latest("r1")[1] == "approved"
+
+    costly = use(1, event=Gaussian(noise_multiplier=1.5))
+    with pytest.raises(BudgetExhausted) as refusal:
+        site.budgets.charge(costly)
+    assert [one.remedy for one in refusal.value.objections] == ["approval"]
+    assert "round 1 needs more than the approved ε of 2" in site.gate.list_decisions()[0].reason
+    site.approve(plan, 4.0)
+    site.budgets.charge(costly)
 
 
 def test_unknown_epsilon_needs_an_explicit_share(tmp_path):
@@ -386,14 +420,112 @@ def test_each_extension_allows_for_another_final_evaluation(tmp_path, policy):
     assert not list_studies(site.home)[0].deviation
 
 
-def test_work_after_the_announced_end_shows_the_study_as_running(tmp_path):
-    site, plan = make_site(tmp_path), make_plan()
-    site.approve(plan)
+def test_work_after_the_announced_end_shows_an_unbound_study_as_running(tmp_path):
+    site, plan = make_site(tmp_path, TASK), make_plan()
+    site.propose(plan)
     site.gate.end("r1", "finished")
     site.gate.admit(assign(plan))
     assert list_studies(site.home)[0].state == "running"
     withdraw_study(site.home, "r1")
     assert [one.state for one in site.gate.list_decisions()] == ["withdrawn"]
+
+
+@pytest.mark.parametrize("outcome", ["finished", "stopped", "removed"])
+def test_ended_study_continues_only_after_a_new_approval(tmp_path, outcome):
+    site, plan = make_site(tmp_path), make_plan()
+    site.approve(plan)
+    for announced in (outcome, "failed", ""):
+        site.gate.end("r1", announced)
+        with pytest.raises(SiteVeto, match=rf"has ended at this site \({outcome}\)") as refusal:
+            site.gate.admit(assign(plan))
+    assert refusal.value.objections == site.gate.list_objections("r1") != ()
+    with pytest.raises(SiteVeto, match="has ended"):
+        site.gate.admit_query(Question(Work("r1", 1, Phase.EVALUATE).pooling, MODEL, 6))
+    assert list_studies(site.home)[0].state == "done"
+
+    assert site.propose(plan).state == "waiting"
+    assert site.gate.list_decisions()[0].reason.startswith("approval pending, because the s")
+    with pytest.raises(SiteVeto, match="awaits the approval") as refusal:
+        site.gate.admit(assign(plan))
+    assert [one.remedy for one in refusal.value.objections] == ["approval"]
+    site.approve(plan)
+    site.gate.admit(assign(plan))
+
+
+def test_failed_run_resumes_under_its_approval(tmp_path):
+    site, plan = make_site(tmp_path), make_plan()
+    site.approve(plan)
+    site.gate.end("r1", "failed")
+    assert site.propose(plan).state == "running"
+    site.gate.admit(assign(plan))
+
+
+def run_rounds(site, plan, numbers, salt):
+    """Train and evaluate like a worker, with models that differ by ``salt``."""
+    for number in numbers:
+        for phase, kind in ((Phase.TRAIN, "update"), (Phase.EVALUATE, "metrics")):
+            work, model = Work("r1", number, phase), f"{salt}{number:063d}"
+            site.gate.admit(assign(plan, work=work, model_sha256=model))
+            site.gate.admit_result(work)
+            site.gate.disclose("r1", number, kind, 4, model, model_sha256=model)
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_one_approval_covers_the_rounds_that_a_restored_server_repeats(tmp_path, has_finished):
+    site, plan = make_site(tmp_path, APPROVAL + TASK), make_plan(protection="none", privacy=None, evaluation={})
+    site.approve(plan)
+    run_rounds(site, plan, range(1, 11 if has_finished else 9), "a")
+    if has_finished:
+        site.gate.end("r1", "finished")
+    site.propose(plan)
+    with pytest.raises(SiteVeto, match="awaits the approval"):
+        run_rounds(site, plan, [3], "b")
+    (decision,) = site.gate.list_decisions()
+    repeats = 10 if has_finished else 6
+    assert decision.state == site.gate.find_latest("r1")[1] == "waiting"
+    assert "after a restore" in decision.reason
+    assert f"{repeats} updates and {repeats} evaluations beyond the plan" in decision.reason
+    site.approve(plan)
+    run_rounds(site, plan, range(3, 11), "b")
+    with pytest.raises(SiteVeto, match="awaits the approval"):
+        run_rounds(site, plan, range(1, 11), "c")
+
+
+def test_updates_are_counted_and_their_transmissions_are_not(tmp_path):
+    site, plan = make_site(tmp_path), make_plan(rounds=1)
+    site.approve(plan)
+
+    def send(update, attempt):
+        site.gate.disclose("r1", 1, "masked update", 4, update + attempt, model_sha256=MODEL, update_sha256=update)
+
+    for update in "0123":
+        site.gate.admit_result(Work("r1", 1, Phase.TRAIN))
+        for attempt in "abcdefgh":
+            site.gate.admit(assign(plan))
+            send(update, attempt)
+    for call in (lambda: site.gate.admit_result(Work("r1", 1, Phase.TRAIN)), lambda: send("4", "a")):
+        with pytest.raises(SiteVeto, match="more than 1 models"):
+            call()
+    site.gate.admit(assign(plan))
+    send("3", "i")
+
+
+def test_unsigned_plan_keeps_the_noise_of_its_first_rounds(tmp_path):
+    site, plan = make_site(tmp_path), make_plan()
+    site.approve(plan)
+    site.approve(make_plan(rounds=15), 3.0)
+    site.gate.admit(assign(plan, work=Work("r1", 15, Phase.TRAIN)))
+    with pytest.raises(SiteVeto, match="noise of 9 rounds instead of 10"):
+        site.gate.admit(assign(plan, rounds=9))
+
+
+def test_proposal_of_release_0_3_0_keeps_its_digest():
+    text = (
+        b'{"approval_reference":"","changed_by":"","code_sha256":"","dataset":"","entry":"Proposal","is_verified":false,'
+        b'"kind":"training","name":"n","num_sites":0,"purpose":"","request_json":"","run":"r","signed_rounds":0,'
+        b'"study":"r","submitter":"","tabular_json":"","task":"","unix_seconds":1.0,"unverified_reason":"","version":1}'
+    )
+    assert parse_entry(text).sha256 == hashlib.sha256(text).hexdigest()
 
 
 def test_withdrawal_by_name_stops_the_running_study(tmp_path):
