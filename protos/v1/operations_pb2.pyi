@@ -45,20 +45,18 @@ class ReviewRunRequest(_message.Message):
     def __init__(self, plan_json: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., layout_json: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ...) -> None: ...
 
 class RunReview(_message.Message):
-    __slots__ = ("state", "reason", "hint", "plan_json", "notices", "sites")
+    __slots__ = ("state", "reason", "plan_json", "notices", "sites")
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    HINT_FIELD_NUMBER: _ClassVar[int]
     PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
     NOTICES_FIELD_NUMBER: _ClassVar[int]
     SITES_FIELD_NUMBER: _ClassVar[int]
     state: str
     reason: str
-    hint: str
     plan_json: str
     notices: _containers.RepeatedCompositeFieldContainer[Notice]
     sites: _containers.RepeatedCompositeFieldContainer[SiteReview]
-    def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., hint: _Optional[str] = ..., plan_json: _Optional[str] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., sites: _Optional[_Iterable[_Union[SiteReview, _Mapping]]] = ...) -> None: ...
+    def __init__(self, state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., sites: _Optional[_Iterable[_Union[SiteReview, _Mapping]]] = ...) -> None: ...
 
 class SiteReview(_message.Message):
     __slots__ = ("site", "absence", "objections", "metrics", "has_budget")

@@ -21,6 +21,11 @@ class OperationsStub(object):
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SubmitMessage.SerializeToString,
                 response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
                 )
+        self.ReviewRun = channel.unary_stream(
+                '/foedus.v1.Operations/ReviewRun',
+                request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ReviewRunRequest.SerializeToString,
+                response_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunReview.FromString,
+                )
         self.DescribeTask = channel.unary_stream(
                 '/foedus.v1.Operations/DescribeTask',
                 request_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.DescribeTaskRequest.SerializeToString,
@@ -164,6 +169,13 @@ class OperationsServicer(object):
 
     def SubmitRun(self, request_iterator, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReviewRun(self, request, context):
+        """A dry run: the sites review a plan, and nothing is stored. The client merges the messages.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -357,6 +369,11 @@ def add_OperationsServicer_to_server(servicer, server):
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.SubmitMessage.FromString,
                     response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.Run.SerializeToString,
             ),
+            'ReviewRun': grpc.unary_stream_rpc_method_handler(
+                    servicer.ReviewRun,
+                    request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.ReviewRunRequest.FromString,
+                    response_serializer=foedus_dot_protos_dot_v1_dot_operations__pb2.RunReview.SerializeToString,
+            ),
             'DescribeTask': grpc.unary_stream_rpc_method_handler(
                     servicer.DescribeTask,
                     request_deserializer=foedus_dot_protos_dot_v1_dot_operations__pb2.DescribeTaskRequest.FromString,
@@ -517,6 +534,23 @@ class Operations(object):
         return grpc.experimental.stream_unary(request_iterator, target, '/foedus.v1.Operations/SubmitRun',
             foedus_dot_protos_dot_v1_dot_operations__pb2.SubmitMessage.SerializeToString,
             foedus_dot_protos_dot_v1_dot_operations__pb2.Run.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def ReviewRun(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(request, target, '/foedus.v1.Operations/ReviewRun',
+            foedus_dot_protos_dot_v1_dot_operations__pb2.ReviewRunRequest.SerializeToString,
+            foedus_dot_protos_dot_v1_dot_operations__pb2.RunReview.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -7,14 +7,15 @@ import logging
 import os
 import tempfile
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Iterator, Mapping
 from contextlib import aclosing, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Literal, Protocol, TypeVar, runtime_checkable
+from typing import Any, Literal, Protocol, TypeVar, overload, runtime_checkable
 
 from ...core.blocking import iterate_blocking, run_blocking
 from ...errors import ConfigError, ConnectionFailed, FoedusError, PeerUntrusted, RoundFailed, VersionMismatch
 from ...models.modelfile import Model, write_model
+from ...plan import Plan
 from ...planning.tabular import TASK_NAME as TABULAR_TASK
 from ...planning.tabular.plan import TabularPlan
 from ...privacy.analytics.analyses.results import Results
@@ -24,7 +25,7 @@ from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
 from . import operator
 from .credentials import OperatorHome
-from .initial_model import CONNECT_SECONDS
+from .initial_model import CONNECT_SECONDS, prepare_initial_model
 from .inputs import PlanSource, QuerySource, load_plan, load_query, load_tabular_plan
 from .messages import (
     read_amended,
@@ -46,6 +47,7 @@ from .results import (
     QueryResult,
     QuerySummary,
     Run,
+    RunReview,
     RunSummary,
 )
 from .trackers import Tracker
@@ -54,6 +56,7 @@ from .trackers.following import export, feed_trackers
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+EvaluatedModel = RunSummary | Model | str | os.PathLike[str]
 
 DEFAULT_HOME = "foedus-server/operator"
 RECONNECT_SECONDS = 600.0
@@ -152,31 +155,128 @@ class Client:
             if (tabular := load_tabular_plan(plan)) is not None:
                 from .tabular import submit_tabular  # imports the server's plan checks
 
-                if model is not None or skip:
-                    raise ConfigError("a tabular plan builds its own initial model", hint="omit --model and --skip")
+                _require_no_model(model, skip)
                 return read_run(
                     self.call(
                         lambda stub: submit_tabular(stub, tabular, wait_seconds=wait_seconds, warn=warn, note=note)
                     )
                 )
             assert not isinstance(plan, TabularPlan)  # noqa: S101
-            checked, named = load_plan(plan, model.name if isinstance(model, ModelFactory) else None)
-            source = model.initial(checked.seed) if isinstance(model, ModelFactory) else model or named
-            if source is None and checked.task == TABULAR_TASK:
-                raise ConfigError(
-                    "this plan was derived from a tabular plan, and cannot be submitted itself",
-                    hint="change and submit the plan that has the [tabular] table",
-                )
-            if source is None:
-                raise ConfigError(
-                    f"{plan if isinstance(plan, str | os.PathLike) else 'the plan'}: model is missing",
-                    hint="set model in the plan or pass --model; 'foedus task init TASK FILE' writes an initial model",
-                )
-            path = _store_model(source, Path(scratch))
+            checked, path = _load_submission(plan, model, Path(scratch))
             created = self.call(
                 lambda stub: operator.submit(stub, checked, path, skip=skip, wait_seconds=wait_seconds, warn=warn)
             )
         return read_run(created)
+
+    def review(
+        self,
+        plan: PlanSource | TabularPlan,
+        model: ModelFactory | Model | str | os.PathLike[str] | None = None,
+        *,
+        skip: Collection[str] = (),
+        wait_seconds: float = CONNECT_SECONDS,
+        warn: Callable[[str], None] = log.warning,
+    ) -> RunReview:
+        """Ask the sites what they would do with a plan, without submitting it. The arguments are those of ``submit``.
+
+        This dry run stores nothing, does not upload the model, and costs no privacy budget. ::
+
+            for site in client.review("plan.toml", task).sites:
+                print(site.site, [str(objection) for objection in site.objections])
+
+        Raises:
+            ConfigError: The server itself would refuse the plan or the model. The message lists every conflict.
+            VersionMismatch: The server is older than 0.4.0.
+        """
+        from .review import review_plan, review_tabular  # imports the server's plan checks
+
+        with _show_hints(), tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
+            if (tabular := load_tabular_plan(plan)) is not None:
+                _require_no_model(model, skip)
+                return self.call(lambda stub: review_tabular(stub, tabular, wait_seconds=wait_seconds, warn=warn))
+            assert not isinstance(plan, TabularPlan)  # noqa: S101
+            checked, source = _load_submission(plan, model, Path(scratch))
+
+            async def ask(stub: OperationsStub) -> RunReview:
+                patterns = [skip] if isinstance(skip, str) else skip
+                path = await prepare_initial_model(
+                    stub, checked, source, Path(scratch), skip=patterns, wait_seconds=wait_seconds, warn=warn
+                )
+                return await review_plan(stub, checked, path)
+
+            return self.call(ask)
+
+    @overload
+    def evaluate(
+        self,
+        model: EvaluatedModel,
+        task: str | None = ...,
+        *,
+        sites: Collection[str] = ...,
+        evaluation: Mapping[str, Any] | None = ...,
+        dry_run: Literal[False] = ...,
+        warn: Callable[[str], None] = ...,
+    ) -> Run: ...
+
+    @overload
+    def evaluate(
+        self,
+        model: EvaluatedModel,
+        task: str | None = ...,
+        *,
+        sites: Collection[str] = ...,
+        evaluation: Mapping[str, Any] | None = ...,
+        dry_run: Literal[True],
+        warn: Callable[[str], None] = ...,
+    ) -> RunReview: ...
+
+    def evaluate(
+        self,
+        model: EvaluatedModel,
+        task: str | None = None,
+        *,
+        sites: Collection[str] = (),
+        evaluation: Mapping[str, Any] | None = None,
+        dry_run: bool = False,
+        warn: Callable[[str], None] = log.warning,
+    ) -> Run | RunReview:
+        """Start a run in which the sites evaluate a model without training it, and return the run without waiting.
+
+        This submits a plan with ``rounds = 0``. For other settings, write that plan and call ``submit``. ::
+
+            metrics = client.wait(client.evaluate(trained, sites=["new-hospital"])).metrics
+
+        Args:
+            model: A model file, a checkpoint or a ``Model``. Or a run, whose best model, or else its last, is evaluated
+                with that run's task, parameters and evaluation settings.
+            task: The name of the task at the sites. Optional for a run.
+            sites: The names of the sites that evaluate. By default, all sites with the task do.
+            evaluation: Keys of the plan's ``[evaluation]`` table, such as ``{"protection": "masks"}``.
+            dry_run: Return the result of ``review`` instead of starting the run.
+            warn: Receives warnings about the model, and about a run's settings that cannot be kept.
+
+        Raises:
+            ConfigError: The model or the settings are invalid, or the run's model is encrypted.
+            VersionMismatch: The server is older than 0.4.0.
+        """
+        from .evaluation import build_plan, inherit_settings, is_run_id, read_settings
+
+        with _show_hints(), tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
+            if isinstance(model, RunSummary) or is_run_id(model):
+                earlier = self.status(model if isinstance(model, RunSummary) else str(model))
+                settings = inherit_settings(earlier, task)
+                fetched = self.fetch(earlier, "best" if earlier.best_sha256 else "last", Path(scratch, "model"))
+                for notice in fetched.notices:
+                    if notice.level == "warning":
+                        warn(notice.text)
+                path = fetched.path
+            else:
+                path = _store_model(model, Path(scratch))
+                settings = read_settings(path, task)
+            plan = build_plan(settings, [sites] if isinstance(sites, str) else sites, evaluation or {}, warn)
+            if dry_run:
+                return self.review(plan, path, warn=warn)
+            return self.submit(plan, path, warn=warn)
 
     def runs(self) -> list[RunSummary]:
         """List all runs, oldest first."""
@@ -524,13 +624,44 @@ class Client:
 def raise_if_failed(run: RunSummary) -> None:
     """Raise RoundFailed if a run has failed or was stopped."""
     if run.state in ("failed", "stopped"):
-        hint = describe_resume(run.id) if run.state == "failed" else ""
+        hint = describe_next_step(run) if run.state == "failed" else ""
         raise RoundFailed(f"run {run.id} {run.state}: {run.reason}", hint=hint)
+
+
+def describe_next_step(run: RunSummary) -> str:
+    """Return the advice for a failed run. An evaluation that has begun cannot be resumed."""
+    if run.only_evaluates and run.round:
+        return "once the cause is fixed, submit it again; --dry-run first shows whether the sites accept it"
+    return describe_resume(run.id)
 
 
 def describe_resume(id: str) -> str:
     """Return the advice for a failed run."""
     return f"once the cause is fixed, continue with 'foedus run resume {id}'"
+
+
+def _require_no_model(model: object, skip: Collection[str]) -> None:
+    if model is not None or skip:
+        raise ConfigError("a tabular plan builds its own initial model", hint="omit --model and --skip")
+
+
+def _load_submission(
+    plan: PlanSource, model: ModelFactory | Model | str | os.PathLike[str] | None, scratch: Path
+) -> tuple[Plan, Path]:
+    """Return the validated plan and the path of its model. A model in memory is written to the folder ``scratch``."""
+    checked, named = load_plan(plan, model.name if isinstance(model, ModelFactory) else None)
+    source = model.initial(checked.seed) if isinstance(model, ModelFactory) else model or named
+    if source is None and checked.task == TABULAR_TASK and checked.trains:
+        raise ConfigError(
+            "this plan was derived from a tabular plan, and cannot be submitted itself",
+            hint="change and submit the plan that has the [tabular] table",
+        )
+    if source is None:
+        raise ConfigError(
+            f"{plan if isinstance(plan, str | os.PathLike) else 'the plan'}: model is missing",
+            hint="set model in the plan or pass --model; 'foedus task init TASK FILE' writes an initial model",
+        )
+    return checked, _store_model(source, scratch)
 
 
 def _store_model(source: object, scratch: Path) -> Path:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from ...core.frames import add_metrics, make_frame
+from ...errors import Objection
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -191,6 +192,11 @@ class RunSummary:
         """True if the run has finished, failed or was stopped."""
         return self.state in ("finished", "failed", "stopped")
 
+    @property
+    def only_evaluates(self) -> bool:
+        """True if the plan has ``rounds = 0``. The evaluation is then the run's round 1."""
+        return self.plan.get("rounds") == 0
+
     def summarise(self) -> dict[str, Any]:
         """Return the object that ``foedus run ls --json`` prints."""
         keys = ("id", "name", "state", "reason", "round", "created", "initial_sha256", "last_sha256", "best_sha256")
@@ -218,6 +224,12 @@ class Run(RunSummary):
     sites: tuple[SiteShare, ...] = field(default=(), repr=False)
     earlier_runs: tuple[str, ...] = field(default=(), repr=False)
     combined_privacy_by_site: Mapping[str, Guarantee | None] = field(default_factory=dict, repr=False)
+
+    @property
+    def metrics(self) -> Mapping[str, float]:
+        """The metrics of the latest evaluation. Empty if there is none."""
+        evaluated = [round for round in self.rounds if round.evaluation_metrics]
+        return evaluated[-1].evaluation_metrics if evaluated else {}
 
     def curve(self, metric: str) -> list[tuple[int, float]]:
         """Return a (round, value) pair for each round that reports the evaluation metric."""
@@ -286,6 +298,63 @@ class AmendedRun(RunSummary):
     """
 
     amendment: Notice
+
+
+@dataclass(frozen=True, kw_only=True)
+class SiteReview:
+    """One site's answer in a dry run.
+
+    Attributes:
+        site: The site's name.
+        absence: Why the site has given no review, such as "not connected", or "" if it has.
+        objections: All of its objections, each with its ``reason``, policy ``key`` and ``fix``.
+        metrics: The metrics that it would send: "exact", "private" or "none". Empty without a review.
+        has_budget: Whether it would charge the run to a limited privacy budget.
+    """
+
+    site: str
+    absence: str
+    objections: tuple[Objection, ...]
+    metrics: str
+    has_budget: bool
+
+    @property
+    def accepts(self) -> bool:
+        """True if the site would take part now, although perhaps not in the evaluation."""
+        return not self.absence and all(objection.scope == "evaluation" for objection in self.objections)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunReview:
+    """The result of a dry run.
+
+    Attributes:
+        state: "accepted" if the run would start, "waiting" if it would first wait for approvals or working hours,
+            "blocked" if it lacks sites or a roster, or "refused". A site without a review is assumed to accept.
+        reason: Why the run would not start at once.
+        sites: The answer of each site that the plan admits, by name.
+        plan: The plan as the run would store it.
+        privacy: The planned privacy statement, or "" without differential privacy.
+        notices: The notes and warnings that a submission would print.
+    """
+
+    state: str
+    reason: str
+    sites: tuple[SiteReview, ...]
+    plan: Mapping[str, Any] = field(repr=False)
+    privacy: str = field(repr=False)
+    notices: tuple[Notice, ...] = field(repr=False)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the object that ``foedus run submit --dry-run --json`` prints."""
+        return {
+            "state": self.state,
+            "reason": self.reason,
+            "sites": [asdict(site) | {"accepts": site.accepts} for site in self.sites],
+            "plan": self.plan,
+            "privacy": self.privacy,
+            "notices": describe_notices(self.notices),
+        }
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,7 +11,7 @@ from pathlib import Path
 import grpc
 
 from ...core.files import sha256_file
-from ...errors import ConfigError, ConnectionFailed, CorruptTransfer
+from ...errors import ConfigError, ConnectionFailed, CorruptTransfer, VersionMismatch
 from ...models.modelfile import ModelFile
 from ...plan import Plan, drop_derived_limits
 from ...planning.effects import list_stated_keys
@@ -26,6 +26,7 @@ from .signing import Signer
 SUBMIT_RUN = "/foedus.v1.Operations/SubmitRun"
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 WRITE_FAILED = "Internal error from Core"  # grpc.aio reports this in place of the server's status
+OLD_ROUNDS_ERROR = "rounds: Input should be greater than 0"  # the answer of releases up to 0.3.0 to rounds = 0
 MIN_STRIPED_BYTES = 16 << 20  # a smaller model is sent before further connections would be ready
 
 
@@ -43,15 +44,21 @@ def find_signer(stub: operations_pb2_grpc.OperationsStub) -> Signer | None:
     return Signer(stub.home, stub) if isinstance(stub, ChannelStub) else None
 
 
+def serialise_plan(plan: Plan) -> tuple[str, list[str]]:
+    """Return a plan as the server receives it: as JSON, with the keys that its author has set."""
+    stated = sorted(list_stated_keys(drop_derived_limits(plan)))
+    plan = plan.model_copy(update={"secure": plan.resolve_secure_defaults()})  # a copied plan was not validated
+    return plan.model_dump_json(exclude={"model"}), stated
+
+
 async def upload_submission(
     stub: operations_pb2_grpc.OperationsStub, plan: Plan, model: Path, *, tabular_json: str = ""
 ) -> operations_pb2.Run:
     """Submit a plan with the model file ``model``, and return the new run."""
     layout, size = await asyncio.to_thread(lambda: (ModelFile.open(model).layout, model.stat().st_size))
     sha256 = await asyncio.to_thread(sha256_file, model)
-    stated = sorted(list_stated_keys(drop_derived_limits(plan)))
-    plan = plan.model_copy(update={"secure": plan.resolve_secure_defaults()})  # a copied plan was not validated
-    plan_json, signer = plan.model_dump_json(exclude={"model"}), find_signer(stub)
+    plan_json, stated = serialise_plan(plan)
+    signer = find_signer(stub)
     signature = await signer.sign_run(plan_json, stated, layout, tabular_json) if signer else b""
     header = operations_pb2.SubmitMessage(
         header=operations_pb2.SubmitHeader(
@@ -66,6 +73,10 @@ async def upload_submission(
     try:
         return await _send(stub, header, model)
     except grpc.aio.AioRpcError as error:
+        if not plan.trains and OLD_ROUNDS_ERROR in str(from_rpc_error(error)):
+            raise VersionMismatch(
+                "this server is too old for a run that only evaluates", hint="upgrade it to foedus 0.4.0 or newer"
+            ) from None
         if error.details() == WRITE_FAILED:
             # gRPC loses a refusal that arrives during a write, such as that of an oversized model. Ask for it again.
             try:

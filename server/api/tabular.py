@@ -72,8 +72,7 @@ async def submit_tabular(
         PolicyRefused: A site refuses a column, or its budget does not cover the whole plan. Nothing was spent.
         RoundFailed, TooFewSites: Sites are missing.
     """
-    sites = await _wait_for_sites(stub, _read_names(plan), wait_seconds, warn)
-    await asyncio.to_thread(check_tabular_plan, plan, len(sites))
+    sites = await find_tabular_sites(stub, plan, wait_seconds, warn)
     statistics, query_ids, reused = await _gather(stub, plan, sites, note)
     for warning in statistics.warnings:
         warn(warning)
@@ -92,6 +91,13 @@ async def submit_tabular(
     with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
         initial = write_model(Path(scratch) / "initial", model, durable=False).path
         return await operator.submit(stub, training, initial, tabular_json=_dump(plan))
+
+
+async def find_tabular_sites(stub: Stub, plan: TabularPlan, wait_seconds: float, warn: Report) -> list[str]:
+    """Return the sites that take part in a tabular plan, or raise ConfigError or TooFewSites if it cannot run."""
+    sites = await _wait_for_sites(stub, _read_names(plan), wait_seconds, warn)
+    await asyncio.to_thread(check_tabular_plan, plan, len(sites))
+    return sites
 
 
 def _read_names(plan: TabularPlan) -> Cohort:

@@ -63,7 +63,7 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
     spending, uncounted = list_spending(plan, run.get("privacy_by_site", {})), _group_uncounted(rounds)
     finished = [round["finished"] for round in rounds if round["finished"]]
     evaluated = [round for round in rounds if round["evaluation_metrics"]]
-    last = evaluated[-1] if evaluated else {"evaluation_metrics": {}}
+    last = evaluated[-1] if evaluated else {"evaluation_metrics": {}, "participations": []}
     return environment.get_template("report.html").render(
         run=run,
         preface=preface,
@@ -79,6 +79,9 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
         pooled=last.get("pooled"),
         pooling=describe_pooling(last["evaluation_metrics"], last.get("pooled")),
         sites=_summarise_sites(run),
+        evaluations=[
+            part for part in last["participations"] if (part["phase"], part["verdict"]) == ("evaluate", "accepted")
+        ],
         num_completed=sum(round["state"] in ("committed", "evaluated") for round in rounds),
         refusals=[row for row in uncounted if row[1]["verdict"] != UNSELECTED],
         unselected=[row for row in uncounted if row[1]["verdict"] == UNSELECTED],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Literal
@@ -10,13 +11,17 @@ import click
 
 from ...core.output import echo, emit, escape, format_time, json_option, print_warning, skip_option, table
 from ...errors import RunStateError
-from ..api.results import Notice, RunSummary, describe_notices
+from ..api.results import Notice, RunReview, RunSummary, describe_notices
 from ..api.trackers import Tracker
-from .run_format import format_notice, format_run
+from .review_format import format_review, get_exit_status
+from .run_format import format_evaluation, format_notice, format_run
 from .run_watch import follow, tracker_options
 from .server import open_client, operator_option
 
 _watch_option = click.option("--watch", "watching", is_flag=True, help="Follow the run until it ends.")
+_dry_run_option = click.option(
+    "--dry-run", is_flag=True, help="Only ask the sites for their objections. Nothing is submitted or spent."
+)
 _yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 _unused_yes_option = click.option("--yes", is_flag=True, expose_value=False, hidden=True)  # accepted since 0.1.0
 
@@ -26,10 +31,12 @@ def run() -> None:
     """Submit and follow training runs (operators).
 
     \b
+    foedus run submit plan.toml --model initial.safetensors --dry-run
     foedus run submit plan.toml --model initial.safetensors --watch
     foedus run ls
     foedus run show 3fa9
     foedus run fetch 3fa9 best model.safetensors
+    foedus run evaluate 3fa9 --site dora --watch
     foedus run export 3fa9 --csv metrics.csv
     foedus run amend 3fa9 --remove-site dora
     foedus run extend 3fa9 --rounds 10 --watch
@@ -48,6 +55,7 @@ def run() -> None:
     metavar="SECONDS",
     help="Longest wait for sites to connect before a checkpoint is converted.",
 )
+@_dry_run_option
 @_watch_option
 @tracker_options
 @operator_option
@@ -57,6 +65,7 @@ def submit(
     model: Path | None,
     skip: tuple[str, ...],
     wait: float,
+    dry_run: bool,
     watching: bool,
     trackers: list[Tracker],
     operator: Path,
@@ -66,18 +75,75 @@ def submit(
 
     The model is a file from 'foedus task init' or 'foedus run fetch', or a checkpoint: another safetensors file, a
     save_pretrained folder or a peft adapter folder. The connected sites say how a checkpoint maps to their task.
+
+    --dry-run exits with 5 if the sites refuse the run, and with 1 if it lacks sites or a roster.
     """
+    _require_run_to_watch(dry_run, watching)
     if trackers and not watching:
         raise click.UsageError("--csv, --tensorboard and --mlflow need --watch; or use 'foedus run export' later")
+    if dry_run:
+        _emit_review(
+            open_client(operator).review(plan, model, skip=skip, wait_seconds=wait, warn=print_warning), as_json
+        )
+        return
     created = open_client(operator).submit(
         plan, model, skip=skip, wait_seconds=wait, warn=print_warning, note=lambda line: echo(escape(line), err=True)
     )
     if not watching:
-        text = f"run {created.id} ({created.name}) is {created.state}"
-        _emit_with_notices(created.summarise(), text, created.notices, as_json)
+        _emit_created(created, as_json)
         return
     echo(f"run {created.id} ({created.name})", err=True)
     follow(operator, created.id, as_json, trackers)
+
+
+@run.command()
+@click.argument("model", metavar="MODEL_OR_RUN")
+@click.option("--task", metavar="NAME", help="The task that evaluates the model. For a run, its task by default.")
+@click.option("--site", "sites", multiple=True, metavar="NAME", help="Evaluate only at this site. Can be repeated.")
+@click.option("--metric", metavar="NAME", help="The main metric. Masked evaluation releases it besides the loss.")
+@click.option(
+    "--masked/--no-masked",
+    default=None,
+    help="Release the metrics only summed over three or more sites. For a run, as in its plan by default.",
+)
+@_dry_run_option
+@_watch_option
+@operator_option
+@json_option
+def evaluate(
+    model: str,
+    task: str | None,
+    sites: tuple[str, ...],
+    metric: str | None,
+    masked: bool | None,
+    dry_run: bool,
+    watching: bool,
+    operator: Path,
+    as_json: bool,
+) -> None:
+    """Evaluate a model on the sites' held-out data, without training.
+
+    MODEL_OR_RUN is a model file, a checkpoint or a run's id. A run's best model, or else its last, is evaluated with
+    that run's parameters and evaluation settings. For other settings, submit a plan with rounds = 0.
+    """
+    _require_run_to_watch(dry_run, watching)
+    client, changes = open_client(operator), {}
+    if metric is not None:
+        changes["metric"] = metric
+    if masked is not None:
+        changes["protection"] = "masks" if masked else "none"
+    if dry_run:
+        review = client.evaluate(model, task, sites=sites, evaluation=changes, dry_run=True, warn=print_warning)
+        _emit_review(review, as_json)
+        return
+    created = client.evaluate(model, task, sites=sites, evaluation=changes, warn=print_warning)
+    if not watching:
+        _emit_created(created, as_json)
+        return
+    echo(f"run {created.id} ({created.name})", err=True)
+    follow(operator, created.id, as_json)
+    if not as_json:
+        echo("\n".join(["", *format_evaluation(client.show(created))]))
 
 
 @run.command("ls")
@@ -97,12 +163,12 @@ def ls(operator: Path, as_json: bool) -> None:
 @json_option
 def show(id: str, operator: Path, as_json: bool) -> None:
     """Show a run's rounds, its metrics and each site's share."""
-    from ..api.client import describe_resume
+    from ..api.client import describe_next_step
 
     result = open_client(operator).show(id)
     emit(result.to_json(), format_run(result), as_json=as_json)
     if result.state == "failed" and not as_json:
-        echo(describe_resume(result.id), err=True)
+        echo(describe_next_step(result), err=True)
 
 
 @run.command()
@@ -301,6 +367,22 @@ def report(id: str, path: Path, operator: Path) -> None:
 
     write(path, render(open_client(operator).show(id).to_json()))
     echo(str(path))
+
+
+def _require_run_to_watch(dry_run: bool, watching: bool) -> None:
+    if dry_run and watching:
+        raise click.UsageError("--dry-run starts no run to watch: omit one of --dry-run and --watch")
+
+
+def _emit_review(review: RunReview, as_json: bool) -> None:
+    emit(review.to_json(), format_review(review), as_json=as_json)
+    if status := get_exit_status(review):
+        sys.exit(status)
+
+
+def _emit_created(created: RunSummary, as_json: bool) -> None:
+    text = f"run {created.id} ({created.name}) is {created.state}"
+    _emit_with_notices(created.summarise(), text, created.notices, as_json)
 
 
 def _emit_state(changed: RunSummary, as_json: bool) -> None:

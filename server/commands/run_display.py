@@ -85,14 +85,15 @@ class RunView:
             return
         yield Text()
         yield _line(f"{run.name} ({run.id}) is {run.state}" + (f": {run.reason}" if run.reason else ""), "bold", 3)
-        total = run.plan["rounds"]
-        counts = [f"{run.round}/{total} rounds"]
+        total = max(1, run.plan["rounds"])
+        counts = ["evaluation only" if run.only_evaluates else f"{run.round}/{total} rounds"]
         if (seconds := self.estimate_seconds_left()) is not None:
             bound = "about" if run.plan["evaluation"]["target"] is None else "at most about"
             counts.append(f"{bound} {format_duration(seconds)} left")
+        done = int(bool(self.metrics)) if run.only_evaluates else run.round
         bar = Table.grid(padding=(0, 2))
         width = min(BAR_WIDTH, options.max_width // 3)
-        bar.add_row(ProgressBar(total, run.round, width, complete_style="cyan"), _line(", ".join(counts)))
+        bar.add_row(ProgressBar(total, done, width, complete_style="cyan"), _line(", ".join(counts)))
         yield bar
         if self.metrics:
             shown = format_metrics(self.metrics, run.plan["evaluation"]["metric"])

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from ...core.counts.labels import describe_pooling
-from ...core.output import escape, format_metrics, format_parameters, format_share, format_time, table
+from ...core.output import escape, format_metrics, format_parameters, format_share, format_time, rank_metrics, table
 from ...plan import AGREEMENT
 from ..api.messages import read_event, read_run, read_summary
 from ..api.privacy import describe_privacy as describe_privacy
@@ -39,6 +39,10 @@ def format_run(run: Run | operations_pb2.Run) -> str:
         *([f"privacy {found.privacy}"] if found.privacy else []),
         *map(format_notice, describe_notices(found.notices)),
         "",
+    ]
+    if found.only_evaluates:
+        return "\n".join([*lines, *format_evaluation(found)])
+    lines += [
         table(
             (
                 "ROUND",
@@ -75,6 +79,24 @@ def format_run(run: Run | operations_pb2.Run) -> str:
     if any(format_metrics(metrics, metric).endswith(" more)") for metrics in reported):
         lines.append("\nFor all metrics, add --json or use 'foedus run report'.")
     return "\n".join(lines)
+
+
+def format_evaluation(run: Run) -> list[str]:
+    """Return the lines with the result of a run that only evaluates: each metric, and each site's own values."""
+    if not run.rounds:
+        return ["No site has been asked yet."]
+    round, metric = run.rounds[-1], run.plan["evaluation"]["metric"]
+    rows = []
+    for part in round.participations:
+        outcome = format_metrics(part.metrics, metric) or ": ".join(filter(None, (part.code, part.reason)))
+        if part.verdict == "accepted" and run.plan["evaluation"]["protection"] != "none":
+            outcome = "masked"
+        rows.append((part.site, part.verdict, part.num_examples or "-", outcome))
+    sites = table(("SITE", "STATUS", "EXAMPLES", "EVALUATION"), rows)
+    if not run.metrics:
+        return [sites]
+    values = [(name, f"{run.metrics[name]:.4g}") for name in rank_metrics(run.metrics, metric)]
+    return [sites, "", table(("METRIC", "VALUE"), values), "", *_format_pooling(round)]
 
 
 def format_notice(notice: Mapping[str, Any]) -> str:
@@ -136,6 +158,8 @@ def _format_comparison(comparison: Comparison) -> str:
 
 
 def _format_models(run: Run, *, gossip: bool) -> list[str]:
+    if run.only_evaluates:
+        return [f"model {run.initial_sha256}"]
     if not gossip:
         return [f"last model {run.last_sha256}", f"best model {run.best_sha256 or '-'}"]
     last = f"the same at all sites, {run.last_sha256}" if run.last_sha256 else "each site has its own"

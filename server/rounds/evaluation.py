@@ -14,6 +14,7 @@ from ..collection import Collection
 from ..federation import Federation
 from ..notices import record_notice
 from ..storage.records import Round, RoundState, Run, Verdict
+from ..studies.review import list_not_evaluating
 from .buffer import list_aggregated, list_busy
 from .evaluation_retries import retry_failures
 from .metrics import combine_answers
@@ -152,7 +153,7 @@ def _list_evaluators(fed: Federation, run: Run, round: Round) -> set[str]:
     asked = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     contributed = {p.site for p in asked if p.verdict is Verdict.ACCEPTED}
     contributed |= {p.site for _, p in list_aggregated(fed, run, round)}  # including those assigned in earlier rounds
-    sites = {*fed.available_to(run), *drop_departed(fed, run, contributed)}
+    sites = {*fed.available_to(run), *drop_departed(fed, run, contributed)} - list_not_evaluating(fed, run.id)
     return fed.protection(round.protection).filter_evaluators(run, sites)
 
 

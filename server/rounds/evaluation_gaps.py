@@ -9,12 +9,12 @@ from ..storage.records import Participation, Round, Run, Verdict
 from .membership import list_sites
 from .shortfall import format_reasons
 
-# Codes of the notices that explain why the sites' answers gave no metrics.
-_EXPLAINING_NOTICES = ("evaluation_not_pooled",)
+# Prefixes of the codes of the notices that explain why there are no metrics, although no site has refused a job.
+_EXPLAINING_NOTICES = ("evaluation_declined", "evaluation_not_pooled", "private_metric_")
 
 
 def describe_missing_metrics(fed: Federation, run: Run) -> str:
-    """Return why a training run has no evaluation metrics although sites were asked for them, or ""."""
+    """Return why a training run has no evaluation metrics although its plan asks for them, or ""."""
     if not run.plan.evaluation.every or run.plan.gossip is not None:
         return ""
     if any(round.evaluation_metrics for round in fed.rounds.all(run.id)):
@@ -51,12 +51,15 @@ def conclude_evaluation_only(fed: Federation, run: Run, round: Round) -> str:
 
 
 def _explain(fed: Federation, run: Run, parts: list[Participation]) -> str:
-    causes = [format_reasons(_map_missing(run, parts)), *_list_explanations(fed, run)]
+    missing = _map_missing(run, parts)
+    if parts and len(missing) == len(parts):  # the notices would only repeat this
+        return format_reasons(missing)
+    causes = [format_reasons(missing), *_list_explanations(fed, run)]
     return "; ".join(filter(None, causes)) or "the sites have no held-out examples, or too few for private metrics"
 
 
 def _list_explanations(fed: Federation, run: Run) -> list[str]:
-    return [notice.text for notice in fed.runs.list_notices(run.id) if notice.code in _EXPLAINING_NOTICES]
+    return [notice.text for notice in fed.runs.list_notices(run.id) if notice.code.startswith(_EXPLAINING_NOTICES)]
 
 
 def _map_missing(run: Run, parts: list[Participation]) -> dict[str, str]:

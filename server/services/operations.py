@@ -38,6 +38,7 @@ from .extension import Extension, extend_run
 from .history import HistoryMethods
 from .permissions import PAUSED_BY_ADMINISTRATOR, owns_query, require_resumable
 from .resumption import require_noise_seeds
+from .review import review_run
 from .schemas import collect_schemas
 from .signatures import read_signature
 from .submission import receive_submission
@@ -74,6 +75,15 @@ class OperationsService(HistoryMethods):
         self._fed.feed.publish("run_queued", run=run.id, detail=run.name)
         self._runs.start(run)
         return views.run_to_pb(self._fed, run)
+
+    async def ReviewRun(
+        self, request: operations_pb2.ReviewRunRequest, context: Context
+    ) -> AsyncIterator[operations_pb2.RunReview]:
+        """Stream the sites' reviews of a plan, without submitting it."""
+        if self.draining:
+            raise Draining("the server is draining (shutting down)", hint="repeat the dry run after the restart")
+        for message in await review_run(self._fed, request):
+            yield message
 
     async def DescribeTask(
         self, request: operations_pb2.DescribeTaskRequest, context: Context

@@ -50,6 +50,7 @@ _SERVICES: dict[str, dict[str, frozenset[str]]] = {
         "ListSites": OPERATOR,
         "ShowRoster": OPERATOR,
         "SubmitRun": RESEARCHER,
+        "ReviewRun": RESEARCHER,
         "DescribeTask": RESEARCHER,
         "SubmitQuery": RESEARCHER,
         "CancelQuery": RESEARCHER,  # see ``owns_query``

@@ -6,20 +6,23 @@ import asyncio
 import hashlib
 import secrets
 import shutil
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
 from ...core.configuration import validate_json
 from ...core.files import storage_errors, sync_file
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
+from ...models.layout import Layout
 from ...models.modelfile import ModelFile
 from ...plan import AGREEMENT, ROBUST, Plan
 from ...planning.check.verdict import resolve_or_suggest
 from ...planning.notices.algorithm import check_site_features
-from ...planning.resolver import resolve
+from ...planning.resolver import RunSpec, resolve
 from ...planning.rule_choice import is_party_to
 from ...planning.validation import validate_initial_model
+from ...privacy.lineage import Lineage
 from ...privacy.submitters.statements import RunRequest, SignedStatement
 from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView
@@ -34,11 +37,26 @@ from ..protection.repeated_starts import warn_of_repeated_start
 from ..rounds.membership import require_named_sites
 from ..storage.bases import require_no_model_as_tensor, scratch_files, split_model
 from ..storage.blobs import WrittenFile
-from ..storage.records import Run
+from ..storage.records import Notice, Run
 from ..studies.proposals import validate_tabular
 from .signatures import claim_id, read_signature, record_signature
 
 MAX_PLAN_BYTES = 256 << 10
+
+
+@dataclass(frozen=True, slots=True)
+class Submission:
+    """A plan that the server accepts, before its model is known.
+
+    Attributes:
+        submitted: The plan as it arrived, of which the author has set the keys ``stated``.
+        plan: The plan fitted to ``num_sites`` sites, with its noise calibrated.
+    """
+
+    submitted: Plan
+    stated: frozenset[str]
+    num_sites: int
+    plan: Plan
 
 
 async def receive_submission(
@@ -57,9 +75,7 @@ async def receive_submission(
     if first is None or first.WhichOneof("body") != "header":
         raise ProtocolError("a run submission must begin with its header")
     header = first.header
-    if len(header.plan_json) > MAX_PLAN_BYTES:
-        raise MessageTooLarge(f"the plan has {len(header.plan_json)} bytes, at most {MAX_PLAN_BYTES} are allowed")
-    submitted = validate_json(Plan, header.plan_json, "the plan")
+    submitted = read_plan(header.plan_json)
     signed = read_signature(fed, header.signature, "run")
     if submitted.mode.hides_model and not (signed and signed.statement.sealed_key):
         raise ConfigError(
@@ -67,25 +83,14 @@ async def receive_submission(
             hint="submit with 'foedus run submit' or foedus.connect, of release 0.3.0 or later",
         )
     validate_tabular(header.tabular_json)
-    require_named_sites(fed, submitted.cohort)
-    num_sites = sum(map(submitted.cohort.admits, fed.registry.active_sites() - fed.registry.hosts()))
-    stated = frozenset(header.stated_keys)
-    # A plan is refused before its model is uploaded. Only the notices and tuned steps need the layout.
-    plan = (await asyncio.to_thread(resolve_or_suggest, submitted, num_sites, stated=stated)).plan
-    if not plan.mode.hides_updates and plan.evaluation.is_pooled and fed.rosters.latest() is None:
-        # Masked training waits for a roster. This run would not, and would spend privacy on metrics that nobody sees.
-        raise ConfigError("evaluation.protection needs a roster of the sites", hint="run 'foedus roster sign'")
-    outdated = _list_outdated(fed, plan, signed)
+    submission = await check_submission(fed, submitted, header.stated_keys)  # before the model is uploaded
     sha256 = require_digest(header.model_sha256, "model_sha256")
     with scratch_files(fed.blobs, f"submitted-{secrets.token_hex(6)}") as scratch:
         await _receive(fed, scratch, header.model_bytes, sha256, requests, partial(fed.transfers.admit, source, None))
-        await asyncio.to_thread(validate_initial_model, plan, scratch)
+        await asyncio.to_thread(validate_initial_model, submission.plan, scratch)
         layout = (await asyncio.to_thread(ModelFile.open, scratch)).layout
-        spec = await asyncio.to_thread(
-            resolve, submitted, num_sites, layout, stated=stated, calibrate=False, outdated=outdated
-        )
-        if plan.example_privacy is not None:  # it has no central DP, so it needs no calibration
-            plan = spec.plan
+        spec = await fit_to_model(fed, submission, layout, signed)
+        plan = spec.plan
         split = await asyncio.to_thread(split_model, WrittenFile(scratch, sha256))
         require_no_model_as_tensor(fed.runs.store, split)
         lineage = trace_lineage(fed, split.model.sha256)
@@ -97,12 +102,66 @@ async def receive_submission(
             )
             fed.studies.save_tabular(run.id, header.tabular_json)
             record_signature(fed, run, signed)
-    sessions = filter(None, map(fed.sessions.get, fed.available_to(run)))
-    lacking = check_site_features(plan, {session.site: session.hello for session in sessions})
-    for notice in (*spec.recorded_notices, *lacking, *check_lineage(plan, lineage)):
+    for notice in list_submission_notices(fed, spec, lineage):
         record_notice(fed, run.id, notice)
     warn_of_repeated_start(fed, run)
     return run
+
+
+def read_plan(plan_json: str) -> Plan:
+    """Parse a submitted plan, or raise ConfigError or MessageTooLarge."""
+    if len(plan_json) > MAX_PLAN_BYTES:
+        raise MessageTooLarge(f"the plan has {len(plan_json)} bytes, at most {MAX_PLAN_BYTES} are allowed")
+    return validate_json(Plan, plan_json, "the plan")
+
+
+async def check_submission(fed: Federation, submitted: Plan, stated_keys: Iterable[str]) -> Submission:
+    """Fit a plan to the federation, or raise ConfigError."""
+    require_named_sites(fed, submitted.cohort)
+    num_sites = sum(map(submitted.cohort.admits, fed.registry.active_sites() - fed.registry.hosts()))
+    stated = frozenset(stated_keys)
+    plan = (await asyncio.to_thread(resolve_or_suggest, submitted, num_sites, stated=stated)).plan
+    if not plan.mode.hides_updates and plan.evaluation.is_pooled and fed.rosters.latest() is None:
+        # Masked training waits for a roster. This run would not, and would spend privacy on metrics that nobody sees.
+        raise ConfigError("evaluation.protection needs a roster of the sites", hint="run 'foedus roster sign'")
+    return Submission(submitted, stated, num_sites, plan)
+
+
+async def fit_to_model(
+    fed: Federation, submission: Submission, layout: Layout, signed: SignedStatement | None = None
+) -> RunSpec:
+    """Return what a run stores, or raise ConfigError. Only the notices and the tuned steps depend on the layout."""
+    spec = await asyncio.to_thread(
+        resolve,
+        submission.submitted,
+        submission.num_sites,
+        layout,
+        stated=submission.stated,
+        calibrate=False,
+        outdated=_list_outdated(fed, submission.plan, signed),
+    )
+    if submission.plan.example_privacy is not None:  # it has no central DP, so it needs no calibration
+        return spec
+    return replace(spec, plan=submission.plan)
+
+
+def list_submission_notices(fed: Federation, spec: RunSpec, lineage: Lineage) -> list[Notice]:
+    """Return the notices that a run records at submission, which its plan alone does not imply."""
+    plan = spec.plan
+    sites = filter(plan.cohort.admits, fed.available(plan.task, peers=plan.gossip is not None))
+    sessions = filter(None, map(fed.sessions.get, sites))
+    lacking = check_site_features(plan, {session.site: session.hello for session in sessions})
+    return [*spec.recorded_notices, *lacking, *check_lineage(plan, lineage)]
+
+
+def require_model_size(fed: Federation, size: int) -> None:
+    """Raise MessageTooLarge if the server does not accept a model of this many bytes."""
+    limit = fed.config.limits.max_model_bytes
+    if size > limit:
+        raise MessageTooLarge(
+            f"the model has {size} bytes; the server's limits.max_model_bytes allows at most {limit}",
+            hint="raise the limit, or leave pretrained weights at the sites with 'foedus task init --without-base'",
+        )
 
 
 def _list_outdated(fed: Federation, plan: Plan, signed: SignedStatement | None) -> list[str]:
@@ -134,12 +193,7 @@ async def _receive(
     requests: AsyncIterator[operations_pb2.SubmitMessage],
     admit: Admit,
 ) -> None:
-    limit = fed.config.limits.max_model_bytes
-    if size > limit:
-        raise MessageTooLarge(
-            f"the model has {size} bytes; the server's limits.max_model_bytes allows at most {limit}",
-            hint="raise the limit, or leave pretrained weights at the sites with 'foedus task init --without-base'",
-        )
+    require_model_size(fed, size)
     if shutil.disk_usage(scratch.parent).free < 2 * size:
         raise DiskFull(f"a model of {size} bytes does not fit on the server's disk")
     hasher, received = hashlib.sha256(), 0

@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from ...core.files import sha256_file
 from ...errors import ConfigError, Corrupt
 from ...models.frozen_base import Manifest, Raw
 from ...models.layout import Role, stored_bytes
@@ -47,13 +48,22 @@ def split_model(submitted: WrittenFile) -> SplitModel:
         StoreError: A file cannot be written.
     """
     file = ModelFile.open(submitted.path)
-    if file.base is None and not has_large_base(file.layout):
+    if _stays_whole(file):
         return SplitModel(submitted)
     manifest = file.manifest()
     held = {manifest.digests[t.name]: t for t in file.layout.of(Role.FROZEN) if t.name not in file.omitted}
     contents = [file.round_blocks(manifest), [manifest.content], *map(file.tensor_bytes, held.values())]
     model, *base = (_write(Path(f"{file.path}.{index}"), blocks) for index, blocks in enumerate(contents))
     return SplitModel(model, tuple(base), manifest)
+
+
+def hash_as_stored(file: ModelFile) -> str:
+    """Return the digest of the model that ``split_model`` makes of a file, by which sites know it."""
+    return sha256_file(file.path) if _stays_whole(file) else file.round_digest()
+
+
+def _stays_whole(file: ModelFile) -> bool:
+    return file.base is None and not has_large_base(file.layout)
 
 
 def require_no_model_as_tensor(store: Store, split: SplitModel) -> None:

@@ -160,7 +160,7 @@ SITE = f"""{MEMBER} Enrolment/GetCandidates Session/Open Transfer/Download Trans
     Enrolment/BeginAttestation Enrolment/FinishAttestation"""
 VIEWER = f"""{MEMBER} ServerReflection/ServerReflectionInfo Status ListRuns ShowRun ListRounds WatchRun ShowProgress
     ShowCurves ListSiteTotals ListSiteWork ListAuditEntries ShowQuery ListQueries ListSites ShowRoster SummariseRuns"""
-RESEARCHER = f"{VIEWER} SubmitRun DescribeTask SubmitQuery CancelQuery Transfer/UploadStripe"
+RESEARCHER = f"{VIEWER} SubmitRun ReviewRun DescribeTask SubmitQuery CancelQuery Transfer/UploadStripe"
 SUBMITTER = f"{RESEARCHER} ChangeRun ExtendRun AmendRun DeleteRun FetchModel"
 ADMINISTRATOR = f"{SUBMITTER} Invite ChangeSite PublishRoster Drain"
 

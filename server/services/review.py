@@ -1,0 +1,78 @@
+"""Dry runs: fit a plan as its submission would, and have the sites review it. Nothing is stored."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ...models.layout import Layout
+from ...plan import Plan
+from ...planning.notices.sources import list_plan_notices
+from ...protos.bounds import require_digest
+from ...protos.messages import StudyReview
+from ...protos.objections import objections_to_pb
+from ...protos.v1 import operations_pb2
+from ..federation import Federation
+from ..protection.earlier_runs import trace_lineage
+from ..rounds.shortfall import format_reasons
+from ..studies.review import ask_sites
+from ..studies.verdict import count_needed, judge_reviews, refuses
+from .submission import check_submission, fit_to_model, list_submission_notices, read_plan, require_model_size
+from .views import notice_to_pb
+
+
+async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) -> list[operations_pb2.RunReview]:
+    """Return the verdict on a plan, followed by one message for each site.
+
+    Raises:
+        ConfigError, MessageTooLarge: A submission would be refused with this error.
+    """
+    submission = await check_submission(fed, read_plan(request.plan_json), request.stated_keys)
+    require_model_size(fed, request.model_bytes)
+    spec = await fit_to_model(fed, submission, Layout.from_json(request.layout_json))
+    sha256 = request.model_sha256 and require_digest(request.model_sha256, "model_sha256")
+    notices = [*list_plan_notices(spec.plan), *list_submission_notices(fed, spec, trace_lineage(fed, sha256))]
+    answers = await ask_sites(fed, spec.plan, sha256)
+    state, reason = _judge(fed, spec.plan, answers)
+    first = operations_pb2.RunReview(
+        state=state,
+        reason=reason,
+        plan_json=spec.plan.model_dump_json(),
+        notices=map(notice_to_pb, notices),
+    )
+    sites = [operations_pb2.RunReview(sites=[_answer_to_pb(site, answers[site])]) for site in sorted(answers)]
+    return [first, *sites]
+
+
+def _judge(fed: Federation, plan: Plan, answers: Mapping[str, StudyReview | str]) -> tuple[str, str]:
+    """Return the verdict on the reviews, or the state "blocked" if the first round lacks sites or a roster."""
+    reviews = {site: answer for site, answer in answers.items() if isinstance(answer, StudyReview)}
+    verdict = judge_reviews(plan, reviews, answers.keys())
+    if verdict.state == "refused":
+        return verdict.state, verdict.reason
+    obstacles = []
+    connected = answers.keys() & fed.available(plan.task)
+    offline = format_reasons(dict.fromkeys(answers.keys() - connected, "not connected"))
+    willing = connected - {site for site, review in reviews.items() if refuses(review)}
+    if len(willing) < count_needed(plan):
+        text = f"it needs {count_needed(plan)} site(s) with the task {plan.task!r}, and has {len(willing)}"
+        obstacles.append(f"{text}; missing: {offline}" if offline else text)
+    elif judge_reviews(plan, reviews, connected).state == "refused":
+        obstacles.append(f"the sites' objections rule it out without {offline}")
+    if plan.mode.hides_updates and fed.rosters.latest() is None:
+        obstacles.append("it needs a roster of the sites, from 'foedus roster sign'")
+    elif plan.protection == "committee" and fed.rosters.latest_committee() is None:
+        obstacles.append("it needs a roster that names a committee, from 'foedus roster sign'")
+    if obstacles:
+        return "blocked", "; ".join(obstacles)
+    return verdict.state, verdict.reason
+
+
+def _answer_to_pb(site: str, answer: StudyReview | str) -> operations_pb2.SiteReview:
+    if isinstance(answer, str):
+        return operations_pb2.SiteReview(site=site, absence=answer)
+    return operations_pb2.SiteReview(
+        site=site,
+        objections=objections_to_pb(answer.objections),
+        metrics=answer.metrics,
+        has_budget=answer.has_budget,
+    )

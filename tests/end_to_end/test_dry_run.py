@@ -1,0 +1,121 @@
+"""Dry runs ask real sites, leave nothing behind, and agree with the run that follows."""
+
+import json
+
+import pytest
+from foedus.errors import ConfigError
+from foedus.models.modelfile import ModelFile, write_model
+from foedus.server.storage.bases import hash_as_stored, split_model
+from foedus.server.storage.blobs import WrittenFile
+from validated_sites import BUDGET, SIZES, TRAINED, give_all, open_sites
+
+pytestmark = pytest.mark.slow
+
+PLAN = {"name": "study", "task": "toy", "rounds": 2, "training": {"steps": 1}}
+TOML = 'name = "study"\ntask = "toy"\nrounds = 2\n{}\n[training]\nsteps = 1\n'
+STRICT = 'protections = ["masks", "committee"]\n'
+
+
+def list_files(sites):
+    """Return the server's models and what the sites record of studies and budgets."""
+    folders = [sites.fed.blobs.folder]
+    folders += [home.path / name for home in sites.homes.values() for name in ("ledger", "studies")]
+    paths = (path for folder in folders for path in (folder, *folder.rglob("*")))
+    return {path: path.read_bytes() for path in paths if path.is_file() and path.stat().st_size}
+
+
+@pytest.mark.sample
+async def test_all_objections_come_at_once_and_nothing_is_stored(tmp_path):
+    policies = {
+        "anna": (STRICT, ""),
+        "bert": (f"{STRICT}max_rounds = 1\n", ""),
+        "cleo": ("", ""),
+        "dora": ("", ""),
+    }
+    async with open_sites(tmp_path, policies, offline=["dora"]) as sites:
+        (plan := tmp_path / "plan.toml").write_text(TOML.format("cohort = { minimum = 3 }"))
+        before = list_files(sites)
+        printed = await sites.command("submit", plan, "--model", sites.model, "--dry-run")
+        print(printed.output)
+        assert printed.exit_code == 5, printed.output
+        assert "Objection of anna, bert to the study:" in printed.output
+
+        printed = await sites.command("submit", plan, "--model", sites.model, "--dry-run", "--json")
+        data = json.loads(printed.stdout)["data"]
+        assert (printed.exit_code, data["state"]) == (5, "refused")
+        answers = {one["site"]: one for one in data["sites"]}
+        keys = {site: {each["key"] for each in one["objections"]} for site, one in answers.items()}
+        assert keys == {"anna": {"protections"}, "bert": {"protections", "max_rounds"}, "cleo": set(), "dora": set()}
+        assert all(each["fix"] for each in answers["bert"]["objections"])
+        assert (answers["cleo"]["accepts"], answers["cleo"]["metrics"]) == (True, "exact")
+        assert (answers["dora"]["accepts"], answers["dora"]["absence"]) == (False, "not connected")
+        assert (await sites.call("runs"), TRAINED) == ([], [])
+        assert list_files(sites) == before
+
+        run = await sites.finish(await sites.call("submit", plan, sites.model))
+        assert (run.state, TRAINED) == ("failed", [])
+        assert run.reason.startswith(data["reason"])
+
+
+async def test_an_accepted_plan_is_fitted_as_at_submission_and_finishes(tmp_path):
+    async with open_sites(tmp_path, give_all()) as sites:
+        plan = PLAN | {"protection": "auto", "training": {"steps": 1, "batch_size": 32}, "cohort": {"late": "keep"}}
+        review = await sites.call("review", plan, sites.model)
+        assert (review.state, [one.site for one in review.sites if one.accepts]) == ("accepted", list(SIZES))
+        run = await sites.call("submit", plan, sites.model)
+        assert review.plan == run.plan
+        assert {(one.code, one.text) for one in review.notices} == {(one.code, one.text) for one in run.notices}
+        assert (await sites.finish(run)).state == "finished"
+
+
+async def test_an_evaluation_shows_each_sites_metrics_and_approvals_are_no_failure(tmp_path):
+    policies = {"anna": ("", BUDGET), "bert": ("approve_studies = true\n", ""), "dora": ("evaluate = false\n", "")}
+    async with open_sites(tmp_path, policies) as sites:
+        review = await sites.call("evaluate", sites.model, "toy", dry_run=True)
+        assert review.state == "waiting"
+        answers = {one.site: (one.metrics, one.has_budget) for one in review.sites}
+        assert answers == {"anna": ("private", True), "bert": ("exact", False), "dora": ("none", False)}
+        printed = await sites.command("evaluate", sites.model, "--task", "toy", "--dry-run")
+        print(printed.output)
+        assert printed.exit_code == 0
+        assert "will wait for bert" in printed.output
+        assert sites.list_charges("anna") == []
+
+
+async def test_missing_sites_tasks_and_rosters_block_the_run(tmp_path):
+    async with open_sites(tmp_path, give_all(), offline=["dora"], signed=False) as sites:
+        review = await sites.call("review", PLAN | {"cohort": {"minimum": 4}}, sites.model)
+        assert (review.state, review.reason.endswith("missing: dora (not connected)")) == ("blocked", True)
+        review = await sites.call("review", PLAN | {"task": "tyo"}, sites.model)
+        assert (review.state, "'tyo'" in review.reason) == ("blocked", True)
+        (plan := tmp_path / "plan.toml").write_text(TOML.format('protection = "masks"'))
+        printed = await sites.command("submit", plan, "--model", sites.model, "--dry-run")
+        assert (printed.exit_code, "foedus roster sign" in printed.output) == (1, True)
+        assert (await sites.command("submit", plan, "--dry-run", "--watch")).exit_code == 2
+
+
+async def test_the_planner_refuses_as_at_submission(tmp_path):
+    async with open_sites(tmp_path, give_all(names=["dora"])) as sites:
+        errors = []
+        for method in ("review", "submit"):
+            with pytest.raises(ConfigError) as refusal:
+                await sites.call(method, PLAN | {"secure": {"min_sites": 4}}, sites.model)
+            errors.append((str(refusal.value), refusal.value.hint))
+        assert errors[0] == errors[1]
+
+
+@pytest.mark.parametrize("has_base", [False, True])
+def test_the_reviewed_digest_is_that_of_the_stored_model(tmp_path, monkeypatch, has_base):
+    import hashlib
+
+    import release_frozen_task as frozen
+    from validated_sites import task_for
+
+    monkeypatch.setattr(frozen, "NUM_LAYERS", 5)
+    task = (
+        frozen.task_for(pretrained=frozen.save_pretrained(tmp_path / "base.npy")) if has_base else task_for(site="dora")
+    )
+    path = write_model(tmp_path / "model", task.initial(0)).path
+    whole = hashlib.sha256(path.read_bytes()).hexdigest()
+    stored = split_model(WrittenFile(path, whole)).model.sha256
+    assert (hash_as_stored(ModelFile.open(path)), stored != whole) == (stored, has_base)
