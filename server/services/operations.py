@@ -365,11 +365,13 @@ class OperationsService(HistoryMethods):
         reply = views.roster_to_pb(roster, committee, self._fed.identity.signing_key)
         submitters = self._fed.rosters.latest_submitters()
         reply.submitters, reply.accepts_submitters = submitters.to_bytes() if submitters else b"", True
+        members = self._fed.rosters.members(roster.version) if roster else None
+        reply.members, reply.accepts_members = members.to_bytes() if members else b"", True
         return reply
 
     async def PublishRoster(self, request: operations_pb2.Roster, context: Context) -> operations_pb2.Roster:
         """Publish a roster and its committee. The version is read from the signed bytes."""
-        roster = self._fed.rosters.publish(request.signed, request.committee, request.submitters)
+        roster = self._fed.rosters.publish(request.signed, request.committee, request.submitters, request.members)
         self._fed.feed.publish("roster_published", detail=f"version {roster.version}")
         repeat_proposals(self._fed)
         self._fed.sessions.send_peers(PublishedRoster(roster.to_bytes()))
