@@ -1,4 +1,4 @@
-"""Check the server's training or evaluation request against the site's current ``policy.toml``."""
+"""Check the server's requests to run a task against the site's current ``policy.toml``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ..approval import load_policy
 from ..home import SiteHome
 from ..isolation.site_tasks import SiteTask
 from ..policy import PolicyRefusal, WorkRequest, check, check_shared_noise, read_model_uses
-from ..policy.checks import object_to_missing_roster_key, to_refusal
+from ..policy.checks import check_code, check_hours, object_to_missing_roster_key, to_refusal
 from ..policy.schema import Policy
 
 
@@ -56,6 +56,12 @@ def check_assignment(
     if trains:
         return _check_repeated_start(home, policy, assignment)
     return None
+
+
+def check_description(home: SiteHome, task: str, code_sha256: str) -> PolicyRefusal | None:
+    """Reload the policy and return its objection to running a task's code now to describe the model, or None."""
+    policy = load_policy(home)
+    return check_code(policy, task, code_sha256) or check_hours(policy, datetime.now().time())
 
 
 def _check_repeated_start(home: SiteHome, policy: Policy, assignment: Assignment) -> PolicyRefusal | None:

@@ -5,20 +5,18 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import datetime
 
 from ...core.logs import log_event
 from ...errors import FoedusError
 from ...protos.bounds import MAX_SCHEMA_BYTES, printable
 from ...protos.messages import TaskSchema
-from ..approval import load_policy
 from ..home import SiteHome
 from ..isolation.call import Call, Control
 from ..isolation.failures import redact_error
 from ..isolation.site_tasks import SiteTask, call_task, get_name, refresh_task
-from ..policy import check_code, check_hours
 from ..task import Task
 from ..tasks.interchange.description import describe_task
+from .policy_check import check_description
 from .task_thread import run_task_code
 
 log = logging.getLogger(__name__)
@@ -36,8 +34,8 @@ async def build_schema(home: SiteHome, task: SiteTask, should_stop: Callable[[],
     """Run the task's code to describe its model if the policy allows that now, or return a refusal."""
     name = get_name(task)
     try:
-        task, policy = refresh_task(task), load_policy(home)
-        if objection := check_code(policy, name, task.code_sha256) or check_hours(policy, datetime.now().time()):
+        task = refresh_task(task)
+        if objection := check_description(home, name, task.code_sha256):
             return _refuse(name, objection.reason)
         text = await run_task_code(call_task, task, DescribeTask(), Control(should_stop=should_stop))
     except Exception as error:  # noqa: BLE001  (a task's own code may raise anything, and its message may quote data)
