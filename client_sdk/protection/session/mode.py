@@ -76,7 +76,8 @@ class SessionProtection(SiteProtection):
     async def _join(self, job: Job, assignment: Assignment, admit: Admit) -> None:
         """Allow the key exchange to start, with the values that the server's offer must match."""
         update = find_update(self._uploader.outbox, assignment)
-        prepared = require_prepared(assignment, update, load(Policy, self._secagg.home.policy))
+        policy = load(Policy, self._secagg.home.policy)
+        prepared = require_prepared(assignment, update, policy)
         if update and update.header.layout_sha256 in self._layouts:
             layout = await asyncio.to_thread(self._layouts.read, update.header.layout_sha256)
         else:
@@ -88,18 +89,14 @@ class SessionProtection(SiteProtection):
         local = build_local_context(
             assignment, num_sent, prepared, layout.num_buffers, num_extras, list_tensor_sizes(sent)
         )
-        await self._secagg.expect(assignment, local, epsilon=await self._forecast_epsilon(job, update))
+        await self._secagg.expect(assignment, local, epsilon=await self._forecast_epsilon(job, policy, update))
 
-    async def _forecast_epsilon(self, job: Job, update: UploadPayload | None) -> float:
+    async def _forecast_epsilon(self, job: Job, policy: Policy, update: UploadPayload | None) -> float:
         """Return the run's total ε if the site's consent to unequal weights depends on it, or else infinity."""
         assignment = job.assignment
         if assignment.privacy is None or assignment.shares_noise:
             return math.inf
-        if (
-            load(Policy, self._secagg.home.policy)
-            .for_training(assignment.task, Mode.MASKS, dp_sgd=True)
-            .example_weights
-        ):
+        if policy.for_training(assignment.task, Mode.MASKS, dp_sgd=True).example_weights:
             return math.inf
         planned, forecast = None if update else await self._plan_use(job), self._budgets.forecast_run_epsilon
         return await asyncio.to_thread(
