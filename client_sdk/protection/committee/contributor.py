@@ -52,7 +52,7 @@ from ...storage.outbox import Outbox
 from ...transport.backoff import Backoff
 from ...transport.payload import UploadPayload
 from ...transport.transfer import Connect, ProgressCallback, is_retryable, upload
-from ..session.client import MODEL_REUSED, SecAggClient
+from ..session.client import SecAggClient
 from . import checks
 from .contribution_files import UPLOAD, ContributionFiles
 from .rosters import verify_rosters
@@ -235,7 +235,7 @@ class Contributor:
             try:  # any site on the roster may contribute
                 require_safe_reuse(offer.roster.by_id, earlier, offer.policy.for_sums())
             except SecureSumFailed as error:
-                raise SiteVeto(f"{error}{MODEL_REUSED}") from None
+                raise SiteVeto(str(error.objections[0]), objections=error.objections) from None
         recipients = store.list_recipients(work, offer.descriptor.stage)
         return checks.select_candidates(offer.policy, offer.candidates, recipients)
 

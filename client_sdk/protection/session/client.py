@@ -25,7 +25,6 @@ from ....privacy.analytics.query import Query
 from ....privacy.secagg.abort import AbortCode
 from ....privacy.secagg.abort import Rejection as SumRefusal
 from ....privacy.secagg.client.member import BufferedUpdate, LocalContext
-from ....privacy.secagg.client.model_reuse import REUSE_FIX
 from ....privacy.secagg.client.policy import UNEQUAL_WEIGHTS
 from ....privacy.secagg.client.state import SiteState, Stage, Step
 from ....privacy.secagg.crypto.signing import Kind
@@ -60,7 +59,6 @@ MAX_WAITING = 64  # limit on queued server messages, and on offers that await th
 _MASKING_STAGES = (Stage.DELIVERED, Stage.RANGED, Stage.MASKED)
 _SENDING_STAGES = {Mode.SHARES: (Stage.SETTLED, Stage.DEALT)}  # stages in which the update is sent or resent
 _AGREEING_STAGES = (Stage.READY, Stage.VOTED)  # on the ranges of narrow words
-MODEL_REUSED = f"; {REUSE_FIX}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +137,7 @@ class SecAggClient:
         *,
         task: str = "",
         epsilon: float = math.inf,
+        strict: bool = True,
     ) -> None:
         """Allow joining the session for a request, unless a newer one has replaced it.
 
@@ -146,11 +145,12 @@ class SecAggClient:
             query: the parsed query, for federated analytics.
             task: the evaluated task, if the request is for evaluation metrics.
             epsilon: the run's total ε at this site, if the assignment uses DP-SGD.
+            strict: whether evaluation metrics rely on the masks.
 
         Raises:
             ConfigError: the site lacks the keys for secure aggregation.
         """
-        work, summed = request.work, SummedInput(task, query=query)
+        work, summed = request.work, SummedInput(task, query=query, strict=strict)
         if isinstance(request, Assignment):
             summed = SummedInput(request.task, trains=True, privacy=request.privacy, epsilon=epsilon)
         self._steps.load_member(summed.task)

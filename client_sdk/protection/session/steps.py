@@ -56,6 +56,7 @@ class SummedInput:
         privacy: the settings of DP-SGD, if the update is trained with it.
         epsilon: the run's total ε at this site, if it is known.
         query: the query, if the input answers one.
+        strict: whether evaluation metrics rely on the masks, and so need a strict site's limits.
     """
 
     task: str = ""
@@ -63,6 +64,7 @@ class SummedInput:
     privacy: ExamplePrivacy | None = None
     epsilon: float = math.inf
     query: Query | None = None
+    strict: bool = True
 
     @property
     def dp_sgd(self) -> bool:
@@ -127,7 +129,7 @@ class SecAggSteps:
         if query:
             return replace(member, policy=policy.for_queries(query.columns, session.num_sites))
         if not summed.trains:
-            return replace(member, policy=policy.for_metrics(summed.task))
+            return replace(member, policy=policy.for_metrics(summed.task, strict=summed.strict))
         limits = policy.for_training(
             summed.task, session.mode, noised=noised, dp_sgd=summed.dp_sgd, epsilon=summed.epsilon
         )

@@ -14,7 +14,7 @@ from ..parameters.descriptor import Mode, SessionDescriptor
 from .policy import describe_cause
 
 Cohort = frozenset[bytes]
-REUSE_FIX = (
+_FIX = (
     "the difference of two aggregates can reveal an update: start from a model that no earlier run has used, or ask "
     "the site about secure.repeat_starts in its policy.toml"
 )
@@ -44,7 +44,7 @@ class ModelUse:
 
 def object_to_reuse(reason: str, key: str) -> Objection:
     """Return the objection to another update of a model. Servers match "model-reused" in its ``reason``."""
-    return Objection("policy/model-reused", reason, key, REUSE_FIX + describe_cause("trainings_per_model", key))
+    return Objection("policy/model-reused", reason, key, _FIX + describe_cause("trainings_per_model", key))
 
 
 def find_fixed_cohort(session: SessionDescriptor) -> Cohort:
