@@ -28,6 +28,7 @@ from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView
 from ...protos.features import AGREEMENT_RULE, list_required_features
 from ...protos.incoming import Admit, receive_next
+from ...protos.messages import STUDY_APPROVAL, STUDY_REVIEW
 from ...protos.v1 import operations_pb2
 from ..federation import Federation
 from ..flow_control.transfers import UploadSource
@@ -124,7 +125,22 @@ async def check_submission(fed: Federation, submitted: Plan, stated_keys: Iterab
     if not plan.mode.hides_updates and plan.evaluation.is_pooled and fed.rosters.latest() is None:
         # Masked training waits for a roster. This run would not, and would spend privacy on metrics that nobody sees.
         raise ConfigError("evaluation.protection needs a roster of the sites", hint="run 'foedus roster sign'")
+    if not plan.trains:
+        _require_approvable(fed, plan)
     return Submission(submitted, stated, num_sites, plan)
+
+
+def _require_approvable(fed: Federation, plan: Plan) -> None:
+    """Refuse a plan with ``rounds = 0`` that would wait forever, because a site of 0.3.0 cannot read and approve it."""
+    outdated = []
+    for session in filter(None, map(fed.sessions.get, filter(plan.cohort.admits, fed.available(plan.task)))):
+        if STUDY_APPROVAL in session.hello.features and STUDY_REVIEW not in session.hello.features:
+            outdated.append(session.site)
+    if outdated:
+        raise ConfigError(
+            f"a run that only evaluates cannot be approved at {', '.join(sorted(outdated))}, whose foedus is too old",
+            hint="upgrade foedus there to 0.4.0 or newer, or choose the other sites with --site or cohort.sites",
+        )
 
 
 async def fit_to_model(

@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from foedus.errors import VersionMismatch
+from foedus.errors import ConfigError, VersionMismatch
 from foedus.server.config import ServerHome
 from release import CURRENT, V0_1, V0_3
 from release_federation import Federation
@@ -33,6 +33,19 @@ def test_released_sites_evaluate_but_give_no_review(tmp_path):
         assert [part.verdict for part in run.rounds[0].participations] == ["accepted"] * 3
         assert not list(tmp_path.glob("site-*/trained-rounds"))
         assert client.wait(client.submit(PLAN, task), 120).rounds[0].num_sites == 3
+
+
+def test_a_released_site_that_could_never_approve_is_named_at_submission(tmp_path):
+    with Federation(tmp_path) as federation:
+        federation.start_server()
+        federation.enrol(0, V0_3.export())
+        policy = federation.home(0) / "policy.toml"
+        policy.write_text(f"approve_studies = true\n{policy.read_text()}")
+        federation.start(0, V0_3.export())
+        while not any(site.connected for site in federation.client.sites()):
+            time.sleep(0.1)
+        with pytest.raises(ConfigError, match="cannot be approved at site-0"):
+            federation.client.evaluate(task_for(index=0).initial(0), "toy")
 
 
 def test_a_released_server_is_named_as_the_cause_and_gets_no_run(tmp_path):

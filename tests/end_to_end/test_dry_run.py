@@ -3,10 +3,13 @@
 import json
 
 import pytest
+from click.testing import CliRunner
+from foedus.cli import root
 from foedus.errors import ConfigError
 from foedus.models.modelfile import ModelFile, write_model
 from foedus.server.storage.bases import hash_as_stored, split_model
 from foedus.server.storage.blobs import WrittenFile
+from tabular_data import FEATURES, make_patients, make_plan, write_sites
 from validated_sites import BUDGET, SIZES, TRAINED, give_all, open_sites
 
 pytestmark = pytest.mark.slow
@@ -102,6 +105,23 @@ async def test_the_planner_refuses_as_at_submission(tmp_path):
                 await sites.call(method, PLAN | {"secure": {"min_sites": 4}}, sites.model)
             errors.append((str(refusal.value), refusal.value.hint))
         assert errors[0] == errors[1]
+
+
+async def test_a_tabular_plan_is_reviewed_without_any_query(tmp_path):
+    async with open_sites(tmp_path, give_all()) as sites:
+        files = write_sites(tmp_path, make_patients(2000), (0.1, 0.2, 0.3, 0.4))
+        for home, file in zip(sites.homes.values(), files, strict=True):
+            options = ["--columns", ",".join([*FEATURES, "cost"]), "--max-epsilon", "4"]
+            added = CliRunner().invoke(root, ["site", "data", "add", str(file), "--home", str(home.path), *options])
+            assert added.exit_code == 0, added.output
+        await sites.disconnect()
+        await sites.start_sites(sites.homes.values())
+        review = await sites.call("review", make_plan(epsilon=3, rounds=2))
+        assert (review.state, review.reason) == ("accepted", "")
+        assert [one.metrics for one in review.sites] == ["private"] * 4
+        assert (await sites.call("review", make_plan(epsilon=6, rounds=2))).state == "refused"
+        assert (await sites.call("review", make_plan(rounds=2))).state == "refused"
+        assert (await sites.call("queries"), sites.list_charges("anna")) == ([], [])
 
 
 @pytest.mark.parametrize("has_base", [False, True])

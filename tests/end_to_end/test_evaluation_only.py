@@ -1,6 +1,7 @@
 """Runs with rounds = 0, over a loopback server and real, unequal sites."""
 
 from datetime import datetime, timedelta
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,8 +12,10 @@ from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import ConfigError, RunStateError
+from foedus.plan import Plan
 from foedus.privacy import epsilon
 from foedus.privacy.events import event_from_dict
+from foedus.server.api.evaluation import inherit_settings
 from foedus.server.storage.records import RoundState
 from real_sites import make_adder
 from sklearn.metrics import accuracy_score, log_loss, roc_auc_score
@@ -238,6 +241,13 @@ async def test_a_new_site_validates_a_tabular_model(tmp_path):
         again = await sites.finish(again)
         assert (again.state, again.reason) == ("finished", "")
         assert again.metrics["mae"] == pytest.approx(run.metrics["mae"], rel=0.2)
+
+
+@pytest.mark.sample
+def test_an_encrypted_model_is_not_uploaded():
+    run = SimpleNamespace(id="3fa9", plan=Plan.model_validate(TRAINING | {"protection": "homomorphic"}).model_dump())
+    with pytest.raises(ConfigError, match="would reveal it to the server"):
+        inherit_settings(run, None)
 
 
 async def test_bad_requests_are_explained(tmp_path):
