@@ -308,8 +308,8 @@ class SiteWorker(BaseWorker):
         if stored is None:
             default = await asyncio.to_thread(self._choose_default_evaluation, assignment)
             result = await self._compute_metrics(job, task, default)
-            policy = load(Policy, self._home.policy)
-            if not policy.allows_counts(assignment.task, default or assignment.evaluation_settings):
+            policy, applied = load(Policy, self._home.policy), default or assignment.evaluation_settings
+            if not policy.allows_counts(assignment.task, applied, assignment.cohort_size):
                 result = replace(result, counts="")
             if assignment.evaluation is None and default is None:
                 return result
@@ -325,6 +325,7 @@ class SiteWorker(BaseWorker):
                 result.overlaps,
                 result.privacy_json,
                 dict(result.omitted),
+                policy.needs_strict_sum(assignment.task, applied, assignment.rounds, has_counts=bool(result.counts)),
             )
             await asyncio.to_thread(store.put, key, stored)
         result = Measurement(

@@ -26,6 +26,7 @@ class StoredEvaluation:
         overlaps: Whether the site reports that it has trained on some of the evaluated records.
         privacy_json: The private evaluation that the site has chosen, if the plan has none.
         omitted: The private metrics that would have been wrong, each with the code of its reason.
+        needs_strict_sum: Whether only the masks protect the result, so that its sum needs the policy's strict limits.
     """
 
     run: str
@@ -39,6 +40,7 @@ class StoredEvaluation:
     overlaps: bool = False
     privacy_json: str = ""
     omitted: dict[str, str] = field(default_factory=dict)
+    needs_strict_sum: bool = True
 
 
 class EvaluationStore:

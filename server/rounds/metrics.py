@@ -14,11 +14,10 @@ from ...errors import NotFound
 from ...protos.messages import Evaluation, UploadHeader
 from ..federation import Federation
 from ..monitoring.notice_sources.metrics import Report, check_evaluation_complete, check_training_complete
-from ..monitoring.notice_sources.private_metrics import describe_mixed
 from ..notices import record_notice
 from ..storage.records import Participation, Run
 from .pooling.outcome import EvaluationOutcome, combine_reports
-from .pooling.private import combine_private, read_choices
+from .pooling.private import combine_private, list_by_site, read_choices
 from .sampling import aggregate_metrics, weighted_mean
 from .selection_state import drop_departed, load_selection
 
@@ -60,7 +59,7 @@ def combine_answers(fed: Federation, run: Run, round: int, answers: Sequence[Par
     else:
         outcome = combine_reports(run.plan, round, reports, counts, _list_vanished(fed, run, reports))
         if choices:
-            outcome = replace(outcome, notices=(*outcome.notices, describe_mixed(run.plan, choices)))
+            outcome = list_by_site(run.plan, outcome, choices, {part.site: part.metrics for part in answers})
     pooled = outcome.pooled["metrics"] if outcome.pooled else ()
     return replace(outcome, metrics=_limit(run, outcome.metrics, reports, pooled))
 

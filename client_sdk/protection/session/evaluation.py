@@ -57,5 +57,5 @@ async def mask_metrics(secagg: SecAggClient, request: Question) -> Step:
         model_digest=expected["model_digest"],
         config_digest=expected["config_digest"],
     )
-    await secagg.expect(request, local, task=stored.task)
+    await secagg.expect(request, local, task=stored.task, strict=stored.needs_strict_sum)
     return await secagg.mask(request, read_counters)

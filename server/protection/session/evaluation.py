@@ -17,11 +17,10 @@ import numpy.typing as npt
 
 from ....core.counts.layout import CountLayout
 from ....errors import ConfigError, SecureSumFailed
-from ....plan import DEFAULT_MIN_SITES, Plan
+from ....plan import Plan
+from ....planning.outline import choose_metrics_parameters
 from ....privacy.evaluation import WITH_COUNTS, decode_counts, session_fields, split_sum
 from ....privacy.secagg.crypto.signing import site_id
-from ....privacy.secagg.parameters.colluders import resolve_colluders
-from ....privacy.secagg.planning.session import choose_masking_parameters
 from ....privacy.secagg.server.state_machine import MaskingServer
 from ....privacy.secagg.server.unmasking import recover_masks, unmask_sum
 from ....protos.config_digest import evaluation_sha256
@@ -174,13 +173,7 @@ def _open_among(
     sites = {part.site for part in answers}
     ready = {site_id(keys[site]) for site in sites & keys.keys()} & roster.by_id.keys()
     plan = raise_colluders(fed, run, plan, sites, roster, len(ready))
-    colluders = resolve_colluders(plan, len(ready))
-    least = max(plan.secure.min_sites, colluders + plan.secure.min_honest)
-    if len(ready) < least:
-        raise ConfigError(f"{len(ready)} sites in the roster have evaluated, and {least} are needed")
-    # Where the cohort is large enough, also meet the limits of sites that require protection.
-    masking = choose_masking_parameters(len(ready), colluders, max(least, DEFAULT_MIN_SITES))
-    masking = replace(masking, min_survivors=min(len(ready), masking.min_survivors))
+    colluders, masking = choose_metrics_parameters(plan, len(ready))
     request_sha256 = evaluation_sha256(build_assignment(fed, run, round, Phase.EVALUATE))
     layout, lacking = _choose_layout(plan, answers)
     fields = session_fields(plan.evaluation.pooled_metrics, request_sha256, None if lacking else layout)

@@ -13,14 +13,16 @@ from dataclasses import replace
 from ....core.counts.layout import COUNTED_NAMES
 from ....plan import EvaluationPrivacy, Plan
 from ....planning.notices.evaluation import check_bounds
-from ....privacy.evaluation import compute_total_noise
+from ....privacy.evaluation import clamp_metrics, compute_total_noise
 from ...monitoring.notice_sources.metrics import Report
-from ...monitoring.notice_sources.private_metrics import check_deciding_metric, describe_default
+from ...monitoring.notice_sources.private_metrics import check_deciding_metric, describe_default, describe_mixed
 from ...storage.records import Participation
 from ..sampling import uses_median
 from .outcome import EvaluationOutcome, combine_reports
 
 Choices = Mapping[str, EvaluationPrivacy]  # by site
+
+MAX_SITES_LISTED = 20  # the values of further sites are only in their participations
 
 
 def read_choices(plan: Plan, answers: Iterable[Participation]) -> dict[str, EvaluationPrivacy]:
@@ -56,6 +58,18 @@ def combine_private(
     plan, reports = apply_choices(plan, choices), _drop_rare_metrics(plan, reports)
     outcome = combine_reports(plan, round, reports, counts, expected)
     return label_private(plan, outcome, choices, _estimate_report_errors(plan, choices, reports))
+
+
+def list_by_site(
+    plan: Plan, outcome: EvaluationOutcome, choices: Choices, metrics: Mapping[str, Mapping[str, float]]
+) -> EvaluationOutcome:
+    """Add the ``metrics`` of the sites in ``choices`` beside an exact outcome, which does not cover these sites."""
+    by_site = {
+        site: clamp_metrics(metrics[site], apply_choices(plan, {site: privacy}).evaluation)
+        for site, privacy in sorted(choices.items())[:MAX_SITES_LISTED]
+    }
+    pooled = {"metrics": [], **(outcome.pooled or {}), "private_by_site": by_site}
+    return replace(outcome, pooled=pooled, notices=(*outcome.notices, describe_mixed(plan, choices)))
 
 
 def _drop_rare_metrics(plan: Plan, reports: Sequence[Report]) -> list[Report]:

@@ -68,7 +68,10 @@ async def federation(folder, budgeted, sizes=SIZES, fails=False):
 
 async def submit(trial, **evaluation):
     model = Site.from_home(trial.homes[0].path).tasks["toy"].task.initial(0)
-    wanted = Plan.model_validate(ONLY_EVALUATE | {"cohort": {"minimum": len(trial.homes)}, "evaluation": evaluation})
+    settings = {"cohort": {"minimum": len(trial.homes)}, "evaluation": evaluation}
+    if evaluation.get("protection") == "masks":
+        settings["secure"] = {"min_sites": 3, "min_honest": 2}
+    wanted = Plan.model_validate(ONLY_EVALUATE | settings)
     return await trial.local.submit(wanted, model)
 
 
@@ -113,6 +116,7 @@ async def test_the_curve_stays_exact_over_the_sites_without_a_budget(tmp_path, p
     if protection == "none":
         own = next(part["metrics"] for part in round["participations"] if part["site"] == "site-0")
         assert own["loss"] == pytest.approx(compute_exact(SIZES[:1])["loss"], abs=0.3)
+        assert f"at site-0: accuracy={own['accuracy']:.3g}" in format_run(shown)
 
 
 @pytest.mark.slow
