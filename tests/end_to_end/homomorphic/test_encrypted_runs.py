@@ -1,15 +1,23 @@
 """Homomorphic runs on real processes, against plain FedAvg."""
 
+import time
+from contextlib import closing
+
 import committee_task
 import foedus
 import numpy as np
 import pytest
 import release_frozen_task
 import torch
+from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.results import fetch_site_model
 from foedus.core.configuration import validate
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
+from foedus.privacy.secagg.crypto.signing import site_id
+from foedus.privacy.submitters.statements import SignedStatement
+from foedus.server.config import ServerHome
+from foedus.server.storage.database import Store
 from foedus.simulations.local import LocalFederation
 from reference_loop import run_reference
 
@@ -93,6 +101,26 @@ def test_a_site_joins_late_and_another_drops_out(tmp_path):
         steps = [committee_task.compute_step(values, index, round) for index in sites]
         values = values + np.average(steps, 0, [EXAMPLES[index] for index in sites])
     np.testing.assert_allclose(model.trainable_D, values, atol=1e-7)
+
+
+def test_a_host_and_a_split_worker_are_signed_as_such_and_get_no_key(tmp_path):
+    with LocalFederation(tmp_path) as federation:
+        start(federation, 3)
+        federation.add_host("host", policy=POLICY)
+        federation.add_split_worker(committee_task.ENTRY, {"index": 3, "folder": str(tmp_path)})  # never connects
+        federation.start_site("host")
+        while not any(site.name == "host" and site.connected for site in federation.client.sites()):
+            time.sleep(0.05)
+        federation.sign_roster(as_submitter=True)
+        sites = dict.fromkeys(("s0", "s1", "s2"), "site")
+        assert federation.list_members() == {"host": "host", "split-worker": "split-worker", **sites}
+        run = federation.submit(make_plan(1, cohort={"minimum": 3}), committee_task.initial_model())
+        assert federation.wait(run).state == "finished"
+    with closing(Store(ServerHome(tmp_path / "server").database)) as store:
+        (row,) = store.query("SELECT signed FROM signatures")
+    boxes = SignedStatement.from_bytes(row["signed"]).statement.sealed_key.boxes
+    keys = [SiteHome(tmp_path / name).signer().public_key().public_bytes_raw() for name in sites]
+    assert set(boxes) == {site_id(key).hex() for key in keys}
 
 
 def test_a_large_frozen_base_stays_out_of_the_ciphertexts(tmp_path):
