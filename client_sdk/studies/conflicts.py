@@ -19,12 +19,12 @@ from .entries import Proposal
 from .history import History
 from .review import RunRequest, check_policy, outline_work, review_run
 from .review_notes import read_notes
-from .terms import read_terms
+from .terms import find_first_rounds
 
 
 @dataclass(frozen=True, slots=True)
 class Outlook:
-    """What a run would meet at this site.
+    """This site's objections to a run, and the metrics that it would send.
 
     Attributes:
         metrics: The metrics that the site would send: "exact", "private" or "none".
@@ -40,7 +40,7 @@ class Outlook:
 
 @dataclass(frozen=True, slots=True)
 class SiteFiles:
-    """What has been read of a site's home."""
+    """A site's settings, policy and ledger entries, read once for all studies."""
 
     home: SiteHome
     federation: str
@@ -52,7 +52,6 @@ class SiteFiles:
 def review_open_run(files: SiteFiles, history: History, proposal: Proposal, plan: Plan) -> Outlook:
     """Review a run as the running site does before it reads any record. ``plan`` may be a tabular plan's outline."""
     policy, notes = files.policy, read_notes(files.home, proposal.run)
-    first = next(read_terms(one).plan for one in history.proposals if one.run == proposal.run)
     request = RunRequest(
         plan=plan,
         federation=files.federation,
@@ -62,11 +61,11 @@ def review_open_run(files: SiteFiles, history: History, proposal: Proposal, plan
         has_roster_key=files.home.pinned_roster_key() is not None,
         rounds_done=notes.rounds_done,
         rounds_trained=notes.rounds_trained,
-        calibrated_rounds=notes.calibrated_rounds or (first or plan).rounds,
+        calibrated_rounds=notes.calibrated_rounds or find_first_rounds(history, proposal.run),
         earlier_uses=read_model_uses(files.home, notes.model_sha256, proposal.run) if notes.model_sha256 else (),
     )
     objections = check_policy(policy, request)
-    if first is None:  # the noise of a tabular plan's run follows from its statistics
+    if proposal.kind == "query":  # the noise of a tabular plan's run follows from its statistics
         return Outlook(tuple(objections), "private" if plan.evaluation.privacy else "exact")
     use = request.name_use(policy)
     limits, reservations = policy.limits_of(use.dataset), open_ledger(files.home, files.ledger).list_reservations()

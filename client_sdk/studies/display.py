@@ -14,6 +14,7 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
     code = f"task {study.task or 'unknown'}, SHA-256 {study.code_sha256}" if study.code_sha256 else ""
     facts = [
         ("state", format_state(study)),
+        ("waits because", study.waiting_reason),
         ("asked by", study.requester),
         ("changed by", ", ".join(study.changed_by)),
         ("refused", study.objection),

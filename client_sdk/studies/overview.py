@@ -37,7 +37,7 @@ from .entries import Decision, Disclosure, DisclosureKind, Proposal
 from .history import History
 from .intake import check_proposal
 from .record import StudyRecord
-from .terms import Terms, outline_tabular, read_terms
+from .terms import Terms, find_first_rounds, outline_tabular, read_terms
 
 State: TypeAlias = Literal["waiting", "running", "done", "declined", "withdrawn"]
 
@@ -60,6 +60,7 @@ class Study:
         objection: Why the site refuses the study, whatever the administrator decides.
         conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
         costs: What a run costs the training records, and the held-out ones.
+        waiting_reason: Why it needs another approval, if its plan does not show that.
         deviation: Work that the server asked for beyond the plan, and that the policy did not forbid.
         purpose, approval_reference: As stated in the plan.
         columns: The columns that it reads; empty if the task's code chooses them.
@@ -90,6 +91,7 @@ class Study:
     objection: str = ""
     conflicts: tuple[str, ...] = ()
     costs: tuple[str, ...] = ()
+    waiting_reason: str = ""
     deviation: str = ""
     purpose: str = ""
     approval_reference: str = ""
@@ -289,10 +291,10 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     if terms.plan is not None and terms.tabular is None and _replaces_exact_metrics(terms.plan, outlook):
         noisy = outlook.total_epsilon if outlook.total_epsilon and noisy is not None else noisy
         noisy = requested = noisy if terms.plan.trains else outlook.metrics_epsilon
-    first = next(read_terms(one) for one in history.proposals if one.run == latest.run)
-    if first.plan and terms.plan and terms.plan.rounds > first.plan.rounds:
-        # An extension keeps the noise, so its ε exceeds the plan's target.
-        needs_epsilon = estimate_epsilon(terms, limits) != math.inf
+    first_rounds, repeats = find_first_rounds(history, latest.run), latest.repeated_updates + latest.repeated_evaluations
+    if first_rounds and terms.plan and terms.plan.rounds + repeats > first_rounds:
+        # Added and repeated rounds keep the noise, so their ε exceeds the plan's target.
+        needs_epsilon = estimate_epsilon(terms, limits) != math.inf and not repeats
         requested, noisy = (one if one == math.inf else None for one in (requested, noisy))
     if terms.query is not None and not study.dataset and study.disclosures:  # the ledger does not have such a query
         spent = estimate_query_epsilon(terms.query, limits.delta, len(study.disclosures))
@@ -313,6 +315,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         costs=tuple(list_costs(terms.plan, limits, outlook.metrics, outlook.metrics_epsilon))
         if terms.plan and not terms.tabular
         else (),
+        waiting_reason=history.waiting_reason if consent == "waiting" else "",
         deviation=history.deviation,
         purpose=latest.purpose,
         approval_reference=latest.approval_reference,
