@@ -146,7 +146,7 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
     for session in sessions:
         if not _is_invited(fed, run, session):
             session.reviews.pop(run.id, None)
-            if session.proposals.pop(run.id, None):
+            if session.proposals.pop(run.id, None) is not None:
                 session.send(StudyEnd(run.id, "removed"))
         elif any(offer.name == run.plan.task for offer in session.hello.tasks):
             _send(fed, session, run.id, sha256, partial(build, session))
