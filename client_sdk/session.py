@@ -403,8 +403,7 @@ class ServerConnection:
                                 self._send_heartbeats(welcome.heartbeat_seconds)
                             )
                         case Assignment() as assignment if not self.is_split_worker:
-                            self._cohort_size = assignment.cohort_size
-                            self.worker.assign(assignment)
+                            self._handle_assignment(assignment)
                         case StudyProposal() | StudyEnd() as study:
                             await self._handle_study(study)
                         case ReviewRequest() as draft if not self.is_split_worker:
@@ -438,6 +437,15 @@ class ServerConnection:
         finally:
             if heartbeat is not None:
                 heartbeat.cancel()
+
+    def _handle_assignment(self, assignment: Assignment) -> None:
+        self._cohort_size = assignment.cohort_size
+        refusal = self.reviewer.find_refusal(assignment.work)
+        if refusal is None:
+            self.worker.assign(assignment)
+            return
+        log_event(log, "work_refused", work=str(refusal.work), code=refusal.code, reason=refusal.reason)
+        self._send(refusal)
 
     async def _handle_study(self, message: StudyProposal | StudyEnd) -> None:
         failure = await self.studies.handle(message, self._find_code)
@@ -519,6 +527,8 @@ class ServerConnection:
             except FoedusError as error:
                 log_event(log, "message_withheld", logging.WARNING, work=str(message.work), reason=str(error))
                 message = Refusal(message.work, error.code, str(error), error.objections)
+        if isinstance(message, Refusal):
+            self.studies.report_changes()  # the server must learn of a withdrawal before the refusal that it causes
         self._outgoing.put_nowait(message)
 
     async def _change_channel(self) -> None:

@@ -8,7 +8,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from fractions import Fraction
 
-from ..plan import Cohort
+from ..plan import Cohort, Plan
+from ..privacy.committee.limits import resolve_quorum
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,3 +62,10 @@ def sample_poisson(available: Collection[str], probability: float, chance: rando
 def _to_fraction(number: float) -> Fraction:
     # Use the decimal from the plan: 0.07 * 100 exceeds 7 in floating point and would round up to 8 sites.
     return Fraction(str(number))
+
+
+def count_sites_to_answer(plan: Plan) -> int:
+    """Return the fewest sites that must do a round's work. The others that it needs may refuse."""
+    if plan.protection == "committee" and plan.coordinator == "synchronous":
+        return min(plan.fewest_updates, resolve_quorum(plan, plan.cohort.sites_needed))
+    return plan.fewest_updates

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import get_args
 
 from ..errors import Objection, Remedy
@@ -13,6 +13,11 @@ from .v1 import common_pb2
 AWAITS_APPROVAL = "study/approval"  # the rule of a review that another one follows once the study is approved
 
 _REMEDIES: dict[str, Remedy] = {remedy: remedy for remedy in get_args(Remedy)}
+
+
+def list_lasting(objections: Iterable[Objection]) -> tuple[Objection, ...]:
+    """Return those that keep a site out of a run until someone changes the plan, the policy or the federation."""
+    return tuple(one for one in objections if one.scope == "study" and one.remedy not in ("approval", "time"))
 
 
 def hash_review(plan_json: str, num_sites: int) -> str:

@@ -17,7 +17,9 @@ from ..errors import NotFound
 from ..models.layout import Layout
 from ..models.modelfile import ModelFile
 from ..plan import Compression
+from ..planning.sampling import count_sites_to_answer
 from ..protos.messages import STUDY_APPROVAL, Assignment, Refusal, Release, ServerMessage
+from ..protos.objections import list_lasting
 from .attestation import AttestationGate
 from .collection import Collector
 from .config import ServerConfig
@@ -158,10 +160,24 @@ class Federation:
         return self.sessions.list_offering(task, peers=peers)
 
     def available_to(self, run: Run) -> list[str]:
-        """Return the connected sites that offer a run's task, except those that are left out or have not agreed."""
+        """Return the connected sites that offer a run's task, except those that are left out or have not agreed.
+
+        Sites whose review refuses the run still count towards ``cohort.minimum``, if the quorum can do without them.
+        They are then asked like the others, and refuse.
+        """
         cohort, removed = run.plan.cohort, self.run_sites.list_removed(run.id)
         offering = self.available(run.plan.task, peers=run.plan.gossip is not None)
-        return [site for site in offering if cohort.admits(site) and site not in removed and self._consents(run, site)]
+        invited = [site for site in offering if cohort.admits(site) and site not in removed]
+        willing = [site for site in invited if self._consents(run, site)]
+        if not count_sites_to_answer(run.plan) <= len(willing) < cohort.sites_needed:
+            return willing
+        refusing = [site for site in invited if self._refuses(run, site)]
+        return sorted([*willing, *refusing[: cohort.sites_needed - len(willing)]])
+
+    def _refuses(self, run: Run, site: str) -> bool:
+        session = self.sessions.get(site)
+        asked = session.reviews.get(run.id) if session else None
+        return asked is not None and asked.review is not None and bool(list_lasting(asked.review.objections))
 
     def _consents(self, run: Run, site: str) -> bool:
         decision, session = self.studies.list_decisions(run.id).get(site), self.sessions.get(site)

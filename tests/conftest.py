@@ -3,6 +3,7 @@
 import os
 from pathlib import Path
 
+import pytest
 from hypothesis import HealthCheck, settings
 
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # other libraries, such as MONAI, import onnxruntime if it is installed
@@ -30,3 +31,9 @@ settings.register_profile(
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
 )
 settings.load_profile("repeatable")
+
+
+@pytest.fixture
+def without_review(monkeypatch):
+    """Make a server in this process ask for no review, like a released or dishonest one. Sites must still refuse."""
+    monkeypatch.setattr("foedus.server.studies.proposals.STUDY_REVIEW", "a feature that no site has")

@@ -12,8 +12,8 @@ from functools import partial
 
 from ...core.logs import log_event
 from ...errors import ConfigError, FoedusError, NotFound, Objection, PolicyRefused
-from ...protos.messages import ReviewRequest, SiteMessage, StudyProposal, StudyReview
-from ...protos.objections import hash_review
+from ...protos.messages import Phase, Refusal, ReviewRequest, SiteMessage, StudyProposal, StudyReview, Work
+from ...protos.objections import hash_review, list_lasting
 from ..isolation.call import Control, Interrupted
 from ..isolation.failures import redact_error
 from ..rounds.task_thread import run_task_code
@@ -42,6 +42,7 @@ class _Following:
 
     stop: _Stop
     task: asyncio.Task[None]
+    objections: tuple[Objection, ...] = ()
 
 
 @dataclass(slots=True)
@@ -88,6 +89,14 @@ class Reviewer:
         else:
             self.send(_build_refusal(proposal.run, proposal.request_json, proposal.num_sites, failure))
 
+    def find_refusal(self, work: Work) -> Refusal | None:
+        """Return the answer to a job of a run that the review has ruled out. The site takes no part of such a run."""
+        following = self._runs.get(work.run)
+        lasting = list_lasting(following.objections) if following else ()
+        if not lasting or work.phase in (Phase.MIX, Phase.UNITE):  # a gossip site still hands on its model
+            return None
+        return Refusal(work, lasting[0].code, "; ".join(map(str, lasting)), lasting)
+
     def end(self, run: str) -> None:
         """Free what a run has reserved."""
         self._replace(run, lambda _stop: self._free(run))
@@ -128,6 +137,7 @@ class Reviewer:
                 if review != sent and not stop.is_set():
                     rules = " ".join(one.rule for one in review.objections)
                     log_event(log, "study_reviewed", run=proposal.run, accepted=review.accepts, objections=rules)
+                    self._runs[proposal.run].objections = review.objections
                     self.send(review)
                 sent, seen = review, (consent, self._stamp(review, stamp))
             with suppress(TimeoutError):

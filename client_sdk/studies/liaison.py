@@ -52,6 +52,7 @@ class StudyLiaison:
     stop: Callable[[str, str], None]
     _reported: dict[str, StudyDecision | None] = field(default_factory=dict)  # by the runs proposed in this session
     _stopped: set[str] = field(default_factory=set)
+    _stamp: object = None  # of the files at the last report
 
     def begin_session(self) -> None:
         """Forget what the last server was told. It repeats its open proposals."""
@@ -83,14 +84,17 @@ class StudyLiaison:
 
     async def run(self) -> None:
         """Act on new decisions until cancelled."""
-        seen = None
         while True:
             await asyncio.sleep(POLL_SECONDS)
-            stamp = self.gate.stamp_files()
-            if stamp is None or stamp != seen:
-                with suppress(FoedusError):  # the gate refuses all work with this error, which the operator then sees
-                    self._report()
-                    seen = stamp
+            self.report_changes()
+
+    def report_changes(self) -> None:
+        """Act on the decisions that are new since the last call."""
+        stamp = self.gate.stamp_files()
+        if stamp is None or stamp != self._stamp:
+            with suppress(FoedusError):  # the gate refuses all work with this error, which the operator then sees
+                self._report()
+                self._stamp = stamp
 
     def _report(self) -> None:
         for decision in self.gate.list_decisions():

@@ -291,7 +291,8 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     if terms.plan is not None and terms.tabular is None and _replaces_exact_metrics(terms.plan, outlook):
         noisy = outlook.total_epsilon if outlook.total_epsilon and noisy is not None else noisy
         noisy = requested = noisy if terms.plan.trains else outlook.metrics_epsilon
-    first_rounds, repeats = find_first_rounds(history, latest.run), latest.repeated_updates + latest.repeated_evaluations
+    first_rounds = find_first_rounds(history, latest.run)
+    repeats = latest.repeated_updates + latest.repeated_evaluations
     if first_rounds and terms.plan and terms.plan.rounds + repeats > first_rounds:
         # Added and repeated rounds keep the noise, so their ε exceeds the plan's target.
         needs_epsilon = estimate_epsilon(terms, limits) != math.inf and not repeats

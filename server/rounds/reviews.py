@@ -13,7 +13,7 @@ from ..notices import record_notice
 from ..storage.records import Run
 from ..studies.consent import list_unapproved
 from ..studies.proposals import update_review_sizes
-from ..studies.review import list_not_evaluating, list_reviewing, list_reviews
+from ..studies.review import describe_exposure, list_not_evaluating, list_reviewing, list_reviews
 from ..studies.verdict import expects_all, format_objections, judge_reviews
 from .membership import is_starting, list_sites
 from .retries import FIRST_DELAY_SECONDS
@@ -61,6 +61,8 @@ class ReviewWait:
         else:
             self.asked_since = None
         current = {site: review for site, review in reviews.items() if site not in pending and site not in unapproved}
+        if starting and (exposure := describe_exposure(fed, current, run.initial_sha256, run.id)):
+            raise PolicyRefused(exposure)
         verdict = judge_reviews(run.plan, current, sites | current.keys(), is_starting=starting)
         if verdict.state == "refused":
             raise PolicyRefused(_explain(run, verdict.reason, starting=starting))

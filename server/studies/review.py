@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from ...plan import Plan
 from ...protos.features import describe_missing_features
@@ -12,7 +12,7 @@ from ...protos.messages import STUDY_REVIEW, ReviewRequest, StudyReview
 from ...protos.objections import hash_review
 from ..federation import Federation
 from ..sessions import AskedReview, LiveSession
-from .verdict import describe_objections, list_possible
+from .verdict import describe_objections, find_exposure, list_possible
 from .verdict import format_objections as format_objections
 from .verdict import judge_reviews as judge_reviews
 
@@ -41,6 +41,14 @@ def list_reviewing(fed: Federation, run: str) -> set[str]:
 def list_not_evaluating(fed: Federation, run: str) -> set[str]:
     """Return the sites that train in a run, but object to its evaluation."""
     return {site for site, review in list_reviews(fed, run).items() if review.accepts and review.objections}
+
+
+def describe_exposure(fed: Federation, reviews: Mapping[str, StudyReview], model_sha256: str, run: str = "") -> str:
+    """Return the result of ``find_exposure`` for a run from this model."""
+    if all(review.accepts for review in reviews.values()):
+        return ""
+    earlier = fed.participations.find_masked_cohorts(model_sha256, except_run=run)
+    return find_exposure(reviews, ((work.run, sites) for work, sites in earlier.items()))
 
 
 def record_review(fed: Federation, session: LiveSession, review: StudyReview) -> None:

@@ -9,10 +9,12 @@ from typing import Literal
 from ...core.site_names import MAX_NAMED
 from ...errors import Objection
 from ...plan import Cohort, Plan
+from ...planning.sampling import count_sites_to_answer
 from ...protos.messages import StudyReview
+from ...protos.objections import list_lasting
 from ..monitoring.refusals import group_sites
 
-_PASSING = ("approval", "time")  # the remedies for which a run waits
+_REUSED = "policy/model-reused"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +42,27 @@ def judge_reviews(
     return Verdict("accepted")
 
 
+def find_exposure(reviews: Mapping[str, StudyReview], earlier: Iterable[tuple[str, Collection[str]]]) -> str:
+    """Return why a run must not go on without the sites that refuse to reuse its model, or "".
+
+    Args:
+        earlier: Each run that has securely aggregated updates of the model, with the sites in that aggregate.
+    """
+    refusing = {site for site, review in reviews.items() if any(one.rule == _REUSED for one in review.objections)}
+    willing = {site for site, review in reviews.items() if not refuses(review)}
+    for run, sites in earlier:
+        if not refusing.isdisjoint(sites) and not willing.isdisjoint(sites):
+            return (
+                f"{', '.join(sorted(refusing & {*sites}))} refused to train again from a model of run {run} "
+                "(model-reused), and a sum of the other sites would reveal their earlier updates by subtraction: "
+                "start from another model, or ask them about secure.repeat_starts in their policy.toml"
+            )
+    return ""
+
+
 def refuses(review: StudyReview) -> bool:
     """Return whether a site stays out of a run until someone changes the plan, the policy or the federation."""
-    return any(one.scope == "study" and one.remedy not in _PASSING for one in review.objections)
+    return bool(list_lasting(review.objections))
 
 
 def expects_all(cohort: Cohort) -> bool:
@@ -59,8 +79,7 @@ def list_possible(sites: Collection[str], reviews: Mapping[str, StudyReview]) ->
     """Return the sites that may yet take part. One that only wants more sites counts if there can be that many."""
     needs: dict[str, int] = {}
     for site in sites:
-        objections = reviews[site].objections if site in reviews else ()
-        lasting = [one for one in objections if one.scope == "study" and one.remedy not in _PASSING]
+        lasting = list_lasting(reviews[site].objections) if site in reviews else ()
         if all(one.remedy == "sites" for one in lasting):
             needs[site] = max((one.sites_needed for one in lasting), default=0)
     while max(needs.values(), default=0) > len(needs):
@@ -91,8 +110,9 @@ def _find_obstacle(
     *,
     is_starting: bool,
 ) -> str:
-    total, needed = len(willing) + len(refusing), count_needed(plan)
-    if len(willing) < needed <= total:  # a federation that is too small anyway waits for more sites
+    total, needed = len(willing) + len(refusing), count_sites_to_answer(plan)
+    # A federation that is too small anyway waits for more sites.
+    if len(willing) < needed and count_needed(plan) <= total:
         return f"the run needs {needed} of its {total} sites, but {len(refusing)} refused it"
     if plan.aggregator.reference in refusing:
         return "the run's reference site refused it"

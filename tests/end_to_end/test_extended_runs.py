@@ -334,6 +334,7 @@ async def test_rounds_that_a_dp_sgd_run_did_not_use_need_no_consent(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_review")
 async def test_max_rounds_of_a_site_counts_all_rounds(tmp_path):
     async with loopback(tmp_path) as local:
         homes = [await enrolled(local, "a"), await enrolled(local, "b", policy="max_rounds = 2\n")]

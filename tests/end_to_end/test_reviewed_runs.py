@@ -119,3 +119,13 @@ def test_the_administrator_and_the_operator_see_a_conflict_before_any_approval(f
     write_policy(homes["anna"], BUDGET | {"approve_studies": True})
     assert approve(homes["anna"], run.id).conflicts == ()
     assert settle(client, run).state == "finished"
+
+
+def test_a_quorum_does_without_a_refusing_site_that_the_minimum_counts(federation):
+    homes = list_homes(federation)
+    write_policy(homes["cleo"], {"datasets": {"risk": {"max_epsilon": 6.0}}})  # enough for round 1
+    run = federation.client.submit(PLAN | {"cohort": {"minimum": 3, "quorum": 2}}, TASKS["anna"])
+    run = settle(federation.client, run)
+    assert (run.state, [round.num_sites for round in run.rounds]) == ("finished", [2, 2])
+    assert "cleo" in run.reason
+    assert not list_charges(homes["cleo"])

@@ -72,6 +72,7 @@ async def test_latecomer_takes_part_or_is_named(trial, settings, trouble):
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, MASKS], ids=["plain", "masks"])
 @pytest.mark.parametrize("minimum", [3, 4])
+@pytest.mark.usefixtures("without_review")
 async def test_site_at_its_max_rounds_ends_the_run_only_if_it_is_needed(trial, settings, minimum):
     await trial.enrol(1.0, 2.0, 3.0)
     await trial.enrol(10.0, names=("limited",), policy="max_rounds = 1\n")

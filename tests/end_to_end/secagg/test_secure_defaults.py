@@ -72,6 +72,7 @@ async def test_quorum_of_three_survives_one_refusal_among_four(trial):
     assert "min_sites is 3, this site expects 5" in trial.reason(run, "strict")
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_strict_sites_repeat_only_with_the_same_participants(trial):
     homes = await trial.enrol(*VALUES, 0.75, policy=REPEATING)
     trial.sign()
@@ -85,6 +86,7 @@ async def test_strict_sites_repeat_only_with_the_same_participants(trial):
             assert render(describe_run(shown)).count(reason) == 2  # the run's state, and one table row
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_default_sites_do_not_repeat_without_the_strict_site_that_refuses(trial):
     await trial.enrol(*VALUES)
     await trial.enrol(0.75, policy=STRICT, names=("strict",))
@@ -133,6 +135,7 @@ async def test_tightened_site_trusts_only_the_key_its_administrator_pins(trial):
         await trial.is_the_mean_of(await trial.submit(secure_plan(6), start=1.0), *VALUES, 0.75, start=1.0)
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_distributed_dp_needs_a_pinned_roster_key(trial):
     homes = await trial.enrol(*VALUES[:3])
     homes[0].roster_key.unlink()

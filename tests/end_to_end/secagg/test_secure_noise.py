@@ -192,6 +192,7 @@ async def test_means_of_groups_have_noise_each(tmp_path, operator):
         require_off_by(local.model(shown.last_sha256), np.mean(VALUES), CLIP_NORM * math.sqrt(5 / 3) / 5 / math.sqrt(3))
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_a_site_that_demands_more_noise_says_so_in_a_round_as_in_a_preview(tmp_path, operator):
     wanted = noisy_plan(6, 5)
     async with loopback(tmp_path) as local:

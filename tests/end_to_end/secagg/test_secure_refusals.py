@@ -48,6 +48,7 @@ async def change_run(trial, run, action):
         ("[secure]\ncolluding_percent = 40\n", "tolerates 2 colluding sites, this site expects 3 of 6"),
     ],
 )
+@pytest.mark.usefixtures("without_review")
 async def test_a_site_whose_policy_forbids_the_session_is_left_out_and_says_why(trial, policy, told):
     await trial.enrol(*VALUES)
     await trial.enrol(8.0, policy=policy, names=("strict",))
@@ -60,6 +61,7 @@ async def test_a_site_whose_policy_forbids_the_session_is_left_out_and_says_why(
     assert trial.trained(trial.homes[-1]) in ([], ["1"])  # it may have begun before the offer came
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_what_the_policy_forbids_is_refused_once_and_never_trained(trial, caplog):
     caplog.set_level("INFO", "foedus.client_sdk.base_worker")
     await trial.enrol(*VALUES)
@@ -113,6 +115,7 @@ async def test_site_outside_the_roster_gets_no_assignment(trial):
     assert "site-5" not in trial.verdicts(run)
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_a_model_that_was_summed_from_before_is_refused_with_what_to_do(trial):
     await trial.enrol(*VALUES, policy='protections = ["masks"]\n')
     trial.sign()

@@ -3,9 +3,10 @@
 import pytest
 from foedus.errors import Objection
 from foedus.plan import Plan
+from foedus.privacy.secagg.client.model_reuse import object_to_reuse
 from foedus.protos.messages import StudyReview
 from foedus.protos.wire import site_message_from_pb, site_message_to_pb
-from foedus.server.studies.verdict import judge_reviews, list_possible
+from foedus.server.studies.verdict import find_exposure, judge_reviews, list_possible
 
 SHA256 = "ab" * 32
 NO_METRICS = Objection("evaluation/not-private", "exact metrics", scope="evaluation")
@@ -34,6 +35,7 @@ def judge(answers, keys=(), **options):
         ("ynn", {}, "accepted"),
         ("nnn", {}, "refused"),
         ("yyn", {"minimum": 3}, "refused"),
+        ("yyn", {"minimum": 3, "quorum": 2}, "accepted"),
         ("y?n", {"minimum": 2}, "accepted"),
         ("yn", {"minimum": 3}, "accepted"),  # it waits for more sites to enrol
         ("bbn", {}, "accepted"),
@@ -84,3 +86,9 @@ def test_many_objections_to_the_evaluation_cannot_hide_a_refusal_on_the_wire():
     received = site_message_from_pb(site_message_to_pb(review))
     assert not received.accepts
     assert received.objections[0] == Objection("policy/x", "a [2Jb", sites_needed=3)
+
+
+@pytest.mark.parametrize(("summed", "is_exposed"), [("ab", True), ("a", False), ("b", False)])
+def test_a_run_does_not_go_on_without_a_site_of_its_models_earlier_sum(summed, is_exposed):
+    reviews = {"a": REVIEWS["y"], "b": StudyReview("r", SHA256, (object_to_reuse("used", ""),))}
+    assert bool(find_exposure(reviews, [("first", set(summed))])) == is_exposed
