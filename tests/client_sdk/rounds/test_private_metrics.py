@@ -16,7 +16,7 @@ from foedus.client_sdk.rounds.task_calls import DescribeEvaluation
 from foedus.errors import ConfigError, ProtocolError
 from foedus.plan import Evaluation, EvaluationPrivacy, LocalTraining, Plan
 from foedus.privacy.mechanisms import gaussian
-from foedus.privacy.mechanisms.range_estimation import count_magnitudes
+from foedus.privacy.mechanisms.range_estimation import count_magnitudes, estimate_ranges
 from foedus.protos.bounds import require_evaluation_privacy
 from foedus.server.rounds.pooling.private import combine_private
 from hypothesis import given
@@ -71,6 +71,11 @@ def test_a_squared_error_of_any_scale_is_released(scale):
     found = evaluate_by_default([{"loss": loss} for loss in losses])
     assert found.metrics == pytest.approx({"loss": losses.mean()}, rel=0.3)
     assert not found.omitted
+
+
+def test_a_range_near_the_threshold_is_random():
+    units = [[{"loss": 9.0}]] * 71  # five standard deviations of two bins' noise
+    assert len({estimate_ranges(units, {"loss": 5.0}, 10.0)["loss"] for _ in range(30)}) > 1
 
 
 def test_outliers_do_not_widen_the_bounds():

@@ -181,7 +181,10 @@ async def test_each_run_on_one_ledger_shows_its_own_epsilon(tmp_path):
 
 
 @pytest.mark.slow
-async def test_run_warns_of_a_loss_near_its_upper_bound(tmp_path):
-    async with federation(tmp_path, [ARRAY_TASK.format(1000, 7.0)]) as trial:
+async def test_run_warns_of_a_loss_near_its_upper_bound_and_omits_one_beyond_it(tmp_path):
+    async with federation(tmp_path, [ARRAY_TASK.format(1000, 0.9), ARRAY_TASK.format(1000, 7.0)]) as trial:
         shown = await finish(trial, evaluation=PRIVATE)
-    assert "evaluation_near_bound" in {notice.code for notice in shown.notices}
+    notices = {notice.code: notice.text for notice in shown.notices}
+    assert "evaluation_near_bound" in notices
+    assert notices["private_metric_clipped"].startswith("site-1 omits")
+    assert shown.rounds[0].evaluation_metrics["loss"] == pytest.approx(0.9, abs=0.02)
