@@ -32,7 +32,7 @@ toy = ArrayTask(
     roles={{"running": Role.BUFFER}},
     train=lambda arrays, job: (arrays | {{"w": arrays["w"] + 1}}, {count}, report(arrays["w"])),
     evaluate=lambda arrays: ({count}, report(arrays["w"])),
-    evaluate_examples=lambda arrays: [report(arrays["w"])] * {count},
+    evaluate_examples=lambda arrays: [report(arrays["w"]) | {{"per_example_auc": {auc}}}] * {count},
 )
 """
 SITES = {"a": (1000, "np.nan", 0.5), "b": (1000, 0.6, 0.7), "c": (3000, 0.8, 0.9)}  # examples, AUC and best Dice
@@ -98,8 +98,8 @@ async def test_unusable_and_surplus_metrics_cost_nothing_else(tmp_path):
                 cohort={"minimum": 3},
                 rounds=2,
                 evaluation={
-                    "metric": "auc",
-                    "privacy": {"bounds": {"auc": [0, 1], DICE: [0, 1]}, "noise_multiplier": 0.01},
+                    "metric": "per_example_auc",
+                    "privacy": {"bounds": {"per_example_auc": [0, 1], DICE: [0, 1]}, "noise_multiplier": 0.01},
                 },
             ),
             "is missing at a",
@@ -109,9 +109,9 @@ async def test_unusable_and_surplus_metrics_cost_nothing_else(tmp_path):
 )
 async def test_a_metric_is_averaged_over_the_sites_that_have_it(tmp_path, wanted, notice):
     shown, notices = await finish(tmp_path, wanted, more=0 if wanted.evaluation.privacy else 900)
-    metrics = shown.rounds[1].evaluation_metrics
-    assert (metrics["auc"], metrics[DICE]) == pytest.approx((AUC, BEST_DICE), abs=1e-3)
-    assert f"'auc' {notice}" in notices["metric_incomplete"]
+    metrics, name = shown.rounds[1].evaluation_metrics, wanted.evaluation.metric
+    assert (metrics[name], metrics[DICE]) == pytest.approx((AUC, BEST_DICE), abs=1e-3)
+    assert f"{name!r} {notice}" in notices["metric_incomplete"]
 
 
 @pytest.mark.slow
