@@ -59,7 +59,7 @@ API = {
     "foedus.server.api.client": "Client",
     "foedus.server.api.results": (
         "RunSummary Run AmendedRun Round Participation SiteShare Notice Event FetchedModel Deletion Member "
-        "AuditEntry QuerySummary QueryResult QuerySite"
+        "RunReview SiteReview AuditEntry QuerySummary QueryResult QuerySite"
     ),
     "foedus.server.api.trackers.points": "Tracker",
     "foedus.privacy.analytics.answer": "Answers Answer Estimate",

@@ -103,11 +103,15 @@ def _read_review(message: operations_pb2.RunReview, privacy: str = "") -> RunRev
         )
         for one in message.sites
     )
+    notices, stated = list(message.notices), plan
+    if {site.metrics for site in sites} - {"none"} == {"private"}:  # the plan alone would imply exact metrics
+        notices = [notice for notice in notices if notice.code != "evaluation_exact"]
+        stated = plan | {"evaluation": plan["evaluation"] | {"privacy": True}}
     return RunReview(
         state=message.state,
         reason=message.reason,
         sites=sites,
         plan=plan,
-        privacy=privacy or describe_planned_privacy(plan),
-        notices=tuple(Notice(**fields) for fields in describe_notices(message.notices)),
+        privacy=privacy or describe_planned_privacy(stated),
+        notices=tuple(Notice(**fields) for fields in describe_notices(notices)),
     )

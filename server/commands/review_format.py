@@ -83,7 +83,7 @@ def _list_notes(review: RunReview) -> list[str]:
 def _format_verdict(review: RunReview) -> str:
     name, reason = review.plan["name"], review.reason
     if review.state == "refused":
-        text = f"{name} would be refused: {reason.partition(': ')[0]}"  # the rest repeats the objections
+        text = f"{name} would be refused: {_drop_objections(review)}"
     elif review.state == "accepted":
         text = f"{name} would start"
     elif review.state == "waiting":
@@ -98,6 +98,14 @@ def _format_verdict(review: RunReview) -> str:
     if unknown and review.state != "refused":
         text += f"; {', '.join(unknown)} could still refuse it"
     return f"{escape(text)}\nThis was a dry run: nothing was submitted, and no privacy budget was spent."
+
+
+def _drop_objections(review: RunReview) -> str:
+    """Return the reason without its list of objections, which are printed above it. The list begins with a site."""
+    cause, _, rest = review.reason.partition(": ")
+    if any(rest.startswith((f"{one.site} (", f"{one.site}, ")) for one in review.sites):
+        return cause
+    return review.reason
 
 
 def _wrap(label: str, text: str) -> str:

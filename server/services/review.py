@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from ...models.layout import Layout
 from ...plan import Plan
 from ...planning.notices.sources import list_plan_notices
+from ...planning.sampling import count_sites_to_answer
 from ...protos.bounds import require_digest
 from ...protos.messages import StudyReview
 from ...protos.objections import objections_to_pb
@@ -14,7 +15,7 @@ from ...protos.v1 import operations_pb2
 from ..federation import Federation
 from ..protection.earlier_runs import trace_lineage
 from ..rounds.shortfall import format_reasons
-from ..studies.review import ask_sites
+from ..studies.review import ask_sites, describe_exposure
 from ..studies.verdict import count_needed, judge_reviews, refuses
 from .submission import check_submission, fit_to_model, list_submission_notices, read_plan, require_model_size
 from .views import notice_to_pb
@@ -32,7 +33,7 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     sha256 = request.model_sha256 and require_digest(request.model_sha256, "model_sha256")
     notices = [*list_plan_notices(spec.plan), *list_submission_notices(fed, spec, trace_lineage(fed, sha256))]
     answers = await ask_sites(fed, spec.plan, sha256)
-    state, reason = _judge(fed, spec.plan, answers)
+    state, reason = _judge(fed, spec.plan, sha256, answers)
     first = operations_pb2.RunReview(
         state=state,
         reason=reason,
@@ -43,9 +44,11 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     return [first, *sites]
 
 
-def _judge(fed: Federation, plan: Plan, answers: Mapping[str, StudyReview | str]) -> tuple[str, str]:
+def _judge(fed: Federation, plan: Plan, sha256: str, answers: Mapping[str, StudyReview | str]) -> tuple[str, str]:
     """Return the verdict on the reviews, or the state "blocked" if the first round lacks sites or a roster."""
     reviews = {site: answer for site, answer in answers.items() if isinstance(answer, StudyReview)}
+    if exposure := describe_exposure(fed, reviews, sha256):
+        return "refused", exposure
     verdict = judge_reviews(plan, reviews, answers.keys())
     if verdict.state == "refused":
         return verdict.state, verdict.reason
@@ -53,9 +56,11 @@ def _judge(fed: Federation, plan: Plan, answers: Mapping[str, StudyReview | str]
     connected = answers.keys() & fed.available(plan.task)
     offline = format_reasons(dict.fromkeys(answers.keys() - connected, "not connected"))
     willing = connected - {site for site, review in reviews.items() if refuses(review)}
-    if len(willing) < count_needed(plan):
-        text = f"it needs {count_needed(plan)} site(s) with the task {plan.task!r}, and has {len(willing)}"
-        obstacles.append(f"{text}; missing: {offline}" if offline else text)
+    missing = f"; missing: {offline}" if offline else ""
+    if len(connected) < count_needed(plan):  # a site that refuses still counts towards cohort.minimum
+        obstacles.append(f"{len(connected)} of {count_needed(plan)} needed sites offer the task {plan.task!r}{missing}")
+    elif len(willing) < count_sites_to_answer(plan):
+        obstacles.append(f"{len(willing)} of {count_sites_to_answer(plan)} needed sites accept it{missing}")
     elif judge_reviews(plan, reviews, connected).state == "refused":
         obstacles.append(f"the sites' objections rule it out without {offline}")
     if plan.mode.hides_updates and fed.rosters.latest() is None:

@@ -13,6 +13,7 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
+import foedus
 import pytest
 from foedus.simulations.local import free_port
 
@@ -83,6 +84,12 @@ def test_the_page_works(shell: tuple[Path, dict[str, str], list[subprocess.Popen
             while "http://127.0.0.1" not in log.read_text():
                 assert time.monotonic() < deadline, log.read_text()
                 time.sleep(0.1)
+        elif line.endswith("--dry-run"):
+            client, deadline = foedus.connect(folder / "foedus-server" / "operator"), time.monotonic() + 120
+            while not all(site.connected for site in client.sites()):
+                assert time.monotonic() < deadline
+                time.sleep(0.1)
+            assert "first would start\n" in run(line).stdout
         elif line.startswith("foedus run submit"):
             done = run(line)
             outputs.append(done.stdout + done.stderr)

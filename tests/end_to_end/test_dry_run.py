@@ -85,6 +85,13 @@ async def test_an_evaluation_shows_each_sites_metrics_and_approvals_are_no_failu
         assert sites.list_charges("anna") == []
 
 
+async def test_metrics_are_called_private_only_if_all_sites_add_noise(tmp_path):
+    async with open_sites(tmp_path, {"anna": ("", BUDGET), "bert": ("", BUDGET), "dora": ("", "")}) as sites:
+        for exclude, is_private in ((["dora"], True), ([], False)):
+            review = await sites.call("evaluate", sites.model, "toy", sites=sites.homes.keys() - exclude, dry_run=True)
+            assert ("private evaluation" in review.privacy) == is_private
+
+
 async def test_missing_sites_tasks_and_rosters_block_the_run(tmp_path):
     async with open_sites(tmp_path, give_all(), offline=["dora"], signed=False) as sites:
         review = await sites.call("review", PLAN | {"cohort": {"minimum": 4}}, sites.model)

@@ -190,6 +190,18 @@ async def test_a_site_that_disappears_is_awaited_across_a_restart(tmp_path, monk
         assert [len(sites.list_charges(site)) for site in ("bert", "dora")] == [1, 1]
 
 
+async def test_a_signed_run_goes_on_without_a_removed_site(tmp_path):
+    policies = {"anna": ('submitters = ["operator"]\n', ""), "bert": ("", ""), "dora": ("approve_studies = true\n", "")}
+    async with open_sites(tmp_path, policies, signed=False) as sites:
+        sites.sign(submitters={"operator": sites.fed.registry.member("operator", "operator").key_sha256})
+        run = await sites.call("evaluate", sites.model, "toy")
+        await sites.until(lambda: "dora" in sites.fed.runs.find(run.id).reason)
+        await sites.call("amend", run, remove_sites=["dora"])
+        run = await sites.finish(run)
+        assert (run.state, run.reason) == ("finished", ""), run.reason
+        check_metrics(run.metrics, ["anna", "bert"])
+
+
 async def test_a_site_outside_its_hours_is_awaited(tmp_path):
     opens = datetime.now() + timedelta(hours=2)
     hours = f'hours = "{opens:%H:%M}-{opens + timedelta(hours=1):%H:%M}"\n'

@@ -33,6 +33,11 @@ def test_each_objection_appears_once_with_its_sites_key_and_fix():
     assert "study would be refused: 2 of 3 refused\n" in text
 
 
+def test_a_reason_keeps_a_fix_that_no_objection_repeats():
+    reason = "a sum of the other sites would reveal their updates: start from another model"
+    assert reason in format_review(make_review("refused", reason, anna=(PLAIN,)))
+
+
 def test_the_verdict_names_who_is_awaited_left_out_or_unknown():
     text = format_review(
         make_review("waiting", anna=(APPROVAL,), bert=(APPROVAL, PLAIN), cleo="not connected", dora=())
