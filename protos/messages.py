@@ -596,6 +596,7 @@ class StudyReview:
         sha256: The digest of the plan and the number of sites (``objections.hash_review``).
         metrics: The metrics that the site will send: "exact", "private" or "none".
         has_budget: Whether the run is charged to a limited privacy budget.
+        sites_needed: The fewest sites among which the site trains, or 0 if the plan's minimum is enough.
     """
 
     run: str
@@ -603,6 +604,7 @@ class StudyReview:
     objections: tuple[Objection, ...] = ()
     metrics: str = "none"
     has_budget: bool = False
+    sites_needed: int = 0
 
     @property
     def accepts(self) -> bool:

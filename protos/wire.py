@@ -498,7 +498,8 @@ def _review_from_pb(message: session_pb2.StudyReview) -> StudyReview:
     if message.metrics not in ("exact", "private", "none"):
         raise ProtocolError(f"a site's review of a study offers the unknown metrics {message.metrics[:80]!r}")
     run, sha256 = require_identifier(message.run, "run"), require_digest(message.sha256, "sha256")
-    return StudyReview(run, sha256, objections_from_pb(message.objections), message.metrics, message.has_budget)
+    objections = objections_from_pb(message.objections)
+    return StudyReview(run, sha256, objections, message.metrics, message.has_budget, message.sites_needed)
 
 
 def _decision_from_pb(message: session_pb2.StudyDecision) -> StudyDecision:

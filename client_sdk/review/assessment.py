@@ -15,6 +15,7 @@ from ...core.configuration import validate_json
 from ...core.logs import log_event
 from ...errors import ConfigError, NotFound, Objection
 from ...plan import Plan
+from ...planning.outline import count_sites_needed
 from ...privacy.accounting.accountant import epsilon
 from ...protos.messages import ReviewRequest, StudyProposal, StudyReview
 from ...protos.objections import AWAITS_APPROVAL, hash_review
@@ -27,6 +28,7 @@ from ..ledger.forecast import BudgetState, read_budget
 from ..ledger.reservations import Reservation
 from ..policy import Policy, check_code, check_hours
 from ..policy.history import read_model_uses
+from ..policy.review import review_plan
 from ..rounds.budget import PrivacyBudgets
 from ..storage.outbox import Outbox
 from ..studies.cost import Cost, RunWork
@@ -192,6 +194,7 @@ class Assessor:
     def _check_consent(self, policy: Policy, run: str) -> list[Objection]:
         proposal, consent = self.budgets.studies.find_latest(run)
         objections = [_APPROVAL] * (consent != "approved")
+        objections += self.budgets.studies.list_objections(run)
         if refusal := check_proposal(policy, proposal):
             objections.append(Objection("policy/submitters", refusal.reason, "submitters", code=refusal.code))
         return objections
@@ -245,4 +248,18 @@ def _hash_terms(request: RunRequest, budget: BudgetState, objections: Sequence[O
 
 def _build_message(run: str, plan_json: str, num_sites: int, review: Review, policy: Policy, plan: Plan) -> StudyReview:
     has_budget = policy.limits_of(policy.dataset_of(plan.task)).limited
-    return StudyReview(run, hash_review(plan_json, num_sites), review.objections, review.cost.metrics, has_budget)
+    sha256, fewest = hash_review(plan_json, num_sites), _count_fewest_sites(policy, plan, num_sites)
+    return StudyReview(run, sha256, review.objections, review.cost.metrics, has_budget, fewest)
+
+
+def _count_fewest_sites(policy: Policy, plan: Plan, num_sites: int) -> int:
+    """Return how many of the run's sites must be connected for this one to train, or 0 if the plan's minimum does."""
+    fewest = 0
+    while fewest < num_sites:
+        size = max(fewest, count_sites_needed(plan))
+        objections = review_plan(policy, plan, size, roster_size=num_sites)
+        needed = max((one.sites_needed for one in objections if one.scope == "study"), default=0)
+        if needed <= size:
+            break
+        fewest = needed
+    return fewest

@@ -1,6 +1,7 @@
 """A run's response to sites that need larger rounds, in every mode. The rules are in ``cohort_size``.
 
-A site states the size in a refusal. The run stores it, and then opens no attempt with that site that is too small.
+A site states the size in its review of the run, or in a refusal, from which the run stores it. No attempt then opens
+that is too small for one of its sites.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from ...protos.messages import Refusal
 from ..federation import Federation
 from ..storage.records import Round, Run
 from ..studies.consent import list_pending, list_unapproved
-from ..studies.review import list_reviewing
+from ..studies.review import list_reviewing, list_reviews
 from .cohort_size import NEVER, CohortSize, choose_size, count_largest_round, select_compatible
 from .membership import list_sites, record_need
 from .objections import count_sites_needed, is_policy_refusal, needs_only_equal_weights
@@ -47,11 +48,14 @@ def fit_size(
     """Decide on the size of an attempt, and return that with the reason for each site that is left out or waits.
 
     Args:
-        announced: The sizes that sites are known to need without a refusal. See ``choose_size`` for the others.
+        announced: The sizes that sites have announced when they connected. See ``choose_size`` for the others.
     """
     needs = fed.run_sites.map_sizes(run.id)
-    for site, size in announced.items():
-        needs[site] = max(size, needs.get(site, 0))
+    reviews = list_reviews(fed, run.id)
+    reviewed = {site: count_largest_round(run.plan, one.sites_needed) for site, one in reviews.items()}
+    for site, size in (*announced.items(), *reviewed.items()):
+        if size > needs.get(site, 0):
+            needs[site] = size
     if not needs:
         return CohortSize(), {}
     decision = choose_size(run.plan, needs, present, _list_possible(fed, run, number), reference)

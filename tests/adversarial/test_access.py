@@ -309,7 +309,8 @@ def test_nothing_that_a_site_sends_has_room_for_a_sites_name():
     assert "foedus.v1.UploadHeader" in sent
     fields = {f"{name}.{field.name}" for name, message in sent.items() for field in message.fields}
     suspicious = {f for f in fields if any(word in f.rsplit(".", 1)[1] for word in ("site", "name", "who", "member"))}
-    assert suspicious == {"foedus.v1.TaskOffer.name", "foedus.v1.Objection.sites_needed"}  # the latter is a count
+    counts = {"foedus.v1.Objection.sites_needed", "foedus.v1.StudyReview.sites_needed"}
+    assert suspicious == {"foedus.v1.TaskOffer.name", *counts}
 
 
 async def test_site_cannot_access_another_sites_work(tmp_path):
