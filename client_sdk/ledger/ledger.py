@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 from ...core.clock import Clock, SystemClock
+from ...core.files import storage_errors, write_private
 from ...errors import SiteVeto
 from ...privacy.accounting.accountant import PrivacyLoss
 from ..config import LedgerSettings
@@ -19,6 +21,10 @@ from .chain import Chain
 from .entries import Charge, Entry, Released, Use
 from .reservations import Reservation, list_reserved, read_reservations, write_reservations
 from .settings import DatasetSettings
+
+# Timing is outside ε, and a server that cancels at will could choose among the samples by their timing.
+MAX_REPEATS = 3
+MAX_OPEN_CHARGES = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,14 +46,22 @@ class Ledger:
             Corrupt, StoreError: the ledger is damaged or unreadable.
         """
         entries = self.chain.entries()
+        if (index := self.find_open_charge(entries, use)) is not None:
+            return _require_again(entries, index, limits, share)
         use = forecast_use(entries, use)
         after = require_budget(entries, use, limits)
         require_share(entries, use, limits, share)
         self._require_unreserved(entries, use, limits)
         return after
 
-    def charge(self, use: Use, limits: DatasetSettings, share: Share | None = None) -> None:
+    def charge(
+        self, use: Use, limits: DatasetSettings, share: Share | None = None, *, repeatable: bool = False
+    ) -> None:
         """Charge a use irrevocably, before the data are read. A session or an exact analysis is charged only once.
+
+        Args:
+            repeatable: for a training that has no effect until it ends. Its charge stays open until ``close_charge``,
+                and covers up to ``MAX_REPEATS`` further starts of the same training.
 
         Raises:
             BudgetExhausted, ConfigError, Corrupt, StoreError: see ``require``; the data must not be read.
@@ -56,6 +70,13 @@ class Ledger:
             is_unique = use.session or use.exact_method
             if is_unique and any(isinstance(entry, Charge) and entry.use == use for entry in entries):
                 return
+            index = self.find_open_charge(entries, use) if repeatable else None
+            if index is not None and _get_use(entries[index]) == use:
+                _require_again(entries, index, limits, share)
+                repeats = self._read_repeats()
+                self._write_repeats(repeats | {index: repeats[index] + 1})
+                return
+            index = len(entries)
             after = require_budget(entries, use, limits)
             require_share(entries, use, limits, share)
             self._require_unreserved(entries, use, limits)
@@ -71,6 +92,38 @@ class Ledger:
                     unit=unit,
                 )
             )
+            if repeatable:
+                self._write_repeats(self._read_repeats() | {index: 0})
+
+    def find_open_charge(self, entries: Sequence[Entry], use: Use) -> int | None:
+        """Return the position of the charge that covers another start of this training, if there is one.
+
+        The split is not compared, because a planned use has none yet.
+        """
+        if use.purpose != "training":
+            return None
+        index = _find_last_training_entry(entries, use.work)
+        if index is None:
+            return None
+        charged = _get_use(entries[index])
+        if charged is None:  # an update has left the site under the charge
+            return None
+        if replace(charged, split=use.split) != use:  # the charge was for other noise, data or code
+            return None
+        if self._read_repeats().get(index, MAX_REPEATS) >= MAX_REPEATS:  # the training has ended, or started too often
+            return None
+        return index
+
+    def close_charge(self, use: Use) -> None:
+        """Record that a training has finished or failed, so that another one is charged again.
+
+        Call this before the result is stored or the failure is reported. Both depend on the data.
+        """
+        with self.chain.held() as entries:
+            index, repeats = _find_last_training_entry(entries, use.work), self._read_repeats()
+            if index is not None and index in repeats:
+                del repeats[index]
+                self._write_repeats(repeats)
 
     def release(self, federation: str, run: str, round: int, sha256: str) -> None:
         """Bind an update to the latest charge of its round, so that it may be sent. Idempotent.
@@ -117,6 +170,20 @@ class Ledger:
         """The file with the reservations."""
         return self.chain.path.with_name("reservations.json")
 
+    def _read_repeats(self) -> dict[int, int]:
+        """Return how often each open charge has been reused, by position. If the file is lost, none is open."""
+        path = self.chain.path.with_name("open-charges.json")
+        with storage_errors(f"reading {path}"):
+            content = path.read_bytes() if path.exists() else b"[]"
+        try:
+            return {int(index): int(count) for index, count in json.loads(content)}
+        except (ValueError, TypeError, OverflowError):
+            return {}
+
+    def _write_repeats(self, repeats: dict[int, int]) -> None:
+        latest = list(repeats.items())[-MAX_OPEN_CHARGES:]
+        write_private(self.chain.path.with_name("open-charges.json"), json.dumps(latest))
+
     def _require_unreserved(self, entries: Sequence[Entry], use: Use, limits: DatasetSettings) -> None:
         if limits.max_epsilon is None:
             return
@@ -129,6 +196,23 @@ class Ledger:
 def open_ledger(home: SiteHome, place: LedgerSettings) -> Ledger:
     """Return the privacy ledger of ``home`` at the configured ``place``. The first charge creates its folder."""
     return Ledger(Chain(home.path / place.folder / "ledger", home.path / place.counter), SystemClock())
+
+
+def _require_again(entries: Sequence[Entry], index: int, limits: DatasetSettings, share: Share | None) -> PrivacyLoss:
+    """Check a charge as if it were new, so that a limit that was lowered since also stops a repeated training."""
+    use, others = _get_use(entries[index]), [*entries[:index], *entries[index + 1 :]]
+    assert use is not None  # noqa: S101  (the position of a charge)
+    after = require_budget(others, use, limits)
+    require_share(others, use, limits, share)
+    return after
+
+
+def _get_use(entry: Entry) -> Use | None:
+    return entry.use if isinstance(entry, Charge) else None
+
+
+def _find_last_training_entry(entries: Sequence[Entry], work: tuple[str, str, int]) -> int | None:
+    return next((index for index in reversed(range(len(entries))) if _is_training_entry(entries[index], work)), None)
 
 
 def _is_training_entry(entry: Entry, work: tuple[str, str, int]) -> bool:

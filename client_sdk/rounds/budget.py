@@ -186,9 +186,10 @@ class PrivacyBudgets:
         """
         policy = load(Policy, self.home.policy)
         dataset, this_run = policy.dataset_of(task), ("training", self.federation, run)
-        uses = list_uses(self.ledger.chain.entries(), dataset)
-        uses = [use for use in uses if (use.purpose, use.federation, use.run) == this_run]
-        uses += [planned] if planned else []
+        entries = self.ledger.chain.entries()
+        uses = [use for use in list_uses(entries, dataset) if (use.purpose, use.federation, use.run) == this_run]
+        if planned is not None and self.ledger.find_open_charge(entries, planned) is None:
+            uses.append(planned)
         if not uses or not all(use.events for use in uses):
             return math.inf
         uses = convert_uses(uses, find_unit(uses, "example"))
@@ -225,18 +226,28 @@ class PrivacyBudgets:
         uses = [*list_uses(self.ledger.chain.entries(), use.dataset), use]
         return find_budget_unit(uses, load(Policy, self.home.policy).limits_of(use.dataset))
 
-    def charge(self, use: Use) -> None:
+    def charge(self, use: Use, *, repeatable: bool = False) -> None:
         """Charge a use. Call this just before reading the data or masking the update."""
         limits = load(Policy, self.home.policy).limits_of(use.dataset)
         with self._find_share(use, limits) as share:
-            self.ledger.charge(use, limits, share)
+            self.ledger.charge(use, limits, share, repeatable=repeatable)
 
     def charge_training(
-        self, use: Use, task: SiteTask, job: TrainingJob, protection: Protection, control: Control = NO_CONTROL
+        self,
+        use: Use,
+        task: SiteTask,
+        job: TrainingJob,
+        protection: Protection,
+        control: Control = NO_CONTROL,
+        *,
+        repeatable: bool = False,
     ) -> float | None:
-        """Charge a planned training anew, because the data may have changed. Return DP-SGD's sampling rate, if any."""
+        """Charge a planned training anew, because the data may have changed. Return DP-SGD's sampling rate, if any.
+
+        See ``Ledger.charge`` for ``repeatable``.
+        """
         events, unit = _plan_training(task, job, protection, control)
-        self.charge(replace(use, events=events, unit=unit))
+        self.charge(replace(use, events=events, unit=unit), repeatable=repeatable)
         return next((event.sampling_probability for event in events if isinstance(event, PoissonSampledGaussian)), None)
 
     def release(self, work: Work, sha256: str) -> None:

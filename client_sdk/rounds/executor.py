@@ -7,6 +7,7 @@ import hashlib
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -25,7 +26,7 @@ from ..task import JobOrigin, LocalResult, Measurement, TrainingJob
 from .budget import PrivacyBudgets
 from .download import BaseFetcher
 from .encoding import find_compressor, needs_dither
-from .job import Job
+from .job import Interrupted, Job
 from .policy_check import get_protection
 from .privacy_report import PrivacyReporter
 from .task_calls import Evaluate, JobSettings, LocalBuffers, StoredModel, Summary, TrainModel, TrainUpdate
@@ -135,13 +136,28 @@ class JobExecutor:
         )
 
     async def _train(self, use: Use, call: TrainUpdate | TrainModel) -> Summary:
-        call = replace(call, job=await self._charge(use))
-        with self.job.timer.measure(ActivityKind.TRAIN):
-            return await self._call(call, call.model, replace(self.job.control, report=self.training.report))
+        assignment = self.job.assignment
+        # Local buffers are stored before the call ends, so an interruption may leave a part of the result behind.
+        repeatable = assignment.privacy is not None and not assignment.local_buffers
+        call = replace(call, job=await self._charge(use, repeatable=repeatable))
+        try:
+            with self.job.timer.measure(ActivityKind.TRAIN):
+                result = await self._call(call, call.model, replace(self.job.control, report=self.training.report))
+        except Interrupted:
+            raise  # nothing has come of the training, so its charge stays open
+        except Exception:
+            await self._close_charge(use, repeatable=repeatable)
+            raise
+        await self._close_charge(use, repeatable=repeatable)
+        return result
 
-    async def _charge(self, use: Use) -> JobSettings:
+    async def _close_charge(self, use: Use, *, repeatable: bool) -> None:
+        if repeatable:
+            await asyncio.to_thread(self.accounts.ledger.close_charge, use)
+
+    async def _charge(self, use: Use, *, repeatable: bool = False) -> JobSettings:
         """Charge a training, and return its settings with the sampling rate and the split that were charged for."""
-        use, charge = await self._attach_split(use), self.accounts.charge_training
+        use, charge = await self._attach_split(use), partial(self.accounts.charge_training, repeatable=repeatable)
         rate = await run_task_code(charge, use, self.task, self.training, self._protection, self.job.control)
         await self.reporter.report(use.run)
         return replace(JobSettings.from_job(self.training), charged_rate=rate, has_checked_split=bool(use.split))

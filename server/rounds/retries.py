@@ -15,10 +15,11 @@ from typing import NoReturn
 from ...errors import QuorumNotMet, RunStateError, TaskFailed
 from ...plan import Plan
 from ...privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION
+from ...protos.messages import STUDY_REVIEW
 from ..federation import Federation
 from ..notices import record_notice
 from ..storage.privacy_reports import load_reports
-from ..storage.records import Notice, Round, Run
+from ..storage.records import Notice, Round, Run, Verdict
 from ..storage.retries import RetryState, load_retry_state, save_retry_state
 from ..studies.review import REVIEWED
 from .membership import describe_revoked, record_failures
@@ -28,6 +29,7 @@ from .site_sizes import await_more_sites, describe_unreachable
 FIRST_DELAY_SECONDS = 0.5
 MAX_DELAY_SECONDS = 120.0
 CHARGED_DELAYS_SECONDS = (2.0, 120.0, 7200.0)  # few retries may cost privacy budget, so they are spread over hours
+_UNANSWERED = (Verdict.ASKED, Verdict.ABSENT)
 WAKING_EVENTS = ("site_connected", "site_revoked", "roster_published", "retry_requested", "run_amended")
 
 
@@ -88,7 +90,8 @@ async def wait_to_retry(
     now, plan = fed.clock.now(), run.plan
     before = load_retry_state(fed.runs.store, run.id, round.number) or RetryState(now)
     epsilons = _find_new_charges(fed, run, round, shortfall, before)
-    paying = ", ".join(sorted({*charged, *epsilons}))
+    lost = {site for site in epsilons if not _keeps_charge(fed, run, round, site, before)}
+    paying = ", ".join(sorted({*charged, *lost}))
     state = RetryState(
         since=before.since,
         count=before.count + 1,
@@ -173,6 +176,18 @@ def _is_substitute(fed: Federation, run: Run, site: str) -> bool:
     """Return whether a site is available now, but was not when the failed attempt opened."""
     round = fed.rounds.last(run.id)
     return round is not None and site not in round.available and site in fed.available_to(run)
+
+
+def _keeps_charge(fed: Federation, run: Run, round: Round, site: str, before: RetryState) -> bool:
+    """Return whether a site's training seems to have been interrupted, so that its charge also covers the retry."""
+    if run.plan.shares_noise:  # the step's sum is lost with the process
+        return False
+    if site in before.epsilons:  # its ε has grown since an earlier failure, so it has already paid twice
+        return False
+    session = fed.sessions.get(site)
+    if session is not None and STUDY_REVIEW not in session.hello.features:  # release 0.3.0 and earlier
+        return False
+    return all(part.verdict in _UNANSWERED for part in list_training_parts(fed, round) if part.site == site)
 
 
 def _find_new_charges(

@@ -14,6 +14,8 @@ from foedus.client_sdk.storage.secagg_store import SecAggStore
 from foedus.errors import DiskFull, RoundFailed, RunStateError
 from foedus.examples.display import watch
 from foedus.plan import Plan
+from foedus.privacy.accounting.accountant import epsilon
+from foedus.privacy.events import DiscreteGaussianSum
 from foedus.privacy.secagg.client.state import Stage
 from foedus.privacy.secagg.server.state_machine import MaskingPhase
 from foedus.protos.messages import Phase
@@ -318,6 +320,27 @@ async def test_dp_sgd_that_is_under_way_when_the_run_fails_is_not_charged_again(
         await resume(trial, run)
         await assert_finishes(trial, run, 6.0)
     assert count_charges(slow) == 3
+
+
+@pytest.mark.sample("none")
+@pytest.mark.parametrize("protection", ["none", "masks"])
+async def test_site_that_restarts_while_training_can_still_pay_for_the_last_round(tmp_path, protection):
+    noise = DiscreteGaussianSum(l2_sensitivity=1.0, site_variance=25.0, num_sites=1, num_coordinates=1)
+    budget = f"datasets.toy = {{ max_epsilon = {epsilon([noise] * 3, 1e-5) + 1e-6}, delta = 1e-5 }}\n"
+    async with federation(tmp_path, (1, 2, 3), budget) as trial:
+        await trial.start_sites(trial.homes)
+        home = trial.homes[0]
+        (stall := home.path / "stall-in-round-2").touch()
+        run = await trial.submit(default_plan(3, {"deadline_seconds": 4}, protection=protection, privacy=DP_SGD))
+        await trial.until(lambda: (home.path / "stalling").exists(), "the site trains")
+        await trial.disconnect("site-0")
+        assert (count_charges(home), trial.trained(home)) == (2, ["1"])
+        await trial.until(lambda: "site-0" in reason(trial, run), "the server misses the site")
+        stall.unlink()
+        await trial.start_sites([home])
+        await assert_finishes(trial, run, 6.0)
+        assert not trial.fed.runs.has_notice(run, "retry_charged")
+    assert count_charges(home) == 3
 
 
 async def test_round_limit_ends_a_masked_run_until_the_site_raises_it(tmp_path):

@@ -103,3 +103,51 @@ def test_a_secure_sum_is_charged_once(ledger):
         ledger.charge(use(purpose="sum", session="5e55"), FREE)
     ledger.charge(use(purpose="sum", session="5e56"), FREE)
     assert len(charges(ledger)) == 2
+
+
+ONE_ROUND = DatasetSettings(max_epsilon=epsilon([ROUND], 1e-5) + 1e-9)
+
+
+def test_a_charge_covers_three_more_starts_of_an_interrupted_training(ledger):
+    for _ in range(4):
+        restarted = Ledger(Chain(ledger.chain.path, ledger.chain.path.parents[1] / "counter"), ManualClock())
+        assert restarted.require(use(), ONE_ROUND).epsilon == pytest.approx(ONE_ROUND.max_epsilon)
+        restarted.charge(use(), ONE_ROUND, repeatable=True)
+    assert len(charges(ledger)) == 1
+    with pytest.raises(BudgetExhausted):
+        ledger.charge(use(), ONE_ROUND, repeatable=True)
+
+
+@pytest.mark.parametrize("end", ["closed", "released", "damaged"])
+def test_a_training_that_has_ended_is_charged_again(ledger, end):
+    ledger.charge(use(), ONE_ROUND, repeatable=True)
+    if end == "closed":
+        ledger.close_charge(use())
+    elif end == "released":
+        ledger.release("hearts", "run", 1, "a" * 64)
+    else:
+        ledger.chain.path.with_name("open-charges.json").write_text("[[0")
+    with pytest.raises(BudgetExhausted):
+        ledger.require(use(), ONE_ROUND)
+    with pytest.raises(BudgetExhausted):
+        ledger.charge(use(), ONE_ROUND, repeatable=True)
+
+
+@pytest.mark.parametrize(
+    "other",
+    [use(2), use(run="other"), use(1, ROUND, ROUND), use(code_sha256="c"), use(split="s"), use(federation="lungs")],
+)
+def test_an_open_charge_covers_only_the_same_training(ledger, other):
+    ledger.charge(use(), FREE, repeatable=True)
+    ledger.charge(other, FREE, repeatable=True)
+    assert len(charges(ledger)) == 2
+
+
+def test_repeated_training_releases_one_update_and_obeys_a_lowered_budget(ledger):
+    for _ in range(2):
+        ledger.charge(use(), ONE_ROUND, repeatable=True)
+    with pytest.raises(BudgetExhausted):
+        ledger.charge(use(), DatasetSettings(max_epsilon=ONE_ROUND.max_epsilon / 2), repeatable=True)
+    ledger.release("hearts", "run", 1, "a" * 64)
+    with pytest.raises(SiteVeto):
+        ledger.release("hearts", "run", 1, "b" * 64)
