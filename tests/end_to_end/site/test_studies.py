@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import json
+import re
 from dataclasses import replace
 
 import numpy as np
@@ -15,13 +16,14 @@ from foedus.client_sdk.studies.decisions import approve_study, decline_study, wi
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model
-from foedus.plan import LocalTraining
+from foedus.plan import LocalTraining, Plan
 from foedus.protos.messages import Assignment
 from foedus.protos.v1 import operations_pb2
-from foedus.server.api.operator import amend, extend
+from foedus.server.api.operator import amend, extend, operations
 from loopback import loopback, plan, until, update_bytes
 from query_federation import asked, query_trial
 from real_sites import enrolled, make_adder, serving, sign_roster
+from restored_server import RestoreTrial
 
 APPROVAL = "approve_studies = true\n"
 SHORT = {"deadline_seconds": 30, "patience_seconds": 0.2}
@@ -148,7 +150,7 @@ async def test_withdrawal_stops_training_without_approval_in_the_policy(tmp_path
         (homes[0].path / "hold").touch()
         async with serving(local, *homes):
             run = await local.submit(plan(rounds=2, cohort={}), make_model())
-            await until(lambda: local.fed.rounds.last(run) and list_studies(homes[0]))
+            await until((homes[0].path / "ledger" / "ledger").exists)  # the site is training
             withdraw_study(homes[0], run)
             await wait_for_reason(local, run, "a (study withdrawn)")
             (homes[0].path / "hold").unlink()
@@ -219,6 +221,76 @@ async def test_committee_run_waits_across_a_server_restart_for_an_offline_site(t
         await world.finished(run)
         for home in world.homes.values():
             assert "secret shares" in {one.kind for one in (await wait_for_state(home, run, "done")).disclosures}
+
+
+@pytest.mark.slow
+async def test_homomorphic_run_is_approved_extended_and_approved_again(tmp_path):
+    async with Consortium(tmp_path) as world:
+        await world.enrol(3)
+        for home in world.homes.values():
+            home.policy.write_text(
+                f'{APPROVAL}submitters = ["*"]\nprotections = ["homomorphic"]\n{home.policy.read_text()}'
+            )
+        world.sign(lists_submitter=True)
+        await world.start(range(3))
+        run = await world.submit(plan(rounds=2, protection="homomorphic", cohort={}, evaluation={}))
+        for num_rounds in (2, 3):
+            if num_rounds == 3:
+                async with operations(world.submitter) as stub:
+                    await extend(stub, run, 1)
+            for home in world.homes.values():
+                await approve(home, run)
+            await world.finished(run)
+            assert world.fed.rounds.last(run).number == num_rounds
+
+
+@pytest.mark.slow
+async def test_removed_site_returns_after_a_new_approval(tmp_path):
+    async with loopback(tmp_path) as local:
+        key = Ed25519PrivateKey.generate()
+        homes = [await enrolled(local, name, key, source=make_adder(1.0), policy=APPROVAL) for name in "ab"]
+        (homes[1].path / "hold").touch()
+        async with serving(local, *homes):
+            run = await local.submit(plan(rounds=3, cohort={}), make_model())
+            for home in homes:
+                await approve(home, run)
+            await until(lambda: local.fed.rounds.last(run))
+            await amend(local.operator(), run, remove_sites=["a"])
+            await wait_for_state(homes[0], run, "done")
+            await amend(local.operator(), run, add_sites=["a"])
+            await approve(homes[0], run)
+            await until(lambda: "exclude" not in list_studies(homes[1])[0].request["cohort"])
+            await approve(homes[1], run)  # for it, the study has more sites
+            (homes[1].path / "hold").unlink()
+            shown = await local.ended(run)
+            assert shown.state == "finished"
+            assert [part.site for part in shown.rounds[-1].participations] == ["a", "b"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("protection", "lose_after"), [("none", "committing round 7"), ("none", None), ("masks", "committing round 7")]
+)
+async def test_restored_run_waits_for_one_new_approval(tmp_path, monkeypatch, protection, lose_after):
+    async with RestoreTrial(tmp_path, monkeypatch) as trial:
+        await trial.enrol([0, 0, 0], seeded=True, policies=[APPROVAL])
+        home, source = trial.homes[0], trial.homes[0].path / "toy.py"
+        source.write_text(source.read_text().replace("job.seed", "None"))  # repeated rounds have other models
+        home.policy.write_text(re.sub('code_sha256 = ".*"', 'code_sha256 = "any"', home.policy.read_text()))
+        await trial.connect()
+        trial.after("committing round 1", trial.backup)
+        values = {"name": "toy", "task": "toy", "rounds": 8, "protection": protection, "training": {"steps": 1}}
+        run = await trial.submit(Plan.model_validate(values | {"cohort": {"minimum": 3}}))
+        await approve(home, run)
+        await trial.lose(run, lose_after)
+        await trial.restore()
+        await trial.until(lambda: "after a restore" in trial.fed.runs.find(run).reason)
+        assert trial.fed.runs.find(run).reason.startswith("waiting for site-0 (approval pending, because the server")
+        await approve(home, run)
+        shown = await trial.ended(run)
+        assert shown.state == "finished", shown.reason
+        study = await wait_for_state(home, run, "done")
+        assert (len(study.decisions), study.disclosures[-1].kind) == (2, "metrics")
 
 
 @pytest.mark.slow
