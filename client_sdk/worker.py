@@ -319,7 +319,7 @@ class SiteWorker(BaseWorker):
                 result.num_examples,
                 dict(result.metrics),
                 pooled,
-                max(policy.get_min_sites(assignment.task), self._budgets.studies.find_min_sites(job.work.run)),
+                policy.get_min_sites(assignment.task),
                 assignment.task,
                 result.counts,
                 result.overlaps,

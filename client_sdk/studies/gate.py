@@ -28,7 +28,15 @@ from .entries import Deviation, Disclosure, DisclosureKind, Ending, Proposal
 from .history import Consent, History, Result, identify, identify_result
 from .intake import FindCode, check_proposal, describe_assignment, describe_question, is_signed, place_proposal
 from .record import StudyRecord
-from .releases import EVALUATIONS, UPDATES, allow_repeats, count_results, describe_repeats, find_repetition
+from .releases import (
+    EVALUATIONS,
+    UPDATES,
+    allow_repeats,
+    count_results,
+    describe_repeats,
+    find_repetition,
+    list_evaluated_models,
+)
 from .sessions import find_pooling_excess, find_session_excess
 from .terms import find_excess, find_first_rounds, read_terms, restore_sizes
 
@@ -99,6 +107,8 @@ class StudyGate:
             work, kinds = assignment.work, _list_kinds(assignment.work.phase)
             check = partial(find_excess, assignment=assignment, first_rounds=find_first_rounds(history, run))
             self._handle_excess(history, run, policy, _check_round(history, work, policy, plan, check))
+            if not plan.trains and list_evaluated_models(history) - {assignment.model_sha256}:
+                self._handle_excess(history, run, policy, "the evaluation of a second model")
             count = count_results(history, kinds, Result(work.round, assignment.model_sha256))
             if policy.approve_studies and kinds == UPDATES and count > count_results(history, kinds):
                 count += max(0, plan.rounds - work.round)  # ask at once if the remaining rounds will not fit
@@ -195,13 +205,6 @@ class StudyGate:
         with self._record.read() as histories:
             history = histories.by_run.get(run) or History(run)
             return history.find_latest(run), history.get_consent(needs_approval=policy.approve_studies)
-
-    def find_min_sites(self, run: str) -> int:
-        """Return the fewest sites over which the approval lets a run's metrics be pooled, or 0."""
-        policy = load(Policy, self._home.policy)
-        with self._record.read() as histories:
-            plan = self._find_plan(histories.by_run.get(run) or History(run), run, policy)
-        return plan.secure.min_sites if plan and policy.binds_studies else 0
 
     def find_share(self, use: Use) -> Share | None:
         """Return the lower of the limits that the approval and the policy set on the ε of a use's study."""

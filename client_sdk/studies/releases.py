@@ -28,6 +28,11 @@ def count_results(history: History, kinds: tuple[DisclosureKind, ...], *pending:
     return len(results - implied)
 
 
+def list_evaluated_models(history: History) -> set[str]:
+    """Return the models whose metrics the site has sent without masks."""
+    return {one.model_sha256 for kind in EVALUATIONS for one in history.results.get(kind, ()) if one.model_sha256}
+
+
 def find_repetition(proposal: Proposal, kinds: tuple[DisclosureKind, ...], count: int, num_extensions: int) -> str:
     """Return how ``count`` results exceed what a proposal allows, or "" if they do not."""
     plan = read_terms(proposal).plan

@@ -12,13 +12,13 @@ from itertools import product
 
 from ...errors import ConfigError
 from ...plan import Compression, Plan
+from ...planning.outline import choose_metrics_parameters
 from ...privacy.evaluation import session_fields
 from ...privacy.secagg.crypto.prg import Suite
 from ...privacy.secagg.crypto.roster import Roster
 from ...privacy.secagg.parameters.colluders import resolve_colluders
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
 from ...privacy.secagg.planning.fallback import replace_mode, shrink_plan
-from ...privacy.secagg.planning.pooling import choose_pooling_parameters
 from ...privacy.secagg.planning.session import MODES, build_session
 from .server_values import SESSION, list_differences, take_values
 from .terms import list_modes
@@ -42,9 +42,8 @@ def find_pooling_excess(plan: Plan, session: SessionDescriptor) -> str:
     """Check the secure aggregation of an evaluation's metrics against a plan."""
     if not plan.evaluation.is_pooled:
         return "a sum of metrics"
-    plan = _strengthen(plan, session)
     try:
-        masking = choose_pooling_parameters(plan, session.num_sites)
+        colluders, masking = choose_metrics_parameters(_strengthen(plan, session), session.num_sites)
     except ConfigError:
         return f"the metrics of only {session.num_sites} sites"
     expected = SessionDescriptor(
@@ -52,7 +51,7 @@ def find_pooling_excess(plan: Plan, session: SessionDescriptor) -> str:
         degree=masking.degree,
         threshold=masking.threshold,
         dropouts=masking.dropouts,
-        colluders=resolve_colluders(plan, session.num_sites),
+        colluders=colluders,
         min_sites=masking.min_survivors,
         min_survivors=masking.min_survivors,
         **session_fields((), session.model_digest.hex()) | take_values(session, SESSION),

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 
 from ...algorithms.registry import algorithm_for
 from ...errors import ConfigError, Corrupt, FoedusError, NotFound
 from ...plan import LocalTraining, Protection
-from ...planning.staleness import tabulate_staleness_weights
+from ...planning.assignments import plan_assignment
 from ...privacy.mechanisms.central_dp import expected_sites, sampling_probability
-from ...privacy.secagg.planning.session import is_example_weighted
 from ...protos.features import STATED_DEFAULTS
 from ...protos.messages import Assignment, Outcome, Phase, Release, Work
 from ..federation import Federation
@@ -48,15 +48,12 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
     """Build the assignment for a phase, which is identical for all sites of the cohort."""
     model_sha256, plan = get_model(round, phase), with_protection(run, round.protection).plan
     assert model_sha256 is not None  # noqa: S101  (a committed round has a model)
-    asked = make_training_work(run, round.number).phase
     state = find_algorithm_state(fed, run, round) if phase is Phase.TRAIN else None
     # A secure aggregation session is bound to the digest of its assignment, which an amendment must not change.
     cohort = round.opened_with if round.opened_with is not None and phase is Phase.TRAIN else run.plan.cohort
-    is_weighted = is_example_weighted(plan) and not fed.runs.has_notice(run.id, UNWEIGHTED_ASSIGNMENTS)
-    assignment = Assignment(
-        work=Work(run.id, round.number, phase),
-        run_name=run.name,
-        task=run.plan.task,
+    # A site that approves studies refuses any other deviation from the plan; see ``client_sdk.studies.server_values``.
+    assignment = replace(
+        plan_assignment(plan, Work(run.id, round.number, phase)),
         model_sha256=model_sha256,
         model_bytes=fed.blobs.path(model_sha256).stat().st_size,
         layout_sha256=fed.layout(run.initial_sha256 if round.mode.hides_model else model_sha256).digest,
@@ -64,25 +61,13 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
         cohort_size=_cohort_size(fed, run, round, phase),
         rounds=run.announced_rounds,
         deadline_seconds=cohort.deadline_seconds,
-        seed=run.plan.seed,
-        local_buffers=run.plan.aggregator.buffers == "local",
-        protection=round.protection,
-        examples_per_weight=plan.secure.examples_per_weight if is_weighted else 0,
-        privacy=run.plan.example_privacy,
-        evaluation=run.plan.evaluation if run.plan.evaluation.protected else None,
-        metric=run.plan.evaluation.metric,
-        evaluation_every=run.plan.evaluation.every,
         broadcast_sha256=state.broadcast_sha256 if state else "",
         broadcast_bytes=state.broadcast.num_bytes if state else 0,
         peers=build_peers(fed, run, round, phase),
-        staleness=tabulate_staleness_weights(run.plan.buffer)
-        if run.plan.buffer and phase.trains and phase is not asked
-        else (),
-        algorithm=run.plan.algorithm,
-        compression=run.plan.upload_compression if phase.trains else None,
         patches=list_patches(fed, run.id, model_sha256) if run.plan.compresses else (),
-        split=run.plan.split,
     )
+    if assignment.examples_per_weight and fed.runs.has_notice(run.id, UNWEIGHTED_ASSIGNMENTS):
+        assignment = replace(assignment, examples_per_weight=0)
     return fed.protection(round.protection).complete_assignment(round, assignment)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Iterator
-from dataclasses import replace
 from pathlib import Path
 
 from ....errors import Corrupt, InvalidUpdate
@@ -12,7 +11,7 @@ from ....models.layout import Layout
 from ....privacy.homomorphic.encoding import MAX_SITES, count_ciphertexts
 from ....privacy.homomorphic.files import EncryptedHeader, count_upload_bytes, read_ciphertexts, sum_uploads
 from ....privacy.secagg.crypto.signing import site_id
-from ....protos.messages import Assignment, UploadHeader
+from ....protos.messages import UploadHeader
 from ...model_update.aggregate import EncryptedAggregate
 from ...rounds.admission import Upload
 from ...rounds.closed_round import ClosedRound
@@ -65,11 +64,6 @@ class HomomorphicProtection(PlainCollection):
     def describe_removal(self, sites: Collection[str]) -> Iterator[str]:
         if sites:
             yield "A removed site keeps the run's key, and can read any later update that the server gives it."
-
-    def complete_assignment(self, round: Round, assignment: Assignment) -> Assignment:
-        plan = self.fed.runs.find(round.run).plan
-        is_uniform = plan.aggregator.weighting == "uniform"
-        return replace(assignment, examples_per_weight=0 if is_uniform else plan.secure.examples_per_weight)
 
     def open_upload(self, site: str, header: UploadHeader) -> Upload:
         return EncryptedUpload(self.fed, site, header)

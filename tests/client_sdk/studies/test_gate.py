@@ -510,6 +510,20 @@ def test_updates_are_counted_and_their_transmissions_are_not(tmp_path):
     send("3", "i")
 
 
+def test_run_that_only_evaluates_covers_one_model(tmp_path):
+    site, plan = (
+        make_site(tmp_path, APPROVAL + TASK),
+        make_plan(rounds=0, protection="none", privacy=None, evaluation={}),
+    )
+    site.approve(plan)
+    evaluation = assign(plan, work=Work("r1", 1, Phase.EVALUATE))
+    for _ in ("first", "repeated"):
+        site.gate.admit(evaluation)
+        site.gate.disclose("r1", 1, "metrics", 8, CODE, model_sha256=MODEL)
+    with pytest.raises(SiteVeto, match="a second model"):
+        site.gate.admit(replace(evaluation, model_sha256=CODE))
+
+
 def test_unsigned_plan_keeps_the_noise_of_its_first_rounds(tmp_path):
     site, plan = make_site(tmp_path), make_plan()
     site.approve(plan)
