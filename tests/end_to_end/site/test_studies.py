@@ -20,6 +20,7 @@ from foedus.plan import LocalTraining, Plan
 from foedus.protos.messages import Assignment
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import amend, extend, operations
+from foedus.server.protection.session import collection
 from loopback import loopback, plan, until, update_bytes
 from query_federation import asked, query_trial
 from real_sites import enrolled, make_adder, serving, sign_roster
@@ -221,6 +222,27 @@ async def test_committee_run_waits_across_a_server_restart_for_an_offline_site(t
         await world.finished(run)
         for home in world.homes.values():
             assert "secret shares" in {one.kind for one in (await wait_for_state(home, run, "done")).disclosures}
+
+
+async def test_site_joins_no_session_with_less_noise_than_approved(tmp_path, monkeypatch):
+    build = collection.build_descriptor
+
+    def weaken(plan, *arguments):
+        secure = plan.secure.model_copy(update={"noise_multiplier": 0.01})
+        return build(plan.model_copy(update={"secure": secure}), *arguments)
+
+    monkeypatch.setattr(collection, "build_descriptor", weaken)
+    async with loopback(tmp_path) as local:
+        key = Ed25519PrivateKey.generate()
+        homes = [await enrolled(local, name, key, source=make_adder(1.0), policy=APPROVAL) for name in "abcd"]
+        sign_roster(local, key)
+        async with serving(local, *homes):
+            secure = {"clip_norm": 1.0, "noise": "skellam", "noise_multiplier": 4.0}
+            run = await local.submit(plan(protection="masks", secure=secure, cohort={"minimum": 4}), make_model())
+            for home in homes:
+                await approve(home, run)
+            assert "noise_multiplier 0.01 instead of 4" in (await local.ended(run)).reason
+    assert not any(list_studies(home)[0].disclosures for home in homes)
 
 
 @pytest.mark.slow
