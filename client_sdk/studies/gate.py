@@ -26,7 +26,16 @@ from ..policy import Policy
 from ..run_keys import has_run_key
 from .entries import Deviation, Disclosure, DisclosureKind, Ending, Proposal
 from .history import Consent, History, Result, identify, identify_result
-from .intake import FindCode, check_proposal, describe_assignment, describe_question, is_signed, place_proposal
+from .intake import (
+    EXPIRED,
+    FindCode,
+    check_proposal,
+    describe_assignment,
+    describe_question,
+    has_expired,
+    is_signed,
+    place_proposal,
+)
 from .record import StudyRecord
 from .releases import (
     EVALUATIONS,
@@ -400,7 +409,8 @@ def _check_round(history: History, work: Work, policy: Policy, plan: Plan, check
 
 
 def _require_open(history: History, run: str, policy: Policy) -> None:
-    """Refuse work for a study that has ended. Only a proposal can reopen it; see ``intake``."""
+    """Refuse work for a study that has ended or has not begun in time. Only a proposal can change that."""
+    _require_fresh_signature(history, run, policy)
     if not policy.binds_studies or not history.has_ended(run):
         return
     text = f"study {history.id} has ended at this site ({history.outcomes[run]})"
@@ -408,6 +418,18 @@ def _require_open(history: History, run: str, policy: Policy) -> None:
     if policy.approve_studies:
         fix = "submit a new study, or extend or amend the run for the site to approve"
     raise _veto(Objection("study/ended", text, _get_binding_key(policy), fix))
+
+
+def _require_fresh_signature(history: History, run: str, policy: Policy) -> None:
+    """Keep the server from showing a signed study at once, and starting it much later."""
+    if policy.submitters is None or history.disclosures:
+        return
+    if policy.approve_studies:  # a review may take months, and the administrator can withdraw an approval
+        return
+    latest = history.find_latest(run)
+    if latest is not None and latest.signed_at and has_expired(latest.signed_at, time.time()):
+        text = f"this site has sent nothing for study {history.id} yet, and {EXPIRED}"
+        raise _veto(Objection("study/expired", text, "submitters", "submit the study again, or amend the run"))
 
 
 def _admit_encrypted(history: History, policy: Policy, assignment: Assignment) -> None:

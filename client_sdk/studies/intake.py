@@ -22,6 +22,7 @@ from .terms import find_increase, is_part_of, read_terms
 
 FindCode = Callable[[str], str]  # returns the digest of an installed task's code
 SIGNATURE_DAYS = 30  # for which a statement can start a study at a site
+EXPIRED = f"its signature is more than {SIGNATURE_DAYS} days old"
 
 
 def place_proposal(
@@ -77,10 +78,10 @@ def _attribute(proposal: Proposal, message: StudyProposal, home: SiteHome, histo
     settings = terms.plan or terms.query
     assert settings is not None  # noqa: S101  (``_parse`` has checked it)
     who = identify_submitter(home, message.run, message.signatures, settings, message.tabular_json)
-    has_started = history is not None and any(one.run == message.run and is_signed(one) for one in history.proposals)
+    is_known = history is not None and any(one.run == message.run and is_signed(one) for one in history.proposals)
     is_valid = who.verified or who.reason == OTHER_ROUNDS
-    if is_valid and not has_started and _has_expired(who.changed_at, proposal.unix_seconds):
-        reason = f"its signature is more than {SIGNATURE_DAYS} days old: submit the study again, or amend the run"
+    if is_valid and not is_known and has_expired(who.changed_at, proposal.unix_seconds):
+        reason = f"{EXPIRED}: submit the study again, or amend the run"
         who = replace(who, verified=False, reason=reason, signed_rounds=0)
     if who.verified:
         store_run_key(home, message.run, message.signatures)
@@ -99,7 +100,8 @@ def _attribute(proposal: Proposal, message: StudyProposal, home: SiteHome, histo
     )
 
 
-def _has_expired(signed_at: float, now: float) -> bool:
+def has_expired(signed_at: float, now: float) -> bool:
+    """Return whether a statement is too old to start a study."""
     return now - signed_at > SIGNATURE_DAYS * 86400
 
 
@@ -175,7 +177,7 @@ def _reopen(history: History, proposal: Proposal, policy: Policy) -> Proposal | 
 
 def _is_signed_anew(earlier: list[Proposal], proposal: Proposal) -> bool:
     """Return whether a proposal has a valid statement that is newer than all that the site has verified."""
-    if not proposal.is_verified or _has_expired(proposal.signed_at, proposal.unix_seconds):
+    if not proposal.is_verified or has_expired(proposal.signed_at, proposal.unix_seconds):
         return False
     # Release 0.3.0 recorded only when a statement arrived.
     return all(proposal.signed_at > (one.signed_at or one.unix_seconds) for one in earlier if one.is_verified)

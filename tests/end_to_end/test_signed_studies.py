@@ -326,13 +326,16 @@ def pass_days(monkeypatch, days):
 async def test_an_old_signature_continues_a_study_but_starts_none(tmp_path, monkeypatch):
     async with federation(tmp_path) as made:
         gate, propose = open_gate(made)
-        seen, unseen = await made.submit(), await made.submit()
+        started, seen, unseen = [await made.submit() for _ in range(3)]
         pass_days(monkeypatch, 29)
-        gate.admit(propose(seen))
+        delayed = propose(seen)
+        gate.admit(propose(started))
+        gate.disclose(started, 1, "update", 4, "ab" * 32)
         pass_days(monkeypatch, 31)
-        gate.admit(propose(seen))
-        with pytest.raises(SiteVeto, match="more than 30 days old"):
-            gate.admit(propose(unseen))
+        gate.admit(propose(started))
+        for assignment in (delayed, propose(unseen)):
+            with pytest.raises(SiteVeto, match="more than 30 days old"):
+                gate.admit(assignment)
 
 
 @pytest.mark.adversarial
