@@ -150,6 +150,12 @@ async def _fetch_verified_roster(home: OperatorHome, stub: OperationsStub) -> tu
         )
     if submitters.version != roster.version or not submitters.is_signed_by(roster_key, federation):
         raise ConfigError(f"the list of submitters was not signed with roster {roster.version}", hint=_SIGN_AGAIN)
+    if known is not None and not submitters.has_members:
+        raise ConfigError(
+            f"roster {roster.version} does not name its members, although roster {known.version} did",
+            hint="ask the administrator to run 'foedus roster sign' with this release; if the server was downgraded "
+            f"on purpose, delete {home.known_members}",
+        )
     if not submitters.has_members:
         return roster, None
     members = MemberRoster.from_bytes(reply.members) if reply.members else None

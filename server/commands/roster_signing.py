@@ -174,7 +174,12 @@ async def draft(stub: operations_pb2_grpc.OperationsStub, home: OperatorHome, op
     members = published.signed_members(operator_key, federation)
     # The operator's own copy counts too, so that the server cannot reset the roles by withholding the list.
     lists = filter(None, (members, read_known_members(home, operator_key, federation)))
-    previous = max(lists, key=lambda one: one.version, default=None) if published.accepts_members else None
+    previous = max(lists, key=lambda one: one.version, default=None)
+    if previous is not None and not published.accepts_members:
+        raise ConfigError(
+            f"the server claims that it cannot store names and roles, but roster {previous.version} has them",
+            hint=f"upgrade foedus on the server; if it was downgraded on purpose, delete {home.known_members}",
+        )
     drawn = compare(federation, operator_key, reply.sites, published.roster, previous)
     is_current = members is not None and set(members.members) == set(drawn.members)
     drawn = replace(drawn, signs_members=published.accepts_members, has_members=is_current)

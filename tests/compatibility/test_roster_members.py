@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from foedus.server.api.credentials import OperatorHome
 from foedus.server.config import ServerHome
 from release import CURRENT, V0_3
 from release_federation import Federation, reference_model
@@ -45,8 +46,11 @@ def test_released_sites_and_operators_work_with_a_roster_that_has_names(tmp_path
         federation.json(*SIGN, "--version", 2)
         federation.operator_version = CURRENT
         assert federation.list_members() == {}
+        known = OperatorHome(federation.operator).known_members
+        copy = known.rename(tmp_path / "copy")  # as at a submitter who has never seen names
         check_run(federation, HOMOMORPHIC, seed=2)
         assert "roster 2 does not name its members" in caplog.text
+        copy.rename(known)
         assert federation.json(*SIGN)["roles"] == roles  # from the operator's own copy
 
 

@@ -16,6 +16,7 @@ from foedus.protos.v1 import operations_pb2
 from foedus.server.api.credentials import OperatorHome
 from foedus.server.api.run_keys import create_run_key, has_run_key, share_run_key
 from foedus.server.commands.init import initialise
+from foedus.server.commands.roster_signing import draft
 
 ROLES = {"a": Role.SITE, "b": Role.SITE, "c": Role.SITE, "host": Role.HOST, "worker": Role.SPLIT_WORKER}
 KEYS = {name: Ed25519PrivateKey.generate() for name in (*ROLES, "unlisted")}
@@ -116,6 +117,20 @@ async def test_the_server_cannot_return_to_an_earlier_roster(server):
     with pytest.raises(ConfigError, match="has seen roster 2") as caught:
         await server.submit("ba9876543210")
     assert "--version 3" in caught.value.hint
+
+
+async def test_a_later_roster_cannot_drop_the_names(server):
+    await server.submit()
+    server.roster = server.sign(3, has_members=False)
+    with pytest.raises(ConfigError, match="does not name its members, although roster 2 did"):
+        await server.submit("ba9876543210")
+
+
+async def test_the_server_cannot_have_a_roster_signed_without_the_names(server):
+    await server.submit()
+    server.roster.members, server.roster.accepts_members = b"", False
+    with pytest.raises(ConfigError, match="claims that it cannot store names"):
+        await draft(server, server.home, OPERATOR.public_key().public_bytes_raw())
 
 
 async def test_a_roster_without_names_works_with_a_warning(server, caplog):
