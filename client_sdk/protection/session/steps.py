@@ -77,7 +77,7 @@ class SecAggSteps:
     """Durable wrappers around the protocol state machine. They block on I/O, so call them in a thread.
 
     Args:
-        home: holds the keys and the policy, which are reloaded for each step.
+        home: holds the keys and the policy, which is read once for each step.
         store: the durable protocol state.
         kept: reads the unmasked update of a session whose round is still open.
     """
@@ -101,8 +101,11 @@ class SecAggSteps:
         Raises:
             ConfigError: it has no signing key, or its policy for ``task`` needs a roster key and none is pinned.
         """
+        return self._build_member(load(Policy, self.home.policy), task)
+
+    def _build_member(self, policy: Policy, task: str = "") -> Member:
         federation = read_identity(self.home.certificate.read_bytes()).federation
-        key, operator_key, policy = self.home.signer(), self.home.pinned_roster_key(), load(Policy, self.home.policy)
+        key, operator_key = self.home.signer(), self.home.pinned_roster_key()
         if key is None:
             raise ConfigError(
                 "this site has no signing key, so it cannot take part in secure aggregation",
@@ -112,13 +115,13 @@ class SecAggSteps:
             raise ConfigError(f"this site has pinned no roster key, which its policy needs: {PIN_ROSTER_KEY}")
         return Member(key, federation, operator_key, policy.for_sums(), self.files)
 
-    def _load_member_for(self, session: SessionDescriptor, summed: SummedInput) -> Member:
+    def _build_member_for(self, policy: Policy, session: SessionDescriptor, summed: SummedInput) -> Member:
         """Return this site's identity with the limits that apply to a session.
 
         Raises:
             ConfigError: as ``load_member``, or the session needs a roster key and none is pinned.
         """
-        member, policy = self.load_member(summed.task), load(Policy, self.home.policy)
+        member = self._build_member(policy, summed.task)
         query, noised = summed.query, session.noise is not Noise.NONE or session.shares_noise
         # Invented participants would expose an answer that never leaves in plain, or void the ε in the ledger.
         if member.operator_key is None and (query or noised):
@@ -135,15 +138,14 @@ class SecAggSteps:
         )
         return replace(member, policy=limits)
 
-    def _load_member_after_offer(self, session: SessionDescriptor) -> Member:
+    def _build_member_after_offer(self, policy: Policy, session: SessionDescriptor) -> Member:
         """Return this site's identity with the ``min_honest`` by which it checks the survivors' staleness weights.
 
         The stored state does not name the task. A strict task has joined only if the session allows its ``min_honest``.
         """
-        member = self.load_member()
+        member = self._build_member(policy)
         if not session.staleness:
             return member
-        policy = load(Policy, self.home.policy)
         if all(policy.for_task(task).relaxed for task in ("", *policy.tasks)):
             return replace(member, policy=policy.for_updates(session.mode))
         min_honest = min(member.policy.min_honest, session.min_sites - session.colluders)
@@ -158,7 +160,7 @@ class SecAggSteps:
             ConfigError, StoreError: the site lacks a key, or the state cannot be saved.
         """
         session = SessionDescriptor.from_bytes(Offer.from_bytes(unframe(offer)[2]).descriptor)
-        member, query = self._load_member_for(session, summed), summed.query
+        member, query = self._build_member_for(load(Policy, self.home.policy), session, summed), summed.query
         self._record_roster(offer, member)
         if refusal := self._check_session(session, work, query):
             return refusal
@@ -176,7 +178,7 @@ class SecAggSteps:
 
     def answer(self, state: SiteState, message: bytes) -> Step:
         """Answer a message of a joined session. Raises the errors of ``receive`` and ``join``."""
-        member = self._load_member_after_offer(state.descriptor)
+        member = self._build_member_after_offer(load(Policy, self.home.policy), state.descriptor)
         step = receive(state, message, member)
         if state.descriptor.whole:  # cohorts must differ by enough sites, not counting possible colluders
             fewest = state.descriptor.colluders + member.policy.min_honest
@@ -204,32 +206,34 @@ class SecAggSteps:
             StoreError: it cannot be read, or the state cannot be saved.
             ConfigError: as ``join``.
         """
-        session = state.descriptor
-        if refusal := self._recheck(state, summed):
+        session, policy = state.descriptor, load(Policy, self.home.policy)
+        if refusal := self._recheck(policy, state, summed):
             step = Step(state.to_aborted(refusal), refusal=refusal)
         elif session.mode is Mode.SHARES:
             update_D = update(session)
             assert not isinstance(update_D, ClippedSum)  # noqa: S101  (``HeldSums.take`` refuses this mode)
-            step = share_update(state, update_D, self.load_member())
-        elif self._keeps_residual(session, summed):
-            step = self._mask_with_feedback(state, update(session), weight, summed)
+            step = share_update(state, update_D, self._build_member(policy))
+        elif self._keeps_residual(policy, session, summed):
+            step = self._mask_with_feedback(policy, state, update(session), weight, summed)
         else:
-            step = mask(state, update(session), self.load_member(), weight=weight)
+            step = mask(state, update(session), self._build_member(policy), weight=weight)
         return self._save(step, state)
 
-    def _keeps_residual(self, session: SessionDescriptor, summed: SummedInput) -> bool:
+    def _keeps_residual(self, policy: Policy, session: SessionDescriptor, summed: SummedInput) -> bool:
         """Return whether the session uses error feedback and the site allows it."""
         if session.narrow is None or not session.narrow.error_feedback:
             return False
-        return load(Policy, self.home.policy).allows_error_feedback(summed.task, dp_sgd=summed.dp_sgd)
+        return policy.allows_error_feedback(summed.task, dp_sgd=summed.dp_sgd)
 
-    def _mask_with_feedback(self, state: SiteState, update_D: Update, weight: int | None, summed: SummedInput) -> Step:
+    def _mask_with_feedback(
+        self, policy: Policy, state: SiteState, update_D: Update, weight: int | None, summed: SummedInput
+    ) -> Step:
         session, residuals = state.descriptor, ResidualStore(self.home.residuals)
         # A residual from training without noise must not enter an update that is accounted as private.
         privacy = summed.privacy.model_dump_json() if summed.privacy else ""
         scope = f"{summed.task}/{session.layout_digest.hex()}/{min(weight or 1, session.max_weight)}/{privacy}"
         residual_D = residuals.read(session.run, session.round, scope, session.num_coordinates)
-        step = mask(state, update_D, self.load_member(), weight=weight, residual_D=residual_D)
+        step = mask(state, update_D, self._build_member(policy), weight=weight, residual_D=residual_D)
         if step.words is not None:
             residuals.write(session.run, session.round, scope, residual_D)
         return step
@@ -262,14 +266,14 @@ class SecAggSteps:
             roster.verify(member.operator_key, federation=member.federation, at_least=self.store.roster_version() + 1)
             self.store.record_roster(roster.version)
 
-    def _recheck(self, state: SiteState, summed: SummedInput) -> Rejection | None:
+    def _recheck(self, policy: Policy, state: SiteState, summed: SummedInput) -> Rejection | None:
         """Check a joined session again: the policy may be stricter by now, or another session used the model."""
         session = state.descriptor
         if session.whole:
             return None
         work = Work(session.run, session.round, Phase.TRAIN)
-        policy = self._load_member_for(session, summed).policy
-        needs_roster_key = load(Policy, self.home.policy).for_task(summed.task).needs_roster_key
+        limits = self._build_member_for(policy, session, summed).policy
+        needs_roster_key = policy.for_task(summed.task).needs_roster_key
         try:
             if state.roster_version == UNVERIFIED_ROSTER and (needs_roster_key or session.shares_noise):
                 raise abort(
@@ -278,9 +282,9 @@ class SecAggSteps:
                     "which its policy now requires",
                 )
             if session.mode is not Mode.GROUPS:  # there the state has the descriptor of one group only
-                policy.require(session)
+                limits.require(session)
             trainings = self.store.trainings(state.base_digest.hex(), work)
-            require_safe_reuse(state.asked, trainings, policy, session)
+            require_safe_reuse(state.asked, trainings, limits, session)
         except SecureSumFailed as error:
             return to_rejection(error)
         return None

@@ -48,6 +48,7 @@ def confirmed(monkeypatch: pytest.MonkeyPatch):
 async def test_the_boxes_agreed_on_are_fetched_and_answered_for(tmp_path, monkeypatch):
     run, site, message = confirmed(monkeypatch)
     home, asked, said, answered = SiteHome(tmp_path), [], [], asyncio.Event()
+    home.policy.touch()
     store = SecAggStore.open(home.sums)
     store.save(site.state, None)
 
@@ -62,8 +63,8 @@ async def test_the_boxes_agreed_on_are_fetched_and_answered_for(tmp_path, monkey
 
     sums = SecAggClient(home, store, say, lambda _: None, kept, fetch, unsent)
     monkeypatch.setattr(
-        "foedus.client_sdk.protection.session.steps.SecAggSteps.load_member",
-        lambda steps, _task="": member(site, steps),
+        "foedus.client_sdk.protection.session.steps.SecAggSteps._build_member",
+        lambda steps, _policy, _task="": member(site, steps),
     )
     (SecAggFiles(home.sum_files).folder(run.described.sid) / OWN).write_bytes(
         files_of(site).held[run.described.sid, OWN]
@@ -91,6 +92,7 @@ def member(site, steps):
 async def test_a_bug_in_one_fetch_leaves_the_site_hearing(tmp_path, monkeypatch, caplog):
     run, site, message = confirmed(monkeypatch)
     home, asked, again = SiteHome(tmp_path), [], asyncio.Event()
+    home.policy.touch()
     store = SecAggStore.open(home.sums)
     store.save(site.state, None)
 
@@ -120,6 +122,7 @@ async def test_a_bug_in_one_fetch_leaves_the_site_hearing(tmp_path, monkeypatch,
 async def test_an_answer_that_has_begun_is_not_overtaken_when_it_is_called_off(tmp_path, monkeypatch):
     run, site, message = confirmed(monkeypatch)
     home, begun, may_end, said = SiteHome(tmp_path), [], threading.Event(), []
+    home.policy.touch()
     store = SecAggStore.open(home.sums)
     store.save(site.state, None)
     answer = SecAggSteps.answer
@@ -133,7 +136,7 @@ async def test_an_answer_that_has_begun_is_not_overtaken_when_it_is_called_off(t
         run.fetch(site)
         (folder / sha256).write_bytes(files_of(site).held[run.described.sid, sha256])
 
-    monkeypatch.setattr(SecAggSteps, "load_member", lambda steps, _task="": member(site, steps))
+    monkeypatch.setattr(SecAggSteps, "_build_member", lambda steps, _policy, _task="": member(site, steps))
     monkeypatch.setattr(SecAggSteps, "answer", slow)
     sums = SecAggClient(home, store, said.append, lambda _: None, kept, fetch, unsent)
     (SecAggFiles(home.sum_files).folder(run.described.sid) / OWN).write_bytes(
