@@ -79,15 +79,15 @@ MUTATIONS = {
         "intake._attribute", "test_a_site_takes_no_key_from_the_server", "if who.verified:", "if True:"
     ),
     "encrypted-run-follows-unsigned-plan": Mutation(
-        "gate._find_signed_plan",
+        "gate._find_signed",
         "test_the_server_gets_no_metrics_that_the_signed_plan_hides",
-        "one.run == run and one.is_verified",
+        "one.run == run and is_valid",
         "one.run == run",
     ),
     "run-key-sealed-to-forged-roster": Mutation(
-        "run_keys._list_receivers",
+        "run_keys._fetch_verified_roster",
         "test_a_submitter_seals_no_key_to_a_roster_that_it_cannot_verify",
-        "roster.verify(roster_key, federation=identity.federation, at_least=0)",
+        "roster.verify(roster_key, federation=federation, at_least=0)",
         "pass",
     ),
     "chosen-codec-under-masks": Mutation(
@@ -432,7 +432,7 @@ MUTATIONS = {
         "JobExecutor._charge",
         "test_in_an_asynchronous_run_each_training_is_charged_whenever_its_update_comes",
         "self.accounts.charge_training",
-        "lambda *_: None",
+        "lambda *_, **__: None",
     ),
     "no-budget-limit": Mutation(
         "balance.require_budget",
@@ -442,9 +442,9 @@ MUTATIONS = {
     ),
     "no-policy-check": Mutation("check_assignment", "test_a_policys_veto_is_the_operators_to_read"),
     "no-protection-check": Mutation(
-        "policy.check_round", "test_each_limit_refuses_with_a_reason", "protection not in policy.protections", "False"
+        "Requirements._check_mode", "test_each_limit_refuses_with_a_reason", "protection not in self.modes", "False"
     ),
-    "no-code-check": Mutation("policy.check_code", "test_each_limit_refuses_with_a_reason"),
+    "no-code-check": Mutation("checks.check_code", "test_each_limit_refuses_with_a_reason"),
     "no-masks": Mutation(
         "masking._apply_masks",
         "test_the_words_sent_look_nothing_like_the_update",
@@ -470,9 +470,9 @@ MUTATIONS = {
         "StudyGate.admit", "test_a_study_of_other_sites_is_refused", "plan.cohort.admits(self._name)", "True"
     ),
     "noise-of-fewer-rounds": Mutation(
-        "terms.find_excess",
+        "terms._find_extra_rounds",
         "test_noise_is_calibrated_to_the_signed_rounds",
-        "assignment.rounds < signed_rounds",
+        "assignment.rounds < first_rounds",
         "False",
     ),
     "no-last-administrator": Mutation(
@@ -517,6 +517,201 @@ MUTATIONS = {
         "ResidentBase.find_intact", "test_ranks_keep_only_unchanged_tensors_of_the_same_base", "if not flag", ""
     ),
     "lingering-ranks": Mutation("end_idle_ranks", "test_ranks_run_jobs_until_they_are_ended"),
+    "assignment-not-derived": Mutation(
+        "terms.find_excess", "test_every_field_of_an_assignment_is_bound_or_listed", "if differences:", "if False:"
+    ),
+    "session-not-derived": Mutation(
+        "sessions._compare", "test_consistent_session_of_a_weaker_plan_is_refused", "if not names:", "if True:"
+    ),
+    "session-joined-unchecked": Mutation(
+        "SecAggSteps.join",
+        "test_site_joins_no_session_with_less_noise_than_approved",
+        "self._studies.admit_session(session)",
+        "pass",
+    ),
+    "committee-rule-unbound": Mutation(
+        "terms._list_changed_keys", "test_committee_keeps_the_rules_parameters_and_quorum", "old | new", "()"
+    ),
+    "committee-quorum-unbound": Mutation(
+        "terms.find_committee_excess",
+        "test_committee_keeps_the_rules_parameters_and_quorum",
+        "descriptor.min_updates < fewest",
+        "False",
+    ),
+    "sizes-of-an-unapproved-plan": Mutation(
+        "gate._check_round",
+        "test_only_the_open_round_keeps_an_approved_quorum_after_an_amendment",
+        "proposal not in history.covered",
+        "False",
+    ),
+    "models-counted-instead-of-updates": Mutation(
+        "history.identify_result",
+        "test_updates_are_counted_and_their_transmissions_are_not",
+        "sent.update_sha256",
+        "''",
+    ),
+    "ended-study-admitted": Mutation("gate._require_open", "test_ended_study_continues_only_after_a_new_approval"),
+    "reopened-under-old-approval": Mutation(
+        "History.find_approved", "test_ended_study_continues_only_after_a_new_approval", "one.reopens", "False"
+    ),
+    "reopened-by-old-statement": Mutation(
+        "intake._reopen",
+        "test_only_a_new_statement_reopens_an_ended_study",
+        "_is_signed_anew(earlier, proposal)",
+        "True",
+    ),
+    "signature-never-expires": Mutation(
+        "intake.has_expired", "test_an_old_signature_continues_a_study_but_starts_none"
+    ),
+    "default-ranges-not-charged": Mutation(
+        "private_metrics.choose_bounds",
+        "test_the_ranges_and_the_release_together_have_the_noise_that_is_charged",
+        "math.sqrt(1 - RANGE_SHARE)",
+        "1",
+    ),
+    "person-counts-often-in-ranges": Mutation(
+        "range_estimation.count_magnitudes",
+        "test_a_person_moves_each_histogram_of_magnitudes_by_at_most_one",
+        "1 / len(examples)",
+        "1",
+    ),
+    "ranges-without-noise": Mutation(
+        "range_estimation.estimate_ranges",
+        "test_a_range_near_the_threshold_is_random",
+        "gaussian.add_noise(flat, gaussian.fresh_secret(), 'ranges')",
+        "pass",
+    ),
+    "clipped-count-exceeds-sensitivity": Mutation(
+        "evaluation.sum_clipped",
+        "test_any_example_moves_the_sums_by_at_most_the_sensitivity",
+        "(1 - _CLIPPED_TOTAL)",
+        "0",
+    ),
+    "non-mean-released": Mutation(
+        "evaluation.release_metrics",
+        "test_a_run_names_the_metrics_that_are_no_means_instead_of_reporting_them",
+        "needs_whole_dataset(name)",
+        "False",
+    ),
+    "noisy-metrics-pass-for-exact": Mutation(
+        "SiteWorker._choose_default_evaluation",
+        "test_an_older_server_gets_no_noisy_metrics",
+        "not assignment.evaluation_every or ",
+    ),
+    "failed-evaluation-charged-again": Mutation(
+        "SiteWorker._compute_metrics",
+        "test_a_retry_of_a_failed_evaluation_is_not_charged",
+        "not isinstance(error, Interrupted)",
+        "False",
+    ),
+    "evaluation-only-trains": Mutation(
+        "RoundRecords.open", "test_a_model_is_evaluated_at_all_sites_and_none_trains", "if trains:", "if True:"
+    ),
+    "evaluation-only-ignores-privacy": Mutation(
+        "evaluation_only._check_training_keys",
+        "test_protections_of_training_are_refused_together",
+        "plan.privacy is not None",
+        "False",
+    ),
+    "evaluation-uploads-encrypted-model": Mutation(
+        "inherit_settings", "test_an_encrypted_model_is_not_uploaded", "MODES[plan['protection']].hides_model", "False"
+    ),
+    "repeat-after-exact-update": Mutation(
+        "check_earlier_noise", "test_dp_sgd_does_not_repeat_a_start_that_had_no_noise", "not use.noised", "False"
+    ),
+    "repeat-without-budget": Mutation(
+        "Requirements.allows_repeats",
+        "test_only_budgeted_dp_sgd_repeats_a_start_by_default",
+        "dp_sgd and self.has_budget",
+        "dp_sgd",
+    ),
+    "stated-limit-relaxed": Mutation(
+        "Requirements.relax",
+        "test_few_strict_sites_sum_only_metrics_that_do_not_rely_on_the_masks",
+        "name not in self.stated",
+        "True",
+    ),
+    "weak-noise-in-a-small-sum": Mutation(
+        "Policy.needs_strict_sum",
+        "test_few_strict_sites_sum_only_metrics_that_do_not_rely_on_the_masks",
+        "self.secure.dp_sgd_epsilon",
+        "math.inf",
+    ),
+    "exact-counts-in-a-small-sum": Mutation(
+        "Policy.allows_counts", "test_exact_counts_stay_out_of_a_small_sum", "is_exact_sum and", "False and"
+    ),
+    "unenforceable-limit": Mutation(
+        "Requirements.check_enforceable",
+        "test_review_names_the_rule_the_key_and_the_sites_that_end_it",
+        "name in self.stated",
+        "False",
+    ),
+    "run-key-sealed-to-relabelled-key": Mutation(
+        "run_keys._list_receivers", "test_the_server_cannot_relabel_a_key", "owner.name != site.name", "False"
+    ),
+    "run-key-sealed-to-host": Mutation(
+        "run_keys._list_receivers",
+        "test_only_the_plans_sites_with_data_can_open_the_key",
+        "owner.role is Role.SITE",
+        "True",
+    ),
+    "withheld-member-names": Mutation(
+        "run_keys._fetch_verified_roster",
+        "test_the_server_cannot_withhold_or_replace_the_names",
+        "not submitters.has_members",
+        "not reply.members",
+    ),
+    "roster-rolled-back-at-submitter": Mutation(
+        "remember_members", "test_the_server_cannot_return_to_an_earlier_roster"
+    ),
+    "server-promotes-a-host": Mutation(
+        "roster_signing._draft_entry",
+        "test_only_the_operator_can_make_another_member_a_site",
+        "role = before.role",
+        "pass",
+    ),
+    "no-tabular-clipping": Mutation(
+        "training.train_rows",
+        "test_rows_are_clipped_and_sampled_at_the_charged_rate",
+        "clip_norm=clip_norm",
+        "clip_norm=None",
+    ),
+    "reservation-ignored": Mutation(
+        "Ledger._require_unreserved", "test_a_reservation_keeps_other_studies_from_starving_a_run"
+    ),
+    "charge-stays-open": Mutation("Ledger.close_charge", "test_a_training_that_has_ended_is_charged_again"),
+    "failed-training-is-free": Mutation(
+        "JobExecutor._close_charge", "test_dp_sgd_retries_that_are_charged_pause_the_run"
+    ),
+    "unlimited-repeats": Mutation(
+        "Ledger.charge", "test_a_charge_covers_three_more_starts_of_an_interrupted_training", "repeats[index] + 1", "0"
+    ),
+    "repeat-ignores-budget": Mutation(
+        "ledger._require_again", "test_repeated_training_releases_one_update_and_obeys_a_lowered_budget"
+    ),
+    "round-too-small": Mutation(
+        "site_sizes.fit_size", "test_no_attempt_opens_until_the_fifth_site_is_back", "not needs", "True"
+    ),
+    "review-reads-records-before-approval": Mutation(
+        "Assessor.review_proposal",
+        "test_no_record_is_read_for_a_dry_run_or_before_approval",
+        "self._check_consent(policy, run)",
+        "[]",
+    ),
+    "names-dropped-from-a-later-roster": Mutation(
+        "run_keys._fetch_verified_roster", "test_a_later_roster_cannot_drop_the_names", "known is not None", "False"
+    ),
+    "roster-signed-without-names": Mutation(
+        "roster_signing.draft",
+        "test_the_server_cannot_have_a_roster_signed_without_the_names",
+        "previous is not None",
+        "False",
+    ),
+    "exact-metrics-void-an-approval": Mutation(
+        "balance.compute_share_spent",
+        "test_an_approval_limits_the_training_although_metrics_are_exact",
+        " and (not _is_exact_metrics(use))",
+    ),
 }
 
 
