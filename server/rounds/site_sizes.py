@@ -14,6 +14,7 @@ from ..federation import Federation
 from ..storage.records import Round, Run
 from ..studies.consent import list_pending, list_unapproved
 from ..studies.review import list_reviewing, list_reviews
+from ..studies.verdict import refuses
 from .cohort_size import NEVER, CohortSize, choose_size, count_largest_round, select_compatible
 from .membership import list_sites, record_need
 from .objections import count_sites_needed, is_policy_refusal, needs_only_equal_weights
@@ -53,6 +54,7 @@ def fit_size(
     needs = fed.run_sites.map_sizes(run.id)
     reviews = list_reviews(fed, run.id)
     reviewed = {site: count_largest_round(run.plan, one.sites_needed) for site, one in reviews.items()}
+    reviewed |= {site: NEVER for site, one in reviews.items() if refuses(one)}
     for site, size in (*announced.items(), *reviewed.items()):
         if size > needs.get(site, 0):
             needs[site] = size

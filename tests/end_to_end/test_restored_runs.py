@@ -179,6 +179,7 @@ async def test_a_masked_run_that_was_stopped_after_the_backup_continues(trial, s
     assert_no_reuse(sent)
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_dp_sgd_charges_each_repeated_training(trial):
     await trial.enrol([1, 1], policies=["max_rounds = 6\n"])
     await trial.connect()

@@ -21,6 +21,7 @@ def list_refusals(made, run, rounds):
     return [part.reason for round in rounds for part in made.parts(run, round).values() if part.verdict == "refused"]
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_five_strict_sites_need_consent_only_for_krum(tmp_path):
     async with Consortium(tmp_path) as made:
         await made.set_up(5)
@@ -71,6 +72,7 @@ async def test_site_that_waited_for_an_offline_one_is_in_the_retry(tmp_path):
         assert_close((await made.finished(run)).trainable_D, follow(trimmed_mean, 1, range(5), (1,)))
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_site_whose_limits_are_not_met_is_left_out(tmp_path):
     async with Consortium(tmp_path) as made:
         await made.set_up(6, range(4))
