@@ -110,13 +110,18 @@ def compose_use(
     return before, events, after
 
 
+def name_holders(reserved: Iterable[Use], use: Use) -> list[str]:
+    """Name the runs that have reserved a budget, for the server of ``use``. It learns no other federation's runs."""
+    return sorted({one.run if one.federation == use.federation else "a run of another federation" for one in reserved})
+
+
 def require_unreserved(entries: Iterable[Entry], use: Use, limits: DatasetSettings, reserved: Sequence[Use]) -> None:
     """Raise ``BudgetExhausted`` if a use fits the budget only by taking what other runs have ``reserved``."""
     if not reserved or limits.max_epsilon is None:
         return
     _, events, after = compose_use([*list_uses(entries, use.dataset), *reserved], use, limits)
     if events and not after.epsilon <= limits.max_epsilon:
-        runs = ", ".join(sorted({one.run for one in reserved}))
+        runs = ", ".join(name_holders(reserved, use))
         raise BudgetExhausted(
             f"the rest of the privacy budget of dataset {use.dataset} is reserved for {runs}",
             hint="ask for less, or stop that run; the site can also withdraw from it",

@@ -11,7 +11,7 @@ from ...plan import ExamplePrivacy
 from ...privacy.accounting.accountant import epsilon
 from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.events import Event, Gaussian, NoiselessRelease
-from .balance import Share, compose_use, compute_share_spent, find_budget_unit, list_uses
+from .balance import Share, compose_use, compute_share_spent, find_budget_unit, list_uses, name_holders
 from .entries import Entry, Use
 from .reservations import PlannedUse, Reservation, list_reserved, merge_planned
 from .settings import DatasetSettings
@@ -105,7 +105,7 @@ def find_overrun(budget: BudgetState, planned: Sequence[PlannedUse], setting: st
     if after.epsilon <= limits.max_epsilon:
         return None
     taken = epsilon(before, limits.delta)
-    holders = ", ".join(sorted({one.run for one in budget.reserved}))
+    holders = ", ".join(name_holders(budget.reserved, use))
     state = f"ε = {taken:.2f} of {limits.max_epsilon:.2f} is spent" + f" or reserved for {holders}" * bool(holders)
     if math.isinf(taken):
         state = "a past release had no noise"
@@ -128,7 +128,7 @@ def object_to_share(error: BudgetExhausted, share: Share, dataset: str) -> Objec
         key = f"datasets.{dataset}.{share.source}"
         return Objection("budget/share", str(error), key, "lower the plan's ε", code=error.code)
     fix = "lower the plan's ε, or the site approves the study again with a larger --epsilon"
-    return Objection("budget/share", str(error), fix=fix, code=error.code)
+    return Objection("budget/share", str(error), fix=fix, remedy="approval", code=error.code)
 
 
 def _find_room(before: Sequence[Event], limits: DatasetSettings) -> float:

@@ -11,13 +11,16 @@ from ...planning.check.disclosure import describe_disclosure
 from ...planning.outline import NOMINAL_LAYOUT, count_sites_needed, outline_round
 from ...planning.tabular import TASK_NAME
 from ...planning.tabular.statistics import build_event
+from ...privacy.accounting.accountant import compute_privacy_loss
+from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.query import Query
-from ...privacy.events import Event, SkellamSum
+from ...privacy.events import Event, Gaussian, SkellamSum
 from ..ledger.settings import DatasetSettings
 from .terms import Terms
 
 ROUNDING = 1.01  # a session's noise is rounded to its integer grid
+GROWTH_MARGIN = 1.05  # subsampled steps do not compose exactly like Gaussian releases
 
 
 def list_columns(terms: Terms) -> tuple[str, ...]:
@@ -142,21 +145,29 @@ def estimate_epsilon(terms: Terms, limits: DatasetSettings, *, with_exact_metric
     return max(known) if limits.split == "disjoint" else sum(known)  # only the data can show that the sets are disjoint
 
 
-def list_costs(plan: Plan, limits: DatasetSettings, metrics: str, metrics_epsilon: float | None) -> list[str]:
-    """Say what a run costs the records that it trains on, and those that it evaluates on."""
+def list_costs(
+    plan: Plan, limits: DatasetSettings, metrics: str, metrics_epsilon: float | None, growth: float
+) -> list[str]:
+    """Say what a run costs the records that it trains on, and those that it evaluates on. See ``scale_epsilon``."""
+
+    def describe(target: float | None, delta: float) -> str:
+        if target is None:
+            return "an ε that depends on the number of records or sites"
+        return f"ε = {scale_epsilon(target, growth, delta):.3g} at δ = {delta:g}"
+
     costs, training, evaluation = [], plan.example_privacy, plan.evaluation.privacy
     if plan.trains and training is not None:
-        costs.append(f"training records: {_describe_target(training.target_epsilon, training.delta)}")
+        costs.append(f"training records: {describe(training.target_epsilon, training.delta)}")
     elif plan.trains:
-        noise = "no differential privacy" if plan.secure.noise == "none" else _describe_target(None, 0)
+        noise = "no differential privacy" if plan.secure.noise == "none" else describe(None, 0)
         costs.append(f"training records: {noise}")
     if not plan.evaluation.every or metrics == "none":
         return costs
     if evaluation is not None:
-        costs.append(f"held-out records: {_describe_target(evaluation.target_epsilon, evaluation.delta)}")
+        costs.append(f"held-out records: {describe(evaluation.target_epsilon, evaluation.delta)}")
     elif metrics_epsilon is not None:
         noised = "this site adds noise to the metrics, because the dataset has a budget"
-        costs.append(f"held-out records: {_describe_target(metrics_epsilon, limits.delta)}; {noised}")
+        costs.append(f"held-out records: {describe(metrics_epsilon, limits.delta)}; {noised}")
     else:
         costs.append("held-out records: no differential privacy, because the metrics have no noise")
     if len(costs) > 1 and training is not None and metrics == "private" and limits.split != "disjoint":
@@ -164,10 +175,12 @@ def list_costs(plan: Plan, limits: DatasetSettings, metrics: str, metrics_epsilo
     return costs
 
 
-def _describe_target(target: float | None, delta: float) -> str:
-    if target is None:
-        return "an ε that depends on the number of records or sites"
-    return f"ε = {target:.3g} at δ = {delta:g}"
+def scale_epsilon(target: float | None, growth: float, delta: float) -> float | None:
+    """Estimate the ε of ``growth`` times as many releases as were calibrated to a target, as for Gaussian ones."""
+    if target is None or growth == 1 or not 0 < target < math.inf:
+        return target
+    multiplier = find_noise_multiplier(target, delta, 1.0, 1) / math.sqrt(growth)
+    return GROWTH_MARGIN * compute_privacy_loss([Gaussian(noise_multiplier=multiplier)], delta).epsilon
 
 
 def estimate_query_epsilon(query: Query, delta: float, num_answers: int = 1) -> float:

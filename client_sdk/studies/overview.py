@@ -32,6 +32,7 @@ from .description import (
     list_columns,
     list_costs,
     list_outputs,
+    scale_epsilon,
 )
 from .entries import Decision, Disclosure, DisclosureKind, Proposal
 from .history import History
@@ -291,12 +292,8 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     if terms.plan is not None and terms.tabular is None and _replaces_exact_metrics(terms.plan, outlook):
         noisy = outlook.total_epsilon if outlook.total_epsilon and noisy is not None else noisy
         noisy = requested = noisy if terms.plan.trains else outlook.metrics_epsilon
-    first_rounds = find_first_rounds(history, latest.run)
-    repeats = latest.repeated_updates + latest.repeated_evaluations
-    if first_rounds and terms.plan and terms.plan.rounds + repeats > first_rounds:
-        # Added and repeated rounds keep the noise, so their ε exceeds the plan's target.
-        needs_epsilon = estimate_epsilon(terms, limits) != math.inf and not repeats
-        requested, noisy = (one if one == math.inf else None for one in (requested, noisy))
+    growth = _find_growth(history, latest, terms.plan)
+    requested, noisy = (scale_epsilon(one, growth, limits.delta) for one in (requested, noisy))
     if terms.query is not None and not study.dataset and study.disclosures:  # the ledger does not have such a query
         spent = estimate_query_epsilon(terms.query, limits.delta, len(study.disclosures))
     state: State = "running" if consent == "approved" else consent
@@ -313,7 +310,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         changed_by=tuple(latest.changed_by.split()),
         objection=refusal.reason if (refusal := check_proposal(policy, latest)) and not history.is_done else "",
         conflicts=tuple(map(describe_conflict, outlook.objections)),
-        costs=tuple(list_costs(terms.plan, limits, outlook.metrics, outlook.metrics_epsilon))
+        costs=tuple(list_costs(terms.plan, limits, outlook.metrics, outlook.metrics_epsilon, growth))
         if terms.plan and not terms.tabular
         else (),
         waiting_reason=history.waiting_reason if consent == "waiting" else "",
@@ -334,6 +331,19 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         approved_epsilon=history.approval.epsilon if history.approval else None,
         spent_epsilon=spent,
     )
+
+
+def _find_growth(history: History, latest: Proposal, plan: Plan | None) -> float:
+    """Return how many times its first releases a run now has. Added and repeated rounds keep the noise."""
+    first = find_first_rounds(history, latest.run)
+    if plan is None or not first:
+        return 1.0
+    idle = int(plan.is_tuned and first > 1)  # its first round takes no step
+    growth = (plan.rounds + latest.repeated_updates - idle) / (first - idle)
+    if plan.evaluation.every:
+        planned = math.ceil(first / plan.evaluation.every)
+        growth = max(growth, (plan.num_evaluations + latest.repeated_evaluations) / planned)
+    return max(1.0, growth)
 
 
 def _find_outlook(study: Study, history: History, latest: Proposal, terms: Terms, files: SiteFiles) -> Outlook:

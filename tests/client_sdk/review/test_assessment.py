@@ -257,3 +257,14 @@ def test_damaged_reservations_name_the_fix(site):
     with pytest.raises(Corrupt) as caught:
         site.charge("answer", Gaussian(noise_multiplier=9.0))
     assert "delete the file" in caught.value.hint
+
+
+def test_a_second_approval_limits_an_extended_run_to_its_true_cost(site):
+    site.configure(approves=True, delta=1e-5)
+    site.review(make_plan(2.0))
+    approve_study(site.home, "r1", list_studies(site.home)[0].sha256)
+    site.review(make_plan(2.0, rounds=400), calibrated_rounds=4)
+    (study,) = list_studies(site.home)
+    true = gaussian_epsilon(10 * brentq(lambda mu: gaussian_epsilon(mu) - 2, 0.1, 5))
+    assert true <= approve_study(site.home, "r1", study.sha256).epsilon <= 1.1 * true
+    assert f"ε = {study.noisy_epsilon:.3g}" in study.costs[0]
