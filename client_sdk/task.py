@@ -15,6 +15,7 @@ from ..algorithms.interface import Tensors, Vector
 from ..algorithms.interface.correction import GradientCorrector
 from ..core.clock import Clock, SystemClock
 from ..core.counts.layout import CountLayout
+from ..core.metric_direction import needs_whole_dataset
 from ..errors import ConfigError
 from ..models.layout import Layout
 from ..models.modelfile import Model
@@ -201,7 +202,7 @@ class Measurement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvaluationOutline:
-    """What a task's code shows about its evaluation. The defaults describe a task that shows nothing.
+    """Properties of a task's evaluation that depend on no record. The defaults apply if a task declares none.
 
     Attributes:
         has_held_out: False if the task never has held-out examples.
@@ -209,6 +210,9 @@ class EvaluationOutline:
         counts: The layout of its ``PooledMetrics``, if that is known.
         metrics: The names of all its metrics, if they are known.
         obstacle: Why private evaluation would not protect a record, with the fix.
+        splits_metrics: True if foedus runs code for whole datasets on single examples. Otherwise the task's author has
+            defined each metric per example, so it is a mean whatever its name.
+        unit: The privacy unit, for a task whose ``privacy_unit`` reads records.
     """
 
     has_held_out: bool = True
@@ -216,6 +220,12 @@ class EvaluationOutline:
     counts: CountLayout | None = None
     metrics: tuple[str, ...] | None = None
     obstacle: str = ""
+    splits_metrics: bool = False
+    unit: Coverage | None = None
+
+    def is_non_mean(self, metric: str) -> bool:
+        """Return whether the average of a metric's per-example values is known to be wrong."""
+        return self.splits_metrics and needs_whole_dataset(metric)
 
 
 class Task(Protocol):

@@ -313,6 +313,7 @@ class SiteWorker(BaseWorker):
                 result = replace(result, counts="")
             if assignment.evaluation is None and default is None:
                 return result
+            charged = await asyncio.to_thread(self._budgets.list_evaluations, job.work.run)
             stored = StoredEvaluation(
                 job.work.run,
                 job.work.round,
@@ -325,7 +326,9 @@ class SiteWorker(BaseWorker):
                 result.overlaps,
                 result.privacy_json,
                 dict(result.omitted),
-                policy.needs_strict_sum(assignment.task, applied, assignment.rounds, has_counts=bool(result.counts)),
+                policy.needs_strict_sum(
+                    assignment.task, applied, assignment.rounds, has_counts=bool(result.counts), charged=charged
+                ),
             )
             await asyncio.to_thread(store.put, key, stored)
         result = Measurement(

@@ -32,6 +32,7 @@ _HIGHER = _compile(
     ndcg mrr hit_rate psnr ssim reward (?:log)?likelihood
     """
 )
+_PER_EXAMPLE = re.compile(r"per_example|token_f1|(?:precision|recall|ap)_at_(?:\d+|k)$")
 _NOT_MEANS = _compile(
     """
     n?rmse rmsle rmsd rmspe root_mean median medae wape wmape mase perplexity ppl wer cer eer ece fpr fnr fid
@@ -68,10 +69,10 @@ def infer_goal(metric: str) -> Literal["min", "max"] | None:
 def needs_whole_dataset(metric: str) -> bool:
     """Return whether the name is that of a well-known metric that is not a mean over examples.
 
-    A name with "per_example", such as that of a question's token F1, declares a mean.
+    A name with "per_example" declares a mean. So do those of the scores of one ranking or one answer.
     """
     name = _to_snake_case(metric)
-    return "per_example" not in name and bool(_NOT_MEANS.search(name))
+    return not _PER_EXAMPLE.search(name) and bool(_NOT_MEANS.search(name))
 
 
 def _to_snake_case(metric: str) -> str:

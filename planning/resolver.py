@@ -18,7 +18,6 @@ from .effects import check_protective_keys, list_stated_keys, record_stated_defa
 from .fitting import Fitting, count_robust_inputs
 from .notices.committee import check_exposure
 from .notices.compression import check_savings
-from .notices.evaluation import check_private_metric
 from .notices.sources import list_plan_notices
 from .outline import NOMINAL_LAYOUT, RoundOutline, count_sites_needed, make_flat_layout, outline_round
 from .privacy_statement import describe_planned_privacy
@@ -113,7 +112,6 @@ def resolve(
         conflicts = [*fitting.conflicts, *(each for each in conflicts if each.rule != "aggregator/quorum")]
     if not running:
         conflicts += check_protective_keys(fitting.plan, stated)
-        conflicts += check_private_metric(fitting.plan)
     raise_conflicts(conflicts)
     fitted = record_stated_defaults(add_global_metrics(fitting.plan), stated)
     if layout is not None:

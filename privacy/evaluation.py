@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -17,7 +17,6 @@ import numpy.typing as npt
 from ..core.counts.layout import COUNTED_NAMES, MAX_COUNT, NOISY_STEPS, CountLayout, Counts
 from ..core.counts.predictions import CountedMetrics
 from ..core.counts.summary import summarise
-from ..core.metric_direction import needs_whole_dataset
 from ..core.metrics import warn_dropped
 from ..errors import TaskFailed
 from ..plan import Evaluation, EvaluationPrivacy
@@ -166,12 +165,13 @@ def release_metrics(
     privacy: EvaluationPrivacy,
     event: Gaussian,
     layout: CountLayout | None = None,
+    non_means: Collection[str] = (),
 ) -> NoisyEvaluation:
     """Release the metrics, and the counts of ``layout``, at the cost of ``event``.
 
     The means may lie outside their bounds, and the counts may be negative. Clamping them before they are pooled would
-    bias the pooled value. A metric is omitted if it is no mean and has no counts, if too many examples lack it, or if
-    most of its values are clipped. Every such decision uses noisy values only.
+    bias the pooled value. A metric is omitted if it is in ``non_means`` and has no counts, if too many examples
+    lack it, or if most of its values are clipped. Every such decision uses noisy values only.
 
     Raises:
         TaskFailed: the noisy counts show that too many examples lack all metrics.
@@ -196,7 +196,7 @@ def release_metrics(
         clipped = marks / _CLIPPED_COUNT
         if missing <= min(_SIGNIFICANT_MISSING * deviation, max(count / 2, _LIKELY_MISSING * deviation)):
             missing = 0  # subtracting it would add noise to every complete metric
-        if needs_whole_dataset(name):
+        if name in non_means:
             omitted[name] = NOT_A_MEAN
         elif missing > _MAX_SKIPPED * count:
             omitted[name] = MISSING

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from operator import attrgetter
 from typing import Annotated, ClassVar, Literal
@@ -477,8 +477,13 @@ class Policy(Settings):
         modes = self.tasks[task].protections if task in self.tasks else None
         return modes is None or "none" in modes
 
-    def needs_strict_sum(self, task: str, evaluation: Evaluation, rounds: int, *, has_counts: bool) -> bool:
-        """Return whether only the masks protect an evaluation's result, so that its sum needs the strict limits."""
+    def needs_strict_sum(
+        self, task: str, evaluation: Evaluation, rounds: int, *, has_counts: bool, charged: Sequence[Event] = ()
+    ) -> bool:
+        """Return whether only the masks protect an evaluation's result, so that its sum needs the strict limits.
+
+        ``charged`` has the run's evaluations so far, since the server may state fewer ``rounds`` than it asks for.
+        """
         limits = self.limits_of(self.dataset_of(task))
         if limits.forbids_exact_metrics:  # the ledger charges the result as if it were public
             return False
@@ -489,7 +494,8 @@ class Policy(Settings):
             return True
         # The server chooses the noise, so the site bounds ε itself.
         releases = self_compose(calibrate(evaluation, rounds), max(1, math.ceil(rounds / max(1, evaluation.every))))
-        return not compute_privacy_loss([releases], limits.delta).epsilon <= self.secure.dp_sgd_epsilon
+        total = max(compute_privacy_loss(events, limits.delta).epsilon for events in ([releases], charged))
+        return not total <= self.secure.dp_sgd_epsilon
 
     def allows_counts(self, task: str, evaluation: Evaluation, num_sites: int = 0) -> bool:
         """Return whether a task's evaluation counts may be sent under the plan's settings.

@@ -176,6 +176,11 @@ class PrivacyBudgets:
         runs = [group for group in groups if run in (None, group[-1].run)]
         return [summarise_run(one, policy.limits_of(one[-1].dataset), per_example=per_example) for one in runs[-limit:]]
 
+    def list_evaluations(self, run: str) -> tuple[Event, ...]:
+        """Return the events of a run's charged evaluations."""
+        uses = (entry.use for entry in self.ledger.chain.entries() if isinstance(entry, Charge))
+        return list_events(use for use in uses if (use.purpose, *use.work[:2]) == ("evaluation", self.federation, run))
+
     def forecast_run_epsilon(
         self, task: str, run: str, rounds: int, planned: Use | None = None, privacy: ExamplePrivacy | None = None
     ) -> float:

@@ -15,7 +15,7 @@ import numpy as np
 
 from ...core.counts.layout import COUNTED_NAMES, CountLayout, Counts
 from ...core.counts.predictions import CountedMetrics
-from ...core.metric_direction import GLOBAL_PREFIX, needs_whole_dataset
+from ...core.metric_direction import GLOBAL_PREFIX
 from ...core.metrics import flatten_metrics
 from ...core.parameters import use_parameters
 from ...errors import ConfigError
@@ -35,6 +35,7 @@ from ...privacy.evaluation import (
 from ...privacy.events import Gaussian
 from ..held_out.overlap import SplitHistory, check_overlap
 from ..task import (
+    EvaluationOutline,
     JobOrigin,
     Measurement,
     Task,
@@ -122,15 +123,15 @@ def find_private_obstacle(task: Task, evaluation: Evaluation) -> str:
             f"task {task.name!r} has no evaluate_examples, which private evaluation needs; give it one that returns "
             "the metrics of each held-out example, or set evaluation.every = 0"
         )
-    if get_privacy_unit(task) == "person" and not isinstance(task, PerPersonTask):
-        return f'task {task.name!r} has the privacy unit "person", but no evaluate_people; give it one'
     outline, metric = outline_evaluation(task), evaluation.metric.removeprefix(GLOBAL_PREFIX)
+    if (outline.unit or get_privacy_unit(task)) == "person" and not isinstance(task, PerPersonTask):
+        return f'task {task.name!r} has the privacy unit "person", but no evaluate_people; give it one'
     if outline.obstacle:
         return outline.obstacle
     is_counted = outline.may_count and metric in COUNTED_NAMES
     if outline.counts is not None:
         is_counted = metric in outline.counts.metrics
-    if needs_whole_dataset(metric) and not is_counted:
+    if outline.is_non_mean(metric) and not is_counted:
         return (
             f"the plan's metric {metric!r} is not a mean over examples, so private evaluation needs counts for it, "
             f"which task {task.name!r} lacks; give the task metrics=PooledMetrics(...) and choose one of its metrics, "
@@ -196,11 +197,16 @@ def evaluate_task(
                 models.evaluate(lambda one: evaluate_model(task, one, check)), declared, evaluation
             )
         elif is_default:
-            reported, event = outline_evaluation(task).metrics, calibrate(evaluation, rounds)
-            names = list_default_metrics(evaluation, declared, reported, event, has_global=models.beside is not None)
-            measured = _release_default(list(models.evaluate_units(units)), evaluation, names, event, declared)
+            outline, event, has_global = (
+                outline_evaluation(task),
+                calibrate(evaluation, rounds),
+                models.beside is not None,
+            )
+            names = list_default_metrics(evaluation, declared, outline.metrics, event, has_global=has_global)
+            measured = _release_default(list(models.evaluate_units(units)), evaluation, names, event, declared, outline)
         else:
-            measured = _release(models.evaluate_units(units), evaluation, calibrate(evaluation, rounds), declared)
+            outline, event = outline_evaluation(task), calibrate(evaluation, rounds)
+            measured = _release(models.evaluate_units(units), evaluation, event, declared, outline)
         is_private = dp_sgd or evaluation.privacy is not None
         overlaps = history is not None and check_overlap(task, history, check) and not is_private
     return replace(validate_measurement(measured, (evaluation.metric, *evaluation.metrics)), overlaps=overlaps)
@@ -211,11 +217,13 @@ def _release(
     evaluation: Evaluation,
     event: Gaussian,
     declared: CountLayout | None,
+    outline: EvaluationOutline,
 ) -> Measurement:
     assert evaluation.privacy is not None  # noqa: S101  (exact metrics take another path)
     layout = declared and select_layout(declared, evaluation)
     watched = _warn_of_bias(units, list_mean_bounds(evaluation.privacy, layout))
-    noisy = release_metrics(watched, evaluation.privacy, event, layout)
+    non_means = list(filter(outline.is_non_mean, evaluation.privacy.bounds))
+    noisy = release_metrics(watched, evaluation.privacy, event, layout, non_means)
     counts = noisy.counts.to_text() if noisy.counts else ""
     return Measurement(num_examples=noisy.num_examples, metrics=noisy.metrics, counts=counts, omitted=noisy.omitted)
 
@@ -226,13 +234,14 @@ def _release_default(
     names: Sequence[str],
     event: Gaussian,
     declared: CountLayout | None,
+    outline: EvaluationOutline,
 ) -> Measurement:
     """Choose the bounds and release the metrics, together at the cost of ``event``."""
     assert evaluation.privacy is not None  # noqa: S101  (it holds the metrics that the plan names)
-    privacy = choose_bounds(evaluation, names, declared, units, event)
+    privacy = choose_bounds(evaluation, names, declared, units, event, list(filter(outline.is_non_mean, names)))
     chosen = evaluation.model_copy(update={"privacy": privacy})
     remaining = calibrate(chosen, 1)
-    result = _release(units, chosen, remaining, declared)
+    result = _release(units, chosen, remaining, declared, outline)
     omitted = dict.fromkeys(set(names).difference(privacy.bounds), NOT_A_MEAN) | dict(result.omitted)
     deviation = remaining.noise_multiplier * sensitivity(privacy, declared and select_layout(declared, chosen))
     if result.num_examples < _MIN_COUNT * deviation:

@@ -9,7 +9,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 
 from ...core.counts.layout import CountLayout
-from ...core.metric_direction import GLOBAL_PREFIX, infer_goal, needs_whole_dataset
+from ...core.metric_direction import GLOBAL_PREFIX, infer_goal
 from ...plan import Evaluation, EvaluationPrivacy, Plan
 from ...privacy.evaluation import select_layout
 from ...privacy.events import Gaussian
@@ -74,6 +74,7 @@ def choose_bounds(
     declared: CountLayout | None,
     units: Sequence[Sequence[Mapping[str, float]]],
     event: Gaussian,
+    non_means: Collection[str] = (),
 ) -> EvaluationPrivacy:
     """Return the bounds and the noise of one evaluation. Together with the release, choosing them costs ``event``.
 
@@ -84,7 +85,7 @@ def choose_bounds(
     wanted = evaluation.model_copy(update={"privacy": evaluation.privacy.model_copy(update={"bounds": named})})
     layout = declared and select_layout(declared, wanted)
     counted = layout.metrics if layout else []
-    bounds = {name: one for name, one in named.items() if name in counted or not needs_whole_dataset(name)}
+    bounds = {name: one for name, one in named.items() if name in counted or name not in non_means}
     scaled = [name for name in bounds if name not in counted and not _is_fraction(name, evaluation, declared)]
     highs = {name: _guess_high(name, declared) for name in scaled}
     bounds |= estimate_ranges(units, highs, event.noise_multiplier / math.sqrt(RANGE_SHARE))

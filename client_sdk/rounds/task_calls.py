@@ -219,8 +219,8 @@ class DescribeEvaluation(Call[EvaluationSupport]):
 
     def perform(self, task: Task, _control: Control) -> EvaluationSupport:
         with use_parameters(self.training.parameters):
-            obstacle = find_private_obstacle(task, self.evaluation)
-            return EvaluationSupport(outline_evaluation(task).has_held_out, obstacle, get_privacy_unit(task))
+            outline, obstacle = outline_evaluation(task), find_private_obstacle(task, self.evaluation)
+            return EvaluationSupport(outline.has_held_out, obstacle, outline.unit or get_privacy_unit(task))
 
 
 @dataclass(frozen=True, slots=True)

@@ -54,6 +54,10 @@ class RegisteredRows:
         self._home = home
         self._cached: tuple[object, Rows] | None = None
 
+    def names_people(self, columns: Sequence[str]) -> bool:
+        """Return whether the table with these columns has a person ID, or raise ``SiteVeto``. It is not read."""
+        return find_table(self._home, columns).person is not None
+
     def read(self, columns: Sequence[str]) -> Rows:
         """Return the rows of the table that has these columns.
 

@@ -27,7 +27,7 @@ from ...privacy.analytics.dictionary import hash_dictionary
 from ...privacy.guarantee import Coverage
 from ..algorithm.runner import with_proximal_term
 from ..dpsgd.calibration import calibrate_dp_sgd
-from ..task import DpSgdParameters, LocalResult, Measurement, TrainingJob
+from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob
 from ..tasks.continual.row_set import RowSet
 from ..tasks.pooled_metrics import PooledMetrics
 from ..training.schedule import list_rates, planned_steps
@@ -41,12 +41,18 @@ class TabularTask:
     Args:
         read: Returns the rows with the given columns, or refuses. It returns the same object while they are unchanged.
         initial: The initial model, in a simulation. A site always receives it from the server.
+        names_people: Returns whether the table with the given columns has a person ID, without reading it.
     """
 
     name = TASK_NAME
 
-    def __init__(self, read: Callable[[Sequence[str]], Rows], initial: Model | None = None) -> None:
-        self._read, self._initial = read, initial
+    def __init__(
+        self,
+        read: Callable[[Sequence[str]], Rows],
+        initial: Model | None = None,
+        names_people: Callable[[Sequence[str]], bool] | None = None,
+    ) -> None:
+        self._read, self._initial, self._names_people = read, initial, names_people
         self._encoded: tuple[Rows, Preprocessing, Inputs, Floats] | None = None
 
     def layout(self) -> Layout:
@@ -108,6 +114,12 @@ class TabularTask:
     def privacy_unit(self) -> Coverage:
         """The unit of differential privacy in the current run."""
         return self._read_unit(current_parameters())
+
+    def outline_evaluation(self) -> EvaluationOutline:
+        """Describe the evaluation without reading the table."""
+        if self._names_people is None:
+            return EvaluationOutline()
+        return EvaluationOutline(unit="both" if self._names_people(_list_columns(current_parameters())) else "example")
 
     def _read_unit(self, parameters: Mapping[str, Any]) -> Coverage:
         return "both" if self._read(_list_columns(parameters)).names_people else "example"
@@ -180,7 +192,8 @@ class TabularTask:
 
 def build_task(home: str) -> TabularTask:
     """Return the task that trains on the tables registered at the site in ``home``."""
-    return TabularTask(RegisteredRows(Path(home)).read)
+    rows = RegisteredRows(Path(home))
+    return TabularTask(rows.read, names_people=rows.names_people)
 
 
 def _find_pooled_metrics(model: Model) -> PooledMetrics | None:

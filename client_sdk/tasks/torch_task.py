@@ -398,6 +398,7 @@ class TorchTask:
         outline = EvaluationOutline(
             has_held_out=getattr(self.test_data, "function", None) is not no_test_data,
             may_count=False,
+            splits_metrics=True,
             obstacle="; ".join((self.recipe and self.recipe.private_obstacle) or ()),
         )
         if self.metrics is None:

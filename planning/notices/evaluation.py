@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from ...core.conflict import Conflict
 from ...core.counts.layout import COUNTED_NAMES
 from ...core.metric_direction import infer_goal, needs_whole_dataset
 from ...core.notice import Notice
@@ -50,19 +49,6 @@ def describe_evaluation(plan: Plan) -> Iterator[Notice]:
         yield Notice("evaluation_not_robust", text)
 
 
-def check_private_metric(plan: Plan) -> Iterator[Conflict]:
-    """Refuse a new plan whose private evaluation cannot compute its metric, whatever the task."""
-    evaluation, metric = plan.evaluation, plan.evaluation.metric
-    if evaluation.privacy is None or not evaluation.every or metric in COUNTED_NAMES or not needs_whole_dataset(metric):
-        return
-    text = (
-        f"evaluation.metric {metric!r} is not a mean over examples, so private evaluation cannot compute it: choose a "
-        'mean such as "loss", or give the task metrics=PooledMetrics(...) and choose one of its metrics, such as '
-        '"auc". If it is a mean after all, put "per_example" into its name'
-    )
-    yield Conflict("evaluation/private-metric", text)
-
-
 def describe_private_metrics(plan: Plan) -> Iterator[Notice]:
     """Yield how the metrics of private evaluation differ from exact ones."""
     privacy = plan.evaluation.privacy
@@ -78,8 +64,9 @@ def describe_private_metrics(plan: Plan) -> Iterator[Notice]:
         yield Notice("evaluation_private_counts", text, "info")
     if names := ", ".join(name for name in privacy.bounds if name not in means and name not in counted):
         text = (
-            f"Private evaluation omits {names}, because it sees each example alone and these are not means over "
-            "examples. Use the metrics of PooledMetrics, or release means such as the squared error and convert them."
+            f"Private evaluation omits {names}, unless the task has its own evaluate_examples, because these are not "
+            "means over examples. Use the metrics of PooledMetrics, or release means such as the squared error and "
+            "convert them."
         )
         yield Notice("evaluation_not_a_mean", text)
 

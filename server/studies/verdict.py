@@ -126,7 +126,8 @@ def _find_obstacle(
             f"{len(refusing)} of {total} sites refused the run, which would spend the others' privacy budgets; to go "
             "on without them, remove them from the run"
         )
-    if _yields_no_metrics(plan, accepted, willing) and (spends_budget or not plan.trains):
+    needs_metrics = spends_budget or plan.evaluation.privacy is not None or not plan.trains
+    if needs_metrics and _yields_no_metrics(plan, accepted, willing):
         return "no metrics would come of the run"
     return ""
 

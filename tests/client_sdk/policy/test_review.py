@@ -15,6 +15,7 @@ from foedus.planning.check.verdict import check_plan
 from foedus.planning.consents import CONSENTS
 from foedus.planning.outline import NOMINAL_LAYOUT, outline_cohort, outline_session
 from foedus.planning.resolver import fit_plan
+from foedus.privacy.evaluation import calibrate
 from foedus.privacy.secagg.abort import to_rejection
 from foedus.privacy.secagg.client.model_reuse import ModelUse
 from foedus.privacy.secagg.parameters.descriptor import Mode
@@ -185,6 +186,13 @@ def test_refusals_of_a_job_and_of_a_session_carry_their_objections():
 def test_few_strict_sites_sum_only_metrics_that_do_not_rely_on_the_masks(policy, evaluation, num_sites, accepts):
     objections = review(policy, COMMITTEE | DP_SGD | evaluation, num_sites)
     assert any(each.scope == "evaluation" for each in objections) != accepts
+
+
+def test_a_server_cannot_average_the_noise_of_metrics_away_in_small_sums():
+    policy = make_policy({"tasks": {"t": {"code_sha256": "any", "protections": ["masks"]}}})
+    noisy = Evaluation(protection="masks", privacy={"bounds": {"loss": [0, 5]}, "target_epsilon": 9.0})
+    charged = [[calibrate(noisy, 1)] * count for count in (1, 2)]
+    assert [policy.needs_strict_sum("t", noisy, 1, has_counts=False, charged=one) for one in charged] == [False, True]
 
 
 def test_exact_counts_stay_out_of_a_small_sum():

@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 import torch
-from foedus import TorchTask, simulate
+from foedus import ArrayTask, TorchTask, simulate
 from foedus.client_sdk.cluster.task import ClusterTask
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.rounds.evaluation import evaluate_task
@@ -140,3 +140,17 @@ def test_sklearn_overlap_is_found(estimator, classes, feature, disjoint):
         test_data=lambda: (np.float32([[feature]]), labels[1:]),
     )
     assert bool(task.fingerprint_split(no_check)) == disjoint
+
+
+@pytest.mark.parametrize(("name", "is_kept"), [("recall_at_10", True), ("token_f1", True), ("recall", False)])
+def test_only_metrics_that_foedus_splits_are_judged_by_their_names(name, is_kept):
+    settings = Evaluation(privacy={"bounds": {"loss": [0, 9], name: [0, 1]}, "noise_multiplier": 0.001})
+    split = replace(TASK, metrics=lambda *_: {name: 0.25}, test_data=lambda: DATA[-30:])
+    own = ArrayTask(
+        name="own",
+        initial=lambda _: {"w": np.zeros(1, "float32")},
+        train=lambda arrays, _: (arrays, 1),
+        evaluate_examples=lambda _: [{"loss": 1.0, name: 0.25}] * 30,
+    )
+    assert (name in evaluate_task(split, split.initial(0), settings, 1).metrics) == is_kept
+    assert evaluate_task(own, own.initial(0), settings, 1).metrics[name] == pytest.approx(0.25, abs=0.01)

@@ -13,7 +13,7 @@ from foedus.client_sdk.isolation.call import NO_CONTROL
 from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.private_metrics import add_default_privacy, find_default_obstacle
 from foedus.client_sdk.rounds.task_calls import DescribeEvaluation
-from foedus.errors import ConfigError, ProtocolError
+from foedus.errors import ProtocolError
 from foedus.plan import Evaluation, EvaluationPrivacy, LocalTraining, Plan
 from foedus.privacy.mechanisms import gaussian
 from foedus.privacy.mechanisms.range_estimation import count_magnitudes, estimate_ranges
@@ -103,15 +103,17 @@ def test_a_mean_is_omitted_if_most_values_are_clipped(num_clipped, omitted):
 def test_a_run_names_the_metrics_that_are_no_means_instead_of_reporting_them():
     values = {"loss": 0.5, "auc": 0.0, "rmse": 0.5, "per_example_f1": 0.5}
     evaluation = {"privacy": {"bounds": dict.fromkeys(values, (0, 1)), "noise_multiplier": 0.01}}
-    history = simulate(dict.fromkeys("ab", make_task([values] * 10)), rounds=1, evaluation=evaluation)
+    task = TorchTask(
+        name="toy",
+        model=TORCH.model,
+        loss=lambda model, batch: 0 * model(batch).sum() + 0.5,
+        metrics=lambda *_: {name: value for name, value in values.items() if name != "loss"},
+        train_data=lambda: torch.zeros(10, 1),
+        test_data=lambda: torch.ones(10, 1),
+    )
+    history = simulate(dict.fromkeys("ab", task), rounds=1, evaluation=evaluation)
     assert history.rounds[0].metrics == pytest.approx({"loss": 0.5, "per_example_f1": 0.5}, abs=0.01)
     assert "'auc', 'rmse'" in next(one.text for one in history.notices if one.code == "private_metric_not_a_mean")
-
-
-def test_a_deciding_metric_that_no_task_can_release_is_refused():
-    evaluation = {"metric": "val_auc", "privacy": {"bounds": {"val_auc": [0, 1]}, "target_epsilon": 8}}
-    with pytest.raises(ConfigError, match="'val_auc' is not a mean over examples"):
-        simulate({"a": make_task([])}, rounds=1, evaluation=evaluation)
 
 
 @pytest.mark.parametrize(

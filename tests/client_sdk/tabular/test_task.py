@@ -6,12 +6,15 @@ import numpy as np
 import pandas as pd
 import pytest
 from foedus.client_sdk.algorithm.runner import dp_sgd_parameters, train_model
+from foedus.client_sdk.isolation.call import NO_CONTROL
+from foedus.client_sdk.rounds.task_calls import DescribeEvaluation
 from foedus.client_sdk.tables.options import ReadOptions
 from foedus.client_sdk.tabular.rows import read_file
 from foedus.client_sdk.tabular.split import split_rows
 from foedus.client_sdk.tabular.task import TabularTask, build_task
 from foedus.client_sdk.task import TrainingJob
 from foedus.errors import ConfigError, SiteVeto
+from foedus.plan import Evaluation
 from foedus.planning.tabular.plan import TabularPlan
 from foedus.planning.tabular.preprocessing import Numeric, Preprocessing
 from foedus.planning.tabular.recipe import build_run
@@ -95,3 +98,10 @@ def test_model_cannot_read_columns_that_the_site_does_not_allow(tmp_path):
     (tmp_path / "policy.toml").write_text('[data.tables.t]\npath = "t.csv"\ncolumns = ["y"]\n')
     with pytest.raises(SiteVeto):
         train_model(task, model, job)
+
+
+@pytest.mark.parametrize(("person", "unit"), [('person = "id"', "both"), ("", "example")])
+def test_a_review_learns_the_privacy_unit_without_reading_the_table(tmp_path, person, unit):
+    (tmp_path / "policy.toml").write_text(f'[data.tables.t]\npath = "missing.csv"\ncolumns = ["x", "y"]\n{person}\n')
+    call = DescribeEvaluation(make_run()[1].training, Evaluation())
+    assert call.perform(build_task(str(tmp_path)), NO_CONTROL).unit == unit
