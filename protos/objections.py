@@ -20,6 +20,12 @@ def list_lasting(objections: Iterable[Objection]) -> tuple[Objection, ...]:
     return tuple(one for one in objections if one.scope == "study" and one.remedy not in ("approval", "time"))
 
 
+def list_refusing(objections: Iterable[Objection]) -> tuple[Objection, ...]:
+    """Return those with which a site refuses a run's jobs for now. One that awaits approval is not assigned any."""
+    refusing = tuple(one for one in objections if one.scope == "study")
+    return () if any(one.rule == AWAITS_APPROVAL for one in refusing) else refusing
+
+
 def hash_review(plan_json: str, num_sites: int) -> str:
     """Return the digest by which a ``StudyReview`` names what was asked."""
     return hashlib.sha256(f"{num_sites} {plan_json}".encode()).hexdigest()

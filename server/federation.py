@@ -19,7 +19,7 @@ from ..models.modelfile import ModelFile
 from ..plan import Compression
 from ..planning.sampling import count_sites_to_answer
 from ..protos.messages import STUDY_APPROVAL, Assignment, Refusal, Release, ServerMessage
-from ..protos.objections import list_lasting
+from ..protos.objections import list_refusing
 from .attestation import AttestationGate
 from .collection import Collector
 from .config import ServerConfig
@@ -177,7 +177,7 @@ class Federation:
     def _refuses(self, run: Run, site: str) -> bool:
         session = self.sessions.get(site)
         asked = session.reviews.get(run.id) if session else None
-        return asked is not None and asked.review is not None and bool(list_lasting(asked.review.objections))
+        return asked is not None and asked.review is not None and bool(list_refusing(asked.review.objections))
 
     def _consents(self, run: Run, site: str) -> bool:
         decision, session = self.studies.list_decisions(run.id).get(site), self.sessions.get(site)

@@ -117,7 +117,7 @@ def find_overrun(budget: BudgetState, planned: Sequence[PlannedUse], setting: st
     fixes = [f"stop {holders}"] * bool(holders) + ["the site raises max_epsilon in its policy.toml"]
     room = _find_room(before, limits) if setting else 0.0
     if room >= MIN_EPSILON:
-        fixes.insert(0, f"set {setting} = {room:g} or less")
+        fixes.insert(0, f"set {setting} = {room:g} or less in the plan")
     key = f"datasets.{use.dataset}.max_epsilon"
     return Objection("budget/total", reason, key, ", or ".join(fixes), code=BudgetExhausted.__name__)
 

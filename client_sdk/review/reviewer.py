@@ -13,7 +13,7 @@ from functools import partial
 from ...core.logs import log_event
 from ...errors import ConfigError, FoedusError, NotFound, Objection, PolicyRefused
 from ...protos.messages import Phase, Refusal, ReviewRequest, SiteMessage, StudyProposal, StudyReview, Work
-from ...protos.objections import hash_review, list_lasting
+from ...protos.objections import hash_review, list_refusing
 from ..isolation.call import Control, Interrupted
 from ..isolation.failures import redact_error
 from ..rounds.task_thread import run_task_code
@@ -92,10 +92,10 @@ class Reviewer:
     def find_refusal(self, work: Work) -> Refusal | None:
         """Return the answer to a job of a run that the review has ruled out. The site takes no part of such a run."""
         following = self._runs.get(work.run)
-        lasting = list_lasting(following.objections) if following else ()
-        if not lasting or work.phase in (Phase.MIX, Phase.UNITE):  # a gossip site still hands on its model
+        refusing = list_refusing(following.objections) if following else ()
+        if not refusing or work.phase in (Phase.MIX, Phase.UNITE):  # a gossip site still hands on its model
             return None
-        return Refusal(work, lasting[0].code, "; ".join(map(str, lasting)), lasting)
+        return Refusal(work, refusing[0].code, "; ".join(map(str, refusing)), refusing)
 
     def end(self, run: str) -> None:
         """Free what a run has reserved."""

@@ -37,7 +37,7 @@ def judge_reviews(
         return Verdict("refused", f"{obstacle}: {format_objections(reviews)}")
     if not waiting:
         return Verdict("accepted")
-    if expects_all(plan.cohort) or len(willing - waiting.keys()) < count_needed(plan):
+    if expects_all(plan.cohort) or len(willing - waiting.keys()) < count_sites_to_answer(plan):
         return Verdict("waiting", f"waiting for {format_objections(waiting)}")
     return Verdict("accepted")
 

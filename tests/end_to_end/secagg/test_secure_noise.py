@@ -217,7 +217,7 @@ async def test_a_site_that_demands_more_noise_says_so_in_a_round_as_in_a_preview
     path.write_text(TOML + "\n".join(f"{key} = {json.dumps(value)}" for key, value in NOISE.items()))
     with pytest.raises(PolicyRefused) as refused:
         preview(strict.path, "toy", tmp_path / "out", model=None, plan=path)
-    assert str(refused.value) == told
+    assert f"policy: {refused.value}" == told
 
 
 async def test_noise_rejects_example_weights(tmp_path):

@@ -136,6 +136,7 @@ async def test_median_equal_to_one_update_is_not_revealed(tmp_path, operator):
         assert "hides an update less well than a sum of 5" in shown.reason
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_a_site_that_does_not_allow_unequal_weights_says_so_before_it_sends_anything(tmp_path, operator):
     async with loopback(tmp_path) as local:
         homes = [

@@ -54,6 +54,7 @@ def uses(home):
     return [(entry["use"]["purpose"], entry["use"]["dataset"]) for entry in ledger(home) if entry["entry"] == "Charge"]
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_a_site_whose_budget_is_spent_says_so_and_the_run_goes_on_without_it(tmp_path, monkeypatch):
     homes = []
 
@@ -85,6 +86,7 @@ async def test_a_site_whose_budget_is_spent_says_so_and_the_run_goes_on_without_
 ONE_BY_ONE = PRIVATE.replace("== job.round", "== TRAINED.append(job.round) or len(TRAINED)") + "TRAINED = []\n"
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_in_an_asynchronous_run_each_training_is_charged_whenever_its_update_comes(tmp_path):
     async with loopback(tmp_path) as local:
         homes = [
@@ -102,6 +104,7 @@ async def test_in_an_asynchronous_run_each_training_is_charged_whenever_its_upda
     assert len(uses(homes[1])) == counted.count("poor") == 1
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_what_has_no_noise_leaves_no_site_with_a_budget_but_metrics_that_it_declares_non_private(tmp_path):
     budget = "[datasets.patients]\nmax_epsilon = 8.0\n"
     policies = {
@@ -133,6 +136,7 @@ async def test_what_has_no_noise_leaves_no_site_with_a_budget_but_metrics_that_i
 
 
 @pytest.mark.parametrize("noise", [1.0, 0.0])
+@pytest.mark.usefixtures("without_review")
 async def test_the_noise_of_a_secure_sum_is_charged_and_a_sum_without_is_refused(tmp_path, noise):
     operator, arrays = Ed25519PrivateKey.generate(), {"w": np.zeros(400, np.float32)}
     budget = "datasets.toy.max_epsilon = 12.0\nsecure.min_noise_multiplier = 1.0\n"

@@ -35,7 +35,7 @@ async def test_real_sites_train_and_evaluate(tmp_path):
     ("policy", "code", "reason"),
     [
         ("smallest_cohort = 3\n", "SiteVeto", "has 2 sites, but the site's smallest_cohort is 3"),
-        ("max_rounds = 1\n", "BudgetExhausted", "trained in 1 of the run's 2 rounds, and its policy's max_rounds is 1"),
+        ("max_rounds = 1\n", "BudgetExhausted", "would train in 2 rounds, but its policy's max_rounds is 1"),
         ("hours = 'HOURS'\n", "SiteVeto", "allows only the hours"),
     ],
 )
@@ -56,6 +56,7 @@ async def test_a_policys_veto_is_the_operators_to_read(tmp_path, policy, code, r
 
 
 @pytest.mark.parametrize("names", [("open", "silent"), ("silent",)])
+@pytest.mark.usefixtures("without_review")
 async def test_who_does_not_evaluate_trains_all_the_same(tmp_path, names):
     """The metrics are those of the others; where nobody measures, the run goes on to its end without any."""
     async with loopback(tmp_path) as local:
@@ -65,7 +66,8 @@ async def test_who_does_not_evaluate_trains_all_the_same(tmp_path, names):
             cohort = {"count": len(names), "deadline_seconds": 60}
             wanted = plan(rounds=2, cohort=cohort, evaluation={"every": 1, "metric": "auc"})
             shown = await local.ended(await local.submit(wanted))
-        assert (shown.state, shown.reason, shown.round) == ("finished", "", 2)
+        assert (shown.state, shown.round) == ("finished", 2)
+        assert ("no model was evaluated" in shown.reason) == ("open" not in names)
         for number, round in enumerate(shown.rounds, 1):
             parts = {(part.site, part.phase): part for part in round.participations}
             assert all(parts[name, 1].verdict == "accepted" for name in names)
@@ -117,6 +119,7 @@ async def test_a_task_that_breaks_is_told_by_name(tmp_path):
         assert shown.state == "finished"
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_a_task_that_is_not_there_any_more(tmp_path):
     async with loopback(tmp_path) as local:
         home = await enrolled(local, "a")

@@ -43,6 +43,7 @@ def judge(answers, keys=(), **options):
         ("bbnn", {"minimum": 2}, "accepted"),
         ("yyt", {}, "waiting"),
         ("yyt", {"quorum": 2}, "accepted"),
+        ("yyt", {"count": 3, "quorum": 2}, "accepted"),
         ("ytn", {"quorum": 2}, "waiting"),
         ("EEE", {}, "refused"),
         ("E0", {}, "refused"),
