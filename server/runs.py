@@ -24,7 +24,7 @@ from .federation import Federation
 from .rounds.assignments import list_open_work
 from .rounds.best_model_upgrade import upgrade_best_models
 from .rounds.buffer import list_buffered, list_training, make_training_work
-from .rounds.evaluation_gaps import conclude_evaluation_only, describe_missing_metrics
+from .rounds.evaluation_gaps import conclude_evaluation_only, describe_missing_metrics, require_first_metrics
 from .rounds.membership import describe_missed, record_round, warn_of_exclusions
 from .rounds.peers import describe_unmerged
 from .rounds.stopping import check_privacy_budget, is_last_round
@@ -190,6 +190,8 @@ class RunManager:
                 warn_of_exclusions(self._fed, run)
                 self._end(run.id, RunState.FINISHED, self._conclude(run, last))
                 return
+            if last is not None and last.state is RoundState.EVALUATED:
+                require_first_metrics(self._fed, run, last)
             started = self._fed.clock.monotonic()
             try:
                 round = await run_round(self._fed, run)

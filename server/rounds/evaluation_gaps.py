@@ -1,16 +1,19 @@
-"""The clauses of a run's closing reason about the sites that returned no metrics."""
+"""A run's response to sites that returned no metrics: the clauses of its closing reason, or an early stop."""
 
 from __future__ import annotations
 
 from ...errors import RoundFailed
 from ...protos.messages import Phase, Work
 from ..federation import Federation
-from ..storage.records import Participation, Round, Run, Verdict
+from ..notices import record_notice
+from ..storage.records import Notice, Participation, Round, Run, Verdict
+from ..studies.review import list_reviews
 from .membership import list_sites
 from .shortfall import format_reasons
 
 # Prefixes of the codes of the notices that explain why there are no metrics, although no site has refused a job.
 _EXPLAINING_NOTICES = ("evaluation_declined", "evaluation_not_pooled", "private_metric_")
+_STOPPED = "stopped_without_metrics"  # the notice is also the durable record that the run has stopped once
 
 
 def describe_missing_metrics(fed: Federation, run: Run) -> str:
@@ -24,6 +27,33 @@ def describe_missing_metrics(fed: Federation, run: Run) -> str:
     if all(part.verdict is Verdict.ACCEPTED for part in latest.values()) and not _list_explanations(fed, run):
         return ""  # the task has no metrics, which the notice "metric_missing" reports
     return f"no model was evaluated: {_explain(fed, run, list(latest.values()))}"
+
+
+def require_first_metrics(fed: Federation, run: Run, last: Round) -> None:
+    """Stop a run once if its first private evaluation gave nothing, while most of the sites' budgets are unspent.
+
+    A review cannot foresee that, because the number of held-out records is itself private.
+
+    Raises:
+        RoundFailed: The operator must decide whether to go on.
+    """
+    plan = run.plan
+    if last.number != plan.evaluation.every or last.evaluation_metrics or plan.coordinator != "synchronous":
+        return
+    reviews = list_reviews(fed, run.id).values()
+    if not any(review.has_budget and review.metrics == "private" for review in reviews):
+        return
+    parts = fed.participations.in_phase(run.id, last.number, Phase.EVALUATE)
+    if any(part.verdict is Verdict.ABSENT for part in parts):  # the next evaluation may well succeed
+        return
+    missing = describe_missing_metrics(fed, run)
+    if not missing or fed.runs.has_notice(run.id, _STOPPED):
+        return
+    record_notice(fed, run.id, Notice(_STOPPED, f"The run stopped after round {last.number} without metrics.", "info"))
+    raise RoundFailed(
+        f"{missing.rstrip('.')}. The run has stopped after round {last.number} to save the sites' privacy budgets. Fix "
+        f"the cause, or accept a run without metrics; then use 'foedus run resume {run.id}'"
+    )
 
 
 def conclude_evaluation_only(fed: Federation, run: Run, round: Round) -> str:
@@ -52,7 +82,7 @@ def conclude_evaluation_only(fed: Federation, run: Run, round: Round) -> str:
 
 def _explain(fed: Federation, run: Run, parts: list[Participation]) -> str:
     missing = _map_missing(run, parts)
-    if parts and len(missing) == len(parts):  # the notices would only repeat this
+    if parts and all(part.verdict is not Verdict.ACCEPTED for part in parts):  # the notices would only repeat this
         return format_reasons(missing)
     causes = [format_reasons(missing), *_list_explanations(fed, run)]
     return "; ".join(filter(None, causes)) or "the sites have no held-out examples, or too few for private metrics"
@@ -69,5 +99,5 @@ def _map_missing(run: Run, parts: list[Participation]) -> dict[str, str]:
         if part.verdict is not Verdict.ACCEPTED:
             missing[part.site] = ": ".join(filter(None, (part.code, part.reason))) or str(part.verdict)
         elif not part.num_examples and not run.plan.evaluation.is_pooled:  # masks hide the count
-            missing[part.site] = "no held-out examples"
+            missing[part.site] = "no held-out examples, or too few for private metrics"
     return missing

@@ -9,6 +9,7 @@ from reviewed_sites import (
     list_charges,
     list_homes,
     list_reserving,
+    make_rows,
     make_task,
     settle,
     until,
@@ -129,3 +130,18 @@ def test_a_quorum_does_without_a_refusing_site_that_the_minimum_counts(federatio
     assert (run.state, [round.num_sites for round in run.rounds]) == ("finished", [2, 2])
     assert "cleo" in run.reason
     assert not list_charges(homes["cleo"])
+
+
+def test_a_run_stops_early_if_its_held_out_sets_give_no_metrics(tmp_path, monkeypatch):
+    monkeypatch.setattr("foedus.client_sdk.rounds.evaluation._MIN_COUNT", 6.0)  # so that no noise passes for examples
+    tasks = {site: make_task(seed, 30, test_data=lambda: make_rows(9, 1)) for seed, site in enumerate(TASKS)}
+    plan = PLAN | {"rounds": 40, "evaluation": {"every": 2}}
+    with foedus.local_federation(tasks, policy=BUDGET, folder=tmp_path / "federation") as federation:
+        run = federation.client.submit(plan, tasks["anna"])
+        stopped = settle(federation.client, run)
+        assert (stopped.state, stopped.round) == ("failed", 2)
+        assert "too few" in stopped.reason
+        assert max(stopped.privacy_by_site[site].training_epsilon for site in tasks) < 2
+        federation.client.resume(run)
+        until(lambda: federation.client.status(run).round > 4)
+        federation.client.stop(run)

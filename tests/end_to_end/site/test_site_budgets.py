@@ -126,7 +126,7 @@ async def test_what_has_no_noise_leaves_no_site_with_a_budget_but_metrics_that_i
     assert uses(homes[0]) == [("training", "toy"), ("evaluation", "toy")]
     why = {name: refused(shown, name) for name in policies if policies[name]}
     assert all("the update would have no noise" in found.pop((1, 1))[1] for found in why.values())
-    assert "metrics have no noise" in why["strict"][1, 2][1]
+    assert "forbids exact metrics" in why["strict"][1, 2][1]
     assert not why["lenient"]
     assert why["few"][1, 2] == (
         "SiteVeto",
