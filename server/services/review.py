@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from ...core.notice import Notice
 from ...models.layout import Layout
 from ...plan import Plan
 from ...planning.notices.sources import list_plan_notices
@@ -33,6 +34,7 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     sha256 = request.model_sha256 and require_digest(request.model_sha256, "model_sha256")
     notices = [*list_plan_notices(spec.plan), *list_submission_notices(fed, spec, trace_lineage(fed, sha256))]
     answers = await ask_sites(fed, spec.plan, sha256)
+    notices += _warn_of_unknown_cost(spec.plan, answers)
     state, reason = _judge(fed, spec.plan, sha256, answers)
     first = operations_pb2.RunReview(
         state=state,
@@ -42,6 +44,20 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     )
     sites = [operations_pb2.RunReview(sites=[_answer_to_pb(site, answers[site])]) for site in sorted(answers)]
     return [first, *sites]
+
+
+def _warn_of_unknown_cost(plan: Plan, answers: Mapping[str, StudyReview | str]) -> list[Notice]:
+    has_budget = any(isinstance(answer, StudyReview) and answer.has_budget for answer in answers.values())
+    privacy = plan.example_privacy
+    if not has_budget or (privacy is not None and privacy.target_epsilon is not None):
+        return []
+    if privacy is None and plan.secure.noise == "none":
+        return []
+    text = (
+        "The plan has no target_epsilon, so a dry run cannot tell whether it fits the sites' budgets. The sites check "
+        "that after submission, before anything is spent."
+    )
+    return [Notice("cost_unknown", text)]
 
 
 def _judge(fed: Federation, plan: Plan, sha256: str, answers: Mapping[str, StudyReview | str]) -> tuple[str, str]:

@@ -78,4 +78,5 @@ def test_review_and_run_agree(federation, policy, caplog):
             assert (run.rounds, (policy, name) in MUST_RUN) == ((), False), (name, run.reason)
             assert not any(list_charges(home, run.id) for home in homes.values()), name
             # Only the records show what a noise multiplier costs, and what a single round does.
-            assert draft.state == "refused" or name == "little noise" or policy == "shared split", (name, run.reason)
+            is_unknown = any(one.code == "cost_unknown" for one in draft.notices)
+            assert draft.state == "refused" or is_unknown or policy == "shared split", (name, run.reason)
