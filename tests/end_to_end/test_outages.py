@@ -239,6 +239,7 @@ async def test_full_disks_at_the_sites_are_waited_for(tmp_path, monkeypatch, sta
         assert trial.attempt(run) == 1
 
 
+@pytest.mark.sample
 async def test_dp_sgd_retries_that_are_charged_pause_the_run(tmp_path, monkeypatch):
     monkeypatch.setattr(retries, "CHARGED_DELAYS_SECONDS", (0.1,))
     async with federation(tmp_path, (1, 2)) as trial, serving(trial.local, *trial.homes):

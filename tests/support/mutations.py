@@ -590,7 +590,7 @@ MUTATIONS = {
     "non-mean-released": Mutation(
         "evaluation.release_metrics",
         "test_a_run_names_the_metrics_that_are_no_means_instead_of_reporting_them",
-        "needs_whole_dataset(name)",
+        "name in non_means",
         "False",
     ),
     "noisy-metrics-pass-for-exact": Mutation(

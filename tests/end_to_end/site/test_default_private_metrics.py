@@ -143,7 +143,6 @@ async def test_a_restarted_site_repeats_its_answer_without_a_new_charge(tmp_path
     assert len(list_events(trial.homes[0])) == 1
 
 
-@pytest.mark.slow
 async def test_a_retry_of_a_failed_evaluation_is_not_charged(tmp_path, monkeypatch):
     monkeypatch.setattr("foedus.server.rounds.evaluation_retries.DELAYS_SECONDS", (0.01, 0.01))
     async with federation(tmp_path, budgeted=[0], sizes=SIZES[:1], fails=True) as trial:
@@ -153,7 +152,6 @@ async def test_a_retry_of_a_failed_evaluation_is_not_charged(tmp_path, monkeypat
     assert len(list_events(trial.homes[0])) == 1
 
 
-@pytest.mark.slow
 async def test_an_older_server_gets_no_noisy_metrics(tmp_path, monkeypatch):
     assign, refusals = SiteWorker.assign, []
     monkeypatch.setattr(SiteWorker, "assign", lambda self, one: assign(self, replace(one, evaluation_every=0)))
