@@ -81,6 +81,7 @@ class Ledger:
             require_share(entries, use, limits, share)
             self._require_unreserved(entries, use, limits)
             unit = find_budget_unit([*list_uses(entries, use.dataset), use], limits)
+            self._mark_next_charge(index, repeatable=repeatable)
             self.chain.append(
                 Charge(
                     use=use,
@@ -92,8 +93,6 @@ class Ledger:
                     unit=unit,
                 )
             )
-            if repeatable:
-                self._write_repeats(self._read_repeats() | {index: 0})
 
     def find_open_charge(self, entries: Sequence[Entry], use: Use) -> int | None:
         """Return the position of the charge that covers another start of this training, if there is one.
@@ -183,6 +182,15 @@ class Ledger:
     def _write_repeats(self, repeats: dict[int, int]) -> None:
         latest = list(repeats.items())[-MAX_OPEN_CHARGES:]
         write_private(self.chain.path.with_name("open-charges.json"), json.dumps(latest))
+
+    def _mark_next_charge(self, index: int, *, repeatable: bool) -> None:
+        """Open a charge before it is appended, so that a crash between the two cannot cost a second one."""
+        repeats = self._read_repeats()
+        if repeatable:
+            self._write_repeats(repeats | {index: 0})
+        elif index in repeats:  # such a crash has left a mark that belongs to no charge
+            del repeats[index]
+            self._write_repeats(repeats)
 
     def _require_unreserved(self, entries: Sequence[Entry], use: Use, limits: DatasetSettings) -> None:
         if limits.max_epsilon is None:

@@ -151,3 +151,23 @@ def test_repeated_training_releases_one_update_and_obeys_a_lowered_budget(ledger
     ledger.release("hearts", "run", 1, "a" * 64)
     with pytest.raises(SiteVeto):
         ledger.release("hearts", "run", 1, "b" * 64)
+
+
+@pytest.mark.parametrize(
+    ("is_appended", "repeatable", "expected"), [(True, True, 1), (False, True, 1), (False, False, 2)]
+)
+def test_a_crash_around_a_charge_neither_doubles_nor_opens_one(ledger, monkeypatch, is_appended, repeatable, expected):
+    append = Chain.append
+
+    def crash(chain, entry):
+        if is_appended:
+            append(chain, entry)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Chain, "append", crash)
+    with pytest.raises(KeyboardInterrupt):
+        ledger.charge(use(), FREE, repeatable=True)
+    monkeypatch.undo()
+    ledger.charge(use(), FREE, repeatable=repeatable)
+    ledger.charge(use(), FREE, repeatable=True)
+    assert len(charges(ledger)) == expected
