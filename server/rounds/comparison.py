@@ -16,6 +16,8 @@ from ...plan import Plan
 from ..monitoring.notice_sources.metrics import Report
 from .sampling import aggregate_metrics, median_metrics, uses_median
 
+SIGNIFICANT_ERRORS = 2.5  # the best score so far is the luckiest of several
+
 
 @dataclass(frozen=True, slots=True)
 class Score:
@@ -28,6 +30,7 @@ class Score:
         reports: Each site's number of examples and value. Empty under masks.
         num_lacking: Under masks, the number of examples at sites that sent other metrics but not this one.
         from_counts: Whether ``value`` is a pooled metric rather than an average. ``reports`` may then lack some sites.
+        error: The standard error of ``value``, if the sites have added noise that the plan does not ask for.
     """
 
     round: int
@@ -36,6 +39,7 @@ class Score:
     reports: Mapping[str, tuple[int, float]] = field(default_factory=dict)
     num_lacking: int = 0
     from_counts: bool = False
+    error: float = 0.0
 
 
 class Comparison(Enum):
@@ -104,6 +108,13 @@ def compare_scores(plan: Plan, score: Score, best: Score, f: int) -> Comparison:
             return Comparison.UNKNOWN
     better = evaluation.improves(_restrict(plan, score, common), _restrict(plan, best, common))
     return Comparison.BETTER if better else Comparison.NOT_BETTER
+
+
+def is_within_noise(score: Score, best: Score) -> bool:
+    """Return whether noise alone can explain the difference between two scores."""
+    if score.value is None or best.value is None or not score.error:
+        return False
+    return abs(score.value - best.value) <= SIGNIFICANT_ERRORS * math.hypot(score.error, best.error)
 
 
 def bound_median(plan: Plan, score: Score, missing: Collection[str], f: int) -> float | None:

@@ -14,7 +14,7 @@ from ...core.notice import Notice
 from ...plan import Plan
 from ...planning.rule_choice import distrusts_metrics
 from ..monitoring.notice_sources import comparability as notices
-from .comparison import Comparison, Score, bound_median, compare_scores, find_stated_f, resolve_f
+from .comparison import Comparison, Score, bound_median, compare_scores, find_stated_f, is_within_noise, resolve_f
 
 PATIENCE = 3
 
@@ -104,6 +104,8 @@ def update_selection(
     comparison = Comparison.NOT_BETTER
     if contends:
         comparison = Comparison.BETTER if best is None else compare_scores(plan, score, best, f)
+    if comparison is Comparison.NOT_BETTER and contends and best is not None and is_within_noise(score, best):
+        comparison = Comparison.BETTER  # of two models that the metric cannot tell apart, the later has trained longer
     restarts = comparison is Comparison.UNKNOWN and outvotes
     is_best = restarts or comparison is Comparison.BETTER
 

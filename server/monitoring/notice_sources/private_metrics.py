@@ -50,12 +50,12 @@ def check_deciding_metric(plan: Plan, metrics: Mapping[str, float], errors: Mapp
         return
     error = errors.get(metric) or errors.get(POOLED_PREFIX + metric, 0.0)  # a median is at least as noisy
     if error > max(MAX_ERROR, _MAX_RELATIVE_ERROR * abs(metrics[metric])):
-        effect = "the best model may be worse than the last"
+        effect = "it cannot tell similar models apart"
         if evaluation.target is not None:
             effect += ", and the target may be met by chance"
         text = (
             f"The noise of private evaluation moves {metric} by ±{error:.2g} (one standard error), so "
-            f"{effect}. Raise evaluation.every, or hold out more examples."
+            f"{effect}. Evaluate fewer times, raise ε, or hold out more examples."
         )
         yield Notice("metric_noisy", text)
     if infer_goal(metric) is None:

@@ -115,4 +115,5 @@ def label_private(
         *check_deciding_metric(plan, outcome.metrics, pooled["standard_errors"]),
         *check_bounds(plan, outcome.metrics),
     )
-    return replace(outcome, pooled=pooled, notices=(*outcome.notices, *notices))
+    score = replace(outcome.score, error=pooled["standard_errors"].get(plan.evaluation.metric, 0.0))
+    return replace(outcome, score=score, pooled=pooled, notices=(*outcome.notices, *notices))

@@ -33,3 +33,13 @@ def test_a_forged_masked_sum_cannot_keep_the_untrained_model(rule, best, ends, l
     for number, value in enumerate([1.0, later, later], 1):
         selection = update_selection(plan, selection, Score(number, value, sites), Attendance(sites, sites)).selection
     assert (selection.best.round, has_reached_target(plan, selection)) == (best, ends)
+
+
+@pytest.mark.parametrize(("error", "last", "best"), [(0.0, 0.05, 1), (0.03, 0.05, 3), (0.03, 0.5, 2)])
+def test_a_lucky_draw_of_noise_does_not_keep_an_early_model_the_best(error, last, best):
+    plan = Plan.model_validate({"name": "t", "task": "t", "rounds": 3, "training": {"steps": 1}})
+    sites, selection = frozenset("abcd"), Selection()
+    for number, value in enumerate([0.0, 0.06, last], 1):
+        score = Score(number, value, sites, dict.fromkeys(sites, (50, value)), error=error)
+        selection = update_selection(plan, selection, score, Attendance(sites, sites)).selection
+    assert Selection.from_json(selection.to_json()).best.round == best
