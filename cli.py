@@ -101,8 +101,9 @@ def main() -> None:
         error.show(usage := io.StringIO())
         echo(usage.getvalue().rstrip("\n"), err=True)
         sys.exit(error.exit_code)
-    except (click.Abort, KeyboardInterrupt):
-        echo("stopped", err=True)
+    except (click.Abort, KeyboardInterrupt) as error:
+        is_interrupt = isinstance(error, KeyboardInterrupt) or isinstance(error.__cause__, KeyboardInterrupt)
+        echo("stopped" if is_interrupt else "cancelled", err=True)  # a declined 'run stop' has stopped nothing
         sys.exit(130)
     except FoedusError as error:
         _fail(error)

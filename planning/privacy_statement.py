@@ -35,7 +35,8 @@ def describe_targets(plan: Mapping[str, Any], calibrated_rounds: int) -> str:
     evaluates, held_out = plan["evaluation"]["every"], plan["evaluation"].get("privacy")
     targets = []
     if training and evaluates and not held_out:
-        targets.append("DP-SGD with exact evaluation, which leaves every evaluated record unprotected")
+        exposed = "which leaves every evaluated record unprotected, except at sites whose budget forbids that"
+        targets.append(f"DP-SGD with exact evaluation, {exposed}")
     elif training and training["target_epsilon"] is None:
         noise = f"noise_multiplier {training['noise_multiplier']:g} at clip_norm {training['clip_norm']:g}"
         targets.append(f"DP-SGD with {noise} in every round")

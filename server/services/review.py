@@ -14,6 +14,7 @@ from ...protos.messages import StudyReview
 from ...protos.objections import objections_to_pb
 from ...protos.v1 import operations_pb2
 from ..federation import Federation
+from ..protection.committee.candidates import describe_missing_committee
 from ..protection.earlier_runs import trace_lineage
 from ..rounds.shortfall import format_reasons
 from ..studies.review import ask_sites, describe_exposure
@@ -83,6 +84,8 @@ def _judge(fed: Federation, plan: Plan, sha256: str, answers: Mapping[str, Study
         obstacles.append("it needs a roster of the sites, from 'foedus roster sign'")
     elif plan.protection == "committee" and fed.rosters.latest_committee() is None:
         obstacles.append("it needs a roster that names a committee, from 'foedus roster sign'")
+    elif plan.protection == "committee" and (absent := describe_missing_committee(fed, plan.aggregator)):
+        obstacles.append(absent)
     if obstacles:
         return "blocked", "; ".join(obstacles)
     return verdict.state, verdict.reason

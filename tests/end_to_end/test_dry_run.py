@@ -146,3 +146,10 @@ def test_the_reviewed_digest_is_that_of_the_stored_model(tmp_path, monkeypatch, 
     whole = hashlib.sha256(path.read_bytes()).hexdigest()
     stored = split_model(WrittenFile(path, whole)).model.sha256
     assert (hash_as_stored(ModelFile.open(path)), stored != whole) == (stored, has_base)
+
+
+async def test_an_absent_committee_member_blocks_the_run(tmp_path):
+    async with open_sites(tmp_path, give_all(), offline=["cleo", "dora"]) as sites:
+        plan = PLAN | {"protection": "committee", "aggregator": {"name": "trimmed-mean", "f": 1}}
+        review = await sites.call("review", plan, sites.model)
+        assert (review.state, "the committee needs 4 candidates" in review.reason) == ("blocked", True)
