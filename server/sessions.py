@@ -21,6 +21,7 @@ class AskedReview:
     """A request to review a run. While ``is_pending``, ``review`` is the answer to the request before, if any."""
 
     sha256: str
+    num_sites: int
     review: StudyReview | None = None
     is_pending: bool = True
     is_dry_run: bool = False

@@ -17,7 +17,7 @@ from ..sessions import AskedReview, LiveSession
 from ..storage.queries import StoredQuery
 from ..storage.records import ALIVE, RoundState, Run
 from .review import list_invited, list_reviews
-from .verdict import list_possible
+from .verdict import list_possible, needs_new_review
 
 RECENT_STUDIES = 20  # of the runs, and of the queries, whose end a reconnecting site is told
 
@@ -76,9 +76,12 @@ def update_review_sizes(fed: Federation, run: Run, *, is_starting: bool) -> None
     if not asked or any(session.reviews[run.id].is_pending for session in asked):
         return
     stored = fed.runs.find(run.id)  # ``run`` may have its round's fallback mode
-    possible, text = _list_possible(fed, stored), stored.plan.model_dump_json()
-    digests = {size: hash_review(text, size) for size in (len(possible), len(possible) + 1)}
-    outdated = [one for one in asked if one.reviews[run.id].sha256 != digests[len(possible | {one.site})]]
+    possible = _list_possible(fed, stored)
+    outdated = []
+    for session in asked:
+        last, size = session.reviews[run.id], len(possible) + (session.site not in possible)
+        if needs_new_review(last.review, last.num_sites, size):
+            outdated.append(session)
     for session in outdated:
         session.proposals[run.id] = ""
     _propose_run(fed, stored, outdated)
@@ -131,7 +134,7 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
         if STUDY_REVIEW not in session.hello.features or describe_missing_features(run.plan, session.hello):
             return proposal
         earlier = session.reviews[run.id].review if run.id in session.reviews else None
-        session.reviews[run.id] = AskedReview(hash_review(text, proposal.num_sites), earlier)
+        session.reviews[run.id] = AskedReview(hash_review(text, proposal.num_sites), proposal.num_sites, earlier)
         rounds_done, model_sha256 = _find_progress(fed, run)
         return replace(
             proposal,

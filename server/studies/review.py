@@ -12,7 +12,7 @@ from ...protos.messages import STUDY_REVIEW, ReviewRequest, StudyReview
 from ...protos.objections import hash_review
 from ..federation import Federation
 from ..sessions import AskedReview, LiveSession
-from .verdict import describe_objections, find_exposure, list_possible
+from .verdict import describe_objections, find_exposure, list_possible, needs_new_review
 from .verdict import format_objections as format_objections
 from .verdict import judge_reviews as judge_reviews
 
@@ -68,9 +68,10 @@ async def ask_sites(fed: Federation, plan: Plan, model_sha256: str) -> dict[str,
     sites = list_invited(fed, plan)
     answers = await _ask_each(fed, plan, model_sha256, dict.fromkeys(sites, len(sites)))
     # As in a real run, the sites review the plan again for the number of those that remain.
-    possible = list_possible(sites, {site: one for site, one in answers.items() if isinstance(one, StudyReview)})
-    sizes = {site: len(possible | {site}) for site in sites}
-    answers |= await _ask_each(fed, plan, model_sha256, {site: n for site, n in sizes.items() if n != len(sites)})
+    reviews = {site: one for site, one in answers.items() if isinstance(one, StudyReview)}
+    size = len(list_possible(sites, reviews))
+    again = [site for site, review in reviews.items() if needs_new_review(review, len(sites), size)]
+    answers |= await _ask_each(fed, plan, model_sha256, dict.fromkeys(again, size))
     return answers
 
 
@@ -91,7 +92,7 @@ async def _ask(fed: Federation, site: str, plan: Plan, request: ReviewRequest) -
     if lacking := describe_missing_features(plan, session.hello):
         return lacking
     asked = session.reviews[request.id] = AskedReview(
-        hash_review(request.plan_json, request.num_sites), is_dry_run=True
+        hash_review(request.plan_json, request.num_sites), request.num_sites, is_dry_run=True
     )
     session.send(request)
     try:

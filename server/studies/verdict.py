@@ -19,7 +19,7 @@ _REUSED = "policy/model-reused"
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What the reviews mean for a run. ``reason`` names the sites, their objections and the fixes."""
+    """The decision on a run after its sites' reviews. ``reason`` names the sites, their objections and the fixes."""
 
     state: Literal["accepted", "waiting", "refused"]
     reason: str = ""
@@ -85,6 +85,13 @@ def list_possible(sites: Collection[str], reviews: Mapping[str, StudyReview]) ->
     while max(needs.values(), default=0) > len(needs):
         needs = {site: needed for site, needed in needs.items() if needed <= len(needs)}
     return set(needs)
+
+
+def needs_new_review(review: StudyReview | None, reviewed_size: int, size: int) -> bool:
+    """Return whether a site must review a run for another number of sites. Fewer would only add to its objections."""
+    if review is not None and refuses(review):
+        return size > reviewed_size
+    return size != reviewed_size
 
 
 def format_objections(reviews: Mapping[str, StudyReview]) -> str:

@@ -145,3 +145,24 @@ def test_a_run_stops_early_if_its_held_out_sets_give_no_metrics(tmp_path, monkey
         federation.client.resume(run)
         until(lambda: federation.client.status(run).round > 4)
         federation.client.stop(run)
+
+
+def test_sites_that_refuse_are_not_told_that_they_are_too_few(federation):
+    for home in list_homes(federation).values():
+        write_policy(home, {"max_rounds": 1, "smallest_cohort": 3})
+    draft = federation.client.review(PLAN, TASKS["anna"])
+    run = settle(federation.client, federation.client.submit(PLAN, TASKS["anna"]))
+    for reason in (draft.reason, run.reason):
+        assert ("max_rounds" in reason, "smallest_cohort" in reason) == (True, False)
+
+
+def test_the_remaining_sites_review_the_plan_for_their_number(federation):
+    homes = list_homes(federation)
+    write_policy(homes["anna"], {"max_rounds": 1})
+    write_policy(homes["bert"], BUDGET | {"smallest_cohort": 3})
+    plan = PLAN | {"cohort": {"minimum": 2}}
+    draft = federation.client.review(plan, TASKS["anna"])
+    run = settle(federation.client, federation.client.submit(plan, TASKS["anna"]))
+    assert (draft.state, run.state) == ("refused", "failed")
+    assert "smallest_cohort" in run.reason
+    assert not any(map(list_charges, homes.values()))
