@@ -156,8 +156,11 @@ class Ledger:
     def reserve(self, federation: str, run: str, decide: Callable[[Sequence[Entry]], Reservation | None]) -> None:
         """Replace a run's reservation with the result of ``decide``, during which nothing is charged or reserved."""
         with self.chain.held() as entries:
-            others = [one for one in self.list_reservations() if (one.federation, one.run) != (federation, run)]
-            write_reservations(self.reservations, [*others, *filter(None, [decide(entries)])])
+            before = self.list_reservations()
+            after = [one for one in before if (one.federation, one.run) != (federation, run)]
+            after += filter(None, [decide(entries)])
+            if set(after) != set(before):  # a change of the file makes the site review its refused runs again
+                write_reservations(self.reservations, after)
 
     def unreserve(self, federation: str, run: str) -> None:
         """Free what is left of a run's reservation."""

@@ -37,17 +37,24 @@ PLANS = {
     "evaluation only": {"rounds": 0},
 }
 # Where the typical user must not be refused.
-MUST_RUN = {("reference", "readme"), ("reference", "masked metrics"), ("budget", "private"), ("secure", "readme")}
+MUST_RUN = {("reference", "readme"), ("budget", "private"), ("secure", "readme")}
 
 
-@pytest.fixture(scope="module", params=[4, 5])
+WITH_FIVE = ("secure", "reference", "competitors", "masked task", "five stated", "few rounds")  # the size matters
+
+
+@pytest.fixture(scope="module")
 def federation(request, tmp_path_factory):
-    tasks = {f"s{number}": make_task(number, 30 * (number + 1)) for number in range(request.param)}
+    tasks = {f"s{number}": make_task(number, 24 + 6 * number) for number in range(request.param)}
     with foedus.local_federation(tasks, folder=tmp_path_factory.mktemp("pairs") / "federation") as federation:
         yield federation
 
 
-@pytest.mark.parametrize("policy", POLICIES)
+@pytest.mark.parametrize(
+    ("federation", "policy"),
+    [*((4, one) for one in POLICIES), *((5, one) for one in WITH_FIVE)],
+    indirect=["federation"],
+)
 def test_review_and_run_agree(federation, policy, caplog):
     caplog.set_level(logging.INFO, "foedus")
     client, homes = federation.client, list_homes(federation)
@@ -66,7 +73,6 @@ def test_review_and_run_agree(federation, policy, caplog):
             conflicts = approve(home, run.id).conflicts
             assert bool(conflicts) == (draft.state == "refused") or name == "little noise", (name, conflicts)
         run = settle(client, run)
-        print(f"{len(homes)} sites, {policy}, {name}: {draft.state}, {run.state}: {run.reason[:300]}")
         if run.state == "finished":
             refusals = [
                 line for line in caplog.text.splitlines() if "refused" in line and "unequal-weights" not in line

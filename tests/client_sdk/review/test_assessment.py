@@ -143,6 +143,11 @@ def test_the_suggested_epsilon_fits_and_wastes_little(site):
     assert site.review(make_plan(suggested), "r3").objections == ()
 
 
+def test_a_refusal_writes_no_file_that_would_trigger_another_review(site):
+    assert not site.review(with_noise(0.5)).accepts
+    assert not site.budgets.ledger.reservations.exists()
+
+
 def test_an_ended_run_frees_what_it_has_not_spent(site):
     site.review(make_plan(7.0))
     site.budgets.ledger.unreserve("f", "r1")
