@@ -135,7 +135,7 @@ def sign(
     operator: Path,
     as_json: bool,
 ) -> None:
-    """Sign and publish a roster of the active sites' names, keys and roles.
+    """Sign and publish a roster of names, keys and roles.
 
     Compare each new key id and role out of band, for example by phone, with 'foedus site status' at that site. Only
     members with the role "site" can receive the key of a homomorphic run.
@@ -215,7 +215,7 @@ def sign(
 @operator_option
 @json_option
 def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
-    """Show and verify the current roster with its members, committee and submitters."""
+    """Show and verify the current roster, committee and submitters."""
     from ...privacy.pki.certificates import key_sha256, read_identity
     from ...privacy.secagg.crypto.signing import site_id
     from ...protos.v1 import operations_pb2

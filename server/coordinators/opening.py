@@ -117,7 +117,7 @@ async def _wait_for_cohort(
             text, seconds = review
             if text:
                 announce_wait(fed, run, attempt.number, text)
-            await _wait_for_change(fed, run_id, seconds, 0)
+            await _wait_skippably(fed, run_id, seconds, 0)  # as for a retry, 'run resume' is no error
             began += fed.clock.monotonic() - now
             continue
         pool, cohort = find_pool(fed, run, attempt), run.plan.cohort

@@ -196,9 +196,9 @@ async def test_site_outside_its_hours_is_waited_for(tmp_path, protection):
         usual = policy.read_text()
         policy.write_text(f'hours = "{now + timedelta(hours=2):%H:%M}-{now + timedelta(hours=3):%H:%M}"\n{usual}')
         run = await trial.submit(default_plan(3, protection=protection))
-        assert (await retried(trial, run, 5)).startswith("waiting for site-1 (SiteVeto: it is")
-        policy.write_text(usual)
+        await trial.until(lambda: reason(trial, run).startswith("waiting for site-1 (SiteVeto: it is"), "the wait")
         await resume(trial, run)
+        policy.write_text(usual)
         await assert_finishes(trial, run, 6.0)
 
 
@@ -344,6 +344,7 @@ async def test_site_that_restarts_while_training_can_still_pay_for_the_last_roun
     assert count_charges(home) == 3
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_round_limit_ends_a_masked_run_until_the_site_raises_it(tmp_path):
     async with federation(tmp_path, (1, 2, 3, 4, 5), STRICT) as trial, serving(trial.local, *trial.homes):
         policy = trial.homes[0].policy

@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import replace
+from types import SimpleNamespace
 from pathlib import Path
 
 import compressed_task
@@ -99,7 +100,9 @@ def test_only_a_codec_for_uploads_changes_digests_and_excludes_older_sites():
 @pytest.mark.parametrize("table", [{"name": "top-k"}, {"name": "random-k", "error_feedback": True}])
 def test_a_site_refuses_to_mask_what_the_server_should_have_refused(tmp_path, table):
     assignment = replace(ASSIGNMENT, protection="masks", compression=Compression(**table))
-    assert check_assignment(SiteHome(tmp_path), None, assignment, 0, trains=True).code == "SiteVeto"
+    (tmp_path / "policy.toml").write_text(f'[tasks.{assignment.task}]\ncode_sha256 = "any"\n')
+    refusal = check_assignment(SiteHome(tmp_path), SimpleNamespace(code_sha256="ab" * 32), assignment, 0, trains=True)
+    assert (refusal.code, table["name"] in refusal.reason or "error_feedback" in refusal.reason) == ("SiteVeto", True)
 
 
 def test_warnings_explain_overshooting_and_enlarged_norms():
