@@ -106,9 +106,9 @@ def test_policy_refuses_a_task_that_names_no_person(tmp_path):
     policy = {"datasets": {"scans": {"unit": "person", "max_epsilon": 8.0}}}
     with foedus.local_federation(tasks, folder=tmp_path, policy=policy) as federation:
         shown = run(federation, tasks["north"], cohort={"quorum": 1}, **PRIVATE)
-    reasons = {part.site: part.reason for part in shown.rounds[0].participations if part.verdict == "refused"}
-    assert list(reasons) == ["east"]
-    assert "protects dataset scans per person" in reasons["east"]
+    assert [part.site for part in shown.rounds[0].participations if part.site == "east"] == []
+    assert shown.reason.startswith("went on without east")
+    assert "protects dataset scans per person" in shown.reason
     assert run_ledger(tmp_path, "east", "export", "--json") == []
     assert shown.privacy_by_site["north"].unit == "person"
 
