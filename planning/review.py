@@ -132,27 +132,35 @@ def _review_round(
         except SiteVeto as error:
             yield from error.objections
     if earlier_uses:
-        yield from _check_reuse(site, session, earlier_uses, roster_size - size, dp_sgd=epsilon is not None)
+        sizes = range(min(size, plan.cohort.sites_needed), size + 1)  # some of the sites may be offline
+        yield from _check_reuse(site, session, earlier_uses, sizes, roster_size, dp_sgd=epsilon is not None)
 
 
 def _check_reuse(
-    site: Requirements, session: SessionDescriptor | None, earlier: Sequence[ModelUse], num_idle: int, *, dp_sgd: bool
+    site: Requirements,
+    session: SessionDescriptor | None,
+    earlier: Sequence[ModelUse],
+    sizes: range,
+    roster_size: int,
+    *,
+    dp_sgd: bool,
 ) -> Iterator[Objection]:
     """Yield an objection unless some choice of participants lets the site train from the model again.
 
     Args:
         session: None under the committee, to which any site on the roster may contribute.
-        num_idle: Number of sites on the roster that are not in the round.
+        sizes: The numbers of participants that the round can have.
     """
     if site.allows_repeats(dp_sgd=dp_sgd):
         yield from check_earlier_noise(site, earlier)
         return
     limits = site.secure
     if session is not None and all(use.summed is not None for use in earlier):
-        sizes = {len(use.summed or ()) for use in earlier}
-        if limits.repeats == "same-participants" and sizes == {len(find_fixed_cohort(session))}:
+        cohorts = {use.summed or frozenset() for use in earlier}
+        can_match = len(cohorts) == 1 and len(cohorts.pop()) in sizes and bool(find_fixed_cohort(session))
+        if limits.repeats == "same-participants" and can_match:
             return
-        can_exclude = num_idle >= max(use.colluders for use in earlier) + limits.min_honest
+        can_exclude = roster_size - sizes.start >= max(use.colluders for use in earlier) + limits.min_honest
         if can_exclude and len({use.work for use in earlier}) < limits.trainings_per_model:
             return
     reason = f"model-reused: this model was used in round {earlier[-1].round} of run {earlier[-1].run}"

@@ -52,6 +52,7 @@ def reasons(trial, run):
 
 
 @pytest.mark.parametrize("protection", ["sketch", "shares"])
+@pytest.mark.usefixtures("without_review")
 async def test_sites_refuse_reuse_with_nearly_the_same_cohort(spent, protection):
     trial, summed = spent
     inside, others = divided(trial, summed)
@@ -81,4 +82,4 @@ async def test_model_is_reused_once_if_enough_sites_are_excluded(spent):
         np.testing.assert_array_less(np.abs(model - 0.75), 0.26)
         again = await trial.local.ended(await trial.submit(plan_for(6, "shares")))
     assert again.state == "failed"
-    assert any("trainings_per_model is 2" in reason for reason in reasons(trial, again.id))
+    assert ("model-reused" in again.reason, list(again.rounds)) == (True, [])

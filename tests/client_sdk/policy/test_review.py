@@ -235,7 +235,8 @@ def test_same_participants_may_repeat_a_start():
     policy = STRICT | {"secure": {"repeat_starts": ["same-participants"]}}
     use = ModelUse("first", 1, 1, frozenset(bytes([site]) for site in range(5)))
     assert not review(policy, MASKS, 5, earlier_uses=[use])
-    assert review(policy, MASKS, 6, earlier_uses=[use])
+    assert not review(policy, MASKS, 6, earlier_uses=[use])  # the sixth may be offline
+    assert review(policy, MASKS | {"cohort": {"minimum": 6}}, 6, earlier_uses=[use])
     assert review(policy, MASKS, 5, earlier_uses=[replace(use, summed=None)])
 
 

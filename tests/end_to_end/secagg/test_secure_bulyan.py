@@ -79,6 +79,7 @@ async def test_bulyan_over_shares_tolerates_a_selected_byzantine_site(tmp_path, 
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_review")
 async def test_sites_that_allow_no_new_groups_in_every_round_say_so_before_they_send_anything(tmp_path):
     async with loopback(tmp_path) as local:
         homes, _ = await federated(local, Ed25519PrivateKey.generate(), f"secure = {{ {TRUSTING} }}\n")
