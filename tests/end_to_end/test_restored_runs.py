@@ -100,6 +100,7 @@ async def test_plain_run_ends_with_the_uninterrupted_model(trial, backup_after, 
     assert "repeats the lost rounds" in trial.notices(run)["server_restored"]
 
 
+@pytest.mark.usefixtures("without_review")
 async def test_a_run_that_had_failed_in_the_backup_is_resumed_after_its_lost_rounds(trial):
     await trial.enrol([1, 1], policies=["max_rounds = 1\n"])
     await trial.connect()
