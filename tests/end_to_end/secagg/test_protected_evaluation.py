@@ -155,6 +155,7 @@ async def test_evaluation_is_charged_before_the_data_are_read(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("evaluation", [PRIVATE, MASKED])
+@pytest.mark.usefixtures("without_review")
 async def test_site_that_ignores_the_new_fields_refuses(tmp_path, monkeypatch, evaluation):
     parse = wire.assignment_from_pb
 

@@ -46,7 +46,7 @@ async def test_five_strict_sites_accept_the_trimmed_mean_and_wait_for_each_other
     assert (predicted.strict_refusal, predicted.strict_uploads) == (None, 5)
     await world.set_up(5, started=range(4), policies=dict.fromkeys(range(5), STRICT))
     run = await world.submit(validate(Plan, make_values("trimmed-mean"), "plan"))
-    await world.waits(run, "the round lacks s4")
+    assert "waiting for 5 sites" in await world.waits(run, "s4 (not connected)")
     await world.start([4])
     assert_close((await world.finished(run)).trainable_D, follow(reference.trimmed_mean, 1, range(5), (1,)))
     assert "committee_exposure" not in world.notices(run)
