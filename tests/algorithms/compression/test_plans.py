@@ -2,8 +2,8 @@
 
 import re
 from dataclasses import replace
-from types import SimpleNamespace
 from pathlib import Path
+from types import SimpleNamespace
 
 import compressed_task
 import foedus
