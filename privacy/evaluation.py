@@ -191,16 +191,19 @@ def release_metrics(
             hint="the task must compute every metric in evaluation.privacy.bounds for any single example",
         )
     count, means, omitted = max(1, round(counted)), {}, {}
+    has_examples = counted > _LIKELY_MISSING * deviation  # otherwise any share of the count is only noise
     rows = means_3M.reshape(3, -1).T.tolist()
     for (name, (low, high)), (total, missing, marks) in zip(bounds.items(), rows, strict=True):
         clipped = marks / _CLIPPED_COUNT
-        if missing <= min(_SIGNIFICANT_MISSING * deviation, max(count / 2, _LIKELY_MISSING * deviation)):
+        is_mostly_missing = has_examples and missing > max(count / 2, _LIKELY_MISSING * deviation)
+        is_mostly_clipped = abs(clipped) > max(_MAX_CLIPPED * count, _SIGNIFICANT_CLIPPED * deviation / _CLIPPED_COUNT)
+        if missing <= _SIGNIFICANT_MISSING * deviation and not is_mostly_missing:
             missing = 0  # subtracting it would add noise to every complete metric
         if name in non_means:
             omitted[name] = NOT_A_MEAN
         elif missing > _MAX_SKIPPED * count:
             omitted[name] = MISSING
-        elif abs(clipped) > max(_MAX_CLIPPED * count, _SIGNIFICANT_CLIPPED * deviation / _CLIPPED_COUNT):
+        elif has_examples and is_mostly_clipped:
             omitted[name] = MOSTLY_CLIPPED
         else:
             restored = total + (1 - _CLIPPED_TOTAL) * clipped

@@ -55,3 +55,9 @@ def test_every_counter_gets_the_noise_of_the_charged_event():
     # A Gaussian mechanism with multiplier z moves its output by at most 1 / z deviations.
     worst = PooledMetrics("binary").compute([-50.0], [1]).count(layout)
     assert 0.8 / 2.0 < np.linalg.norm(worst / deviation) < 1 / 2.0
+
+
+def test_noise_rarely_makes_a_site_without_examples_report_missing_values():
+    settings = Evaluation(privacy={"bounds": {"loss": [0, 1]}, "noise_multiplier": 5.0})
+    draws = [release_metrics([], settings.privacy, calibrate(settings, 1)) for _ in range(1500)]
+    assert sum(bool(one.omitted) for one in draws) <= 2
