@@ -31,6 +31,7 @@ MAX_PEER_RECORD_BYTES = 512  # signed record that introduces a site to its peers
 MAX_LABEL_BYTES = 2048  # header of a site-to-site gossip message
 MAX_GOSSIP_BYTES = 1 << 20  # JSON of a gossip round's settings and aggregation rule
 MAX_SEAL_BYTES = 2 << 10  # signed head of a site's hash-chained log of gossip merges (``Evaluation.seal``)
+LEDGER_STATE_BYTES = 16 << 10  # encrypted summary of a privacy ledger, padded so that its length says nothing
 MAX_WATERMARKS = 64  # runs whose watermarks a site keeps and returns
 MAX_WATERMARK_BYTES = 1024  # token of one watermark
 MAX_STALENESS = 1001  # length of the table that weights an asynchronous update by its staleness

@@ -32,6 +32,7 @@ SPLIT_LEARNING: Final = "split-learning"  # the feature of a site that can take 
 BATCHES: Final = "batches"  # the feature of a site that reads several messages from one ``ServerMessage``
 INLINE_MODELS: Final = "inline-models"  # the feature of a site that takes a small model from its assignment
 SPLIT_WORKER: Final = "split-worker"  # the feature of a member that runs the upper layers for such sites
+LEDGER_STATES: Final = "ledger-states"  # the feature of a site that sends a ``LedgerState`` and answers a ``Ping``
 STUDIES: Final = "studies"  # the feature of a site that reads a ``StudyProposal``
 STUDY_APPROVAL: Final = "study-approval"  # the feature of a site whose administrator approves each study
 STUDY_REVIEW: Final = "study-review"  # the feature of a site that reviews a whole run before its first round
@@ -241,6 +242,28 @@ class Welcome:
     instance: int = 0
     accepts_inline_updates: bool = False
     accepts_privacy_units: bool = False
+    keeps_ledger_states: bool = False
+    ledger_state: bytes = field(default=b"", repr=False)  # the site's latest ``LedgerState.sealed``
+
+
+@dataclass(frozen=True, slots=True)
+class LedgerState:
+    """An encrypted summary of a site's privacy ledger, which the server returns in the next ``Welcome``."""
+
+    number: int
+    sealed: bytes = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class LedgerReceipt:
+    """The confirmation that the ``LedgerState`` with this number is stored durably."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class Ping:
+    """A check that a site's process is alive, and the site's reply."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -635,6 +658,8 @@ SiteMessage = (
     | CommitteeKeys
     | StudyDecision
     | StudyReview
+    | LedgerState
+    | Ping
 )
 ServerMessage = (
     Welcome
@@ -655,4 +680,6 @@ ServerMessage = (
     | StudyProposal
     | StudyEnd
     | ReviewRequest
+    | LedgerReceipt
+    | Ping
 )

@@ -16,6 +16,7 @@ from ..errors import ProtocolError
 from .address import MAX_ADDRESSES
 from .assignments import assignment_from_pb, assignment_to_pb, counted_from_pb, counted_to_pb, work_from_pb, work_to_pb
 from .bounds import (
+    LEDGER_STATE_BYTES,
     MAX_COMMITTEE_BYTES,
     MAX_EXAMPLES,
     MAX_EXCHANGE_KEYS,
@@ -60,10 +61,13 @@ from .messages import (
     InlineReceipt,
     InlineUpdate,
     KeysInUse,
+    LedgerReceipt,
+    LedgerState,
     Outcome,
     ParcelTaken,
     ParcelWaits,
     Phase,
+    Ping,
     PrivacyReport,
     PublishedRoster,
     Question,
@@ -180,6 +184,10 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
         case StudyReview():
             fields = asdict(message) | {"objections": objections_to_pb(message.objections)}
             return session_pb2.SiteMessage(study_review=session_pb2.StudyReview(**fields))
+        case LedgerState():
+            return session_pb2.SiteMessage(ledger_state=session_pb2.LedgerState(**asdict(message)))
+        case Ping():
+            return session_pb2.SiteMessage(ping=session_pb2.Ping())
 
 
 def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
@@ -245,6 +253,11 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
             return _decision_from_pb(message.study_decision)
         case "study_review":
             return _review_from_pb(message.study_review)
+        case "ledger_state":
+            state = message.ledger_state
+            return LedgerState(state.number, require_size(state.sealed, LEDGER_STATE_BYTES, "the site's ledger state"))
+        case "ping":
+            return Ping()
         case _:
             raise ProtocolError("the site sent an empty message")
 
@@ -263,6 +276,8 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
                 instance=message.instance,
                 accepts_inline_updates=message.accepts_inline_updates,
                 accepts_privacy_units=message.accepts_privacy_units,
+                keeps_ledger_states=message.keeps_ledger_states,
+                ledger_state=message.ledger_state,
             )
             return session_pb2.ServerMessage(welcome=welcome)
         case Assignment():
@@ -312,6 +327,10 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
             return session_pb2.ServerMessage(study_end=session_pb2.StudyEnd(**asdict(message)))
         case ReviewRequest():
             return session_pb2.ServerMessage(review_request=session_pb2.ReviewRequest(**asdict(message)))
+        case LedgerReceipt(number):
+            return session_pb2.ServerMessage(ledger_receipt=session_pb2.LedgerReceipt(number=number))
+        case Ping():
+            return session_pb2.ServerMessage(ping=session_pb2.Ping())
 
 
 def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
@@ -332,7 +351,13 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
                 welcome.instance,
                 welcome.accepts_inline_updates,
                 welcome.accepts_privacy_units,
+                welcome.keeps_ledger_states,
+                require_size(welcome.ledger_state, LEDGER_STATE_BYTES, "the site's ledger state"),
             )
+        case "ledger_receipt":
+            return LedgerReceipt(message.ledger_receipt.number)
+        case "ping":
+            return Ping()
         case "receipt":
             reply = message.receipt
             return InlineReceipt(reply.number, receipt_from_pb(reply.receipt) if reply.HasField("receipt") else None)

@@ -67,6 +67,7 @@ class Charge:
         accountant: the name of the privacy accountant.
         software: the packages and versions that computed ``epsilon``.
         unit: the privacy unit of ``epsilon``.
+        recovered: the ledger had lost this charge. ``epsilon`` then covers all charges that were recovered with it.
     """
 
     use: Use
@@ -76,6 +77,7 @@ class Charge:
     software: str
     unix_seconds: float
     unit: Unit = "example"
+    recovered: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,7 +96,22 @@ class Released:
         return self.federation, self.run, self.round
 
 
-Entry: TypeAlias = Charge | Released
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recovered:
+    """The end of a recovery from the state that a server kept. No result is sent under an earlier charge.
+
+    Attributes:
+        sha256: the last hash of the ledger that the state summarised, or the digest of a state that cannot be read.
+        assumed: what the administrator has assumed about charges that could not be recovered; empty if there are none.
+    """
+
+    federation: str
+    sha256: str
+    unix_seconds: float
+    assumed: Literal["", "exhausted", "unused"] = ""
+
+
+Entry: TypeAlias = Charge | Released | Recovered
 
 
 def format_entry(entry: Entry) -> str:
@@ -111,6 +128,8 @@ def entry_fields(entry: Entry) -> dict[str, Any]:
         for name in ("split", "statistics", "activations", "honest_sites", "colluders", "exact_method"):
             if not data["use"][name]:
                 del data["use"][name]
+        if not entry.recovered:
+            del data["recovered"]
         for fields in (data, data["use"]):
             if fields["unit"] == "example":
                 del fields["unit"]
@@ -125,8 +144,11 @@ def parse_entry(text: str | bytes) -> Entry:
     """
     try:
         data = json.loads(text)
-        if data.pop("entry") == Released.__name__:
+        kind = data.pop("entry")
+        if kind == Released.__name__:
             return Released(**data)
+        if kind == Recovered.__name__:
+            return Recovered(**data)
         use = data.pop("use")
         events = tuple(event_from_dict(event) for event in use.pop("events"))
         statistics = tuple(use.pop("statistics", ()))
