@@ -27,7 +27,7 @@ def plan_assignment(plan: Plan, work: Work) -> Assignment:
         seed=plan.seed,
         local_buffers=plan.aggregator.buffers == "local",
         protection=plan.protection,
-        examples_per_weight=_count_examples_per_weight(plan),
+        examples_per_weight=count_examples_per_weight(plan),
         privacy=plan.example_privacy,
         staleness=staleness,
         evaluation=plan.evaluation if plan.evaluation.protected else None,
@@ -39,7 +39,7 @@ def plan_assignment(plan: Plan, work: Work) -> Assignment:
     )
 
 
-def _count_examples_per_weight(plan: Plan) -> int:
+def count_examples_per_weight(plan: Plan) -> int:
     """Return 0 unless the site itself multiplies its update by a weight."""
     if is_example_weighted(plan):
         return plan.secure.examples_per_weight

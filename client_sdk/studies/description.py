@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 
 from ...core.parameters import DICTIONARY, TOTAL_EPSILON
+from ...core.protections import Access
 from ...errors import ConfigError
 from ...plan import Plan
+from ...planning.assignments import count_examples_per_weight
 from ...planning.check.disclosure import describe_disclosure
 from ...planning.outline import NOMINAL_LAYOUT, count_sites_needed, outline_round
 from ...planning.tabular import TASK_NAME
@@ -17,10 +19,16 @@ from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.query import Query
 from ...privacy.events import Event, Gaussian, SkellamSum
 from ..ledger.settings import DatasetSettings
+from .outgoing import Status, When, select_items
 from .terms import Terms
 
 ROUNDING = 1.01  # a session's noise is rounded to its integer grid
 GROWTH_MARGIN = 1.05  # subsampled steps do not compose exactly like Gaussian releases
+STATUS_LABELS = {
+    Status.CHARGED: "covered by ε",
+    Status.EXACT: "not covered by ε",
+    Status.PUBLIC: "independent of the records",
+}
 
 
 def list_columns(terms: Terms) -> tuple[str, ...]:
@@ -36,32 +44,87 @@ def list_columns(terms: Terms) -> tuple[str, ...]:
 
 
 def list_outputs(terms: Terms, delta: float, metrics: str = "") -> list[str]:
-    """Describe each kind of data that leaves the site. ``metrics`` are those that it sends, if not the plan's."""
-    outputs = []
-    if terms.tabular is not None:
-        outputs.append("masked, noisy counts of each column's values")
-    elif terms.query is not None and terms.query.analyses:
-        outputs += [describe_analysis(terms.query, index, delta) for index in range(len(terms.query.analyses))]
+    """Describe what leaves the site for a study. ``metrics`` are those that it sends, if not the plan's.
+
+    Each result has a line. The smaller items share one line per status.
+    """
+    details, lines = list_details(terms, delta), []
+    smaller: dict[Status, list[str]] = {}
+    for item in select_items(list_properties(terms, metrics)):
+        if item.detail:
+            lines += [f"{STATUS_LABELS[item.status]}: {item.text}{detail}" for detail in details[item.detail]]
+        else:
+            smaller.setdefault(item.status, []).append(item.text)
+    return lines + [f"{STATUS_LABELS[status]}: {'; '.join(texts)}" for status, texts in smaller.items()]
+
+
+def list_properties(terms: Terms, metrics: str = "") -> set[When]:
+    """Return the properties of a study that decide what leaves the site."""
+    plan, found = terms.plan, set[When]()
+    if terms.tabular is not None or (terms.query is not None and terms.query.noise):
+        found.add(When.NOISY_QUERY)
     elif terms.query is not None:
-        statistics = ", ".join(f"{question.kind} of {question.column}" for question in terms.query.questions)
-        outputs.append(f"masked, {'noisy' if terms.query.noise else 'exact'} counts and totals: {statistics}")
-    dictionary = terms.tabular.used_dictionary if terms.tabular else terms.query.dictionary if terms.query else None
-    outputs += [f"whether {name} fits its definition: {one.describe()}" for name, one in (dictionary or {}).items()]
-    if (plan := terms.plan) is None:
-        return outputs
-    if not dictionary and DICTIONARY in plan.training.parameters:
-        outputs.append("whether each column fits a data dictionary that the plan does not show")
-    noise = "with DP-SGD" if plan.example_privacy else "without DP-SGD"
-    algorithm = f" and {plan.algorithm.name}" if plan.algorithm else ""
-    rounds = "1 round" if plan.rounds == 1 else f"each of {plan.rounds} rounds"
-    if plan.trains:
-        outputs.append(f"in {rounds}, trained {noise}{algorithm}: {_describe_upload(plan)}")
+        found.add(When.EXACT_QUERY)
+    if _list_definitions(terms):
+        found.add(When.DICTIONARY)
+    if plan is None:
+        return found
+    found.add(When.DP_SGD if plan.example_privacy else When.NO_DP_SGD)
     if plan.evaluation.every and metrics != "none":
-        masked = "masked, " if plan.evaluation.is_pooled else ""
-        kind = "noisy" if plan.evaluation.privacy or metrics == "private" else "exact"
-        times = "once" if plan.num_evaluations == 1 else f"{plan.num_evaluations} times"
-        outputs.append(f"{masked}{kind} metrics on held-out data, {times}")
-    return outputs
+        is_noisy = plan.evaluation.privacy is not None or metrics == "private"
+        found.add(When.NOISY_METRICS if is_noisy else When.EXACT_METRICS)
+    if found & {When.DP_SGD, When.NOISY_METRICS}:
+        found.add(When.ACCOUNTED)
+    if not plan.trains:
+        return found
+    route = _find_route(plan)
+    found |= {route, When.SIZE_SENT if route in (When.PLAIN, When.GOSSIP, When.SPLIT) else When.SIZE_KEPT}
+    if plan.example_privacy is None:
+        found.add(When.DISTRIBUTED_DP if route is When.MASKED and plan.secure.noise != "none" else When.NO_NOISE)
+    if plan.shares_noise or count_examples_per_weight(plan):
+        found.add(When.WEIGHTED)
+    return found
+
+
+def list_details(terms: Terms, delta: float) -> dict[str, list[str]]:
+    """Return a study's particulars by ``Item.detail``. Each continues the item's text on a line of its own."""
+    plan, query = terms.plan, terms.query
+    details = {"dictionary": _list_definitions(terms)}
+    if terms.tabular is not None:
+        details["query"] = [" of each column's values"]
+    elif query is not None and query.analyses:
+        details["query"] = [f": {describe_analysis(query, index, delta)}" for index in range(len(query.analyses))]
+    elif query is not None:
+        details["query"] = [": " + ", ".join(f"{one.kind} of {one.column}" for one in query.questions)]
+    if plan is None:
+        return details
+    algorithm = f", by {plan.algorithm.name}" if plan.algorithm else ""
+    rounds = "1 round" if plan.rounds == 1 else f"each of {plan.rounds} rounds"
+    details["training"] = [f"{algorithm}, in {rounds}"]
+    masked = ", masked" if plan.evaluation.is_pooled else ""
+    details["evaluation"] = [masked + (", once" if plan.num_evaluations == 1 else f", {plan.num_evaluations} times")]
+    if plan.split is not None:
+        details["split"] = [f": {plan.split.describe_disclosure()}"]
+    return details
+
+
+def _list_definitions(terms: Terms) -> list[str]:
+    dictionary = terms.tabular.used_dictionary if terms.tabular else terms.query.dictionary if terms.query else None
+    if not dictionary and terms.plan is not None and DICTIONARY in terms.plan.training.parameters:
+        return [", in a data dictionary that the plan does not show"]
+    return [f": {name}, {one.describe()}" for name, one in (dictionary or {}).items()]
+
+
+def _find_route(plan: Plan) -> When:
+    if plan.split is not None:
+        return When.SPLIT
+    if plan.gossip is not None:
+        return When.GOSSIP
+    if not plan.mode.hides_updates:
+        return When.PLAIN
+    if plan.mode.hides_model:
+        return When.ENCRYPTED
+    return When.MASKED if Access.MASKED_SUM in plan.mode.provides else When.SHARED
 
 
 def describe_analysis(query: Query, index: int, delta: float) -> str:
@@ -74,18 +137,6 @@ def describe_analysis(query: Query, index: int, delta: float) -> str:
     if query.noise:
         cost = f"; alone ε = {ROUNDING * epsilon([list_query_events(query)[index]], delta):.3g}"
     return f"{analysis.describe()} ({sums} of {columns}{cost}): {analysis.describe_disclosure(context)}"
-
-
-def _describe_upload(plan: Plan) -> str:
-    if plan.split is not None:
-        return plan.split.describe_disclosure()
-    if plan.gossip is not None:
-        return "the site's model, to other sites"
-    if plan.protection == "none":
-        return "an unmasked update" + ("" if plan.example_privacy else ", the number of examples and training metrics")
-    if plan.mode.hides_model:
-        return "an encrypted update, which the submitter or any site can read if the server passes it on"
-    return "a masked update" if plan.protection in ("masks", "groups") else "a masked or secret-shared update"
 
 
 def describe_learning(terms: Terms, num_sites: int) -> dict[str, str]:

@@ -228,7 +228,7 @@ def test_the_page_states_the_cost_under_this_policy(site):
     site.review(make_plan(7.0))
     facts = list_facts(list_studies(site.home)[0])
     assert ("asks for", "ε = 7 at δ = 1e-05, 88% of the budget of 8") in facts
-    assert ("leaves the site", "noisy metrics on held-out data, 4 times") in facts
+    assert ("leaves the site", "covered by ε: noisy metrics on held-out data, 4 times") in facts
     assert [text.split(" at ")[0] for label, text in facts if label == "privacy cost"] == [
         "training records: ε = 7",
         "held-out records: ε = 7",

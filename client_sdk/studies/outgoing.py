@@ -1,0 +1,260 @@
+"""The declaration of every field that leaves a site, as public, charged or exact.
+
+To declare a new field, add it to a line of ``FIELDS``. If no topic there describes it, add a topic. The approval page,
+the auditor's report and the manual are generated from this module, and a test compares it with the message formats.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Set
+from dataclasses import dataclass
+from enum import Enum, StrEnum, auto
+
+
+class Status(StrEnum):
+    """The relation of an item to the site's records."""
+
+    PUBLIC = "public"  # the same whatever the records are
+    CHARGED = "charged"  # differentially private, and charged to the privacy ledger
+    EXACT = "exact"  # may depend on the records, and no ε covers it
+
+
+class When(Enum):
+    """A property of a study on which it depends whether an item leaves the site."""
+
+    PLAIN = auto()  # the server receives the update
+    MASKED = auto()
+    SHARED = auto()
+    ENCRYPTED = auto()
+    GOSSIP = auto()
+    SPLIT = auto()
+    SIZE_SENT = auto()  # any training without secure aggregation
+    SIZE_KEPT = auto()
+    WEIGHTED = auto()  # secure aggregation adds up the sites' sizes
+    DP_SGD = auto()
+    NO_DP_SGD = auto()
+    DISTRIBUTED_DP = auto()
+    NO_NOISE = auto()  # neither DP-SGD nor distributed DP
+    EXACT_METRICS = auto()
+    NOISY_METRICS = auto()
+    ACCOUNTED = auto()  # DP-SGD or noisy metrics
+    EXACT_QUERY = auto()
+    NOISY_QUERY = auto()
+    DICTIONARY = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """One thing that a recipient can learn.
+
+    Attributes:
+        text: The wording for a site's administrator.
+        when: The properties that a study must all have; none if the item can leave for any study.
+        detail: The key under which ``description.list_details`` has a study's particulars.
+    """
+
+    status: Status
+    text: str
+    when: tuple[When, ...] = ()
+    detail: str = ""
+
+
+Topic = tuple[Item, ...]  # the items that a field can carry
+
+
+def _public(text: str) -> Topic:
+    return (Item(Status.PUBLIC, text),)
+
+
+def _charged(text: str, *when: When, detail: str = "") -> Topic:
+    return (Item(Status.CHARGED, text, when, detail),)
+
+
+def _exact(text: str, *when: When, detail: str = "") -> Topic:
+    return (Item(Status.EXACT, text, when, detail),)
+
+
+def _trained(text: str, route: When) -> Topic:
+    return (
+        *_charged(f"{text}, trained with DP-SGD", route, When.DP_SGD, detail="training"),
+        *_exact(f"{text}, trained without DP-SGD", route, When.NO_NOISE, detail="training"),
+    )
+
+
+# Results. Their digests, signatures, shares and ciphertexts belong to them.
+PLAIN_UPDATE = _trained("an unmasked update", When.PLAIN)
+MASKED_UPDATE = (
+    *_trained("a masked update", When.MASKED),
+    *_charged("a masked update with distributed DP", When.MASKED, When.DISTRIBUTED_DP, detail="training"),
+)
+SHARED_UPDATE = _trained("a masked or secret-shared update", When.SHARED)
+ENCRYPTED_UPDATE = _trained(
+    "an encrypted update, which the submitter or any site can read if the server passes it on", When.ENCRYPTED
+)
+UPDATE = (*PLAIN_UPDATE, *MASKED_UPDATE, *SHARED_UPDATE, *ENCRYPTED_UPDATE)
+MODEL = _trained("the site's model, to other sites", When.GOSSIP)
+ACTIVATIONS = _exact("the site's layers and every step of split learning", When.SPLIT, detail="split")
+METRICS = (
+    *_charged("noisy metrics on held-out data", When.NOISY_METRICS, detail="evaluation"),
+    *_exact("exact metrics on held-out data, and the number of those records", When.EXACT_METRICS, detail="evaluation"),
+)
+ANSWER = (
+    *_charged("masked, noisy counts and totals", When.NOISY_QUERY, detail="query"),
+    *_exact("masked, exact counts and totals", When.EXACT_QUERY, detail="query"),
+)
+
+# Other things that depend on the records.
+SIZE = _exact("the number of examples that the site trains on, and its steps", When.SIZE_SENT)
+SUMMED_SIZE = _exact(
+    "the number of examples, in a sum over all sites; two sums that differ by one site reveal it", When.WEIGHTED
+)
+TRAINING_METRICS = _exact("training metrics", When.SIZE_SENT, When.NO_DP_SGD)
+OVERLAP = _exact("whether held-out records were also trained on", When.EXACT_METRICS, When.NO_DP_SGD)
+FIT = _exact("whether a column fits its definition", When.DICTIONARY, detail="dictionary")
+EPSILON = (
+    *_exact("the ε spent", When.DP_SGD, When.SIZE_SENT),
+    *_exact("the ε spent, rounded up so that it shows only the site's approximate size", When.DP_SGD, When.SIZE_KEPT),
+)
+DISJOINTNESS = _exact("whether any record is both trained on and held out", When.ACCOUNTED)
+TIMING = _exact("how long each job takes, which hints at the site's size")
+REFUSAL = _exact("why the site refuses a job, or the type of error with which it fails")
+
+# Things that do not.
+SETUP = _public("the site's software, devices and model structure")
+POLICY = _public("its policy and decisions")
+KEYS = _public("keys and certificates")
+LEDGER_STATE = _public("its ledger's state, encrypted with a key that only the site has")
+CONTROL = _public("protocol messages")
+SERVICE = _public("its work on other sites' updates, if it is a committee member or split worker")
+
+# A protobuf message, or a class that is encoded in one of its fields; some of its fields; and what they carry.
+FIELDS: tuple[tuple[str, str, Topic], ...] = (
+    # The session.
+    ("Work", "run round phase", CONTROL),
+    ("Hello", "version secagg_version committee_version keeps_watermarks reads_round_files describes_tasks", SETUP),
+    ("Hello", "features without_data device", SETUP),
+    ("Hello", "peer_card committee_record committee_keys", KEYS),
+    ("Hello", "unix_seconds watermarks", CONTROL),
+    ("TaskOffer", "name code_sha256", SETUP),
+    ("Heartbeat", "progress", TIMING),
+    ("TimedActivity", "kind started_seconds_ago ended_seconds_ago", TIMING),
+    ("TimedTransfer", "num_bytes seconds", TIMING),
+    ("Refusal", "code", REFUSAL),
+    ("Refusal", "reason", (*REFUSAL, *FIT)),
+    ("Objection", "rule reason key fix remedy sites_needed scope code", REFUSAL),
+    ("StudyReview", "run sha256", CONTROL),
+    ("StudyReview", "has_budget sites_needed", POLICY),
+    ("StudyReview", "metrics", REFUSAL),
+    ("StudyDecision", "run sha256", CONTROL),
+    ("StudyDecision", "state reason", POLICY),
+    ("Evaluation", "model_sha256", (*CONTROL, *MODEL)),
+    ("Evaluation", "num_examples", (*METRICS, *SIZE)),
+    ("Evaluation", "metrics", (*METRICS, *TRAINING_METRICS)),
+    ("Evaluation", "counts privacy_json omitted", METRICS),
+    ("Evaluation", "overlaps", OVERLAP),
+    ("Evaluation", "attempt leaves", CONTROL),
+    ("Evaluation", "seal", MODEL),
+    ("PrivacyReport", "run round", CONTROL),
+    ("PrivacyReport", "delta unit colluders", POLICY),
+    ("PrivacyReport", "training_epsilon held_out_epsilon unmasked_epsilon", EPSILON),
+    ("PrivacyReport", "disjoint", DISJOINTNESS),
+    ("LedgerState", "number sealed", LEDGER_STATE),
+    ("Ready", "model_sha256", CONTROL),
+    ("TaskSchema", "task schema_json", SETUP),
+    ("TaskSchema", "refusal", REFUSAL),
+    ("ModelSchema", "layout_json rules pretrained ignored config adapter_config digests", SETUP),
+    ("TensorRule", "names adapter_names part optional fill converted", SETUP),
+    # Uploads and downloads.
+    ("InlineUpdate", "number", CONTROL),
+    ("InlineUpdate", "content", (*UPDATE, *SUMMED_SIZE)),
+    ("UploadMessage", "chunk", (*UPDATE, *SUMMED_SIZE)),
+    ("UploadMessage", "split_link", SERVICE),
+    ("UploadHeader", "run round model_sha256 layout_sha256", CONTROL),
+    ("UploadHeader", "num_bytes sha256 masked", UPDATE),
+    ("UploadHeader", "num_examples num_steps", SIZE),
+    ("UploadHeader", "metrics", TRAINING_METRICS),
+    ("UploadHeader", "allows_repeats", POLICY),
+    ("Chunk", "offset data", CONTROL),  # the field that holds a chunk declares its content
+    ("DownloadRequest", "sha256 offset run", CONTROL),
+    ("ResultRequest", "run best", CONTROL),
+    # Masks. The kind of a signed message declares its body.
+    ("SecureMessage", "body", CONTROL),
+    ("SecureMessage", "words", (*ANSWER, *METRICS)),
+    ("SignedMessage", "kind sid sender body signature", CONTROL),
+    ("Kind", "KEYS SHARES UNMASK", KEYS),
+    ("Kind", "COMPLAINT ACK READY CONFIRM", CONTROL),
+    ("Kind", "MASKED", (*MASKED_UPDATE, *ANSWER, *METRICS)),
+    ("Kind", "VOTE", MASKED_UPDATE),
+    ("Kind", "DEAL AGREE PRODUCTS SUM", SHARED_UPDATE),
+    ("Trailer", "total_weight", SUMMED_SIZE),
+    ("Trailer", "limits buffer_sum_F", MASKED_UPDATE),
+    # The committee.
+    ("CommitteeKeys", "record held", KEYS),
+    ("ContributionHeader", "descriptor_digest site", CONTROL),
+    ("ContributionHeader", "ephemeral_key commitments boxes", KEYS),
+    ("ContributionHeader", "allowed limits", POLICY),
+    ("ContributionHeader", "sha256 signature", SHARED_UPDATE),
+    ("MemberMessage", "job_sha256 chunk prepared progress report", SERVICE),
+    ("MemberRefusal", "code reason", SERVICE),
+    ("MemberReport", "job_digest position outcome reason accused step evidence dropped distances", SERVICE),
+    ("MemberReport", "share_digests locked lock_signature weights", SERVICE),
+    ("LinkMessage", "chunk", SERVICE),
+    ("LinkHeader", "job_sha256 peer", SERVICE),
+    # Gossip.
+    ("PeerRecord", "site incarnation address signing_key exchange_key signature", KEYS),
+    ("Delivery", "attempt sender receiver", CONTROL),
+    ("Delivery", "sha256", MODEL),
+    ("ParcelTaken", "sealed_sha256 code reason", CONTROL),
+    ("ParcelMessage", "label chunk", MODEL),
+    ("MessageHeader", "exchange sender receiver sealing_key", KEYS),
+    ("MessageHeader", "num_bytes sha256 sealed_sha256 signature", MODEL),
+    ("GossipMessage", "values_K chosen_D words_W", MODEL),
+    ("GossipMessage", "weight exchanges", CONTROL),
+    ("FullModel", "payload counters_C", MODEL),
+    ("FullModel", "num_examples", SIZE),
+    ("Seal", "federation run site key number unix_seconds", CONTROL),
+    ("Seal", "previous deed_sha256 signature", MODEL),
+    ("UploadReply", "resume_offset", CONTROL),
+    ("Receipt", "accepted code reason", CONTROL),
+    # Split learning.
+    ("SplitHeader", "link", SERVICE),
+    ("SplitMessage", "chunk", ACTIVATIONS),
+    ("Claim", "names", SETUP),
+    ("Fetch", "names", SETUP),
+    ("Weight", "name", SETUP),
+    ("Forward", "number computes_loss training records_graph inputs shapes needs_gradient", ACTIVATIONS),
+    ("Forward", "seed has_random_state", ACTIVATIONS),
+    ("Backward", "number present", ACTIVATIONS),
+    ("Step", "rate scale norm", ACTIVATIONS),
+    ("Finish", "num_examples num_steps", SIZE),
+    ("Finish", "loss", TRAINING_METRICS),
+    ("Welcome", "layout", SERVICE),
+    ("Digests", "sha256", SERVICE),
+    ("Outputs", "differentiable shapes", SERVICE),
+    ("Gradients", "present loss", SERVICE),
+    ("Norm", "norm", SERVICE),
+    # Enrolment and attestation.
+    ("JoinRequest", "secret request_pem signing_key", KEYS),
+    ("RenewRequest", "request_pem", KEYS),
+    ("RecoverRequest", "certificate_pem request_pem", KEYS),
+    ("AttestationIdentity", "certificates public_area", KEYS),
+    ("AttestationEvidence", "challenge quote signature pcr_values tasks records_sha256", SETUP),
+)
+
+TOPICS: dict[str, Topic] = {f"{owner}.{name}": topic for owner, names, topic in FIELDS for name in names.split()}
+
+
+def list_items(fields: Iterable[str] = TOPICS) -> list[Item]:
+    """Return what these fields can carry: results first, then other exact items, and public ones last."""
+    items = dict.fromkeys(item for name in fields for item in TOPICS.get(name, ()))
+    return sorted(items, key=_rank)
+
+
+def select_items(properties: Set[When], fields: Iterable[str] = TOPICS) -> list[Item]:
+    """Return what these fields carry for a study with these properties."""
+    return [item for item in list_items(fields) if properties >= set(item.when)]
+
+
+def _rank(item: Item) -> tuple[bool, ...]:
+    is_trained = item in (*UPDATE, *MODEL, *ACTIVATIONS)
+    return item not in ANSWER, not is_trained, not item.detail, item.status is Status.PUBLIC, not item.when
