@@ -443,6 +443,7 @@ class Member:
         operator_role: "administrator", "researcher" or "viewer", or "" for a site.
         attestation: A site's latest attestation: "verified", "refused", "pending" or "exempt"; "" if none is required.
         attestation_detail: The name of the reference values that it matched, or the reason for the refusal.
+        copy_origin: The address of a second running copy of the site, which the server has turned away lately, or "".
     """
 
     name: str
@@ -465,6 +466,7 @@ class Member:
     operator_role: str = ""
     attestation: str = field(default="", repr=False)
     attestation_detail: str = field(default="", repr=False)
+    copy_origin: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)
