@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+SEVERAL_SITES = "a person with records at several sites can have more than the sum of the sites' ε"
+
 
 def describe_planned_privacy(plan: Mapping[str, Any]) -> str:
     """Return the statement of a run that has not started, or "" if it uses no differential privacy."""
@@ -47,7 +49,8 @@ def describe_targets(plan: Mapping[str, Any], calibrated_rounds: int) -> str:
             covered = f"the first {calibrated_rounds} rounds, and more for all {plan['rounds']}"
         targets.append(f"DP-SGD with {target} for {covered}")
     if training and training.get("noise") == "shared":
-        targets[-1] += " (with shared noise, which relies on secure aggregation and on its bound on colluding sites)"
+        trust = "which relies on secure aggregation and on its bound on colluding sites"
+        targets[-1] += f" (with shared noise, {trust}; {SEVERAL_SITES})"
     if evaluates and held_out:
         targets.append("private evaluation")
     if not targets:

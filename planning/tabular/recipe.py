@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
+from itertools import combinations_with_replacement
 from typing import Any
 
 import numpy as np
@@ -20,7 +22,7 @@ from ...plan import Plan
 from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.dictionary import hash_dictionary
 from ...privacy.evaluation import calibrate
-from ...privacy.events import Gaussian, PoissonSampledGaussian
+from ...privacy.events import Event, Gaussian, PoissonSampledGaussian
 from . import TASK_NAME, network
 from .budget import find_multiplier, find_total_multiplier
 from .model import MAX_WIDTH, PREPROCESSING, TabularModel
@@ -160,8 +162,12 @@ def _plan_evaluation(plan: TabularPlan, statistics: Statistics) -> dict[str, Any
     return evaluation | {"every": plan.rounds, "privacy": privacy}
 
 
-def compute_total_epsilon(plan: Plan, statistics: Statistics) -> float:
-    """Return the ε of a finished private run with its statistics, as the sites' ledgers compute it."""
+def compute_total_epsilon(plan: Plan, statistics: Statistics, num_sites: int = 1) -> float:
+    """Return the ε of a finished private run with its statistics, for a person with a record at ``num_sites`` sites.
+
+    For one site it equals that of the ledgers. The sites share the noise of the statistics, so there a person's
+    sensitivities add up. Training and evaluation have each site's own noise, and compose.
+    """
     privacy, training = plan.example_privacy, plan.training
     assert privacy is not None  # noqa: S101  (callers ask for private plans only)
     rate = min(1.0, training.batch_size / training.parameters["rows_per_site"])
@@ -170,9 +176,13 @@ def compute_total_epsilon(plan: Plan, statistics: Statistics) -> float:
         sampling_probability=rate,
         steps=(training.steps or 0) * plan.rounds * count_trainings(plan.algorithm),
     )
-    return max(
-        epsilon((*statistics.events, last), privacy.delta) for last in (steps, calibrate(plan.evaluation, plan.rounds))
-    )
+    shared = [
+        replace(one, l2_sensitivity=num_sites * one.l2_sensitivity, l1_sensitivity=num_sites * one.l1_sensitivity)
+        for one in statistics.events
+    ]
+    local: list[Event] = [steps, calibrate(plan.evaluation, plan.rounds)]
+    roles = combinations_with_replacement(local, num_sites)
+    return max(epsilon((*shared, *own), privacy.delta) for own in roles)
 
 
 def describe_privacy(plan: Plan, statistics: Statistics) -> str:
@@ -182,5 +192,6 @@ def describe_privacy(plan: Plan, statistics: Statistics) -> str:
     alone, total = epsilon(statistics.events, privacy.delta), compute_total_epsilon(plan, statistics)
     return (
         f"statistics, training and evaluation together cost each record ε = {total:.4g} at δ = {privacy.delta:g} "
-        f"(the statistics alone: ε = {alone:.3g}); a record is a person if the site's table names one, otherwise a row"
+        f"(the statistics alone: ε = {alone:.3g}); a record is a person if the site's table names one, otherwise a "
+        f"row; a person with a record at two sites has ε = {compute_total_epsilon(plan, statistics, 2):.4g}"
     )

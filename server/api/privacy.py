@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from decimal import ROUND_CEILING, Context
 from typing import Any, get_args
 
-from ...planning.privacy_statement import describe_planned_site_level, describe_targets
+from ...planning.privacy_statement import SEVERAL_SITES, describe_planned_site_level, describe_targets
 from ...privacy.accounting.run_account import read_account
+from ...privacy.accounting.several_sites import bound_several_sites
 from ...privacy.guarantee import Guarantee, Unit, find_weakest
 from ...privacy.lineage import read_lineage
 
@@ -82,7 +84,7 @@ def describe_privacy(
     records = _describe_ledgers(guarantees or {}) or describe_targets(plan, calibrated_rounds or plan["rounds"])
     site_level = _describe_site_level(plan, accounts)
     earlier = _describe_lineage(lineage_json, guarantees or {} if records else None, accounts if site_level else None)
-    return ". ".join(filter(None, (site_level, records, earlier)))
+    return ". ".join(filter(None, (site_level, records, _describe_several_sites(guarantees or {}), earlier)))
 
 
 def read_site_level(accounts: Sequence[str]) -> tuple[float, float] | None:
@@ -172,6 +174,28 @@ def _describe_ledgers(guarantees: Mapping[str, Guarantee | None]) -> str:
         "whether the sets overlap are public)"
         + (f"; unknown for {_list_names(missing)}, whose ledgers have not reported" if missing else "")
     )
+
+
+def _describe_several_sites(guarantees: Mapping[str, Guarantee | None]) -> str:
+    """State the guarantee of a person at two or three sites if the noise is shared, because then ε does not add up."""
+    known = [one for one in guarantees.values() if one is not None]
+    if all(one.colluders is None for one in known):
+        return ""
+    if len(known) < max(3, len(guarantees)) or any(math.isinf(one.unconditional_epsilon) for one in known):
+        return f"with shared noise, {SEVERAL_SITES}"
+    two, three = (
+        f"ε = {_round_up(epsilon, 3):g} at δ = {_round_up(delta, 2):g}"
+        for epsilon, delta in (bound_several_sites(known, 2), bound_several_sites(known, 3))
+    )
+    each = "" if all(one.unit == "person" for one in known) else " (one example at each)"
+    return (
+        f"with shared noise, a person with training records at two sites{each} has at most {two} in this run, "
+        f"and at three sites {three}"
+    )
+
+
+def _round_up(value: float, digits: int) -> float:
+    return float(Context(digits, ROUND_CEILING).create_decimal(f"{value:.12g}"))
 
 
 def _describe_weakest(guarantees: Mapping[str, Guarantee | None]) -> str:
