@@ -109,7 +109,10 @@ def _read_records(query: Query, file: SiteFile) -> Records:
         from ..client_sdk.analytics.analysis_records import prepare_records
 
     try:
-        return prepare_records(file.read(query.columns), query)
+        table = file.read(query.columns)
+        if query.noise:  # the files are at hand, so a misfit is reported exactly
+            prepare_records(table, query.model_copy(update={"noise": None}))
+        return prepare_records(table, query)
     except FoedusError as error:
         raise ConfigError(f"{file.path}: {error}", hint=error.hint) from None
 
@@ -122,7 +125,8 @@ def _list_warnings(query: Query, file: SiteFile, records: Records) -> Iterator[s
         yield f"{repeated}; if it identifies people, set it as the site's person column"
     least = QuerySettings().min_records
     for index, analysis in enumerate(query.analyses):
-        if measure_first_step(query, index, records).num_records < least:
+        num_records = records.num_people if query.noise else measure_first_step(query, index, records).num_records
+        if num_records < least:
             yield (
                 f"analysis {index + 1} ({analysis.method}) can use fewer than {least} of its records, so a real site "
                 "refuses it by default; leave out the columns that the site rarely records"

@@ -12,10 +12,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from ...errors import ConfigError, InvalidUpdate
+from ...errors import ConfigError
 from ...privacy.analytics.analyses.method import Floats, Records
 from ...privacy.analytics.dictionary import Variable
 from ...privacy.analytics.query import Query
+from ..tables.dictionary.coerce import coerce_numbers
 from ..tables.dictionary.requests import apply_dictionary
 from ..tables.table import Table
 
@@ -30,26 +31,26 @@ def prepare_records(table: Table, query: Query, home: Path | None = None) -> Rec
 
     Raises:
         SiteVeto: the site has checked too many definitions of a column.
-        ConfigError: a column is missing, does not fit its definition, or has none and is not numeric.
+        ConfigError: a column is missing, does not fit its definition, or has none and is not numeric. With noise, a
+            cell that does not fit is missing instead.
         InvalidUpdate: there are more records than ``max_records_per_site``.
     """
-    dictionary = query.dictionary or {}
-    table = apply_dictionary(table.select_columns(query.columns), dictionary, home if dictionary else None)
-    if len(table) > query.max_records_per_site:
-        raise InvalidUpdate(
-            f"query {query.name!r} allows at most {query.max_records_per_site} records per site; this site has more",
-            hint="raise max_records_per_site in the query",
-        )
+    dictionary, strict = query.dictionary or {}, query.noise is None
+    table = table.select_columns(query.columns)
+    table = apply_dictionary(table, dictionary, home if dictionary else None, strict=strict)
+    query.require_size(len(table))
     names = dict.fromkeys(name for analysis in query.analyses for name in analysis.list_columns())
-    columns = {name: _read_column(table, name, dictionary.get(name)) for name in names}
+    columns = {name: _read_column(table, name, dictionary.get(name), strict) for name in names}
     for values in columns.values():
         values.flags.writeable = False  # all steps of a query share them
     return Records(columns)
 
 
-def _read_column(table: Table, name: str, variable: Variable | None) -> Floats:
-    if variable is None:
+def _read_column(table: Table, name: str, variable: Variable | None, strict: bool) -> Floats:
+    if variable is None and strict:
         return _read_undefined(table, name)
+    if variable is None:
+        return coerce_numbers(table, name)
     if variable.type != "category":
         return table.numbers(name)
     column = table.columns[name]

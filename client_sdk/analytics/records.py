@@ -16,7 +16,8 @@ from ...core.configuration import validate_json
 from ...errors import ConfigError, TaskFailed
 from ...privacy.analytics.answer import Integers
 from ...privacy.analytics.cells import Values, find_column, to_array
-from ...privacy.analytics.counters import Columns, encode
+from ...privacy.analytics.counters import Columns, count_people, encode
+from ...privacy.analytics.policy import require_people
 from ...privacy.analytics.query import Count, Profile, Query, Question, Top
 from ..config import RecordsEntry
 from ..isolation.call import Call, Control
@@ -51,15 +52,18 @@ class Records:
         """The columns as ``encode`` takes them."""
         return self.select or self.columns
 
-    def compute_counters(self, query: Query) -> Integers:
+    def compute_counters(self, query: Query, min_records: int = 0) -> Integers:
         """Return this site's counts and totals for a query as one int64 vector.
 
         Raises:
             ConfigError: a column is missing or has the wrong type.
             InvalidUpdate: the site has more records than the query allows.
+            SiteVeto: the query has noise, and the site has fewer than ``min_records`` people.
         """
         if query.dictionary and self.rows_R is None:
             raise ConfigError("a data dictionary needs a registered table, but these records come from a function")
+        if query.noise is not None:
+            require_people(query, count_people(query, self.source, self.people_R, self.person_column), min_records)
         return encode(query, self.source, self.people_R, self.person_column)
 
 
@@ -70,12 +74,13 @@ class CountRecords(Call[list[int]]):
     site: SiteFile
     query_json: str
     code_sha256: str = ""
+    min_records: int = 0
 
     def perform(self, _task: Task, _control: Control) -> list[int]:
         entry = cast("RecordsEntry", self.site.parse().records)
         query = validate_json(Query, self.query_json, "the query")
         records = read_records(entry, self.site.home, self.code_sha256)
-        return [int(counter) for counter in records.compute_counters(query)]
+        return [int(counter) for counter in records.compute_counters(query, self.min_records)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,29 +90,46 @@ class CountTable(Call[list[int]]):
     home: Path
     entry_json: str
     query_json: str
+    strict: bool = False
+    min_records: int = 0
 
     def perform(self, _task: Task, _control: Control) -> list[int]:
         entry, query = TableEntry.model_validate_json(self.entry_json), Query.model_validate_json(self.query_json)
-        return [int(counter) for counter in read_table_records(entry, self.home, query).compute_counters(query)]
+        records = read_table_records(entry, self.home, query, strict=self.strict)
+        return [int(counter) for counter in records.compute_counters(query, self.min_records)]
 
 
-def read_table_records(entry: TableEntry, home: Path, query: Query, *, preview: bool = False) -> Records:
+def read_table_records(
+    entry: TableEntry, home: Path, query: Query, *, preview: bool = False, strict: bool = False
+) -> Records:
     """Read the columns of a registered table that a query needs. This blocks, so run it in a thread.
 
-    A ``preview`` sends nothing, so its dictionary does not count towards ``data.max_definitions``.
+    Args:
+        preview: Whether nothing is sent, so that the dictionary does not count towards ``data.max_definitions``.
+        strict: Whether a cell that does not fit the dictionary is an error even if the query has noise.
 
     Raises:
         SiteVeto: a column is not registered, or has had too many definitions.
         ConfigError: the file cannot be read, or does not fit the query's dictionary.
     """
     table = read_entry(entry, home, query.columns, spellings=any(isinstance(one, Top) for one in query.questions))
+    from ..tables.dictionary.coerce import coerce_numbers  # needs pyarrow, whose absence ``read_entry`` explains
+
     if query.dictionary:
-        table = apply_dictionary(table, query.dictionary, None if preview else home)
+        strict = strict or query.noise is None
+        table = apply_dictionary(table, query.dictionary, None if preview else home, strict=strict)
 
     def select(question: Question) -> Values:
+        name = question.column
         if isinstance(question, Top):
-            return table.spell_as(question.column, question.categories)
-        return (table.values if isinstance(question, Count | Profile) else table.numbers)(question.column)
+            return table.spell_as(name, question.categories)
+        if isinstance(question, Profile) and question.counts_misfits and name in table.misfits:
+            return np.where(table.misfits[name], -np.inf, table.values(name))
+        if isinstance(question, Count | Profile):
+            return table.values(name)
+        if query.noise is None:
+            return table.numbers(name)
+        return coerce_numbers(table, name)
 
     return Records({}, table.people, entry.person or "person ID", table.rows, select)
 

@@ -1,6 +1,6 @@
 """Answer federated analytics queries through secure aggregation.
 
-Only masked counts and totals leave the site. Refusals reveal neither the number of records nor their content.
+Only masked counts and totals leave the site. A refusal names no value and no number of records.
 ``Question`` is the server's request, and ``counters_K`` holds the K counts and totals that answer it. A request with
 ``pooled_evaluation`` asks for a round's evaluation metrics instead. Each step of an analysis is a request of its own.
 """
@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from datetime import datetime, time
+from functools import partial
 from typing import TypeVar
 
 import numpy as np
@@ -161,27 +162,31 @@ class QueryResponder:
             return counted
         if isinstance(source, TableEntry):
             await asyncio.to_thread(require_table_budget, self.accounts, policy, query, work.run)
-        counters_K = await self._compute_counters(source, question, query)
+        await asyncio.to_thread(require_exact_allowed, self.accounts, policy, query, work.run)
+        counters_K = await self._compute_counters(source, question, query, policy)
         policy.analytics.require_records(query, num_records(query, counters_K))
         self._counters[work] = counted = _Counted(query, source, counters_K)
         log_event(log, "query_counted", work=str(work), name=query.name, counters=len(counters_K))
         return counted
 
-    async def _compute_counters(self, source: Source, question: Question, query: Query) -> Integers:
-        workers, home = self.workers, self.home.path
+    async def _compute_counters(self, source: Source, question: Question, query: Query, policy: Policy) -> Integers:
+        workers, home, least = self.workers, self.home.path, policy.analytics.min_records
         call: Call[list[int]]
         if isinstance(source, TableEntry):
+            strict = prepares_exact_release(policy, query)
             if workers is None:
-                return await run_task_code(lambda: read_table_records(source, home, query).compute_counters(query))
-            call = CountTable(home, source.model_dump_json(), question.query_json)
+                read = partial(read_table_records, source, home, query, strict=strict)
+                return await run_task_code(lambda: read().compute_counters(query, least))
+            call = CountTable(home, source.model_dump_json(), question.query_json, strict, least)
         elif (
             workers is None
             or workers.file.parse().records != source
             or await asyncio.to_thread(is_imported, source.entry, home)
         ):
-            return await run_task_code(lambda: read_records(source, home, self.records_sha256).compute_counters(query))
+            read = partial(read_records, source, home, self.records_sha256)
+            return await run_task_code(lambda: read().compute_counters(query, least))
         else:
-            call = CountRecords(workers.file, question.query_json, self.records_sha256)
+            call = CountRecords(workers.file, question.query_json, self.records_sha256, least)
         return np.array(await _call_worker(workers.records, call), np.int64)
 
     async def _compute_step(self, source: TableEntry, question: Question, query: Query, policy: Policy) -> Integers:
@@ -298,6 +303,28 @@ def require_table_budget(budgets: PrivacyBudgets, policy: Policy, query: Query, 
         use = _build_use(budgets, policy, "training", run, build_reserve_event(query.reserve))
         unit = _get_unit(policy.data.find(query.columns))
         budgets.require(replace(use, split=NEXT_SPLIT, unit=unit))  # it must fit whichever set a record was in before
+
+
+def require_exact_allowed(budgets: PrivacyBudgets, policy: Policy, query: Query, run: str) -> None:
+    """Refuse an exact query under the budgets of ``[analytics]`` before a record can cause another refusal.
+
+    Raises:
+        BudgetExhausted: one of them is limited.
+    """
+    if query.noise is not None:
+        return
+    policy.analytics.require_budget(query, [NoiselessRelease()])
+    if policy.analytics.dataset is not None:
+        use = _build_use(budgets, policy, "answer", run, NoiselessRelease())
+        budgets.require(replace(use, dataset=policy.analytics.dataset))
+
+
+def prepares_exact_release(policy: Policy, query: Query) -> bool:
+    """Return whether a query announces a release without noise, such as training, and no budget covers the query."""
+    datasets = filter(None, (policy.data.dataset, policy.analytics.dataset))
+    if policy.analytics.max_epsilon is not None or any(policy.limits_of(one).limited for one in datasets):
+        return False
+    return query.reserve == 0
 
 
 def _get_unit(source: Source) -> Coverage:

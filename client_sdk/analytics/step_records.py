@@ -9,9 +9,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ...core.files import sha256_file
 from ...errors import SiteVeto
 from ...privacy.analytics.analyses.method import Exposure, Records
-from ...privacy.analytics.policy import ExposureLimits, measure_first_step
+from ...privacy.analytics.policy import ExposureLimits, measure_first_step, require_people
 from ...privacy.analytics.query import Query
 from ...privacy.analytics.steps import encode_step, measure_step
 from ..isolation.call import Call, Control
@@ -92,6 +93,7 @@ class RecordsCache:
             loaded = self._load(call, query.model_copy(update={"step": None}))
             if call.records_sha256 not in ("", loaded.sha256):
                 raise SiteVeto(CHANGED)
+            require_people(query, loaded.records.num_people, call.limits.min_records)
             if (index := query.step.analysis) not in loaded.exposures:
                 loaded.records.cache.clear()
                 loaded.exposures = {index: measure_first_step(query, index, loaded.records)}
@@ -109,7 +111,9 @@ class RecordsCache:
         if loaded is None or loaded.version != version:
             del loaded  # frees the old version first
             records = read_analysis_records(entry, call.home, query)
-            loaded = _Loaded(version, records, _hash_records(records))
+            # The dictionary decides which edits change the records, so with noise any edit of the file counts.
+            sha256 = sha256_file(call.home / entry.path) if query.noise else _hash_records(records)
+            loaded = _Loaded(version, records, sha256)
         loaded.last_used, self._loaded[key] = time.monotonic(), loaded
         self._schedule_expiry()
         return loaded

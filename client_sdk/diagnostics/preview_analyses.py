@@ -9,7 +9,7 @@ from ...core.configuration import load
 from ...core.output import escape
 from ...errors import PolicyRefused
 from ...privacy.analytics.analyses.method import Records
-from ...privacy.analytics.policy import measure_first_step
+from ...privacy.analytics.policy import measure_first_step, require_people
 from ...privacy.analytics.query import Query, Step
 from ..analytics.analysis_budget import require_analysis_budget
 from ..analytics.responder import choose_source
@@ -42,6 +42,7 @@ def preview_analyses(home: SiteHome, policy: Policy, query: Query) -> dict[str, 
         num_sites = max(policy.for_queries(query.columns).min_sites, query.min_sites)
         try:
             choose_source(policy, None, query.model_copy(update={"step": step}), num_sites, datetime.now().time())
+            require_people(query, records.num_people, policy.analytics.min_records)
             policy.analytics.exposure_limits.require(query, index, exposure)
             refusal = over_budget
         except PolicyRefused as error:
@@ -60,7 +61,7 @@ def preview_analyses(home: SiteHome, policy: Policy, query: Query) -> dict[str, 
         )
     return {
         "query": query.model_dump(mode="json"),
-        "num_records": len(next(iter(records.columns.values()))),
+        "num_records": records.num_people,
         "epsilon": estimate_query_epsilon(query, delta) if query.noise else None,
         "delta": delta,
         "analyses": analyses,
@@ -81,7 +82,7 @@ def format_analyses(preview: dict[str, Any]) -> str:
         lines.append("The results are exact. No ε covers them, and they can reveal single records.")
     else:
         lines.append(f"Together the analyses cost ε = {preview['epsilon']:.3g} at δ = {preview['delta']:g}.")
-    if preview["query"].get("dictionary"):
+    if preview["query"].get("dictionary") and preview["epsilon"] is None:
         lines.append("The server also learns that the columns fit the dictionary.")
     return "\n".join(map(escape, [*lines, "Nothing was sent."]))
 

@@ -14,8 +14,10 @@ from ...core.files import private_folder, write_private
 from ...errors import TaskFailed
 from ...privacy.analytics.answer import Integers
 from ...privacy.analytics.counters import decode, num_records
+from ...privacy.analytics.dictionary import Variable
+from ...privacy.analytics.misfits import add_misfit_counts
 from ...privacy.analytics.quality import inspect_column
-from ...privacy.analytics.query import Query
+from ...privacy.analytics.query import Count, Profile, Query, Top
 from ...privacy.analytics.sessions import session_fields
 from ...privacy.secagg.client.policy import SumPolicy
 from ...privacy.secagg.crypto.prg import Suite
@@ -30,7 +32,7 @@ from ..home import SiteHome
 from ..policy import Policy
 from ..protection.session.dry_run import DryRun, describe_payload, dry_run_session
 from ..rounds.budget import PrivacyBudgets, open_ledger
-from ..tables.registered import TableEntry
+from ..tables.registered import TableEntry, read_entry
 from .preview_analyses import RUN, preview_analyses
 
 REASON = "the violated policy condition, or that the records could not be read; never a record's value"
@@ -40,7 +42,8 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     """Compute a query's counters and write ``query.bin`` and ``query.json`` to ``folder``.
 
     Secure aggregation runs against simulated sites. ``warn`` receives a line for each statistic with clipped or
-    unmatched values. It quotes them; the files do not.
+    unmatched values, and for each column with values that a noisy query treats as missing. It quotes them;
+    the files do not.
 
     Returns:
         The content of ``query.json``: the outgoing messages, and the unmasked ``counters``, which stay at the site.
@@ -53,8 +56,10 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     """
     site_home = SiteHome(home)
     config, policy, query = load(SiteConfig, site_home.config), load(Policy, site_home.policy), load(Query, path)
+    query = add_misfit_counts(query)
     if query.analyses:
         outline = preview_analyses(site_home, policy, query)
+        _warn_of_misfits(policy.data.find(query.columns), home, query, warn)
         write_private(private_folder(folder) / "query.json", json.dumps(outline, indent=2) + "\n")
         return outline
     limits = policy.for_queries(query.columns)
@@ -68,10 +73,12 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
             policy.for_queries(query.columns, num_sites),
             read_table_records(source, home, query, preview=True),
         )
+        _warn_of_misfits(source, home, query, warn)
     else:
         records = read_records(source, site_home.path)
-    counters_K = records.compute_counters(query)  # the K counts and totals of all statistics (``query.questions``)
-    qualities = [inspect_column(question, records.source, records.rows_R) for question in query.questions]
+    counters_K = records.compute_counters(query, policy.analytics.min_records)  # the K counts and totals
+    strict = query.noise is None
+    qualities = [inspect_column(one, records.source, records.rows_R, strict=strict) for one in query.questions]
     for quality in qualities:
         if warn and quality.warning:
             warn(quality.warning)
@@ -103,6 +110,23 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     }
     write_private(folder / "query.json", json.dumps(report, indent=2) + "\n")
     return report
+
+
+def _warn_of_misfits(entry: TableEntry, home: Path, query: Query, warn: Callable[[str], None] | None) -> None:
+    """Give the exact findings about a table that would make the site refuse the query if it had no noise."""
+    if warn is None or query.noise is None:
+        return
+    from ..tables.dictionary.conform import find_variable
+    from ..tables.dictionary.report import describe_misfit
+
+    table = read_entry(entry, home, query.columns)
+    numeric = {one.column for one in query.questions if not isinstance(one, Count | Top | Profile)}
+    for name in query.columns:
+        variable = find_variable(query.dictionary or {}, name)
+        if variable is None and (query.analyses or name in numeric):
+            variable = Variable(type="number", optional=True)
+        if variable is not None and (problem := describe_misfit(table, name, variable)):
+            warn(f"values of {name!r} that do not fit count as missing: {problem}")
 
 
 def _dry_run(counters_K: Integers, query: Query, policy: SumPolicy, num_sites: int) -> DryRun:

@@ -50,7 +50,8 @@ class QuerySettings(Settings):
         exact_methods: The methods of analyses that may be answered without noise, from registered tables. No ε covers
             their results, which can reveal single records. They are recorded, but are exempt from every budget.
         min_sites: The minimum number of sites in a result. For registered tables it applies only if set.
-        min_records: The site refuses a query if a statistic or an analysis has fewer local records.
+        min_records: The site refuses a query if a statistic or an analysis has fewer local records. With noise,
+            it counts all of the site's people, whether or not they have a value.
         min_cell_size: The site refuses an exact analysis that describes a group of fewer local records, unless the
             group is empty.
         max_parameter_ratio: The site refuses an exact analysis whose model has more parameters per local record;
@@ -112,11 +113,13 @@ class QuerySettings(Settings):
             )
 
     def require_records(self, query: Query, num_records: tuple[float, ...]) -> None:
-        """Check that each statistic has enough records. The error does not reveal the count.
+        """Check that each exact statistic has enough records. The error does not reveal the count.
 
         Raises:
             SiteVeto: there are too few.
         """
+        if query.noise is not None:
+            return  # the server can change these numbers through a range, and so would find single values
         for question, number in zip(query.questions, num_records, strict=True):
             if number < self.min_records:
                 raise SiteVeto(

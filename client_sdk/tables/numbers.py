@@ -7,6 +7,7 @@ query relies on this.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 from contextlib import suppress
@@ -93,6 +94,31 @@ def looks_numeric(cell: str) -> bool:
     bare, unit = split_unit(cell.lstrip("<>=≤≥~ "))
     known = unit.lower() in UNITS or unit in ("", "%")
     return known and any(re.match(pattern, bare) for pattern in _PATTERNS.values())
+
+
+def parse_cell(cell: str, mark: str, delimiter: str, percent: str | None) -> tuple[float, str]:
+    """Return the number and the unit of one lower-case cell, without evidence from any other cell.
+
+    The number is NaN if the cell has none, or if it is ambiguous. ``mark`` is the column's decimal mark, or "".
+    """
+    if cell in BOOLEANS:
+        return float(BOOLEANS[cell]), ""
+    bare, unit = split_unit(cell)
+    readings = {
+        one: float(re.sub(f"[{OTHER_MARK[one]} ']", "", bare).replace(",", "."))
+        for one in mark or MARKS
+        if re.match(_PATTERNS[one], bare)
+    }
+    if len(readings) == 2 and delimiter == "," and "." in bare:
+        del readings[","]
+    if len(set(readings.values())) != 1:
+        return math.nan, ""
+    value = next(iter(readings.values()))
+    if unit == "%" and percent == "fraction":
+        return value / 100, ""
+    if unit == "%" and percent == "number":
+        return value, ""
+    return value, unit
 
 
 def prepare_numbers(cells: Cells, options: ReadOptions) -> NumberCells:

@@ -67,8 +67,8 @@ class DataSettings(Settings):
             person may be in several, and so that registering a file again does not renew its budget.
         min_sites: The minimum number of sites in a result. Limits that are set elsewhere in the policy also apply.
         tables: The tables, by a name that is known only at the site.
-        max_definitions: How many different definitions of one column, from data dictionaries, the site ever checks.
-            Each check tells the server whether the column fits, which ε does not cover. 0 refuses all dictionaries.
+        max_definitions: How many different definitions of one column, from data dictionaries, the site ever accepts.
+            For exact results, each tells the server whether all cells of the column fit. 0 refuses all dictionaries.
     """
 
     dataset: Name = "tables"

@@ -42,6 +42,7 @@ class Table:
         options: The options that were given.
         people: Each record's person ID, if a registered table has a person column.
         original: Every named column as Arrow strings, uninterpreted, if that was requested.
+        misfits: For each column that was coerced to a data dictionary, the records that lost their value.
     """
 
     columns: Mapping[str, Column] = field(repr=False)
@@ -52,6 +53,7 @@ class Table:
     delimiter: str = ""
     people: npt.NDArray[Any] | None = field(default=None, repr=False)
     original: Mapping[str, Strings] = field(default_factory=dict, repr=False)
+    misfits: Mapping[str, Mask] = field(default_factory=dict, repr=False)
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -175,7 +177,8 @@ class Table:
         }
         people = None if self.people is None else self.people[keep]
         original = {name: cells.filter(keep) for name, cells in self.original.items()}
-        return replace(self, columns=columns, rows=self.rows[keep], people=people, original=original)
+        misfits = {name: lost[keep] for name, lost in self.misfits.items()}
+        return replace(self, columns=columns, rows=self.rows[keep], people=people, original=original, misfits=misfits)
 
     def select_columns(self, names: Sequence[str]) -> Table:
         """Return only these columns, under these names."""

@@ -11,10 +11,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ...core.configuration import validate
+from ...core.configuration import read_toml, validate
 from ...errors import ConfigError
 from ...planning.tabular.preprocessing import Columns
 from ...privacy.analytics.dictionary import Variable
+from ..home import SiteHome
+from ..ledger.settings import DatasetSettings
 from ..tables.dictionary.requests import apply_dictionary
 from ..tables.options import ReadOptions
 from ..tables.registered import TableEntry, find_table, keep_first_records, read_entry
@@ -36,15 +38,18 @@ class Rows:
     held_out_R: Mask
     split: str
     names_people: bool = False
-    conform: Callable[[Mapping[str, Variable]], Columns] | None = None
+    conform: Callable[[Mapping[str, Variable], bool], Columns] | None = None
 
-    def select_columns(self, dictionary: Mapping[str, Variable] | None) -> Columns:
-        """Return the columns under a dictionary, if there is one. Raises like ``apply_dictionary``."""
+    def select_columns(self, dictionary: Mapping[str, Variable] | None, *, strict: bool = True) -> Columns:
+        """Return the columns under a dictionary, if there is one. A site with a privacy budget is never ``strict``.
+
+        See ``apply_dictionary`` for that argument and for the errors.
+        """
         if not dictionary:
             return self.columns
         if self.conform is None:
             raise ConfigError("a data dictionary needs rows that were read from a file")
-        return self.conform(dictionary)
+        return self.conform(dictionary, strict)
 
 
 class RegisteredRows:
@@ -84,12 +89,19 @@ def read_file(path: Path, columns: Sequence[str], person: str | None, options: R
         raise ConfigError(f"{path}: {error}", hint=error.hint) from None
 
 
+def _has_budget(home: Path | None) -> bool:
+    if home is None:
+        return False
+    datasets = read_toml(SiteHome(home).policy).get("datasets", {})
+    return any(validate(DatasetSettings, one, f"datasets.{name}").limited for name, one in datasets.items())
+
+
 def _select_rows(table: Table, columns: Sequence[str], home: Path | None) -> Rows:
     """Split by person ID, or else by all registered columns, so that no plan or dictionary affects the split."""
     chosen = table.select_columns(columns)
 
-    def conform(dictionary: Mapping[str, Variable]) -> Columns:
-        combined = apply_dictionary(chosen, dictionary, home)
+    def conform(dictionary: Mapping[str, Variable], strict: bool) -> Columns:
+        combined = apply_dictionary(chosen, dictionary, home, strict=strict and not _has_budget(home))
         return {name: combined.values(name) for name in columns}
 
     table = keep_first_records(table)

@@ -54,6 +54,7 @@ class TabularTask:
     ) -> None:
         self._read, self._initial, self._names_people = read, initial, names_people
         self._encoded: tuple[Rows, Preprocessing, Inputs, Floats] | None = None
+        self._is_checked = False  # whether the encoded rows have passed a strict check of the dictionary
 
     def layout(self) -> Layout:
         """Return the layout of the initial model."""
@@ -80,14 +81,14 @@ class TabularTask:
 
     def train(self, received: Model, job: TrainingJob) -> LocalResult:
         """Train with SGD on the training rows that have a target."""
-        return self._train_on(received, job, self._read_labelled(received))
+        return self._train_on(received, job, self._read_labelled(received, job))
 
-    def open_training_set(self, received: Model, _job: TrainingJob, check: Callable[[], None]) -> RowSet:
+    def open_training_set(self, received: Model, job: TrainingJob, check: Callable[[], None]) -> RowSet:
         """Return the encoded training rows that have a target, for EWC and replay."""
-        return RowSet(self.name, self._read_labelled(received), self._train_on, _differentiate, check)
+        return RowSet(self.name, self._read_labelled(received, job), self._train_on, _differentiate, check)
 
-    def _read_labelled(self, received: Model) -> tuple[Inputs, Floats]:
-        _, inputs_RI, targets_R = self._prepare(received, held_out=False)
+    def _read_labelled(self, received: Model, job: TrainingJob) -> tuple[Inputs, Floats]:
+        _, inputs_RI, targets_R = self._prepare(received, held_out=False, strict=job.privacy is None)
         known_R = ~np.isnan(targets_R)
         return inputs_RI[known_R], targets_R[known_R]
 
@@ -171,8 +172,8 @@ class TabularTask:
             outputs_RO = model.compute_outputs(inputs_RI[known_R])
             return model.score_rows(outputs_RO, targets_R[known_R]), outputs_RO, targets_R[known_R]
 
-    def _prepare(self, received: Model, *, held_out: bool) -> tuple[TabularModel, Inputs, Floats]:
-        """Unpack the model, and encode the training or held-out rows for it."""
+    def _prepare(self, received: Model, *, held_out: bool, strict: bool = False) -> tuple[TabularModel, Inputs, Floats]:
+        """Unpack the model, and encode the training or held-out rows. Unless ``strict``, no cell can cause an error."""
         model, columns = TabularModel.from_model(received), _list_columns(current_parameters())
         preprocessing = model.preprocessing
         if columns != [preprocessing.target.column, *preprocessing.feature_names]:  # the policy checks the parameters
@@ -181,10 +182,10 @@ class TabularTask:
         if hash_dictionary(preprocessing.dictionary) != current_parameters().get(DICTIONARY):
             raise ConfigError("the model has another data dictionary than the plan")
         rows = self._read(columns)
-        if self._encoded is None or self._encoded[:2] != (rows, preprocessing):
-            values = rows.select_columns(preprocessing.dictionary)
+        if self._encoded is None or self._encoded[:2] != (rows, preprocessing) or (strict and not self._is_checked):
+            values = rows.select_columns(preprocessing.dictionary, strict=strict)
             encoded = preprocessing.encode_features(values), preprocessing.encode_target(values)
-            self._encoded = rows, preprocessing, *encoded
+            self._encoded, self._is_checked = (rows, preprocessing, *encoded), strict
         inputs_RI, targets_R = self._encoded[2:]
         chosen_R = rows.held_out_R == held_out
         return model, inputs_RI[chosen_R], targets_R[chosen_R]

@@ -132,8 +132,9 @@ class TabularPlan(Settings):
             Homomorphic encryption has none.
         purpose: What the study is for. It is shown to the sites.
         approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
-        dictionary: The definitions of the columns, by name. Each site checks and converts its table before any budget
-            is spent. See docs/guides/data-dictionary.md.
+        dictionary: The definitions of the columns, by name. Each site converts its table. With ``privacy``, a value
+            that does not fit counts as missing, and many of them stop the plan before it trains. See
+            docs/guides/data-dictionary.md.
     """
 
     name: Name

@@ -16,11 +16,13 @@ import numpy as np
 
 from ...errors import ConfigError
 from ...privacy.analytics.answer import TWO_SIDED_95_PERCENT, Answer, Answers
+from ...privacy.analytics.misfits import CHECK_HINT, describe_misfits
 from ...privacy.analytics.profile import find_buckets, find_categories
 from ...privacy.analytics.query import (
     MAX_COUNTERS,
     MAX_ESTIMATES,
     MIN_QUERY_NOISE,
+    MISFIT_EDGE,
     Noise,
     Profile,
     Query,
@@ -53,6 +55,7 @@ MAX_CATEGORIES = 100  # inputs per categorical column
 MAX_ROWS = 100_000_000  # per site
 TEXT_SHARE = 0.2  # a column with more text among its values is categorical
 MISSING_SHARE = 0.15  # the operator is warned of more missing values, which may all be at one site
+MISFIT_SHARE = 0.05  # with more values that do not fit the dictionary, a site most likely codes a column differently
 # Statistics of fewer rows than ten deviations of the noise are unreliable. The noisy row count needs a margin of three.
 ROUGH_DEVIATIONS = 13
 _SYNONYMS = (
@@ -87,19 +90,30 @@ class Statistics:
 
 @dataclass(frozen=True, slots=True)
 class _Counts:
-    """A decoded profile."""
+    """A decoded profile. ``missing`` includes the ``misfits``, unless those are only noise."""
 
     missing: float
     bins: Floats
     buckets: dict[int, float]
     deviation: float
+    misfits: float = 0.0
 
     @staticmethod
     def read(question: Profile, answer: Answer) -> _Counts:
         values, first = np.array([one.value for one in answer.estimates], np.float64), answer.estimates[0]
         buckets = {int(one.label[1:]): one.value or 0.0 for one in answer.estimates[question.num_fixed :]}
         deviation = ((first.high or 0.0) - (first.value or 0.0)) / TWO_SIDED_95_PERCENT
-        return _Counts(float(values[0]), values[1 : question.num_fixed], buckets, deviation)
+        missing, bins = float(values[0]), values[1 : question.num_fixed]
+        if not question.counts_misfits:
+            return _Counts(missing, bins, buckets, deviation)
+        misfits = float(bins[0]) if bins[0] > SIGNIFICANT * deviation else 0.0
+        return _Counts(missing + misfits, bins[1:], buckets, deviation, misfits)
+
+    @property
+    def total(self) -> float:
+        """The number of rows, without the counts that are only noise."""
+        counts = (self.missing, *self.bins, *self.buckets.values())
+        return max(self.misfits, float(sum(filter(self.is_significant, counts))))
 
     def is_significant(self, count: float) -> bool:
         return count > SIGNIFICANT * self.deviation
@@ -143,14 +157,16 @@ def gather_statistics(plan: TabularPlan, sites: Sequence[str]) -> Generator[Quer
     """Yield each query and receive its answers, then return the statistics. All ``sites`` must answer.
 
     Raises:
-        ConfigError: The answers show that the target does not suit the plan, or that no feature is usable.
+        ConfigError: The answers show that the target does not suit the plan, that a column often does not fit the
+            dictionary, or that no feature is usable.
     """
     tabular, survey, warnings = plan.tabular, _Survey(plan, sites), list[str]()
     names = (tabular.target, *tabular.features)
     # This stage does not depend on the model or the classes, so a mistake in them can be corrected at no cost.
-    profiles = [_profile_numbers(name, (0.0,) if name in tabular.ranges else MAGNITUDES) for name in names]
+    profiles = [_profile_magnitudes(plan, name) for name in names]
     labels, *counts = yield from survey.ask(0, [_profile_categories(tabular.target, MAX_CLASSES), *profiles])
     first, deviation = dict(zip(names, counts, strict=True)), labels.deviation
+    warnings += _check_misfits(first)
     bins = {name: find_magnitudes(one.bins, one.deviation) for name, one in first.items() if name not in tabular.ranges}
     class_counts, num_rows = _count_target(tabular, first[tabular.target], labels, bins.get(tabular.target), warnings)
     declared = {*tabular.categorical, *(name for name, one in plan.dictionary.items() if one.categories)}
@@ -215,7 +231,7 @@ def _build_query(
         purpose=plan.purpose,
         approval_reference=plan.approval_reference,
         questions=profiles,
-        dictionary=plan.used_dictionary,  # all of it, so that the first query finds every column that does not fit
+        dictionary=plan.used_dictionary,  # all of it, so that a site that refuses a column does so at once
         sites=tuple(sorted(sites)),
         min_sites=len(sites),
         colluders=min(colluders, len(sites) - MIN_HONEST),
@@ -242,6 +258,27 @@ def _refine(
             bins[name] = refine_bins(bins[name], split, counts[name].bins, counts[name].deviation)
         hashed, text = hashed | {name: counts[name] for name in text}, ()
     return hashed
+
+
+def _profile_magnitudes(plan: TabularPlan, name: str) -> Profile:
+    """Return a column's first profile. A record adds to one count only, so counting the misfits costs nothing."""
+    edges = (0.0,) if name in plan.tabular.ranges else MAGNITUDES
+    if name in plan.dictionary:
+        edges = (MISFIT_EDGE, *edges)
+    return _profile_numbers(name, edges)
+
+
+def _check_misfits(counts: Mapping[str, _Counts]) -> list[str]:
+    """Return a warning for each column with a few misfitting values, and raise ``ConfigError`` if one has many."""
+    found = {name: describe_misfits(name, one.misfits, one.total) for name, one in counts.items() if one.misfits}
+    serious = [text for name, text in found.items() if counts[name].misfits > MISFIT_SHARE * counts[name].total]
+    if serious:
+        raise ConfigError(
+            f"{'; '.join(serious)}; training has not started, and only the first statistics were charged",
+            hint=f"a site may use another unit or other codes; {CHECK_HINT}; then correct the dictionary, or set "
+            "reuse_statistics = false if a site corrects its table",
+        )
+    return [f"{text}, which count as missing; {CHECK_HINT}" for text in found.values()]
 
 
 def _profile_numbers(name: str, edges: tuple[float, ...]) -> Profile:

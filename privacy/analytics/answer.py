@@ -66,12 +66,16 @@ class Answers:
         num_sites: Number of sites that contributed.
         epsilon: Per-person ε of all results together. None without noise, which gives no DP guarantee.
         delta: δ at which ε is stated, or None without noise.
+        misfits: With noise and a data dictionary, the number of records whose value does not fit, labelled by column.
+        warnings: Findings about those records, which the statistics treat as missing.
     """
 
     answers: tuple[Answer, ...]
     num_sites: int
     epsilon: float | None = None
     delta: float | None = None
+    misfits: tuple[Estimate, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     def frame(self) -> pd.DataFrame:
         """Return a pandas DataFrame with a row per estimate. Suppressed values are missing."""
@@ -87,6 +91,8 @@ class Answers:
         for answer in data["answers"]:
             if answer["unmatched"] is None or not with_unmatched:
                 del answer["unmatched"]
+        if not self.misfits:  # earlier clients reject these keys
+            del data["misfits"], data["warnings"]
         return json.dumps(data, ensure_ascii=False)
 
     @staticmethod
@@ -97,6 +103,8 @@ class Answers:
             answer["estimates"] = tuple(Estimate(**one) for one in answer["estimates"])
             if answer.get("unmatched"):
                 answer["unmatched"] = Estimate(**answer["unmatched"])
+        data["misfits"] = tuple(Estimate(**one) for one in data.get("misfits", ()))
+        data["warnings"] = tuple(data.get("warnings", ()))
         return Answers(**(data | {"answers": tuple(Answer(**answer) for answer in data["answers"])}))
 
 

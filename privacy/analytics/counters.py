@@ -12,7 +12,7 @@ from typing import Any, assert_never
 import numpy as np
 import numpy.typing as npt
 
-from ...errors import ConfigError, InvalidUpdate
+from ...errors import ConfigError
 from . import bins, moments, profile, tree
 from .answer import Answer, Integers, is_small_count
 from .cells import Values, find_column, find_present, normalise, parse_numbers, to_array
@@ -26,6 +26,8 @@ def encode(
     query: Query, records: Columns, people_R: Values | None = None, person_column: str = "person ID"
 ) -> Integers:
     """Encode a site's records as K int64 counters, skipping missing values (None, NaN, ``pandas.NA``, blanks).
+
+    With noise, a numeric statistic also skips the cells that are not numbers, because an error would reveal them.
 
     Args:
         records: The queried columns, by name.
@@ -53,29 +55,42 @@ def num_records(query: Query, counters_K: Integers) -> tuple[float, ...]:
     return tuple(_num_records(part.question, _extract_part(part, counters_K)) for part in query.parts)
 
 
-def read_column(question: Question, records: Columns) -> npt.NDArray[Any]:
+def read_column(question: Question, records: Columns, *, strict: bool = True) -> npt.NDArray[Any]:
     """Return a statistic's column, as float64 if the statistic is numeric.
 
     Raises:
-        ConfigError: the column is missing, or holds text where numbers are needed.
+        ConfigError: the column is missing, or holds text where numbers are needed. Unless ``strict``, text is NaN.
     """
     column_R = to_array(records(question) if callable(records) else find_column(records, question.column))
-    return column_R if isinstance(question, Count | Top | Profile) else parse_numbers(column_R, question.column)
+    if isinstance(question, Count | Top | Profile):
+        return column_R
+    if strict:
+        return parse_numbers(column_R, question.column)
+    return profile.read_numbers(column_R)
+
+
+def count_people(query: Query, records: Columns, people_R: Values | None, person_column: str) -> int:
+    """Return the number of people in the records, whatever their values. Raises as ``encode``."""
+    if people_R is None:
+        return len(read_column(query.questions[0], records, strict=False))
+    return len(np.unique(_index_people(to_array(people_R), person_column)))
 
 
 def _encode_part(query: Query, question: Question, records: Columns, person_R: Integers | None) -> Integers:
-    column_R = read_column(question, records)
+    column_R = read_column(question, records, strict=query.noise is None)
     if person_R is not None and len(person_R) != len(column_R):
         raise ConfigError(f"column {question.column!r} and the person ID column differ in length")
     present_R = np.ones(len(column_R), np.bool_) if isinstance(question, Profile) else find_present(column_R)
     kept_R = column_R[present_R]
     if person_R is not None:
         kept_R = kept_R[_bound_contributions(person_R[present_R], query.records_per_person)]
-    if len(kept_R) > query.max_records_per_site:
-        raise InvalidUpdate(
-            f"query {query.name!r} allows at most {query.max_records_per_site} records per site; this site has more",
-            hint="raise max_records_per_site in the query",
-        )
+    # With noise, the limit must not depend on which cells have a value, because a dictionary can change that.
+    if query.noise is None:
+        query.require_size(len(kept_R))
+    elif person_R is None:
+        query.require_size(len(column_R))
+    else:
+        query.require_size(int(np.minimum(np.bincount(person_R), query.records_per_person).sum()))
     match question:
         case Histogram() | Top():
             return bins.encode(question, kept_R)

@@ -9,6 +9,7 @@ from typing import Literal, get_args
 
 from ...errors import SiteVeto
 from .analyses.method import Exposure, Records
+from .misfits import make_misfit_count
 from .query import KINDS, MIN_QUERY_NOISE, Quantile, Query, Question, compute_shape
 
 NoisyMethod = Literal["summary", "crosstab", "kaplan-meier"]
@@ -47,7 +48,11 @@ class QueryPolicy:
         z = query.noise.multiplier if query.noise else 0.0
         for holds, reason, hint in (
             *map(self._check_column, query.columns),
-            *(condition for question in query.questions for condition in self._check_statistic(question, z > 0)),
+            *(
+                condition
+                for question in _list_statistics(query)
+                for condition in self._check_statistic(question, z > 0)
+            ),
             self._check_methods(query),
             (
                 query.min_sites >= self.min_sites,
@@ -113,9 +118,17 @@ class QueryPolicy:
         )
 
 
+def _list_statistics(query: Query) -> list[Question]:
+    """Return a query's statistics, without the counts of misfitting cells that accompany them."""
+    asked = [one for one in query.questions if one != make_misfit_count(one.column)]
+    if query.dictionary and asked:
+        return asked
+    return list(query.questions)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExposureLimits:
-    """Limits on the sizes behind a site's sums. Only ``min_records`` applies with noise.
+    """Limits on the sizes behind a site's exact sums. ``require_people`` has the only limit with noise.
 
     Attributes:
         min_records: Minimum number of records that an analysis uses.
@@ -132,13 +145,13 @@ class ExposureLimits:
         return query.noise is None and (self.min_cell_size > 1 or self.max_parameter_ratio is not None)
 
     def require(self, query: Query, index: int, exposure: Exposure) -> None:
-        """Raise ``SiteVeto`` if the query's analysis ``index`` is outside the limits. The error reveals no count."""
+        """Raise ``SiteVeto`` if the query's exact analysis ``index`` is outside the limits. It reveals no count."""
         cells, ratio = exposure.cells, self.max_parameter_ratio
+        if query.noise is not None:
+            return  # a refusal is exact, so it would reveal what the noise hides
         if exposure.num_records < self.min_records:
             problem = f"fewer usable records than its min_records {self.min_records}"
             problem += ": leave out the columns that it rarely records, or ask it to lower analytics.min_records"
-        elif query.noise is not None:
-            return  # a refusal is exact, so it would reveal what the noise hides
         elif ((cells > 0) & (cells < self.min_cell_size)).any():
             problem = f"a group with fewer records than its min_cell_size {self.min_cell_size}"
             problem += ": use coarser groups, and no medians or trees"
@@ -147,6 +160,16 @@ class ExposureLimits:
         else:
             return
         raise SiteVeto(f"for analysis {index + 1} ({query.analyses[index].method}), this site has {problem}")
+
+
+def require_people(query: Query, num_people: int, min_records: int) -> None:
+    """Apply ``min_records`` to a noisy query, by a number that nothing in the query can change.
+
+    Raises:
+        SiteVeto: the site has too few people.
+    """
+    if query.noise is not None and num_people < min_records:
+        raise SiteVeto(f"query {query.name!r}: this site has fewer records than its min_records {min_records}")
 
 
 def measure_first_step(query: Query, index: int, records: Records) -> Exposure:

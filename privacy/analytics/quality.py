@@ -6,10 +6,13 @@ Shape suffixes: R records.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
+from ...errors import ConfigError
 from .cells import Values, find_present, match_categories
 from .counters import Columns, read_column
 from .query import Count, Histogram, Profile, Question, Top
@@ -34,9 +37,24 @@ class ColumnQuality:
     warning: str = ""
 
 
-def inspect_column(question: Question, records: Columns, rows_R: Values | None = None) -> ColumnQuality:
-    """Count the missing, clipped and unmatched cells of a statistic's column. ``rows_R`` numbers the records."""
-    column_R = read_column(question, records)
+def inspect_column(
+    question: Question, records: Columns, rows_R: Values | None = None, *, strict: bool = True
+) -> ColumnQuality:
+    """Count the missing, clipped and unmatched cells of a statistic's column. ``rows_R`` numbers the records.
+
+    Unless ``strict``, text among numbers is a warning rather than an error, as for a query with noise.
+    """
+    try:
+        return _inspect_values(question, read_column(question, records), rows_R)
+    except ConfigError as error:
+        if strict:
+            raise
+        quality = _inspect_values(question, read_column(question, records, strict=False), rows_R)
+        warning = f"{error}, which counts as missing: {error.hint}"
+        return replace(quality, warning="; ".join(filter(None, (warning, quality.warning))))
+
+
+def _inspect_values(question: Question, column_R: npt.NDArray[Any], rows_R: Values | None) -> ColumnQuality:
     present_R = find_present(column_R)
     num_missing = int((~present_R).sum())
     if isinstance(question, Count | Profile):

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal, Self, get_args
 from pydantic import BeforeValidator, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from ...core.configuration import Settings
+from ...errors import InvalidUpdate
 from ...plan import ApprovalReference, Purpose
 from ..events import SkellamSum
 from ..mechanisms.discrete import MAX_DEVIATION
@@ -30,6 +31,8 @@ MIN_QUERY_NOISE = 1.0  # otherwise negligible noise would bypass the sites' limi
 MAX_QUESTIONS = 1000  # statistics per query
 MAX_ANALYSES = 20
 MAX_ESTIMATES = 2000  # numbers in a query's result
+# An edge marks the profiles that count misfitting cells, because sites of release 0.3.0 would reject a new key.
+MISFIT_EDGE = -1e300
 MAX_NOISY_STEPS = 1 << 13  # default quantisation steps per half range of a noisy sum or mean; more cost memory
 
 
@@ -227,7 +230,8 @@ class Profile(Settings):
         kind: Selects this statistic.
         column: Name of the column.
         edges: Strictly increasing bin edges. Two more bins take the numbers below and above them. Without edges,
-            numbers are hashed like text.
+            numbers are hashed like text. If the first edge is -1e300, the bin below it counts the records whose value
+            does not fit the dictionary, which otherwise count as missing.
         buckets: Number of hash buckets.
         k: Maximum number of buckets to report, fullest first.
     """
@@ -242,6 +246,11 @@ class Profile(Settings):
     def num_fixed(self) -> int:
         """Number of counters before the buckets."""
         return 1 + len(self.edges) + bool(self.edges)
+
+    @property
+    def counts_misfits(self) -> bool:
+        """Whether the first bin counts the records whose value does not fit the dictionary."""
+        return self.edges[:1] == (MISFIT_EDGE,)
 
     @model_validator(mode="after")
     def _check_edges(self) -> Profile:
@@ -328,14 +337,16 @@ class Query(Settings):
         withhold_below: Results based on fewer records are suppressed. This hides them from the analyst but not from the
             server, which sees the sum.
         records_per_person: Number of records counted per person, statistic and site. The first ones are used.
-        max_records_per_site: Maximum number of records at one site. A site with more does not answer.
+        max_records_per_site: Maximum number of records at one site. A site with more does not answer. With noise, it is
+            rounded down to a power of ten, and also counts the records that have no value.
         noise: Differential privacy noise. Without it, results are exact.
         reserve: For a query that prepares other releases, such as training: the noise multiplier of one Gaussian
             release that costs as much as all of them and this query, or 0 if one is exact. A site refuses the query
             unless its dataset's budget covers that release. Only the query is charged.
         sites: The names of the sites to ask; all sites on the roster by default.
-        dictionary: The definitions of columns, by name. Each site checks and converts its registered table, and
-            combines each person's rows into one record. See docs/guides/data-dictionary.md.
+        dictionary: The definitions of columns, by name. Each site converts its registered table, and combines each
+            person's rows into one record. A value that does not fit counts as missing with noise, and otherwise makes
+            the site refuse. See docs/guides/data-dictionary.md.
         purpose: What the study is for. It is shown to the sites.
         approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
     """
@@ -521,6 +532,17 @@ class Query(Settings):
         named = [question.column for question in self.questions]
         named += [column for analysis in self.analyses for column in analysis.list_columns()]
         return tuple(dict.fromkeys([*named, *(self.dictionary or ())]))
+
+    def require_size(self, num_records: int) -> None:
+        """Raise ``InvalidUpdate`` if a site has more records than the query allows."""
+        limit = self.max_records_per_site
+        if self.noise:  # a free choice would let the server find the exact number by bisection
+            limit = 10 ** (len(str(limit)) - 1)
+        if num_records > limit:
+            raise InvalidUpdate(
+                f"query {self.name!r} allows at most {limit} records per site; this site has more",
+                hint="raise max_records_per_site in the query",
+            )
 
     @property
     def most_per_site(self) -> int:

@@ -512,7 +512,8 @@ class Client:
 
         Args:
             query: A ``Query``, a dictionary of its keys, or the path of a TOML file.
-            warn: Receives a line if the query is repeated with the coarser quantiles that the sites allow.
+            warn: Receives a line if the query is repeated with the coarser quantiles that the sites allow, and each
+                of ``Answers.warnings``.
 
         Raises:
             PolicyRefused: The query failed and a site's policy refused it.
@@ -521,7 +522,10 @@ class Client:
         with _show_hints():
             requested = load_query(query)
             operator.require_questions(requested)
-        return operator.read_answers(self._run_query(requested, warn))
+        answers = operator.read_answers(self._run_query(requested, warn))
+        for warning in answers.warnings:
+            warn(warning)
+        return answers
 
     def analyse(
         self,

@@ -115,6 +115,7 @@ def read_member(message: operations_pb2.Site) -> Member:
         device=message.device,
         attestation=message.attestation,
         attestation_detail=message.attestation_detail,
+        copy_origin=message.copy_origin,
         # All operators of a server without roles are administrators.
         operator_role=message.operator_role or ("administrator" if message.role == "operator" else ""),
     )
@@ -151,11 +152,12 @@ def read_query(message: operations_pb2.Query) -> QueryResult:
     """Convert a query from ``operator.show_query``."""
     from ...privacy.analytics.analyses.results import Results
     from ...privacy.analytics.answer import Answers
+    from ...privacy.analytics.misfits import read_misfit_counts
 
     return QueryResult(
         **vars(read_query_summary(message)),
         query=json.loads(message.query_json),
-        answers=Answers.from_json(message.answer_json) if message.answer_json else None,
+        answers=read_misfit_counts(Answers.from_json(message.answer_json)) if message.answer_json else None,
         sites=tuple(QuerySite(site=s.site, verdict=s.verdict, code=s.code, reason=s.reason) for s in message.sites),
         results=Results.model_validate_json("".join(message.results_json)) if message.results_json else None,
         progress=message.progress,

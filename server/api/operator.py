@@ -39,6 +39,7 @@ from ...models.modelfile import ModelFile
 from ...plan import Plan
 from ...privacy.analytics.analyses.results import Results
 from ...privacy.analytics.answer import Answers
+from ...privacy.analytics.misfits import add_misfit_counts, read_misfit_counts
 from ...privacy.analytics.query import Query
 from ...privacy.analytics.steps import fit_to_sites
 from ...privacy.homomorphic.files import read_encrypted_header
@@ -323,6 +324,7 @@ async def run_query(
     """
     if query.analyses:  # the sites check min_sites, so it is set before signing
         query = fit_to_sites(query, await _count_asked_sites(stub, query))
+    query = add_misfit_counts(query)
     request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json(), tabular_json=tabular_json)
     if signer := find_signer(stub):
         request.signature = signer.sign_query(query, tabular_json)
@@ -393,7 +395,7 @@ def read_answers(shown: operations_pb2.Query) -> Answers:
     require_answered(shown)
     if shown.results_json:
         raise ConfigError(f"query {shown.id} has analyses, not questions", hint="read it with show_query(id).results")
-    return Answers.from_json(shown.answer_json)
+    return read_misfit_counts(Answers.from_json(shown.answer_json))
 
 
 def read_results(shown: operations_pb2.Query) -> Results:

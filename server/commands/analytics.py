@@ -157,13 +157,15 @@ def _list_caveats(answer: dict[str, Any]) -> list[str]:
     ]
     if any(result["kind"] in ("sum", "mean", "variance", "quantile") for result in answer["answers"]):
         lines.insert(0, "any value outside a statistic's low..high was counted as low or high")
-    return lines
+        if answer["epsilon"] is not None:
+            lines.insert(1, "any value that is not a number was counted as missing")
+    return lines + [f"warning: {escape(text)}" for text in answer.get("warnings", ())]
 
 
 def _describe_accuracy(answer: dict[str, Any]) -> str:
     if answer["epsilon"] is None:
         return f"from {answer['num_sites']} sites, without noise; the true value lies between FROM and TO"
-    cost = f"ε = {answer['epsilon']:.4g} at δ = {answer['delta']:g} for each person"
+    cost = f"ε = {answer['epsilon']:.4g} at δ = {answer['delta']:g} for each person at one site"
     return f"from {answer['num_sites']} sites, with noise: {cost}; FROM and TO are an approximate 95% interval"
 
 

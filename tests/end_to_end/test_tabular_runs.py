@@ -23,7 +23,7 @@ from foedus.privacy.analytics.query import Query
 from foedus.privacy.events import event_from_dict
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.messages import read_run
-from foedus.server.api.operator import extend, run_query
+from foedus.server.api.operator import ask_query, extend, run_query
 from foedus.server.api.tabular import submit_tabular
 from foedus.server.dashboard.pages.budgets import list_spending
 from loopback import loopback, typed
@@ -97,7 +97,7 @@ async def test_one_approval_covers_statistics_and_training_but_no_second_run(tmp
             assert 1 < studies[-1].spent_epsilon <= studies[-1].approved_epsilon == 3
 
 
-async def test_dictionary_is_checked_before_any_charge_and_approved_with_the_study(tmp_path):
+async def test_misfitting_column_stops_the_plan_before_training(tmp_path):
     wards = {"heart": ["cardiology"], "cancer": ["oncology"], "surgery": []}
     dictionary = {"ward": {"type": "category", "categories": wards}, "year": {"type": "number", "range": [2000, 2015]}}
 
@@ -110,10 +110,10 @@ async def test_dictionary_is_checked_before_any_charge_and_approved_with_the_stu
         return await submitted
 
     async with federation(tmp_path, policy="approve_studies = true\n") as trial:
-        with pytest.raises(FoedusError, match="site-2: column 'year' does not fit the data dictionary") as refused:
+        with pytest.raises(ConfigError, match="'year' does not fit the data dictionary in about") as stopped:
             await submit(1)
-        assert "outside" not in f"{refused.value} {refused.value.hint}"
-        assert [list_uses(home) for home in trial.homes] == [[]] * 3
+        assert "site data check" in stopped.value.hint
+        assert [[use["purpose"] for use in list_uses(home)] for home in trial.homes] == [["answer"]] * 3
         checked = CliRunner().invoke(root, ["site", "data", "check", "--home", str(trial.homes[2].path)])
         assert checked.exit_code == 1
         assert "outside 2000 to 2015: 2016, 2017" in checked.output
@@ -122,6 +122,21 @@ async def test_dictionary_is_checked_before_any_charge_and_approved_with_the_stu
         shown = await trial.local.ended(run.id)
         assert (shown.state, shown.reason) == ("finished", "")
         assert len(list_studies(trial.homes[0])) == 2
+
+
+async def test_noisy_query_reports_the_values_that_do_not_fit(tmp_path):
+    question = {"kind": "count", "column": "year"}
+    dictionary = {"year": {"type": "number", "range": [2000, 2015]}}
+    query = Query(
+        name="q", questions=[question], dictionary=dictionary, min_sites=3, colluders=0, noise={"multiplier": 2}
+    )
+    async with federation(tmp_path) as trial:
+        answers = await typed(ask_query(trial.local.operator(), query))
+    (count,), (misfits,), (warning,) = answers.answers, answers.misfits, answers.warnings
+    years = make_patients(3000).year
+    assert count.estimates[0].value == pytest.approx((years <= 2015).sum(), abs=25)
+    assert misfits.value == pytest.approx((years > 2015).sum(), abs=25)
+    assert "'year' does not fit" in warning
 
 
 async def test_plan_above_the_cap_per_study_spends_nothing(tmp_path):

@@ -15,7 +15,7 @@ import numpy as np
 
 from ....privacy.analytics.dictionary import Combine, Variable
 from ..columns import Column
-from ..grid import Indices
+from ..grid import Indices, Mask
 from ..table import Table
 from .conform import find_variable
 
@@ -33,6 +33,14 @@ def combine_rows(table: Table, dictionary: Mapping[str, Variable]) -> Table:
         variable = find_variable(dictionary, name)
         columns[name] = _combine_column(table, name, variable.combine if variable else "first", first_P, person_R)
     return replace(table.select(is_first_R), columns=columns)
+
+
+def find_lost_values(table: Table, combined: Table, name: str, wrong_R: Mask) -> Mask:
+    """Mark the combined records that have no value in a column, and whose person has a marked row in ``table``."""
+    person_R = table.index_people()
+    if person_R is None:
+        return wrong_R
+    return np.asarray((np.bincount(person_R, wrong_R) > 0) & ~combined.find_present(name))
 
 
 def count_varying(table: Table, name: str) -> int:

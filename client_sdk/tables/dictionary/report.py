@@ -10,10 +10,12 @@ from pydantic import ConfigDict
 from ....core.configuration import Settings, load
 from ....errors import ConfigError
 from ....privacy.analytics.dictionary import Dictionary, Variable
+from ..grid import flag
 from ..options import fold_name
 from ..registered import load_data_settings, read_entry
 from ..table import Table
 from ..units.conversion import are_same
+from .coerce import coerce_column
 from .combine import count_varying
 from .conform import conform_column, find_variable
 from .requests import list_definitions
@@ -64,11 +66,25 @@ def check_tables(home: Path, file: Path | None) -> list[Finding]:
     return findings
 
 
-def _check_column(table_name: str, table: Table, name: str, variable: Variable) -> Finding:
+def describe_misfit(table: Table, name: str, variable: Variable) -> str:
+    """Return why a column does not fit its definition and how to fix that, or ""."""
     try:
-        converted = replace(table, columns={name: conform_column(table, name, variable)})
+        conform_column(table, name, variable)
+        _, wrong_R = coerce_column(table, name, variable)
     except ConfigError as error:
-        return Finding(table_name, name, variable.describe(), False, f"{error}; {error.hint}")
+        return f"{error}; {error.hint}"
+    if not wrong_R.any():
+        return ""
+    return (
+        f"{wrong_R.sum():,} of {len(table):,} cells have an ambiguous unit or decimal mark, so noisy results treat "
+        f"them as missing, first in row {table.rows[wrong_R][0]}; add {flag('unit', f'{name}:UNIT')} or --decimal"
+    )
+
+
+def _check_column(table_name: str, table: Table, name: str, variable: Variable) -> Finding:
+    if problem := describe_misfit(table, name, variable):
+        return Finding(table_name, name, variable.describe(), False, problem)
+    converted = replace(table, columns={name: conform_column(table, name, variable)})
     unit = replace(table, columns={name: table.parse_column(name)}).find_unit(name) if variable.unit else ""
     details = []
     if variable.unit and not unit:

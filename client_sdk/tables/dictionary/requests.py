@@ -1,14 +1,14 @@
 """Apply the data dictionary of a server's request, and limit how many definitions a server may try.
 
-Whether a column fits is one exact bit about the data, and costs no ε. By varying a range or the categories, a server
-could find single values. So a site records each definition before it checks it, whatever the outcome, and checks only
-``data.max_definitions`` per column.
+A strict check reveals whether every cell of a column fits. By varying a range or the categories, a server could find
+single values. So noisy releases get no strict check, and a site accepts only ``data.max_definitions`` per column.
 """
 
 from __future__ import annotations
 
 import fcntl
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,21 +32,33 @@ class _Record(Settings):
     columns: dict[str, list[Variable]] = Field(default_factory=dict)
 
 
-def apply_dictionary(table: Table, dictionary: Mapping[str, Variable], home: Path | None) -> Table:
+def apply_dictionary(
+    table: Table, dictionary: Mapping[str, Variable], home: Path | None, *, strict: bool = True
+) -> Table:
     """Return the table as the dictionary defines it, with one record per person.
 
-    The definitions count against the limit of the site in ``home``. Pass None only if no server learns the outcome.
+    Args:
+        home: The site against whose limit the definitions count. Pass None only if no server learns the outcome.
+        strict: Whether a cell that does not fit is an error. Otherwise it becomes missing; see ``Table.misfits``.
 
     Raises:
         SiteVeto: the site has checked too many definitions of a column.
         ConfigError: a column does not fit. Only the hint has details.
     """
-    from .combine import combine_rows
-    from .conform import conform_table, find_variable
+    from .coerce import coerce_column
+    from .combine import combine_rows, find_lost_values
+    from .conform import conform_column, convert_defined, find_variable
 
     if home is not None:
         _record_definitions(home, {name: one for name in table.columns if (one := find_variable(dictionary, name))})
-    return combine_rows(conform_table(table, dictionary), dictionary)
+    if strict:
+        columns = convert_defined(table, dictionary, conform_column)
+        return combine_rows(replace(table, columns={**table.columns, **columns}), dictionary)
+    coerced = convert_defined(table, dictionary, coerce_column)
+    columns = {name: column for name, (column, _) in coerced.items()}
+    combined = combine_rows(replace(table, columns={**table.columns, **columns}), dictionary)
+    misfits = {name: find_lost_values(table, combined, name, wrong_R) for name, (_, wrong_R) in coerced.items()}
+    return replace(combined, misfits=misfits)
 
 
 def list_definitions(home: Path) -> dict[str, list[Variable]]:

@@ -68,6 +68,11 @@ class Records:
     columns: Mapping[str, Floats] = field(repr=False)
     cache: dict[str, Any] = field(default_factory=dict, repr=False)
 
+    @property
+    def num_people(self) -> int:
+        """Number of records, including those without any value."""
+        return len(next(iter(self.columns.values())))
+
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Sums:

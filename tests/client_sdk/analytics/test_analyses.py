@@ -324,9 +324,6 @@ async def test_noisy_analyses_are_checked_together_and_every_answer_is_charged(m
     site = make_site("--max-epsilon", "4.4")  # enough for three answers
     too_many = site.propose(make_query(*[CROSSTAB] * 4, **NOISE), "q0")
     assert "budget of dataset tables does not allow" in await site.ask(at_step(too_many), run="q0")
-    misfit = {"sex": {"type": "category", "categories": ["a", "b"]}, "died": {"type": "boolean"}}
-    step = at_step(site.propose(make_query(CROSSTAB, dictionary=misfit, **NOISE), "q2"))
-    assert await site.ask(step, run="q2") == "column 'sex' does not fit the data dictionary"
     assert not site.budgets.ledger.chain.entries()
     query = site.propose(make_query(CROSSTAB, CROSSTAB, **NOISE))
     for index in (0, 1):

@@ -16,6 +16,10 @@ MIN_SIGNAL = 3.0  # a count of fewer standard deviations cannot be told from zer
 # The noise's σ in counter steps. At this size Skellam noise costs the same ε as Gaussian noise and rounding is
 # negligible, yet the sampling table is small.
 TARGET_DEVIATION = 512
+MISFIT_NOTE = (
+    "This includes values that do not fit the dictionary. If a site uses another unit or other codes, the results are "
+    "biased; it can find out with 'foedus site data check'."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +83,6 @@ def warn_excluded(count: float, deviation: float, reason: str, withhold_below: i
     """Return a warning about excluded records, unless their number is zero or cannot be told from zero."""
     if count <= MIN_SIGNAL * deviation:
         return []
-    return [
-        f"Excluded: {'about ' if deviation else ''}{spell_records(count, 0 if deviation else withhold_below)} {reason}."
-    ]
+    if deviation:
+        return [f"Excluded: about {spell_records(count, 0)} {reason}. {MISFIT_NOTE}"]
+    return [f"Excluded: {spell_records(count, withhold_below)} {reason}."]

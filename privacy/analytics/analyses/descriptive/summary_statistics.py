@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from ..method import Context, Floats
 from .groups import list_levels
 from .moments import estimate_moments
-from .noise import Value, estimate_count, estimate_share
+from .noise import MISFIT_NOTE, Value, estimate_count, estimate_share
 from .suppression import add_totals, choose_withheld
 from .table_one import Described
 
 _USELESS_SHARE_WIDTH = 0.2
-_MANY_MISSING = 0.5
+_SOME_MISSING, _MANY_MISSING = 0.1, 0.5
 
 
 def get_range(name: str, context: Context) -> tuple[float, float]:
@@ -153,11 +153,26 @@ def warn_clipped(columns: Sequence[Described]) -> list[str]:
 
 
 def warn_missing(columns: Sequence[Described], size: Value) -> list[str]:
-    """Return a warning that names the columns in which most values are missing."""
-    names = []
+    """Return warnings that name the columns in which many values are missing, or with noise may not fit."""
+    names, doubtful = [], []
     for one in columns:
         missing = one.values[None, "missing"][0]
         fewest = missing.value if missing.low is None else missing.low
         if fewest and fewest > _MANY_MISSING * (size.value or 0):
             names.append(one.column)
-    return [f"Most records have no value for {', '.join(names)}."] if names else []
+        if missing.low is not None and _is_doubtful(missing, size, one.variable.optional):
+            doubtful.append(f"{one.column} ({min(1, (missing.value or 0) / max(size.value or 0, 1)):.0%})")
+    warnings = [f"Most records have no value for {', '.join(names)}."] if names else []
+    if doubtful:
+        warnings.append(f"Many records have no usable value for {', '.join(doubtful)}. {MISFIT_NOTE}")
+    return warnings
+
+
+def _is_doubtful(missing: Value, size: Value, is_optional: bool) -> bool:
+    """Return whether a noisy number of missing values is large enough to be a site with another unit or codes."""
+    count = missing.value or 0
+    if count <= missing.width:  # about four deviations of the noise
+        return False
+    if is_optional:
+        return count > _MANY_MISSING * (size.value or 0)
+    return count > _SOME_MISSING * (size.value or 0)

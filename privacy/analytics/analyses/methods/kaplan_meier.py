@@ -78,7 +78,7 @@ class KaplanMeier(Method):
         kind = context.variables[self.event].type
         if kind == "category" and len(list_levels(self.event, context)) != 2:
             raise ValueError(f"event = {self.event!r} needs two categories, of which the second is the event")
-        # With noise, invalid codes could go unnoticed in the sum, so each site must check them against the dictionary.
+        # With noise, invalid codes could go unnoticed in the sum, but a boolean makes them missing, which is reported.
         if kind == "number" and context.noise_multiplier:
             raise ValueError(f'with [noise], event = {self.event!r} must have type = "boolean" in [dictionary]')
         check_grouping("by", self.by, context)
