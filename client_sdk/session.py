@@ -44,7 +44,6 @@ from ..protos.messages import (
     CommitteeRelease,
     CommitteeRequest,
     Delivery,
-    Evaluation,
     Heartbeat,
     Hello,
     InlineReceipt,
@@ -92,7 +91,8 @@ from .rounds.download import fetch_share
 from .split_learning.worker_service import SplitWorker
 from .storage.outbox import Outbox
 from .storage.secagg_store import SecAggStore
-from .studies.liaison import StudyLiaison, disclose_message
+from .studies.exit import SessionExit
+from .studies.liaison import StudyLiaison
 from .tables.registered import load_data_settings
 from .task_source import code_sha256
 from .tasks.placement import DeviceReport, join_labels
@@ -144,6 +144,7 @@ class ServerConnection:
     studies: StudyLiaison = field(init=False)
     reviewer: Reviewer = field(init=False)
     connected: asyncio.Event = field(default_factory=asyncio.Event)
+    _exit: SessionExit = field(init=False)
     _server: ServerLocator = field(init=False)
     _attester: Attester = field(init=False)
     _channel: grpc.aio.Channel = field(init=False)
@@ -154,6 +155,7 @@ class ServerConnection:
     _closing: dict[asyncio.Task[None], grpc.aio.Channel] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        self._exit = SessionExit(self.accounts.studies)
         self._attester = Attester(self.home, self.attestation)
         self._server = replace(self.home.locate(self.address), open_channel=self._attester.open_channel)
         self.certificate = CertificateKeeper(
@@ -307,7 +309,8 @@ class ServerConnection:
         keys, has_tables, needs_approval = self.member.announce(), self._has_tables(), self._needs_approval()
         offered = {} if self.is_split_worker else self.tasks  # so that no run samples the worker as a site
         offers = tuple(TaskOffer(name, task.code_sha256) for name, task in offered.items())
-        outgoing.put_nowait(
+        self._outgoing = outgoing
+        self._send(
             Hello(
                 self._version,
                 offers,
@@ -327,7 +330,6 @@ class ServerConnection:
                 device=join_labels(self.devices, has_tables=TASK_NAME in self.tasks),
             )
         )
-        self._outgoing = outgoing
         self.studies.begin_session()
         self._renewed.clear()
         call = session_pb2_grpc.SessionStub(self._channel).Open(_encode_messages(outgoing))
@@ -424,11 +426,15 @@ class ServerConnection:
                             self.peer_transport.handle(notice)
                         case Watermark() as mark:
                             self.outbox.record_watermark(mark)
-                        case CommitteeRequest() | CommitteeRelease() as request:
+                        case CommitteeRequest() as request:
+                            self._exit.note_service("MemberMessage")
+                            self.member.handle(request)
+                        case CommitteeRelease() as request:
                             self.member.handle(request)
                         case KeysInUse() as in_use:
                             self.member.retire_keys(in_use, self._send)
                         case SplitRequest() as served if self.is_split_worker:
+                            self._exit.note_service("SplitHeader")
                             self.split_worker.handle(served)
                         case SchemaRequest(task):
                             self.worker.describe(task)
@@ -521,12 +527,7 @@ class ServerConnection:
         # Drop messages while disconnected: the server repeats open requests on reconnection.
         if self._outgoing is None:
             return
-        if isinstance(message, Evaluation | SecureMessage):
-            try:
-                disclose_message(self.accounts.studies, message)
-            except FoedusError as error:
-                log_event(log, "message_withheld", logging.WARNING, work=str(message.work), reason=str(error))
-                message = Refusal(message.work, error.code, str(error), error.objections)
+        message = self._exit.release(message)
         if isinstance(message, Refusal):
             self.studies.report_changes()  # the server must learn of a withdrawal before the refusal that it causes
         self._outgoing.put_nowait(message)

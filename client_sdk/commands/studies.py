@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import textwrap
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -65,10 +66,15 @@ def show(study: str, with_all: bool, with_plan: bool, home: Path, as_json: bool)
         (format_time(one.unix_seconds), one.round, one.kind, one.recipient, one.num_bytes or "-", one.sha256 or "-")
         for one in shown
     ]
-    sent = table(("sent", "round", "kind", "to", "bytes", "SHA-256"), rows) if rows else "nothing has left the site"
+    sent = table(("sent", "round", "kind", "to", "bytes", "SHA-256"), rows) if rows else "no result has left the site"
     if len(shown) < len(found.disclosures):
         total = f"{len(found.disclosures):,} masked answers of {sum(one.num_bytes or 0 for one in found.disclosures):,}"
         sent = f"{total} bytes have left the site. These are the latest; --all lists every one.\n{sent}"
+    if found.messages:
+        sent += "\nother messages, which 'foedus site report' describes:\n"
+        sent += textwrap.fill(
+            ", ".join(one.kind for one in found.messages), initial_indent="  ", subsequent_indent="  "
+        )
     plan = [json.dumps(found.request, indent=2, ensure_ascii=False)] if with_plan else []
     emit(found.to_json(), "\n\n".join([_format_study(found), *plan, sent]), as_json=as_json)
 

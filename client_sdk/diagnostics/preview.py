@@ -51,7 +51,7 @@ from ..algorithm.shared_noise import compute_clipped_sum
 from ..config import SiteConfig
 from ..frozen import with_own_base
 from ..home import SiteHome
-from ..ledger.balance import compute_guarantee, group_private_runs
+from ..ledger.balance import group_private_runs
 from ..ledger.entries import Use
 from ..ledger.units import find_unit
 from ..loading import InstalledTask, load_tasks
@@ -64,6 +64,7 @@ from ..rounds.budget import PrivacyBudgets, open_ledger
 from ..rounds.encoding import encode_upload
 from ..rounds.evaluation import evaluate_task
 from ..rounds.validation import validate_result
+from ..studies.size import read_public_terms, state_run
 from ..task import LocalResult, TrainingJob, job_seed
 from ..tasks.interchange.description import describe_task
 from ..tasks.interchange.importing import import_model
@@ -174,7 +175,7 @@ def preview(
         | {"committee_keys": [key.hex() for key in hello.committee_keys]},
         # Sent only when an operator converts a checkpoint.
         "task_schema": asdict(TaskSchema(task)) | {"schema_json": describe_task(installed).to_json()},
-        "heartbeat": asdict(Heartbeat(work, result.num_steps)),
+        "heartbeat": asdict(Heartbeat(work, progress=1)),
         "upload": asdict(upload) | {"masked": upload.masked.hex()} if upload else None,
         "peers": peers,
         "holds": holds,  # the payload's content
@@ -316,7 +317,8 @@ def _build_privacy_report(use: Use, policy: Policy, plan: Plan) -> dict[str, Any
     """Return the report's figures after the first training, or None if the run has no noise to report."""
     if plan.evaluation.privacy is None and not group_private_runs([use]):
         return None
-    return {"run": RUN, "round": 1} | compute_guarantee([use], policy.limits_of(use.dataset)).to_json()
+    statement = state_run([use], policy.limits_of(use.dataset), read_public_terms(policy, plan))
+    return {"run": RUN, "round": 1} | statement.guarantee.to_json()
 
 
 def _compute_training_charge(budgets: PrivacyBudgets, use: Use, task: str, plan: Plan) -> dict[str, Any]:

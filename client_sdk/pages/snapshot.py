@@ -10,7 +10,8 @@ from ..config import SiteConfig
 from ..home import SiteHome
 from ..ledger.ledger import open_ledger
 from ..policy import Policy
-from ..studies.overview import Budget, Study, list_budgets, list_studies, read_record_sha256
+from ..studies.messages import SentMessages
+from ..studies.overview import Budget, Study, list_budgets, list_other_messages, list_studies, read_record_sha256
 
 _ATTEMPTS = 3  # to read the files without a running site appending to them
 
@@ -22,6 +23,7 @@ class Snapshot:
     Attributes:
         record_sha256: The last hash of the record of studies. It covers every entry shown.
         revision: The result of ``read_revision`` before the files were read.
+        messages: What the site has sent outside its studies.
     """
 
     config: SiteConfig
@@ -30,6 +32,7 @@ class Snapshot:
     budgets: list[Budget]
     record_sha256: str
     revision: object
+    messages: tuple[SentMessages, ...] = ()
 
 
 def read_snapshot(home: SiteHome) -> Snapshot:
@@ -41,10 +44,11 @@ def read_snapshot(home: SiteHome) -> Snapshot:
     """
     for _ in range(_ATTEMPTS):
         revision, studies, budgets = read_revision(home), list_studies(home), list_budgets(home)
-        record_sha256 = read_record_sha256(home)
+        messages, record_sha256 = list_other_messages(home), read_record_sha256(home)
         if read_revision(home) == revision:
             break
-    return Snapshot(load(SiteConfig, home.config), load(Policy, home.policy), studies, budgets, record_sha256, revision)
+    config, policy = load(SiteConfig, home.config), load(Policy, home.policy)
+    return Snapshot(config, policy, studies, budgets, record_sha256, revision, messages)
 
 
 def read_revision(home: SiteHome) -> object:

@@ -36,7 +36,6 @@ from ..ledger.balance import (
     group_private_runs,
     list_events,
     list_uses,
-    summarise_run,
 )
 from ..ledger.entries import Charge, Purpose, Use
 from ..ledger.forecast import choose_metrics_epsilon
@@ -47,6 +46,7 @@ from ..ledger.units import convert_uses, find_unit
 from ..policy import Policy
 from ..studies.entries import DisclosureKind
 from ..studies.gate import APPROVAL, StudyGate
+from ..studies.size import state_run
 from ..task import TrainingJob
 from .task_calls import FingerprintSample, FingerprintSplit, JobSettings, PlanDpSgd, RequirePerExample
 
@@ -169,12 +169,16 @@ class PrivacyBudgets:
         return replace(use, split=self._splits[key][1])
 
     def summarise_runs(self, run: str | None, limit: int, *, per_example: bool = False) -> list[RunStatement]:
-        """Return the statement of one run of this federation, or of its last ``limit`` runs that used noise."""
+        """Return what the server may know of one of its runs, or of its last ``limit`` runs that used noise."""
         policy = load(Policy, self.home.policy)
         uses = (entry.use for entry in self.ledger.chain.entries() if isinstance(entry, Charge))
         groups = group_private_runs(use for use in uses if use.federation == self.federation)
         runs = [group for group in groups if run in (None, group[-1].run)]
-        return [summarise_run(one, policy.limits_of(one[-1].dataset), per_example=per_example) for one in runs[-limit:]]
+        statements = []
+        for one in runs[-limit:]:
+            limits, terms = policy.limits_of(one[-1].dataset), self.studies.find_public_terms(one[-1].run)
+            statements.append(state_run(one, limits, terms, per_example=per_example))
+        return statements
 
     def list_evaluations(self, run: str) -> tuple[Event, ...]:
         """Return the events of a run's charged evaluations."""

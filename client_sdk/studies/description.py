@@ -19,16 +19,11 @@ from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.query import Query
 from ...privacy.events import Event, Gaussian, SkellamSum
 from ..ledger.settings import DatasetSettings
-from .outgoing import Status, When, select_items
+from .outgoing import LABELS, When, format_items, select_items
 from .terms import Terms
 
 ROUNDING = 1.01  # a session's noise is rounded to its integer grid
 GROWTH_MARGIN = 1.05  # subsampled steps do not compose exactly like Gaussian releases
-STATUS_LABELS = {
-    Status.CHARGED: "covered by ε",
-    Status.EXACT: "not covered by ε",
-    Status.PUBLIC: "independent of the records",
-}
 
 
 def list_columns(terms: Terms) -> tuple[str, ...]:
@@ -48,14 +43,9 @@ def list_outputs(terms: Terms, delta: float, metrics: str = "") -> list[str]:
 
     Each result has a line. The smaller items share one line per status.
     """
-    details, lines = list_details(terms, delta), []
-    smaller: dict[Status, list[str]] = {}
-    for item in select_items(list_properties(terms, metrics)):
-        if item.detail:
-            lines += [f"{STATUS_LABELS[item.status]}: {item.text}{detail}" for detail in details[item.detail]]
-        else:
-            smaller.setdefault(item.status, []).append(item.text)
-    return lines + [f"{STATUS_LABELS[status]}: {'; '.join(texts)}" for status, texts in smaller.items()]
+    details, items = list_details(terms, delta), select_items(list_properties(terms, metrics))
+    results = [f"{LABELS[one.status]}: {one.text}{detail}" for one in items for detail in details.get(one.detail, ())]
+    return results + format_items(one for one in items if not one.detail)
 
 
 def list_properties(terms: Terms, metrics: str = "") -> set[When]:

@@ -139,6 +139,25 @@ class Disclosure:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Message:
+    """A session message without a result. It is recorded if it has a field or a text that no earlier one had.
+
+    Attributes:
+        study, run: Empty if it belongs to no study that the site knows.
+        kind: The name of its protobuf message.
+        fields: The fields that it had, named as in ``outgoing.TOPICS`` and separated by spaces.
+        text: The reasons that it gave, if any.
+    """
+
+    study: str
+    run: str
+    kind: str
+    fields: str
+    text: str
+    unix_seconds: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Ending:
     """The server's notice that a run or query has ended. An empty ``outcome`` means that it has been reopened."""
 
@@ -158,7 +177,7 @@ class Deviation:
     unix_seconds: float
 
 
-Entry: TypeAlias = Proposal | Decision | Disclosure | Ending | Deviation
+Entry: TypeAlias = Proposal | Decision | Disclosure | Message | Ending | Deviation
 _CLASSES: dict[str, type[Entry]] = {one.__name__: one for one in get_args(Entry)}
 # These are left out while they are unset, so that a proposal of release 0.3.0 keeps its digest.
 _LATER_FIELDS: dict[type[Entry], tuple[str, ...]] = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import cached_property, partial
 
@@ -24,7 +24,7 @@ from ..ledger.balance import Share
 from ..ledger.entries import Use
 from ..policy import Policy
 from ..run_keys import has_run_key
-from .entries import Deviation, Disclosure, DisclosureKind, Ending, Proposal
+from .entries import Deviation, Disclosure, DisclosureKind, Ending, Message, Proposal
 from .history import Consent, History, Result, identify, identify_result
 from .intake import (
     EXPIRED,
@@ -47,6 +47,7 @@ from .releases import (
     list_evaluated_models,
 )
 from .sessions import find_pooling_excess, find_session_excess
+from .size import PublicTerms, read_public_terms
 from .terms import find_excess, find_first_rounds, read_terms, restore_sizes
 
 log = logging.getLogger(__name__)
@@ -67,6 +68,7 @@ class StudyGate:
     def __init__(self, home: SiteHome) -> None:
         self._home = home
         self._record = StudyRecord(home)
+        self._undescribed: dict[str, Assignment] = {}  # the first assignment of each run that has no plan
 
     @cached_property
     def _name(self) -> str:
@@ -110,6 +112,7 @@ class StudyGate:
             plan = self._find_plan(history, run, policy)
             _require_open(history, run, policy)
             if plan is None:
+                self._undescribed.setdefault(run, assignment)
                 return
             if not plan.cohort.admits(self._name):
                 self._handle_excess(history, run, policy, UNINVITED)
@@ -271,6 +274,29 @@ class StudyGate:
             if kind in EVALUATIONS and has_run_key(self._home, run):
                 _limit_encrypted_evaluations(history, run, policy, identify_result(sent))
             self._record.append(sent)
+
+    def note_message(self, run: str, kind: str, fields: Iterable[str], text: str) -> None:
+        """Record a message without a result, unless it repeats what the record has. See ``Message``."""
+        with self._record.held() as histories:
+            names, now = " ".join(sorted(fields)), time.time()
+            message = Message(study="", run="", kind=kind, fields=names, text=text, unix_seconds=now)
+            if run in histories.by_run:
+                message = replace(message, study=histories.by_run[run].id, run=run)
+            entry = histories.find_news(message)
+            if entry is not None:
+                self._record.append(entry)
+
+    def find_public_terms(self, run: str) -> PublicTerms | None:
+        """Return the settings that a run's reported ε may show, or None if its updates state the site's size.
+
+        Only the first proposal counts. With later ones, the server could compare the ε with any number that it likes.
+        """
+        policy = load(Policy, self._home.policy)
+        with self._record.read() as histories:
+            history = histories.by_run.get(run) or History(run)
+            first = next((one for one in history.proposals if one.run == run and one.request_json), None)
+        plan = read_terms(first).plan if first else None
+        return read_public_terms(policy, plan or self._undescribed.get(run))
 
     def stamp_files(self) -> tuple[tuple[int, int, int], ...] | None:
         """Return a cheap value that changes with the files behind ``list_decisions``, or None if one is missing."""

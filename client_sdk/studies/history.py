@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal, NamedTuple, TypeAlias
 
-from .entries import Decision, Deviation, Disclosure, Ending, Entry, Proposal
+from .entries import Decision, Deviation, Disclosure, Ending, Entry, Message, Proposal
 
 Consent: TypeAlias = Literal["waiting", "approved", "declined", "withdrawn"]
+
+MAX_TEXTS = 50  # of one kind of message, for a run or for a day
+FURTHER_TEXTS = "(further texts are not recorded)"
 
 
 class Result(NamedTuple):
@@ -25,6 +28,7 @@ class History:
     Attributes:
         outcomes: How each of its runs and queries has ended; "" for an open one.
         disclosures: Keyed by what they hold, so that sending the same bytes again adds none.
+        messages: The other messages that it has sent.
         results: What the disclosures of each kind were computed from.
         covered: The proposals that an approval has covered at any time.
         sent_under: By round, the index of the latest proposal when the round's first disclosure was recorded.
@@ -35,6 +39,7 @@ class History:
     proposals: list[Proposal] = field(default_factory=list)
     decisions: list[Decision] = field(default_factory=list)
     disclosures: dict[tuple[object, ...], Disclosure] = field(default_factory=dict)
+    messages: list[Message] = field(default_factory=list)
     outcomes: dict[str, str] = field(default_factory=dict)
     results: dict[str, set[Result]] = field(default_factory=dict)
     covered: set[Proposal] = field(default_factory=set)
@@ -108,13 +113,36 @@ class History:
 
 @dataclass(slots=True)
 class Histories:
-    """All studies by ID, oldest first, and by the ID of each of their runs and queries."""
+    """All studies by ID, oldest first, and by the ID of each of their runs and queries.
+
+    Attributes:
+        messages: Those that belong to no study.
+    """
 
     by_id: dict[str, History] = field(default_factory=dict)
     by_run: dict[str, History] = field(default_factory=dict)
+    messages: list[Message] = field(default_factory=list)
+
+    def find_news(self, message: Message) -> Message | None:
+        """Return the entry for a message, or None if the record shows all of it for its run, or else for its day."""
+        if message.study:
+            earlier = [one for one in self.by_id[message.study].messages if one.run == message.run]
+        else:
+            earlier = [one for one in self.messages if count_days(one.unix_seconds) == count_days(message.unix_seconds)]
+        earlier = [one for one in earlier if one.kind == message.kind]
+        texts = {"", *(one.text for one in earlier)}
+        if message.text not in texts and len(texts) > MAX_TEXTS:
+            message = replace(message, text=FURTHER_TEXTS)
+        fields = {name for one in earlier for name in one.fields.split()}
+        if earlier and message.text in texts and fields.issuperset(message.fields.split()):
+            return None
+        return message
 
     def add(self, entry: Entry) -> None:
         """Apply the next entry."""
+        if isinstance(entry, Message):
+            (self.by_id[entry.study] if entry.study else self).messages.append(entry)
+            return
         history = self.by_id.setdefault(entry.study, History(entry.study))
         if isinstance(entry, Decision):
             history.decisions.append(entry)
@@ -137,6 +165,11 @@ class Histories:
                 history.outcomes[entry.run] = entry.outcome
             case Deviation():
                 history.deviation = entry.excess
+
+
+def count_days(unix_seconds: float) -> int:
+    """Return the number of a time's day in UTC."""
+    return int(unix_seconds // 86_400)
 
 
 def identify(sent: Disclosure) -> tuple[object, ...]:

@@ -1,9 +1,8 @@
-"""The exchange about studies on the site's session, and the recording of session messages that carry data."""
+"""The exchange about studies on the site's session."""
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 from collections.abc import Callable
 from contextlib import suppress
@@ -11,31 +10,20 @@ from dataclasses import dataclass, field
 
 from ...core.logs import log_event
 from ...errors import FoedusError
-from ...privacy.secagg.crypto.signing import Kind
 from ...protos.messages import (
-    Evaluation,
     Phase,
     Release,
-    SecureMessage,
     SiteMessage,
     StudyDecision,
     StudyEnd,
     StudyProposal,
 )
-from ...protos.wire import site_message_to_pb
-from .entries import DisclosureKind
 from .gate import StudyGate
 from .intake import FindCode
 
 log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5  # another process records the decisions
-_DATA_KINDS: dict[int, DisclosureKind] = {  # the other messages of secure aggregation carry keys and signatures
-    Kind.VOTE: "masked ranges",
-    Kind.DEAL: "share message",
-    Kind.PRODUCTS: "share message",
-    Kind.SUM: "share message",
-}
 
 
 @dataclass(slots=True)
@@ -107,22 +95,3 @@ class StudyLiaison:
             elif decision.run not in self._stopped:
                 self._stopped.add(decision.run)
                 self.stop(decision.run, f"the study was {decision.state} by the site's administrator")
-
-
-def disclose_message(gate: StudyGate, message: Evaluation | SecureMessage) -> None:
-    """Record a session message if it was computed from the data, unlike keys. Raises like ``StudyGate.disclose``."""
-    work, model_sha256 = message.work.pooled_evaluation or message.work, ""
-    kind: DisclosureKind
-    if isinstance(message, Evaluation):
-        if not (message.metrics or message.num_examples or message.overlaps):
-            return
-        kind, model_sha256 = "metrics", message.model_sha256
-        content = site_message_to_pb(message).SerializeToString(deterministic=True)
-    elif message.words:
-        kind, content = "masked answer" if work is message.work else "masked metrics", message.words
-    elif message.body[0] in _DATA_KINDS:  # a message starts with its kind, and shares may follow its signature
-        kind, content = _DATA_KINDS[message.body[0]], message.body
-    else:
-        return
-    sha256 = hashlib.sha256(content).hexdigest()
-    gate.disclose(work.run, work.round, kind, len(content), sha256, model_sha256=model_sha256)

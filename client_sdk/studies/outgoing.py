@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Set
 from dataclasses import dataclass
-from enum import Enum, StrEnum, auto
+from enum import Enum, StrEnum
 
 
 class Status(StrEnum):
@@ -19,28 +19,31 @@ class Status(StrEnum):
     EXACT = "exact"  # may depend on the records, and no ε covers it
 
 
-class When(Enum):
-    """A property of a study on which it depends whether an item leaves the site."""
+LABELS = {Status.CHARGED: "covered by ε", Status.EXACT: "not covered by ε", Status.PUBLIC: "independent of the records"}
 
-    PLAIN = auto()  # the server receives the update
-    MASKED = auto()
-    SHARED = auto()
-    ENCRYPTED = auto()
-    GOSSIP = auto()
-    SPLIT = auto()
-    SIZE_SENT = auto()  # any training without secure aggregation
-    SIZE_KEPT = auto()
-    WEIGHTED = auto()  # secure aggregation adds up the sites' sizes
-    DP_SGD = auto()
-    NO_DP_SGD = auto()
-    DISTRIBUTED_DP = auto()
-    NO_NOISE = auto()  # neither DP-SGD nor distributed DP
-    EXACT_METRICS = auto()
-    NOISY_METRICS = auto()
-    ACCOUNTED = auto()  # DP-SGD or noisy metrics
-    EXACT_QUERY = auto()
-    NOISY_QUERY = auto()
-    DICTIONARY = auto()
+
+class When(Enum):
+    """A property of a study on which it depends whether an item leaves the site. The manual shows the values."""
+
+    PLAIN = "no secure aggregation"
+    MASKED = "masks"
+    SHARED = "the committee or secret sharing"
+    ENCRYPTED = "homomorphic encryption"
+    GOSSIP = "gossip"
+    SPLIT = "split learning"
+    SIZE_SENT = "training without secure aggregation"
+    SIZE_KEPT = "secure aggregation"
+    WEIGHTED = "weights by size or shared noise"
+    DP_SGD = "DP-SGD"
+    NO_DP_SGD = "no DP-SGD"
+    DISTRIBUTED_DP = "distributed DP"
+    NO_NOISE = "no noise from the site"
+    EXACT_METRICS = "exact evaluation"
+    NOISY_METRICS = "private evaluation"
+    ACCOUNTED = "DP-SGD or private evaluation"
+    EXACT_QUERY = "a query without noise"
+    NOISY_QUERY = "a query with noise"
+    DICTIONARY = "a data dictionary"
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,6 +256,14 @@ def list_items(fields: Iterable[str] = TOPICS) -> list[Item]:
 def select_items(properties: Set[When], fields: Iterable[str] = TOPICS) -> list[Item]:
     """Return what these fields carry for a study with these properties."""
     return [item for item in list_items(fields) if properties >= set(item.when)]
+
+
+def format_items(items: Iterable[Item]) -> list[str]:
+    """Return a labelled line for each status that the items have."""
+    texts: dict[Status, list[str]] = {}
+    for item in items:
+        texts.setdefault(item.status, []).append(item.text)
+    return [f"{LABELS[status]}: {'; '.join(found)}" for status, found in texts.items()]
 
 
 def _rank(item: Item) -> tuple[bool, ...]:

@@ -21,7 +21,6 @@ from ..config import SiteConfig
 from ..home import SiteHome
 from ..ledger.balance import compute_spent, list_uses
 from ..ledger.entries import Charge, Released
-from ..ledger.entries import Entry as LedgerEntry
 from ..ledger.ledger import open_ledger
 from ..policy import Policy
 from .conflicts import Outlook, SiteFiles, describe_conflict, review_open_run
@@ -32,14 +31,17 @@ from .description import (
     list_columns,
     list_costs,
     list_outputs,
+    list_properties,
     scale_epsilon,
 )
 from .entries import Decision, Disclosure, DisclosureKind, Proposal
 from .history import History
 from .intake import check_proposal
+from .messages import SentMessages, summarise_messages
 from .record import StudyRecord
 from .terms import Terms, find_first_rounds, outline_tabular, read_terms
 
+LedgerEntry: TypeAlias = Charge | Released  # the entries that belong to a run or query
 State: TypeAlias = Literal["waiting", "running", "done", "declined", "withdrawn"]
 
 _KIND_BY_PURPOSE: dict[str, DisclosureKind] = {"evaluation": "metrics", "answer": "masked answer"}
@@ -76,6 +78,7 @@ class Study:
         spent_epsilon: What it has cost by itself; infinite without DP.
         max_epsilon: The dataset's whole budget, if it has one.
         unix_seconds: When the site first heard of it.
+        messages: What has left besides the results in ``disclosures``.
     """
 
     id: str
@@ -115,6 +118,7 @@ class Study:
     unix_seconds: float
     decisions: tuple[Decision, ...] = ()
     disclosures: tuple[Disclosure, ...]
+    messages: tuple[SentMessages, ...] = ()
 
     @property
     def requester(self) -> str:
@@ -175,8 +179,8 @@ class Budget:
 def list_studies(home: SiteHome) -> list[Study]:
     """Return all studies, oldest first, including those that only the ledger has. This can take seconds."""
     config, policy = load(SiteConfig, home.config), load_policy(home, keep_copies=False)
-    entries = open_ledger(home, config.ledger).chain.entries()
-    files = SiteFiles(home, config.federation, config.ledger, policy, entries)
+    files = SiteFiles(home, config.federation, config.ledger, policy, open_ledger(home, config.ledger).chain.entries())
+    entries = [one for one in files.entries if isinstance(one, LedgerEntry)]
     histories = _gather_histories(home, entries)
     by_study: dict[str, list[LedgerEntry]] = {history.id: [] for history in histories.values()}
     for entry in entries:
@@ -209,7 +213,8 @@ def find_study(studies: Sequence[Study], key: str, prefer: State = "waiting") ->
 
 def list_budgets(home: SiteHome) -> list[Budget]:
     """Return the budget of each dataset that has one or has been used."""
-    policy, entries = load(Policy, home.policy), open_ledger(home, load(SiteConfig, home.config).ledger).chain.entries()
+    policy, ledger = load(Policy, home.policy), open_ledger(home, load(SiteConfig, home.config).ledger)
+    entries = [one for one in ledger.chain.entries() if isinstance(one, LedgerEntry)]
     histories = _gather_histories(home, entries)
     points: dict[str, list[BudgetPoint]] = {dataset: [] for dataset in policy.datasets}
     exact: dict[str, dict[str, None]] = {}
@@ -227,6 +232,12 @@ def list_budgets(home: SiteHome) -> list[Budget]:
         Budget(dataset, one.max_epsilon, one.delta, tuple(points[dataset]), tuple(exact.get(dataset, ())))
         for dataset, one in limits.items()
     ]
+
+
+def list_other_messages(home: SiteHome) -> tuple[SentMessages, ...]:
+    """Return what the site has sent outside its studies."""
+    with StudyRecord(home).read() as histories:
+        return summarise_messages(histories.messages)
 
 
 def read_record_sha256(home: SiteHome) -> str:
@@ -268,6 +279,7 @@ def _summarise(history: History, entries: Sequence[LedgerEntry], files: SiteFile
         unix_seconds=min(times, default=0.0),
         decisions=tuple(history.decisions),
         disclosures=disclosures,
+        messages=summarise_messages(history.messages),
     )
     if history.subject is None:
         return study
@@ -323,6 +335,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         num_sites=latest.num_sites,
         outputs=tuple(list_outputs(terms, limits.delta, outlook.metrics)),
         learns=describe_learning(terms, latest.num_sites),
+        messages=summarise_messages(history.messages, list_properties(terms, outlook.metrics)),
         request=json.loads(stated.model_dump_json()) if stated else {},
         sha256=subject.sha256 if subject.request_json else "",
         requested_epsilon=requested,

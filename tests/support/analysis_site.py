@@ -18,7 +18,7 @@ from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.policy import Policy
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.storage.secagg_store import SecAggStore
-from foedus.client_sdk.studies.liaison import disclose_message
+from foedus.client_sdk.studies.exit import disclose_message
 from foedus.core.configuration import load
 from foedus.privacy.analytics.analyses.method import Request
 from foedus.privacy.analytics.query import Query, Step

@@ -49,7 +49,7 @@ def test_report_has_every_study_and_everything_that_left(tmp_path):
     assert float(re.search(r"Spent ε = ([\d.]+)", private)[1]) == pytest.approx(1.555, abs=0.01)
     for id, digest in (("exact", exact), ("older", "ee" * 32)):
         assert all(text in read_section(page, id) for text in ("Spent unbounded", "unverified", digest))
-    assert "Nothing has left the site" in read_section(page, "pending")
+    assert "No result has left the site" in read_section(page, "pending")
     assert read_record_sha256(site.home) in page
     assert not re.search(r"<script|<link|src=|url\(|href=\"[^#]", page)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600

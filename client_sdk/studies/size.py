@@ -1,0 +1,114 @@
+"""Keep a site's exact size out of the ε that it reports. There is no I/O.
+
+The sampling rate of DP-SGD, and with it the steps and the calibrated noise, follow from the number of examples. The ε
+of a run therefore determines that number. Rounding each report would not hide it, because the round in which the
+figure changes still shows it. So the site rounds the parameters instead, and reports the ε of the rounded mechanism.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from ...core.parameters import TOTAL_EPSILON
+from ...core.protections import MODES
+from ...plan import Plan
+from ...privacy.events import Event, PoissonSampledGaussian
+from ...protos.messages import Assignment
+from ..ledger.balance import RunStatement, summarise_run
+from ..ledger.entries import Use
+from ..ledger.settings import DatasetSettings
+from ..policy import Policy
+
+# The leading digits of a rounded value. Neighbours are 7% to 14% apart.
+GRID = (10, 11, 12, 13, 14, 15, 16, 18, 20, 22, 25, 27, 30, 33, 36, 40, 45, 50, 55, 60, 65, 70, 75, 80, 90, 100)
+_LOSS_IN_TEXT = re.compile(r"(ε = |costs |spent )(\d+\.\d+(?:e[+-]\d+)?|\d{3,})")
+
+
+@dataclass(frozen=True, slots=True)
+class PublicTerms:
+    """The settings of a run that the server has chosen, and that therefore need no rounding.
+
+    Attributes:
+        targets: The values of ε that the run is calibrated to.
+    """
+
+    steps: int | None = None
+    noise_multiplier: float | None = None
+    targets: tuple[float, ...] = ()
+
+
+def read_public_terms(policy: Policy, request: Plan | Assignment | None) -> PublicTerms | None:
+    """Return a run's public settings, or None if its updates state the site's size anyway."""
+    if request is None:
+        return PublicTerms()
+    if not MODES[request.protection].hides_updates and "none" in policy.for_task(request.task).protections:
+        return None
+    privacy = request.example_privacy if isinstance(request, Plan) else request.privacy
+    if privacy is None:
+        return PublicTerms()
+    stated = privacy.target_epsilon, request.training.parameters.get(TOTAL_EPSILON)
+    targets = tuple(one for one in stated if isinstance(one, float))
+    return PublicTerms(request.training.steps, privacy.noise_multiplier, targets)
+
+
+def state_run(
+    uses: Sequence[Use], limits: DatasetSettings, terms: PublicTerms | None, *, per_example: bool = False
+) -> RunStatement:
+    """Return a run's statement for the server. No ε is below the ledger's, or above a target that the run has met."""
+    exact = summarise_run(uses, limits, per_example=per_example)
+    if terms is None:
+        return exact
+    rounded_uses = [replace(use, events=tuple(_round_event(event, terms) for event in use.events)) for use in uses]
+    rounded = summarise_run(rounded_uses, limits, per_example=per_example).guarantee
+    ceilings = [*terms.targets, *filter(None, (limits.max_epsilon, limits.max_epsilon_per_study))]
+    figures = {}
+    for name in ("training_epsilon", "held_out_epsilon", "unmasked_epsilon"):
+        spent = getattr(exact.guarantee, name)
+        if spent is not None:
+            bounds = (getattr(rounded, name), *(ceiling for ceiling in ceilings if spent <= ceiling))
+            figures[name] = max(spent, min(bounds))
+    return replace(exact, guarantee=replace(exact.guarantee, **figures))
+
+
+def round_losses(text: str) -> str:
+    """Round up each ε in the text of a refusal."""
+
+    def substitute(match: re.Match[str]) -> str:
+        prefix = "ε ≤ " if match[1] == "ε = " else f"{match[1]}up to "
+        return f"{prefix}{round_up(float(match[2])):g}"
+
+    return _LOSS_IN_TEXT.sub(substitute, text)
+
+
+def round_up(value: float) -> float:
+    """Return the smallest value of the grid that is not below ``value``. Zero and infinity stay."""
+    return min((one for one in _list_near(value) if one >= value), default=value)
+
+
+def round_down(value: float) -> float:
+    """Return the largest value of the grid that is not above ``value``."""
+    return max((one for one in _list_near(value) if one <= value), default=value)
+
+
+def _list_near(value: float) -> list[float]:
+    if not 0 < value < math.inf:
+        return []
+    exponent = math.floor(math.log10(value))
+    return [float(f"{digits}e{power}") for power in (exponent - 2, exponent - 1) for digits in GRID]
+
+
+def _round_event(event: Event, terms: PublicTerms) -> Event:
+    """Return an event that costs at least as much: it samples more, takes more steps and has less noise."""
+    if not isinstance(event, PoissonSampledGaussian):
+        return event
+    if event.sampling_probability == 1:  # every site that fits into one batch has this event
+        return event
+    event = replace(event, sampling_probability=round_up(event.sampling_probability))
+    if event.steps != terms.steps:
+        event = replace(event, steps=math.ceil(round_up(event.steps)))
+    if event.noise_multiplier != terms.noise_multiplier:
+        event = replace(event, noise_multiplier=round_down(event.noise_multiplier))
+    return event
