@@ -13,6 +13,7 @@ MAX_QUEUED = 256  # outgoing messages per site
 FEW_SITES = 20
 MANY_SITES = 100
 ARRIVAL_SECONDS = 1.0
+COPY_SECONDS = 90.0  # a copy of a site that was turned away tries again well within this time
 SCAN_SECONDS_PER_SITE = 0.001  # between scans; a scan takes about a hundredth of this
 
 
@@ -42,6 +43,14 @@ class LiveSession:
     schema_requests: dict[asyncio.Future[TaskSchema], str] = field(default_factory=dict)  # awaited replies' tasks
     proposals: dict[str, str] = field(default_factory=dict)  # digest of the one last sent, by open run or query
     reviews: dict[str, AskedReview] = field(default_factory=dict)  # by open run or dry run
+    answered: asyncio.Event = field(default_factory=asyncio.Event)  # set by the reply to a Ping, and at the end
+    last_copy: tuple[str, float] | None = None  # the address and time of the last copy of the site that was turned away
+
+    def find_copy(self, now: float) -> str:
+        """Return the address of a second copy of the site that seems to be running, or ""."""
+        if self.last_copy is None or now - self.last_copy[1] > COPY_SECONDS:
+            return ""
+        return self.last_copy[0]
 
     def settle_schema(self, reply: TaskSchema) -> None:
         """Pass a site's description of a task to those who wait for it. It is dropped if nobody does."""
@@ -66,6 +75,7 @@ class LiveSession:
     def end(self, reason: str) -> None:
         """Close the stream once the queued messages are sent."""
         self.closing = self.closing or reason
+        self.answered.set()
         if self.outgoing.full():
             self.outgoing.get_nowait()
         self.outgoing.put_nowait(None)
@@ -96,6 +106,7 @@ class Sessions:
 
     def close(self, session: LiveSession) -> None:
         """Remove a session, unless a newer one has replaced it."""
+        session.answered.set()
         for task in set(session.schema_requests.values()):
             session.settle_schema(TaskSchema(task, refusal="it disconnected"))
         if self._live.get(session.site) is session:

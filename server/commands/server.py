@@ -282,7 +282,7 @@ def sites_ls(operator: Path, as_json: bool) -> None:
         (
             s.name,
             s.operator_role or s.role,
-            ", ".join(filter(None, (s.state, RENEWAL_LABELS.get(s.renewal)))),
+            ", ".join(filter(None, (s.state, RENEWAL_LABELS.get(s.renewal), s.copy_origin and "runs twice"))),
             "yes" if s.connected else "no",
             s.key_sha256[:16],
             format_time(s.last_seen),
@@ -310,6 +310,8 @@ def sites_ls(operator: Path, as_json: bool) -> None:
         text += f"\n\n{table(('SITE', 'ATTESTATION', 'REFERENCE OR REASON'), attested)}"
     emit([asdict(member) for member in members], text, as_json=as_json)
     for site in members:
+        if site.copy_origin and not as_json:
+            echo(f"a second copy of {site.name} runs at {site.copy_origin} and is turned away; stop one", err=True)
         if site.renewal == "requested" and not as_json:
             command = f"foedus server sites approve {site.name}{' --as-operator' * (site.role == 'operator')}"
             echo(f"the certificate of {site.name} has expired; to renew it, run: {command}", err=True)

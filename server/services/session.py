@@ -35,6 +35,7 @@ from ..rounds.uploads import UploadReceiver
 from ..rounds.whole_models import adapt_assignment, translate_digest
 from ..sessions import LiveSession
 from .access import AccessControl, Caller, Context, caller
+from .copies import refuse_copy, report_copy
 from .inline import attach_model, encode_messages, receive_update
 from .site_messages import SessionHandler
 
@@ -56,6 +57,7 @@ class SessionService(session_pb2_grpc.SessionServicer):
         """Open a site's session, and exchange messages until it closes or the site's certificate expires."""
         fed, who = self._fed, caller.get()
         hello = await _receive_hello(request_iterator)
+        await refuse_copy(fed, who.name, who.origin)
         fed.registry.authorise(who.identity, who.key_sha256)  # a suspension before Hello had no session to close
         if fed.attestation is not None:
             fed.attestation.check_offers(who.name, who.attestation_token, hello)
@@ -96,6 +98,7 @@ class SessionService(session_pb2_grpc.SessionServicer):
         """Return a message in the form that the site supports, or None if it must not be sent."""
         if not isinstance(message, Assignment):
             return message
+        report_copy(self._fed, session, message.work.run)
         if not session.hello.reads_round_files:
             return await adapt_assignment(self._fed, message)
         return attach_model(self._fed, session, message)

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass
 
 from ... import __version__
+from ...core.logs import log_event
 from ...errors import AccessDenied, InvalidUpdate, ProtocolError, StaleRound, StoreError
 from ...privacy.peers.records import PeerRecord
 from ...privacy.secagg.abort import AbortCode, Rejection
 from ...protos.messages import (
+    LEDGER_STATES,
     CommitteeKeys,
     Delivery,
     Evaluation,
     Heartbeat,
     Hello,
+    LedgerReceipt,
+    LedgerState,
     ParcelTaken,
     Phase,
+    Ping,
     PrivacyReport,
     PublishedRoster,
     Ready,
@@ -35,6 +41,7 @@ from ..federation import Federation
 from ..hosting.backup.rollback import RollbackGuard
 from ..monitoring.notice_sources.overlap import warn_of_overlap
 from ..monitoring.notice_sources.private_metrics import warn_of_omitted
+from ..monitoring.notice_sources.site_history import warn_of_lost_charges
 from ..notices import record_notice
 from ..protection.committee.key_rotation import accept_new_keys, greet_candidate
 from ..protection.session.evaluation import list_open_requests
@@ -45,10 +52,12 @@ from ..rounds.objections import describe_refusal
 from ..rounds.peers import handle_member_report
 from ..rounds.site_sizes import record_size_needed
 from ..sessions import LiveSession
-from ..storage.privacy_reports import save_report
+from ..storage.privacy_reports import load_ledger_state, save_ledger_state, save_report
 from ..storage.records import Verdict
 from ..studies.proposals import greet_site, record_decision
 from ..studies.review import record_review
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +81,7 @@ class SessionHandler:
         session = LiveSession(site, hello, since=now, last_seen=now)
         if hello.peer_card and (roster := fed.rosters.latest()) is not None:
             session.send(PublishedRoster(roster.to_bytes()))  # before Welcome, so the site can verify its peers
+        keeps_states = LEDGER_STATES in hello.features
         session.send(
             Welcome(
                 __version__,
@@ -83,6 +93,8 @@ class SessionHandler:
                 instance=fed.instance,
                 accepts_inline_updates=True,
                 accepts_privacy_units=True,
+                keeps_ledger_states=keeps_states,
+                ledger_state=load_ledger_state(fed.runs.store, site) if keeps_states else b"",
             )
         )
         if self.rollbacks is not None:
@@ -134,8 +146,11 @@ class SessionHandler:
                 fed.links.record_heartbeat(site, message)
                 fed.collector.record_progress(site, progress)  # even without work: gossip runs in the background
             case PrivacyReport():
-                if fed.participations.has_participated(message.run, site):
-                    save_report(fed.runs.store, site, message)
+                self._record_report(site, message)
+            case LedgerState():
+                self._keep_ledger_state(session, message)
+            case Ping():
+                session.answered.set()
             case Refusal() if (evaluation := message.work.pooled_evaluation) is not None:
                 self._leave_pooling(site, evaluation, message)
             case Refusal() if message.work.phase is Phase.QUERY:
@@ -167,6 +182,19 @@ class SessionHandler:
                 record_review(fed, session, message)
             case Hello():
                 raise ProtocolError("the site sent its Hello message twice on one connection")
+
+    def _record_report(self, site: str, report: PrivacyReport) -> None:
+        fed = self.fed
+        if fed.participations.has_participated(report.run, site) and save_report(fed.runs.store, site, report):
+            record_notice(fed, report.run, warn_of_lost_charges(site))
+
+    def _keep_ledger_state(self, session: LiveSession, state: LedgerState) -> None:
+        try:
+            save_ledger_state(self.fed.runs.store, session.site, state.sealed)
+        except StoreError as error:  # a full disk must not lock the site out; it sends no result without the receipt
+            log_event(log, "ledger_state_not_stored", logging.ERROR, error, site=session.site)
+            return
+        session.send(LedgerReceipt(state.number))  # like every reply, it leaves once the commit is durable
 
     def _check_peer_record(self, site: str, record: PeerRecord) -> None:
         """Check a peer record against the authenticated site. Peers cannot, as they do not see this certificate."""

@@ -131,6 +131,7 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
         message.is_split_worker = SPLIT_WORKER in session.hello.features
         message.version = session.hello.version
         message.device = session.hello.device
+        message.copy_origin = session.find_copy(fed.clock.now())
         message.clock_skew_seconds = session.hello.unix_seconds - session.since
         message.working_on = str(session.working_on) if session.working_on else ""
     return message

@@ -1,14 +1,48 @@
-"""Storage of the privacy loss (ε, δ) that each site reports for a run. The server cannot verify it."""
+"""Storage of the privacy loss (ε, δ) that each site reports for a run, and of its encrypted ledger state.
+
+The server can verify neither.
+"""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 from ...protos.messages import PrivacyReport
 from ...protos.v1 import common_pb2
 from .database import Store
 
+TOLERANCE = 0.99  # the accountant's rounding may lower an ε slightly
 
-def save_report(store: Store, site: str, report: PrivacyReport) -> None:
-    """Replace the site's previous report for the run."""
+
+def save_ledger_state(store: Store, site: str, sealed: bytes) -> None:
+    """Replace a site's ledger state. It outlives the site's membership, because the site may join again."""
+    with store.transaction(f"recording the ledger state of {site}") as db:
+        db.execute(
+            "INSERT INTO ledger_states VALUES (?1, ?2) ON CONFLICT (site) DO UPDATE SET sealed = ?2", (site, sealed)
+        )
+
+
+def load_ledger_state(store: Store, site: str) -> bytes:
+    """Return a site's latest ledger state, or b"" if it has sent none."""
+    rows = store.query("SELECT sealed FROM ledger_states WHERE site = ?", site)
+    return bytes(rows[0]["sealed"]) if rows else b""
+
+
+def save_report(store: Store, site: str, report: PrivacyReport) -> bool:
+    """Replace the site's previous report for the run, but lower no ε. Return whether it has forgotten any training."""
+    has_fallen = False
+    for earlier in store.query("SELECT * FROM privacy_reports WHERE run = ? AND site = ?", report.run, site):
+        is_comparable = (earlier["delta"], earlier["unit"]) == (report.delta, report.unit)
+        is_comparable &= bool(earlier["disjoint"]) or not report.disjoint
+        has_fallen = is_comparable and report.training_epsilon < TOLERANCE * earlier["training_epsilon"]
+        report = replace(
+            report,
+            training_epsilon=max(report.training_epsilon, earlier["training_epsilon"]),
+            held_out_epsilon=_find_highest(report.held_out_epsilon, earlier["held_out_epsilon"]),
+            unmasked_epsilon=_find_highest(report.unmasked_epsilon, earlier["unmasked_epsilon"]),
+        )
+        if report.colluders is None:
+            report = replace(report, colluders=earlier["colluders"])
     figures = (report.training_epsilon, report.held_out_epsilon, report.delta, report.disjoint, report.unit)
     with store.transaction(f"recording the privacy report of {site}") as db:
         db.execute(
@@ -18,6 +52,11 @@ def save_report(store: Store, site: str, report: PrivacyReport) -> None:
             "colluders = ?9, unmasked_epsilon = ?10",
             (report.run, site, report.round, *figures, report.colluders, report.unmasked_epsilon),
         )
+    return has_fallen
+
+
+def _find_highest(*epsilons: float | None) -> float | None:
+    return max((one for one in epsilons if one is not None), default=None)
 
 
 def load_reports(store: Store, run: str) -> dict[str, common_pb2.PrivacyReport]:

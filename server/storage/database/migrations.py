@@ -422,4 +422,7 @@ MIGRATIONS: tuple[str, ...] = (
     ALTER TABLE asked_sites ADD COLUMN objections TEXT NOT NULL DEFAULT '';
     ALTER TABLE run_sites ADD COLUMN sites_needed INTEGER NOT NULL DEFAULT 0;
     """,
+    """
+    CREATE TABLE ledger_states (site TEXT PRIMARY KEY, sealed BLOB NOT NULL) STRICT;
+    """,
 )
