@@ -64,8 +64,8 @@ class LedgerSettings(Settings):
 
     Attributes:
         folder: The ledger's folder. Share it between the homes of one site to compose privacy loss across federations.
-        counter: A file that detects a ledger restored from an old backup. Keep it on separate storage, so that it is
-            not restored together with the ledger.
+        counter: A file that detects a ledger restored from an old backup, even if the server hides that. It must be on
+            storage that is not restored together with the ledger.
     """
 
     folder: str = "ledger"

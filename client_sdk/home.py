@@ -240,6 +240,11 @@ class SiteHome:
         return self.path / "studies" / "record"
 
     @property
+    def ledger_gap(self) -> Path:
+        """The server's state of the privacy ledger, while the site cannot catch up with it by itself."""
+        return self.path / "ledger-gap"
+
+    @property
     def status(self) -> Path:
         """The status that the running site last wrote."""
         return self.path / "status.json"

@@ -36,6 +36,7 @@ from ..protos.link import find_estimate
 from ..protos.locator import ServerLocator
 from ..protos.messages import (
     COMMITTEE_VERSION,
+    LEDGER_STATES,
     SPLIT_WORKER,
     STUDIES,
     STUDY_APPROVAL,
@@ -48,8 +49,10 @@ from ..protos.messages import (
     Hello,
     InlineReceipt,
     KeysInUse,
+    LedgerReceipt,
     ParcelWaits,
     Phase,
+    Ping,
     PublishedRoster,
     Question,
     Refusal,
@@ -77,6 +80,7 @@ from .gossip.model_store import GossipStore
 from .gossip.peer import Peer
 from .home import SiteHome
 from .isolation.site_tasks import SiteTask, SiteWorkers, refresh_task
+from .ledger_keeper import LedgerKeeper, open_recovery
 from .peers.grpc_transport import GrpcPeerTransport
 from .policy import Policy
 from .protection.committee.identity import CandidateIdentity
@@ -147,6 +151,7 @@ class ServerConnection:
     _exit: SessionExit = field(init=False)
     _server: ServerLocator = field(init=False)
     _attester: Attester = field(init=False)
+    _ledger: LedgerKeeper = field(init=False)
     _channel: grpc.aio.Channel = field(init=False)
     _renewed: asyncio.Event = field(default_factory=asyncio.Event)
     _version: str = field(init=False, default=__version__)  # to announce in the next Hello
@@ -171,6 +176,8 @@ class ServerConnection:
             self._add_progress,
             self.accounts.studies,
         )
+        recovery = open_recovery(self.home, self.accounts.federation, self.accounts.ledger)
+        self._ledger = LedgerKeeper(self.home, recovery, self._send)
         self.studies = StudyLiaison(self.accounts.studies, self._send, self._stop_run)
         assessor = Assessor(self.site, self.tasks, self.accounts, self.outbox)
         self.reviewer = Reviewer(assessor, self._send)
@@ -255,6 +262,7 @@ class ServerConnection:
                     async with asyncio.timeout(wait):
                         await self._renewed.wait()
         finally:
+            self.accounts.ledger.witness.close()
             self.worker.interrupt()
             self.queries.interrupt()
             tasks = (*background, *self._closing)
@@ -325,6 +333,7 @@ class ServerConnection:
                 reads_round_files=True,
                 describes_tasks=True,
                 features=list_features(self._read_colluding_all_but())
+                | {LEDGER_STATES}
                 | ({SPLIT_WORKER} if self.is_split_worker else {STUDIES, STUDY_REVIEW})
                 | ({STUDY_APPROVAL} if needs_approval and not self.is_split_worker else set()),
                 device=join_labels(self.devices, has_tables=TASK_NAME in self.tasks),
@@ -353,6 +362,7 @@ class ServerConnection:
             return error
         finally:
             self._outgoing = None
+            self._ledger.end_session()
             self.reviewer.end_session()
             self.worker.inline.reset(enabled=False)
             self.connected.clear()
@@ -400,10 +410,15 @@ class ServerConnection:
                 async for message in _split_batches(call):
                     match server_message_from_pb(message):
                         case Welcome() as welcome:
-                            self._handle_welcome(welcome)
                             heartbeat = heartbeat or asyncio.create_task(
                                 self._send_heartbeats(welcome.heartbeat_seconds)
                             )
+                            await self._ledger.begin_session(welcome)
+                            self._handle_welcome(welcome)
+                        case LedgerReceipt(number):
+                            self.accounts.ledger.witness.settle(number)
+                        case Ping():
+                            self._send(Ping())
                         case Assignment() as assignment if not self.is_split_worker:
                             self._handle_assignment(assignment)
                         case StudyProposal() | StudyEnd() as study:

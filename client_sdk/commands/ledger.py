@@ -1,11 +1,11 @@
-"""``foedus ledger``: inspect a site's privacy ledger."""
+"""``foedus ledger``: inspect and recover a site's privacy ledger."""
 
 from __future__ import annotations
 
 import math
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import click
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def ledger() -> None:
-    """Inspect this site's privacy ledger.
+    """Inspect and recover this site's privacy ledger.
 
     \b
     foedus ledger show
@@ -66,8 +66,12 @@ def show(home: Path, as_json: bool) -> None:
 @json_option
 def verify(home: Path, as_json: bool) -> None:
     """Check the ledger for tampering and rollback."""
+    from ..home import SiteHome
+    from ..ledger_keeper import require_no_gap
+
     chain = _open_ledger(home).chain
     entries = chain.entries()
+    require_no_gap(SiteHome(home))
     last = chain.hashes[-1] if entries else ""
     data = {"path": str(chain.path), "entries": len(entries), "sha256": last}
     emit(data, f"{chain.path}: {len(entries)} entries, intact {last}".rstrip(), as_json=as_json)
@@ -92,6 +96,44 @@ def export(home: Path, as_json: bool) -> None:
             fields.setdefault("unit", "example")
             fields["use"].setdefault("unit", "example")
     emit(data, "\n".join(lines), as_json=as_json)
+
+
+@ledger.command()
+@click.option(
+    "--assume",
+    type=click.Choice(["exhausted", "unused"]),
+    required=True,
+    help="The state of the budgets, as far as charges cannot be recovered.",
+)
+@home_option
+@json_option
+def recover(assume: Literal["exhausted", "unused"], home: Path, as_json: bool) -> None:
+    """Account for lost charges that cannot be recovered.
+
+    A site recovers lost charges from the server by itself. Use this command only if the site asks for it and you have
+    no newer ledger. "exhausted" records an unbounded ε for every dataset, for good. "unused" records only your
+    decision: first lower each max_epsilon by what the missing runs have spent.
+    """
+    from ...core.configuration import load
+    from ...core.files import storage_errors
+    from ..config import SiteConfig
+    from ..home import SiteHome
+    from ..ledger_keeper import open_recovery
+    from ..policy import Policy
+
+    site_home, opened = SiteHome(home), _open_ledger(home)
+    config, policy = load(SiteConfig, site_home.config), load(Policy, site_home.policy)
+    datasets = {*policy.datasets, *map(policy.dataset_of, config.tasks)}
+    with storage_errors(f"using {site_home.ledger_gap}"):
+        sealed = b""
+        if site_home.ledger_gap.exists():
+            sealed = site_home.ledger_gap.read_bytes()
+        count = open_recovery(site_home, config.federation, opened).catch_up(sealed, assume, datasets)
+        site_home.ledger_gap.unlink(missing_ok=True)
+    text = f"recovered {count} charges, and recorded the assumption {assume!r} for any others"
+    if count is None:
+        text = "the privacy ledger has no known gap; nothing was changed"
+    emit({"changed": count is not None, "recovered": count or 0}, text, as_json=as_json)
 
 
 def _open_ledger(home: Path) -> Ledger:

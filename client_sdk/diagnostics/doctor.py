@@ -31,6 +31,7 @@ from ..config import LedgerSettings, RecordsEntry, SiteConfig, TaskEntry
 from ..devices.choice import Devices
 from ..enrolment import recover
 from ..home import PIN_ROSTER_KEY, Credentials, SiteHome
+from ..ledger_keeper import require_no_gap
 from ..loading import load_tasks
 from ..policy import Policy, check_membership
 from ..renewal import describe_expiry
@@ -250,7 +251,9 @@ def _read_split_layout(task: Task) -> Layout:
 def check_ledger(home: SiteHome, place: LedgerSettings) -> Finding:
     """Check that the privacy ledger is intact; otherwise the site refuses all work."""
     try:
-        return Finding("ledger", True, f"intact, {len(open_ledger(home, place).chain.entries())} entries")
+        entries = open_ledger(home, place).chain.entries()
+        require_no_gap(home)
+        return Finding("ledger", True, f"intact, {len(entries)} entries")
     except FoedusError as error:
         return fail_check("ledger", error)
 

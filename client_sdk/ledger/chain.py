@@ -1,14 +1,14 @@
 """The privacy ledger's hash-chained file, and a second file (the counter) with its entry count and last hash.
 
-A ledger with fewer entries than the counter was restored from a backup. The counter detects nothing if it is restored
-or deleted together with the ledger, so it belongs on separate storage.
+A ledger with fewer entries than the counter was restored from a backup. On separate storage, the counter detects this
+even if the server hides it (see ``recovery``).
 """
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,7 +18,10 @@ from ...errors import Corrupt
 from ..storage.hash_chain import ChainedFile
 from .entries import Entry, format_entry, parse_entry
 
-HINT = "the privacy ledger may understate the ε spent: restore the newer ledger, or stop using the datasets"
+HINT = (
+    "the privacy ledger may understate the ε spent: restore the newer ledger, or move a damaged one away; then restart "
+    "the site, which recovers its charges from the server"
+)
 
 
 def write_counter(path: Path, number: int, digest: bytes) -> None:
@@ -88,7 +91,7 @@ class Chain:
             return entries
 
     @contextmanager
-    def held(self) -> Iterator[tuple[Entry, ...]]:
+    def held(self, *, check_counter: bool = True) -> Iterator[tuple[Entry, ...]]:
         """Lock the ledger and yield all entries, oldest first.
 
         Raises:
@@ -96,7 +99,8 @@ class Chain:
             StoreError: the ledger cannot be read.
         """
         with self._file.lock():
-            require_not_older(self.counter, self._file.hashes)
+            if check_counter:
+                require_not_older(self.counter, self._file.hashes)
             yield tuple(self._file.entries)
 
     def append(self, new: Entry) -> None:
@@ -105,7 +109,12 @@ class Chain:
         Raises:
             StoreError: the write failed; the entry may or may not be stored.
         """
-        self._file.append(format_entry(new).encode())
+        self.extend([new])
+
+    def extend(self, new: Sequence[Entry]) -> None:
+        """Append entries like ``append``. After a failure, the first ones may be stored."""
+        for entry in new:
+            self._file.append(format_entry(entry).encode())
         # Write the counter last: if it were ahead of a torn line, the ledger would appear to be rolled back.
         number, digest = len(self._file.hashes), self._file.last
         with storage_errors(f"writing {self.counter}"):

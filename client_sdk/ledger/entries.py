@@ -102,12 +102,14 @@ class Recovered:
 
     Attributes:
         sha256: the last hash of the ledger that the state summarised, or the digest of a state that cannot be read.
+        merged: the beginnings of that ledger's latest hashes that this one lacks, separated by spaces.
         assumed: what the administrator has assumed about charges that could not be recovered; empty if there are none.
     """
 
     federation: str
     sha256: str
     unix_seconds: float
+    merged: str = ""
     assumed: Literal["", "exhausted", "unused"] = ""
 
 

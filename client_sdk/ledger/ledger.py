@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -14,13 +14,16 @@ from ...core.clock import Clock, SystemClock
 from ...core.files import storage_errors, write_private
 from ...errors import SiteVeto
 from ...privacy.accounting.accountant import PrivacyLoss
+from ...privacy.events import NoiselessRelease
 from ..config import LedgerSettings
 from ..home import SiteHome
 from .balance import Share, find_budget_unit, forecast_use, list_uses, require_budget, require_share, require_unreserved
 from .chain import Chain
-from .entries import Charge, Entry, Released, Use
+from .entries import Charge, Entry, Recovered, Released, Use
 from .reservations import Reservation, list_reserved, read_reservations, write_reservations
 from .settings import DatasetSettings
+from .summary import LedgerSummary, summarise
+from .witness import Witness
 
 # Timing is outside ε, and a server that cancels at will could choose among the samples by their timing.
 MAX_REPEATS = 3
@@ -31,11 +34,13 @@ MAX_OPEN_CHARGES = 64
 class Ledger:
     """A site's privacy ledger. Methods are safe across threads and processes, and durable on return.
 
-    Privacy accounting can take a second, so do not call them on the event loop.
+    Privacy accounting can take a second, and a running site waits for its ``witness``, so do not call them on the
+    event loop.
     """
 
     chain: Chain
     clock: Clock
+    witness: Witness = field(default_factory=Witness, compare=False)
 
     def require(self, use: Use, limits: DatasetSettings, share: Share | None = None) -> PrivacyLoss:
         """Return the dataset's privacy loss including ``use``, without charging it.
@@ -45,6 +50,8 @@ class Ledger:
             ConfigError: the events cannot be composed with the earlier ones.
             Corrupt, StoreError: the ledger is damaged or unreadable.
         """
+        if _needs_history(use, limits):
+            self.witness.require_no_gap()
         entries = self.chain.entries()
         if (index := self.find_open_charge(entries, use)) is not None:
             return _require_again(entries, index, limits, share)
@@ -66,16 +73,31 @@ class Ledger:
         Raises:
             BudgetExhausted, ConfigError, Corrupt, StoreError: see ``require``; the data must not be read.
         """
-        with self.chain.held() as entries:
-            is_unique = use.session or use.exact_method
-            if is_unique and any(isinstance(entry, Charge) and entry.use == use for entry in entries):
+        uses = [use, *list_uses(self.chain.entries(), use.dataset)]
+        repeat = None
+        if not any(_has_noise(one) for one in uses if one.run == use.run):
+            repeat = replace(use, round=0, session="")
+        self.witness.admit(repeat)
+        if _needs_history(use, limits):
+            self.witness.require_no_gap()
+        while True:
+            start = self._append_charge(use, limits, share, repeatable=repeatable)
+            self.witness.confirm(repeat, tolerates_gap=not _needs_history(use, limits))
+            if _find_start(self.chain.entries()) == start:  # otherwise the budget was checked without recovered charges
                 return
+
+    def _append_charge(self, use: Use, limits: DatasetSettings, share: Share | None, *, repeatable: bool) -> int:
+        """Charge a use unless an earlier charge covers it. Return the result of ``_find_start``."""
+        with self.chain.held() as entries:
+            start, is_unique = _find_start(entries), use.session or use.exact_method
+            if is_unique and any(_get_use(entry) == use for entry in entries[start:]):
+                return start
             index = self.find_open_charge(entries, use) if repeatable else None
             if index is not None and _get_use(entries[index]) == use:
                 _require_again(entries, index, limits, share)
                 repeats = self._read_repeats()
                 self._write_repeats(repeats | {index: repeats[index] + 1})
-                return
+                return start
             index = len(entries)
             after = require_budget(entries, use, limits)
             require_share(entries, use, limits, share)
@@ -88,11 +110,12 @@ class Ledger:
                     delta=after.delta,
                     epsilon=after.epsilon if math.isfinite(after.epsilon) else None,
                     accountant=after.accountant,
-                    software=_describe_software(),
+                    software=describe_software(),
                     unix_seconds=self.clock.now(),
                     unit=unit,
                 )
             )
+            return start
 
     def find_open_charge(self, entries: Sequence[Entry], use: Use) -> int | None:
         """Return the position of the charge that covers another start of this training, if there is one.
@@ -123,6 +146,24 @@ class Ledger:
             if index is not None and index in repeats:
                 del repeats[index]
                 self._write_repeats(repeats)
+        self.witness.publish()
+
+    def limit_repeats(self, open_charges: Mapping[int, int], num_entries: int) -> None:
+        """Apply what the server's state knows about the first ``num_entries``. Call this while holding the ledger."""
+        repeats = self._read_repeats()
+        limited = {
+            index: max(count, open_charges.get(index, MAX_REPEATS))
+            for index, count in repeats.items()
+            if index < num_entries
+        }
+        if repeats | limited != repeats:
+            self._write_repeats(repeats | limited)
+
+    def summarise(self) -> LedgerSummary:
+        """Return what the server is to keep."""
+        with self.chain.held() as entries:
+            hashes, repeats = self.chain.hashes, self._read_repeats()
+        return summarise(entries, hashes, repeats)
 
     def release(self, federation: str, run: str, round: int, sha256: str) -> None:
         """Bind an update to the latest charge of its round, so that it may be sent. Idempotent.
@@ -132,18 +173,24 @@ class Ledger:
             Corrupt, StoreError: the ledger is damaged or unwritable; the update must not be sent.
         """
         work = federation, run, round
+        unaccounted = SiteVeto(
+            f"the site's privacy ledger has not accounted for this update of round {round} of run {run}, "
+            "so it is not sent"
+        )
         with self.chain.held() as entries:
-            round_entries = [entry for entry in entries if _is_training_entry(entry, work)]
-            if any(isinstance(entry, Released) and entry.sha256 == sha256 for entry in round_entries):
-                return
-            if not round_entries or isinstance(round_entries[-1], Released):
-                raise SiteVeto(
-                    f"the site's privacy ledger has not accounted for this update of round {round} of run {run}, "
-                    "so it is not sent"
+            start = _find_start(entries)
+            round_entries = [entry for entry in entries[start:] if _is_training_entry(entry, work)]
+            if not any(isinstance(entry, Released) and entry.sha256 == sha256 for entry in round_entries):
+                if not round_entries or isinstance(round_entries[-1], Released):
+                    raise unaccounted
+                self.chain.append(
+                    Released(federation=federation, run=run, round=round, sha256=sha256, unix_seconds=self.clock.now())
                 )
-            self.chain.append(
-                Released(federation=federation, run=run, round=round, sha256=sha256, unix_seconds=self.clock.now())
-            )
+        # Once the server knows that the charge is used, no snapshot or copy of the site can use it for another update.
+        if any(isinstance(entry, Charge) and _has_noise(entry.use) for entry in round_entries):
+            self.witness.confirm()
+            if _find_start(self.chain.entries()) != start:
+                raise unaccounted
 
     def list_reservations(self) -> list[Reservation]:
         """Return the reservations of all federations that share the ledger."""
@@ -222,18 +269,34 @@ def _get_use(entry: Entry) -> Use | None:
     return entry.use if isinstance(entry, Charge) else None
 
 
+def _has_noise(use: Use) -> bool:
+    return any(event != NoiselessRelease() for event in use.events)
+
+
+def _needs_history(use: Use, limits: DatasetSettings) -> bool:
+    """Return whether a budget or a stated ε depends on the charges before a use."""
+    return limits.limited or _has_noise(use)
+
+
+def _find_start(entries: Sequence[Entry]) -> int:
+    """Return the position after the last recovery. A result may have left under any earlier charge."""
+    return max((number for number, entry in enumerate(entries, 1) if isinstance(entry, Recovered)), default=0)
+
+
 def _find_last_training_entry(entries: Sequence[Entry], work: tuple[str, str, int]) -> int | None:
-    return next((index for index in reversed(range(len(entries))) if _is_training_entry(entries[index], work)), None)
+    positions = reversed(range(_find_start(entries), len(entries)))
+    return next((index for index in positions if _is_training_entry(entries[index], work)), None)
 
 
 def _is_training_entry(entry: Entry, work: tuple[str, str, int]) -> bool:
     if isinstance(entry, Charge):
         return entry.use.purpose == "training" and entry.use.work == work
-    return entry.work == work
+    return isinstance(entry, Released) and entry.work == work
 
 
 @cache
-def _describe_software() -> str:
+def describe_software() -> str:
+    """Name the packages and versions that compute ε."""
     versions = []
     for package in ("foedus", "dp-accounting"):
         try:

@@ -23,7 +23,7 @@ from ..approval import load_policy
 from ..isolation.call import Control, Interrupted
 from ..isolation.failures import redact_error
 from ..isolation.site_tasks import SiteTask, refresh_task
-from ..ledger.entries import Entry, Use
+from ..ledger.entries import Charge, Entry, Use
 from ..ledger.forecast import BudgetState, read_budget
 from ..ledger.reservations import Reservation
 from ..policy import Policy, check_code, check_hours
@@ -117,7 +117,10 @@ class Assessor:
     ) -> Review:
         """Review the run with the site's data, and reserve its cost unless something rules it out."""
         ledger, plan = self.budgets.ledger, request.plan
-        budget = self._read_budget(policy, request, ledger.chain.entries())
+        earlier = ledger.chain.entries()
+        budget = self._read_budget(policy, request, earlier)
+        if budget.limits.limited or plan.example_privacy is not None:
+            ledger.witness.require_no_gap()
         terms_sha256 = _hash_terms(request, budget, objections)
         held = ledger.find_reservation(request.federation, request.run)
         if held is not None and held.terms_sha256 == terms_sha256:
@@ -133,7 +136,9 @@ class Assessor:
         reviews: list[Review] = []
 
         def decide(entries: Sequence[Entry]) -> Reservation | None:
-            reviews.append(review_run(policy, objections, work, self._read_budget(policy, request, entries), traits))
+            # A run that is under way may have been charged meanwhile, for a round that ``work`` still includes.
+            others = [*earlier, *(entry for entry in entries[len(earlier) :] if not _is_charge_of(entry, request))]
+            reviews.append(review_run(policy, objections, work, self._read_budget(policy, request, others), traits))
             cost = reviews[0].cost
             if not reviews[0].accepts:
                 return held  # an amendment that is refused leaves the accepted rounds their budget
@@ -142,7 +147,7 @@ class Assessor:
                 run=request.run,
                 terms_sha256=terms_sha256,
                 planned=cost.planned,
-                num_entries=len(entries),
+                num_entries=len(earlier),
                 metrics=cost.metrics,
                 metrics_epsilon=cost.metrics_epsilon,
                 objections=cost.objections,
@@ -223,6 +228,10 @@ class Assessor:
         use = request.name_use(policy)
         share, reservations = self.budgets.studies.find_share(use), self.budgets.ledger.list_reservations()
         return read_budget(entries, reservations, use, policy.limits_of(use.dataset), share)
+
+
+def _is_charge_of(entry: Entry, request: RunRequest) -> bool:
+    return isinstance(entry, Charge) and (entry.use.federation, entry.use.run) == (request.federation, request.run)
 
 
 def _list_policy_objections(policy: Policy, request: RunRequest) -> list[Objection]:
