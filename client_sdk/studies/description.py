@@ -16,7 +16,7 @@ from ...planning.tabular.statistics import build_event
 from ...privacy.accounting.accountant import compute_privacy_loss
 from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.accounting.renyi import epsilon
-from ...privacy.analytics.query import Query
+from ...privacy.analytics.query import Profile, Query, Question
 from ...privacy.events import Event, Gaussian, SkellamSum
 from ..ledger.settings import DatasetSettings
 from .outgoing import LABELS, When, format_items, select_items
@@ -56,7 +56,7 @@ def list_properties(terms: Terms, metrics: str = "") -> set[When]:
     elif terms.query is not None:
         found.add(When.EXACT_QUERY)
     if _list_definitions(terms):
-        found.add(When.DICTIONARY)
+        found.add(When.NOISY_DICTIONARY if _is_noisy(terms) else When.EXACT_DICTIONARY)
     if plan is None:
         return found
     found.add(When.DP_SGD if plan.example_privacy else When.NO_DP_SGD)
@@ -85,7 +85,7 @@ def list_details(terms: Terms, delta: float) -> dict[str, list[str]]:
     elif query is not None and query.analyses:
         details["query"] = [f": {describe_analysis(query, index, delta)}" for index in range(len(query.analyses))]
     elif query is not None:
-        details["query"] = [": " + ", ".join(f"{one.kind} of {one.column}" for one in query.questions)]
+        details["query"] = [": " + ", ".join(map(_name_statistic, query.questions))]
     if plan is None:
         return details
     algorithm = f", by {plan.algorithm.name}" if plan.algorithm else ""
@@ -96,6 +96,21 @@ def list_details(terms: Terms, delta: float) -> dict[str, list[str]]:
     if plan.split is not None:
         details["split"] = [f": {plan.split.describe_disclosure()}"]
     return details
+
+
+def _name_statistic(question: Question) -> str:
+    if isinstance(question, Profile) and question.counts_misfits:
+        return f"misfitting values of {question.column}"
+    return f"{question.kind} of {question.column}"
+
+
+def _is_noisy(terms: Terms) -> bool:
+    """Return whether a study is private enough that no cell makes the site refuse its dictionary."""
+    if terms.tabular is not None:
+        return terms.tabular.privacy is not None
+    if terms.query is not None:
+        return terms.query.noise is not None and terms.query.reserve != 0
+    return terms.plan is not None and terms.plan.example_privacy is not None
 
 
 def _list_definitions(terms: Terms) -> list[str]:

@@ -43,7 +43,8 @@ class When(Enum):
     ACCOUNTED = "DP-SGD or private evaluation"
     EXACT_QUERY = "a query without noise"
     NOISY_QUERY = "a query with noise"
-    DICTIONARY = "a data dictionary"
+    EXACT_DICTIONARY = "a data dictionary without noise"
+    NOISY_DICTIONARY = "a data dictionary with noise"
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +114,10 @@ SUMMED_SIZE = _exact(
 )
 TRAINING_METRICS = _exact("training metrics", When.SIZE_SENT, When.NO_DP_SGD)
 OVERLAP = _exact("whether held-out records were also trained on", When.EXACT_METRICS, When.NO_DP_SGD)
-FIT = _exact("whether a column fits its definition", When.DICTIONARY, detail="dictionary")
+FIT = (
+    *_exact("whether all cells of a column fit its definition", When.EXACT_DICTIONARY, detail="dictionary"),
+    *_exact("whether a column's unit suits its definition", When.NOISY_DICTIONARY, detail="dictionary"),
+)
 EPSILON = (
     *_exact("the ε spent", When.DP_SGD, When.SIZE_SENT),
     *_exact("the ε spent, rounded up so that it shows only the site's approximate size", When.DP_SGD, When.SIZE_KEPT),
@@ -122,13 +126,13 @@ DISJOINTNESS = _exact("whether any record is both trained on and held out", When
 TIMING = _exact("how long each job takes, which hints at the site's size")
 REFUSAL = _exact("why the site refuses a job, or the type of error with which it fails")
 
-# Things that do not.
-SETUP = _public("the site's software, devices and model structure")
-POLICY = _public("its policy and decisions")
-KEYS = _public("keys and certificates")
-LEDGER_STATE = _public("its ledger's state, encrypted with a key that only the site has")
+# Things that do not, given what the server has sent.
+SETUP = _public("software, devices and model structure")
+POLICY = _public("policy and decisions")
+KEYS = _public("keys")
+LEDGER_STATE = _public("a ledger state that only the site can decrypt")
 CONTROL = _public("protocol messages")
-SERVICE = _public("its work on other sites' updates, if it is a committee member or split worker")
+SERVICE = _public("any work as a committee member or split worker")
 
 # A protobuf message, or a class that is encoded in one of its fields; some of its fields; and what they carry.
 FIELDS: tuple[tuple[str, str, Topic], ...] = (

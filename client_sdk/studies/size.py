@@ -24,6 +24,7 @@ from ..policy import Policy
 
 # The leading digits of a rounded value. Neighbours are 7% to 14% apart.
 GRID = (10, 11, 12, 13, 14, 15, 16, 18, 20, 22, 25, 27, 30, 33, 36, 40, 45, 50, 55, 60, 65, 70, 75, 80, 90, 100)
+_HEADROOM = 1e-9  # of a ceiling; too small to show in any statement
 _LOSS_IN_TEXT = re.compile(r"(ε = |costs |spent )(\d+\.\d+(?:e[+-]\d+)?|\d{3,})")
 
 
@@ -64,6 +65,8 @@ def state_run(
     rounded_uses = [replace(use, events=tuple(_round_event(event, terms) for event in use.events)) for use in uses]
     rounded = summarise_run(rounded_uses, limits, per_example=per_example).guarantee
     ceilings = [*terms.targets, *filter(None, (limits.max_epsilon, limits.max_epsilon_per_study))]
+    # A server detects a charge by a change of ε, so the report keeps growing slightly once it has reached a ceiling.
+    ceilings += [ceiling * (1 - _HEADROOM / len(uses)) for ceiling in ceilings]
     figures = {}
     for name in ("training_epsilon", "held_out_epsilon", "unmasked_epsilon"):
         spent = getattr(exact.guarantee, name)

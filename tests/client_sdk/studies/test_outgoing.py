@@ -12,6 +12,8 @@ from foedus.client_sdk.studies.terms import Terms
 from foedus.models.interchange.schema import ModelSchema, TensorRule
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
+from foedus.privacy.analytics.misfits import add_misfit_counts
+from foedus.privacy.analytics.query import Query
 from foedus.privacy.committee.protocol.header import ContributionHeader
 from foedus.privacy.committee.protocol.report import MemberReport
 from foedus.privacy.merges.entries import Seal
@@ -114,3 +116,21 @@ def test_the_size_is_listed_where_it_leaves(settings, is_listed):
     assert ("number of examples" in exact) == is_listed
     assert ("training metrics" in exact) == (settings == {"protection": "none"})
     assert ("trained without DP-SGD" in exact) == ("privacy" not in settings)
+
+
+@pytest.mark.parametrize(
+    ("noise", "expected"),
+    [
+        (None, ["not covered by ε: masked, exact counts and totals: count of age", "whether all cells of a column"]),
+        ({"multiplier": 4.0}, ["count of age, misfitting values of age", "whether a column's unit"]),
+    ],
+)
+def test_the_list_for_a_query_says_what_its_dictionary_reveals(noise, expected):
+    settings = {
+        "questions": [{"kind": "count", "column": "age"}],
+        "dictionary": {"age": {"type": "number", "range": [0, 120]}},
+    }
+    query = add_misfit_counts(Query.model_validate({"name": "ages", "noise": noise} | settings))
+    lines = list_outputs(Terms(query=query), 1e-5)
+    assert [text in line for text, line in zip(expected, lines, strict=False)] == [True, True]
+    assert "update" not in " ".join(lines)

@@ -9,8 +9,9 @@ from foedus.client_sdk.dpsgd.calibration import calibrate_dp_sgd
 from foedus.client_sdk.ledger.entries import Use
 from foedus.client_sdk.ledger.settings import DatasetSettings
 from foedus.client_sdk.policy import Policy
-from foedus.client_sdk.studies.size import read_public_terms, round_down, round_losses, round_up, state_run
+from foedus.client_sdk.studies.size import PublicTerms, read_public_terms, round_down, round_losses, round_up, state_run
 from foedus.plan import Plan
+from foedus.privacy.events import PoissonSampledGaussian
 
 STRICT = Policy(protections=("masks", "committee"))
 
@@ -55,7 +56,7 @@ def test_a_target_is_reported_at_the_end_and_never_exceeded():
     plan = make_plan({"steps": 4}, target_epsilon=7.7)
     (first, terms), (second, _) = (report_rounds(plan, size) for size in (437, 438))
     assert first == second == sorted(first)
-    assert first[-1] == 7.7
+    assert 7.7 - 1e-6 < first[-1] <= 7.7
     assert all(reported >= compute_reference(terms, number + 1) for number, reported in enumerate(first[:-1]))
 
 
@@ -69,8 +70,16 @@ def test_a_target_that_was_exceeded_is_no_ceiling():
         return state_run(uses, DatasetSettings(), terms).guarantee.training_epsilon
 
     exact = state_run(uses, DatasetSettings(), None).guarantee.training_epsilon
-    assert report(1.001 * exact) == 1.001 * exact
+    assert report(1.001 * exact) == pytest.approx(1.001 * exact)
     assert report(0.999 * exact) == report(100.0) > 1.01 * exact
+
+
+def test_a_report_at_its_ceiling_still_shows_each_charge():
+    event = PoissonSampledGaussian(noise_multiplier=4.4, sampling_probability=0.221, steps=4)
+    uses = 11 * [Use(dataset="toy", purpose="training", federation="f", run="r", round=1, events=(event,))]
+    budget = DatasetSettings(max_epsilon=1.001 * state_run(uses, DatasetSettings(), None).guarantee.training_epsilon)
+    before, after = (state_run(uses[:count], budget, PublicTerms()).guarantee.training_epsilon for count in (10, 11))
+    assert budget.max_epsilon - 1e-6 < before < after <= budget.max_epsilon
 
 
 def test_only_a_site_that_sends_plain_updates_reports_the_exact_epsilon():
