@@ -7,9 +7,19 @@ from collections.abc import Sequence
 from ...privacy.analytics.query import Query
 from ...privacy.events import Event, NoiselessRelease
 from ..ledger.entries import Use
+from ..ledger.recovery import list_recovered_answers
 from ..policy import Policy
 from ..rounds.budget import PrivacyBudgets
 from ..studies.description import list_query_events
+
+QUERY_DATASET = "analytics"  # in the ledger, for queries that only ``analytics.max_epsilon`` limits
+
+
+def require_query_budget(budgets: PrivacyBudgets, policy: Policy, query: Query, events: Sequence[Event]) -> None:
+    """Check ``analytics.max_epsilon`` against the ``events`` of stored and new answers, and those recovered."""
+    if policy.analytics.max_epsilon is not None:
+        recovered = list_recovered_answers(budgets.ledger.chain.entries(), budgets.federation)
+        policy.analytics.require_budget(query, [*recovered, *events])
 
 
 def require_analysis_budget(
@@ -25,7 +35,7 @@ def require_analysis_budget(
     """
     if query.noise is not None:
         events = list_query_events(query)
-        policy.analytics.require_budget(query, [*spent, *events])
+        require_query_budget(budgets, policy, query, [*spent, *events])
         for use in _list_uses(budgets, policy, query, run, events):
             budgets.require(use)
 

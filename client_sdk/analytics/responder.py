@@ -47,7 +47,7 @@ from ..protection.session.evaluation import mask_metrics
 from ..rounds.budget import PrivacyBudgets
 from ..rounds.task_thread import run_task_code
 from ..tables.registered import TableEntry
-from .analysis_budget import record_exact_analyses, require_analysis_budget
+from .analysis_budget import QUERY_DATASET, record_exact_analyses, require_analysis_budget, require_query_budget
 from .records import CountRecords, CountTable, read_records, read_table_records
 from .step_records import CHANGED, AnswerStep, RecordsCache
 
@@ -240,11 +240,14 @@ class QueryResponder:
             store.mark_exact(session.run)
             return counted.counters_K
         # Compose this query with the answers of all other sessions.
-        policy.analytics.require_budget(query, [*store.spent(beside=session.sid), event])
+        require_query_budget(self.accounts, policy, query, [*store.spent(beside=session.sid), event])
         self.accounts.charge_answer(session, event, unit := _get_unit(counted.source))
+        use = _build_use(self.accounts, policy, "answer", session.run, event)
+        use = replace(use, round=session.round, session=session.sid.hex(), unit=unit)
         if from_table:  # the ledger ignores a second charge of one session to the same dataset
-            use = _build_use(self.accounts, policy, "answer", session.run, event)
-            self.accounts.charge(replace(use, round=session.round, session=session.sid.hex(), unit=unit))
+            self.accounts.charge(use)
+        elif policy.analytics.max_epsilon is not None and policy.analytics.dataset is None:
+            self.accounts.charge(replace(use, dataset=QUERY_DATASET))  # so that a restored site can recover it
         store.spend(session.sid, event)
         return counted.counters_K
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
 from ...errors import Corrupt
-from ...privacy.events import NoiselessRelease
+from ...privacy.events import Event, NoiselessRelease
 from .balance import compute_spent, find_budget_unit, list_uses
 from .chain import read_counter
 from .entries import Charge, Entry, Recovered, Use
@@ -21,6 +22,18 @@ from .summary import Gap, LedgerSummary, find_gap, list_foreign_hashes
 
 UNKNOWN_RUN = "unknown"  # of the charge that stands for a gap of unknown size
 FIX = "restore a newer ledger at the site, or run 'foedus ledger recover' there"
+
+
+def list_recovered_answers(entries: Iterable[Entry], federation: str) -> list[Event]:
+    """Return the events of a federation's recovered queries, which the secure aggregation store may have lost too."""
+    by_dataset: defaultdict[str, Counter[tuple[str, int, Event]]] = defaultdict(Counter)
+    for use in (entry.use for entry in entries if isinstance(entry, Charge) and entry.recovered):
+        if use.purpose == "answer" and not use.exact_method and use.federation in (federation, ""):
+            by_dataset[use.dataset].update((use.run, use.round, event) for event in use.events)
+    answers: Counter[tuple[str, int, Event]] = Counter()
+    for charged in by_dataset.values():  # one answer may be charged to two datasets
+        answers |= charged
+    return [event for _, _, event in answers.elements()]
 
 
 @dataclass(frozen=True, slots=True)

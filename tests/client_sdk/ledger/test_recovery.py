@@ -15,7 +15,7 @@ from foedus.client_sdk.ledger.balance import list_uses, summarise_dataset
 from foedus.client_sdk.ledger.chain import Chain
 from foedus.client_sdk.ledger.entries import Charge, Recovered, Use
 from foedus.client_sdk.ledger.ledger import MAX_REPEATS, Ledger
-from foedus.client_sdk.ledger.recovery import Recovery
+from foedus.client_sdk.ledger.recovery import Recovery, list_recovered_answers
 from foedus.client_sdk.ledger.reservations import PlannedUse, Reservation
 from foedus.client_sdk.ledger.sealing import Sealer
 from foedus.client_sdk.ledger.settings import DatasetSettings
@@ -286,6 +286,14 @@ def test_recovered_charges_use_up_a_reservation(home):
     ledger = Home(home.path, home.states).connect().ledger
     (left,) = ledger.find_reservation("hearts", "run").list_outstanding(ledger.chain.entries())
     assert left.events == (ROUND,)
+
+
+def test_a_recovered_answer_counts_once_for_its_federation(home):
+    snapshot = home.train(1, purpose="answer", run="kept").copy("snapshot")
+    for dataset in ("patients", "table"):
+        home.train(1, 1, purpose="answer", dataset=dataset)
+    home.train(1, purpose="answer", federation="lungs", run="other").train(1)
+    assert list_recovered_answers(snapshot.connect().ledger.chain.entries(), "hearts") == [ROUND] * 2
 
 
 @pytest.fixture

@@ -10,6 +10,8 @@ from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.isolation.call import NO_CONTROL
 from foedus.client_sdk.ledger.entries import Use
+from foedus.client_sdk.ledger.ledger import Ledger
+from foedus.client_sdk.ledger.witness import Link
 from foedus.client_sdk.loading import InstalledTask
 from foedus.client_sdk.review.assessment import Assessor
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
@@ -119,6 +121,26 @@ def test_a_tuned_run_reserves_exactly_what_its_rounds_are_charged(site):
     site.train(plan, range(1, 8))
     assert reserved.events == tuple(event for one in list_charges(site.home) for event in one.use.events)
     assert held.list_outstanding(entries()) == []
+
+
+def test_a_round_that_is_charged_during_the_review_counts_once(site, monkeypatch):
+    plan, reserve = make_plan(8.0, evaluation={"every": 0}), Ledger.reserve
+
+    def train_first(*arguments):
+        site.train(plan, [1])
+        reserve(*arguments)
+
+    monkeypatch.setattr(Ledger, "reserve", train_first)
+    assert site.review(plan).accepts
+    ledger = site.budgets.ledger
+    (left,) = ledger.find_reservation("f", "r1").list_outstanding(ledger.chain.entries())
+    assert len(left.events) == 3
+
+
+def test_a_site_with_a_gap_in_its_ledger_accepts_no_private_run(site):
+    site.budgets.ledger.witness.set_link(Link(gap="charges are missing"))
+    with pytest.raises(Corrupt, match="charges are missing"):
+        site.review(make_plan())
 
 
 def test_a_reservation_keeps_other_studies_from_starving_a_run(site):

@@ -13,14 +13,17 @@ from foedus.client_sdk.diagnostics.doctor import check_ledger
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.ledger.entries import Charge
 from foedus.client_sdk.ledger.ledger import open_ledger
-from foedus.protos.messages import LEDGER_STATES, Hello, PrivacyReport
+from foedus.client_sdk.ledger_keeper import LedgerKeeper, open_recovery
+from foedus.errors import ProtocolError
+from foedus.protos.messages import LEDGER_STATES, Hello, PrivacyReport, Welcome
 from foedus.server.services import copies
 from foedus.server.services.site_messages import SessionHandler
 from foedus.server.services.views import member_to_pb
 from foedus.server.sessions import LiveSession
 from foedus.server.storage.privacy_reports import load_ledger_state, load_reports, save_ledger_state
-from loopback import plan
-from real_sites import TASK, LoopbackFederation, start_site, stop_sites
+from loopback import plan, until
+from query_federation import POLICY, asked, query_trial
+from real_sites import TASK, LoopbackFederation, serving, start_site, stop_sites
 from release_federation import invoke
 
 # It states a cost, which is quick to account for, and adds no noise.
@@ -181,3 +184,40 @@ async def test_a_reported_epsilon_never_falls(tmp_path, monkeypatch):
         kept = load_reports(fed.runs.store, id)["anna"]
         assert (kept.training_epsilon, kept.held_out_epsilon, kept.unmasked_epsilon) == (3.3, 1.0, 9.0)
         assert [notice.code for notice in fed.runs.list_notices(id)] == ["ledger_rolled_back:anna"]
+
+
+async def test_a_session_that_answers_is_kept(tmp_path):
+    async with LoopbackFederation(tmp_path) as federation:
+        session = LiveSession("anna", Hello("0.3.0", (), 0.0, features=frozenset({LEDGER_STATES})), 0.0, 0.0)
+        federation.fed.sessions.open(session)
+        asyncio.get_running_loop().call_soon(session.answered.set)
+        with pytest.raises(ProtocolError, match="another running copy of site anna"):
+            await copies.refuse_copy(federation.fed, "anna", "ipv6:%5B::1%5D:4000")
+        now = federation.fed.clock.now()
+        assert (session.find_copy(now), session.find_copy(now + 3600)) == ("[::1]", "")
+
+
+async def test_a_state_of_an_ended_session_is_not_sent(tmp_path):
+    home, sent = SiteHome(tmp_path), []
+    home.key.write_text("key")
+    ledger = open_ledger(home, LedgerSettings())
+    keeper = LedgerKeeper(home, open_recovery(home, "f", ledger), sent.append)
+    await keeper.begin_session(Welcome("0.3.0", "f", 0.0, 1.0, keeps_ledger_states=True))
+    for is_ended in (False, True):
+        ledger.witness.publish()
+        if is_ended:
+            keeper.end_session()
+        await asyncio.sleep(0)
+    assert [state.number for state in sent] == [1]
+
+
+@pytest.mark.slow
+async def test_a_restored_site_keeps_its_budget_for_queries(tmp_path):
+    query = asked({"kind": "count", "column": "age"}, noise={"multiplier": 4.0})  # only one fits
+    async with query_trial(tmp_path, 6, policies=[f"{POLICY}max_epsilon = 1.5\n"]) as trial:
+        snapshot, codes = copy_home(trial.homes[0], "snapshot"), []
+        for first in (trial.homes[0], snapshot):
+            async with serving(trial.local, first, *trial.homes[1:]):
+                codes.append((await trial.ask(query)).sites[0].code)
+            await until(lambda: not len(trial.local.fed.sessions), 30)
+    assert codes == ["", "BudgetExhausted"]
