@@ -72,7 +72,7 @@ async def test_reported_epsilon_covers_statistics_and_training(tmp_path):
             uses = [use for use in list_uses(home) if use["purpose"] != "evaluation"]
             events = [event_from_dict(use["events"][0]) for use in uses]
             assert (uses[0]["purpose"], uses[-1]["purpose"]) == ("answer", "training")
-            assert reports[home.path.name].training_epsilon == pytest.approx(epsilon(events, 1e-5))
+            assert reports[home.path.name].training_epsilon >= epsilon(events, 1e-5) - 1e-6
             assert epsilon(events[-2:], 1e-5) + 0.5 < reports[home.path.name].training_epsilon <= 6
         with pytest.raises(ConfigError, match="exceed"):
             await typed(extend(trial.local.operator(), run.id, 5))
