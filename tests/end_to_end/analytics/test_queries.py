@@ -223,7 +223,8 @@ async def test_a_site_answers_until_its_budget_is_spent(tmp_path):
             assert Answers.from_json(first.answer_json).epsilon == pytest.approx(epsilon([once], 1e-6))
         async with serving(trial.local, *trial.homes):
             second, exact = await trial.ask(noisy), await trial.ask(asked(COUNT))
-    for shown, cost in ((second, f"ε = {epsilon([once, once], 1e-6):.4g}"), (exact, "ε = inf")):
+    assert 1.7 < epsilon([once, once], 1e-6) <= 1.8  # a refusal rounds it up
+    for shown, cost in ((second, "ε ≤ 1.8"), (exact, " inf ")):
         assert shown.state == "answered"
         assert told(shown)["site-0"] == ("refused", "BudgetExhausted")
         assert cost in shown.sites[0].reason
