@@ -118,16 +118,18 @@ class AutoTune(Algorithm):
         body = _measure_body(structure, round.layout, round.received_D)
         body = Body(body.size, float(state["body"][0])) if state else body
         noise = training_noise / math.sqrt(len(round.sites))
-        chosen = choose_settings(structure, scales.norms, caution * noise, body)
+        chosen = choose_settings(structure, scales.norms, caution * noise, body, scales.share)
         groups = self._apply_plan(structure, chosen, round.training)
         if not state:
             round.inform(_describe_settings(groups))
-            if warnings := [*self._check_noise(structure, noise, round), *_check_rate(chosen, groups, round.training)]:
+            drowning = self._check_noise(structure, noise / scales.share, round)
+            if warnings := [*drowning, *_check_rate(chosen, groups, round.training)]:
                 round.notify(" ".join(warnings))
         settings = [value for one in groups.values() for value in (one.clip_norm, one.step)]
         return update_D, {
             SETTINGS: np.concatenate([settings, *scales.centres.values()]).astype(np.float32),
             "norms": np.array([scales.norms[name] for name in list_norms(structure)], np.float32),
+            "share": np.array([scales.share], np.float32),
             "body": np.array([body.norm], np.float32),
             NOISE: np.array([training_noise], np.float32),
         }
@@ -233,7 +235,8 @@ def _split_settings(structure: Structure, values: Vector) -> tuple[Vector, dict[
 
 def _read_scales(structure: Structure, state: Tensors) -> Scales:
     centres = {layer: one.astype(np.float64) for layer, one in _split_settings(structure, state[SETTINGS])[1].items()}
-    return Scales(centres, dict(zip(list_norms(structure), state["norms"].tolist(), strict=True)))
+    norms = dict(zip(list_norms(structure), state["norms"].tolist(), strict=True))
+    return Scales(centres, norms, float(state.get("share", np.ones(1))[0]))  # older releases stored no share
 
 
 def _bound_clip_norm(clip_norm: float) -> float:

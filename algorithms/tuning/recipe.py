@@ -54,25 +54,26 @@ def divide_sensitivity(structure: Structure) -> dict[str, float]:
 
 
 def choose_settings(
-    structure: Structure, norms: Mapping[str, float], noise: float, body: Body
+    structure: Structure, norms: Mapping[str, float], noise: float, body: Body, share: float = 1.0
 ) -> dict[str, GroupSettings]:
     """Return the settings of each group.
 
     Args:
         norms: The typical norms, as in ``Scales``.
         noise: The standard deviation of the noise in the sum of all steps' mean gradients, in units of the clip norm.
+        share: The records' mean share of the clip norm. It shortens the mean gradient, but not the noise.
     """
     error, loss, settings = norms["error"], norms["loss"], {}
     for group, fraction in divide_sensitivity(structure).items():
         own_noise = noise / fraction
         if group == "bias":
-            length = min(LONGEST_BIAS_STEP, BIAS_NOISE_TOLERANCE / own_noise)
+            length = min(LONGEST_BIAS_STEP / share, BIAS_NOISE_TOLERANCE / own_noise)
             settings[group] = GroupSettings(BIAS_CLIP_FACTOR * error, length * loss / error)
             continue
         gradient_norm = error * norms[group]
-        step = min(LONGEST_STEP, NOISE_TOLERANCE / own_noise) * loss / gradient_norm
+        step = min(LONGEST_STEP / share, NOISE_TOLERANCE / own_noise) * loss / gradient_norm
         if group == "body":
-            step = min(step, BODY_STEP * body.norm, BODY_NOISE * body.norm / (own_noise * math.sqrt(body.size)))
+            step = min(step, BODY_STEP * body.norm / share, BODY_NOISE * body.norm / (own_noise * math.sqrt(body.size)))
         elif structure.body and not structure.has_frozen_part:
             step *= min(1.0, norms[group] / LEAST_GROWING_INPUT)
         settings[group] = GroupSettings(CLIP_FACTOR * gradient_norm, step)

@@ -1,7 +1,8 @@
 """The statistics that sites estimate privately, and the scales of a task that follow from them.
 
 Each record contributes one vector of norm at most 1. It holds the direction of each centred layer's input, and
-histograms of a few norms. A layer's *error* is the gradient of its bias.
+histograms of a few norms. A layer's *error* is the gradient of its bias. With class weights, the lowest bin of the
+first round's histogram of the loss also holds the record's share of the clip norm minus 1, which is otherwise zero.
 
 Shape suffixes: I inputs of a layer, H bins, S all statistics.
 """
@@ -24,6 +25,8 @@ _CANDIDATES = np.arange(-23.0, 23.0, 1 / 32)
 _BIN_WIDTH = 0.8  # standard deviation of a record's bump in a histogram, in octaves
 _FIRST_SPREAD, _LATER_SPREAD = 4.0, 1.0  # of the prior of a histogram's mode, in octaves
 _SHIFT_SHARE = 0.5  # of a record's squared norm; the histograms share the rest
+_CLIP_SHARE_WEIGHT = math.sqrt(0.5)  # of the share of the clip norm, within the histogram of the loss
+_LEAST_SHARE = 0.01
 _CENTRING_ERROR = 0.1  # relative error of a shift, apart from its noise
 
 # The norms that are estimated, with the values expected before any measurement.
@@ -39,10 +42,14 @@ _INITIAL_ONLY = ("error", "loss")  # they set the units of the loss, which do no
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Scales:
-    """The estimates after a measurement: the mean inputs of the centred layers, and the typical norms by name."""
+    """The estimates after a measurement: the mean inputs of the centred layers, and the typical norms by name.
+
+    ``share`` is an upper estimate of the records' mean share of the clip norm, which only class weights bring below 1.
+    """
 
     centres: Mapping[Layer, Floats]
     norms: Mapping[str, float]
+    share: float = 1.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -54,12 +61,16 @@ class RecordGradient:
         norms: The norm of each group's gradient.
         errors: The norm of each centred layer's error.
         inputs: Each such layer's centred input. A layer that is not used is missing from both.
+        share: The record's share of the clip norm under class weights. Its loss and gradient are divided by this.
+        scale: The factor by which they then exceed the unweighted ones.
     """
 
     loss: float | Floats
     norms: Mapping[str, float | Floats]
     errors: Mapping[Layer, float | Floats]
     inputs: Mapping[Layer, Floats]
+    share: float | Floats = 1.0
+    scale: float | Floats = 1.0
 
 
 def count_statistics(structure: Structure) -> int:
@@ -85,15 +96,18 @@ def encode_record(structure: Structure, record: RecordGradient, *, initial: bool
             norms["first"] = np.divide(body, record.errors[first])
         for layer, input_I in record.inputs.items():
             shifts[layer] = input_I / np.expand_dims(norms["head" if layer == head else "first"], -1)
-        ratio = error / -np.expm1(-loss)
+        ratio = error / record.scale / -np.expm1(-loss / record.scale)
     if initial:
         # Under a log loss, records that the model already predicts well would understate the others' errors.
         is_log_loss = (head is not None) & (ratio > 0.9) & (ratio < 1.45)
-        norms["error"] = np.where(is_log_loss, np.maximum(error, 0.5), error)
-        norms["loss"] = np.where(is_log_loss, np.maximum(loss, math.log(2)), loss)
+        norms["error"] = np.where(is_log_loss, np.maximum(error, 0.5 * record.scale), error)
+        norms["loss"] = np.where(is_log_loss, np.maximum(loss, math.log(2) * record.scale), loss)
     shift_weight, histogram_weight = _weigh_blocks(structure, initial=initial)
     blocks = [shift_weight * _clip(shifts[layer]) for layer in structure.layers]
-    blocks += [histogram_weight * _encode_norm(norms.get(name, zero)) for name in list_norms(structure)]
+    histograms = {name: _encode_norm(norms.get(name, zero)) for name in list_norms(structure)}
+    if initial:
+        histograms["loss"] = _add_share(histograms["loss"], zero + record.share)
+    blocks += [histogram_weight * histogram_H for histogram_H in histograms.values()]
     return np.concatenate(blocks, axis=-1)
 
 
@@ -101,8 +115,10 @@ def estimate_scales(structure: Structure, before: Scales | None, mean_S: Floats,
     """Update the estimates from the mean of the records' statistics, whose noise has this standard deviation."""
     shift_weight, histogram_weight = _weigh_blocks(structure, initial=before is None)
     *shifts, rest = np.split(mean_S, np.cumsum([layer.width for layer in structure.layers], dtype=int))
-    norms = dict(before.norms if before else _EXPECTED)
+    norms, share = dict(before.norms if before else _EXPECTED), before.share if before else 1.0
     for name, histogram_H in zip(list_norms(structure), rest.reshape(-1, len(_OCTAVES_H)), strict=True):
+        if before is None and name == "loss":
+            share = _estimate_share(histogram_H / histogram_weight, deviation / histogram_weight)
         if before is None or name not in _INITIAL_ONLY:
             spread = _LATER_SPREAD if before else _FIRST_SPREAD
             norms[name] = _find_mode(histogram_H / histogram_weight, deviation / histogram_weight, norms[name], spread)
@@ -116,7 +132,7 @@ def estimate_scales(structure: Structure, before: Scales | None, mean_S: Floats,
         uncertainty = length * (_CENTRING_ERROR**2 + 2 * deviation / shift_weight)
         for name in names:
             norms[name] *= math.sqrt(min(1.0, max(0.0, 1 - length**2) + uncertainty))
-    return Scales(centres, norms if structure.head else norms | {"error": 1.0})
+    return Scales(centres, norms if structure.head else norms | {"error": 1.0}, share)
 
 
 def _weigh_blocks(structure: Structure, *, initial: bool) -> tuple[float, float]:
@@ -137,6 +153,20 @@ def _encode_norm(norm: Floats) -> Floats:
     is_valid = (norm > 0) & np.isfinite(norm)
     octaves = np.clip(np.log2(np.where(is_valid, norm, 1.0)), _OCTAVES_H[0], _OCTAVES_H[-1])
     return np.asarray(_make_bumps(octaves) * np.expand_dims(is_valid, -1))
+
+
+def _add_share(histogram_H: Floats, share: Floats) -> Floats:
+    """Put a negative value into the lowest bin, and shorten the bump so that the norm stays at most 1."""
+    deficit = _CLIP_SHARE_WEIGHT * np.expand_dims(1 - np.clip(np.nan_to_num(share, nan=1.0), 0, 1), -1)
+    return np.asarray(histogram_H * np.sqrt(1 - deficit**2) - deficit * (_OCTAVES_H[0] == _OCTAVES_H))
+
+
+def _estimate_share(histogram_H: Floats, deviation: float) -> float:
+    """Return the mean share of the clip norm plus two standard deviations, since too low a value lengthens steps."""
+    deficit, error = -float(histogram_H[0]) / _CLIP_SHARE_WEIGHT, deviation / _CLIP_SHARE_WEIGHT
+    if deficit <= max(4 * error, 0.1):  # a task without class weights
+        return 1.0
+    return min(1.0, max(1 - deficit, _LEAST_SHARE) + 2 * error)
 
 
 def _make_bumps(octaves: Floats) -> Floats:

@@ -9,9 +9,10 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
+from .class_weights import ClassWeights, read_shares
 from .clipping import ClipBound, ClippedSums, clip_and_sum, clip_factors, sum_rows
 from .frozen_linear import FrozenLinears
-from .hooks import capture_gradients, upcast_half
+from .hooks import capture_gradients, force_eager, upcast_half
 from .per_sample_gradients import DenseGradient, PerSampleGradient
 
 
@@ -23,7 +24,10 @@ class Clipper(Protocol):
         ...
 
     def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
-        """Run the first half of a call: return the unclipped gradients by name. Unused parameters may be missing."""
+        """Run the first half of a call: return the unclipped gradients by name. Unused parameters may be missing.
+
+        A loss with class weights adds the entry ``WEIGHTING``.
+        """
         ...
 
     def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
@@ -59,40 +63,47 @@ class SingleExampleClipper:
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         """Return the clipped gradient, or zeros if it is not finite. ``size`` must be 1."""
-        grads = self._differentiate(losses, size)
+        grads, weighting = self._differentiate(losses, size)
         # Elementwise operations only: TF32 and autocast do not round them. Shapes: K clipped groups, 1 example.
         squared, rows = [grad.square().sum()[None] for grad in grads.values()], bound.assign_rows(grads)
         squared_K1 = sum_rows(squared, rows, torch.zeros_like(squared[0]))
-        factors_K1, _ = clip_factors(squared_K1.sqrt(), bound)
+        shares_1 = read_shares(weighting, torch.ones_like(squared[0]))
+        factors_K1, _ = clip_factors(squared_K1.sqrt() / shares_1, bound)
         # A non-finite gradient has the factor 0, which leaves zeros and NaN.
         sums = {
             name: (grad * factors_K1[row, 0]).nan_to_num_()
             for (name, grad), row in zip(grads.items(), rows, strict=True)
         }
-        return ClippedSums(sums, squared_K1.sum(0).sqrt())
+        return ClippedSums(sums, squared_K1.sum(0).sqrt() / shares_1)
 
     def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
-        return {name: DenseGradient(grad[None]) for name, grad in self._differentiate(losses, size).items()}
+        grads, weighting = self._differentiate(losses, size)
+        return {name: DenseGradient(grad[None]) for name, grad in grads.items()} | weighting
 
     def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
         return clip_and_sum(self._parameters, gradients, size, bound)
 
-    def _differentiate(self, losses: Callable[[], Tensor], size: int) -> dict[str, Tensor]:
+    def _differentiate(
+        self, losses: Callable[[], Tensor], size: int
+    ) -> tuple[dict[str, Tensor], dict[str, PerSampleGradient]]:
         if size != 1:
             raise ValueError(f"the single-example DP-SGD clipper expected one example, got {size}")
         for parameter in self._parameters.values():
             parameter.grad = None
-        loss = losses().sum()
-        if loss.requires_grad:
-            # Reentrant activation checkpointing does not support autograd.grad.
-            loss.backward()  # type: ignore[no-untyped-call]
+        class_weights = ClassWeights()
+        with force_eager():
+            with class_weights:
+                loss = losses().sum()
+            if loss.requires_grad:
+                # Reentrant activation checkpointing does not support autograd.grad.
+                loss.backward()  # type: ignore[no-untyped-call]
         grads = {}
         for name, parameter in self._parameters.items():
             grads[name] = upcast_half(
                 torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
             )
             parameter.grad = None
-        return grads
+        return grads, class_weights.summarise(1)
 
 
 def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:

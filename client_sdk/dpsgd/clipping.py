@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from .class_weights import read_shares
 from .per_sample_gradients import PerSampleGradient, ZeroGradient
 
 _LOCK = threading.RLock()  # guards PyTorch's precision settings, which are global to the process
@@ -100,7 +101,10 @@ class ClipBound:
 
 @dataclass(frozen=True, slots=True)
 class ClippedSums:
-    """Sums of clipped gradients by parameter name (float32 or wider), and the per-sample norms before clipping."""
+    """Sums of clipped gradients by parameter name (float32 or wider), and the per-sample norms before clipping.
+
+    With class weights, each norm is divided by the example's share of the clip norm.
+    """
 
     sums: dict[str, Tensor]
     norms_B: Tensor
@@ -124,6 +128,7 @@ def clip_and_sum(
         rows, is_flat = bound.assign_rows(per_sample), not (bound.per_layer or bound.groups)
         squared_KB = sum_rows([gradient.squared_norms() for gradient in per_sample.values()], rows, zeros_B)
         norms_KB = total(squared_KB[0] if is_flat else squared_KB).reshape(squared_KB.shape).sqrt()
+        norms_KB = norms_KB / read_shares(gradients, torch.ones_like(zeros_B))
         factors_KB, finite_B = clip_factors(norms_KB, bound)
         factors = [factors_KB[row] for row in rows]
         # 0 * NaN is NaN, so non-finite examples are zeroed first. Only a CPU can test for them without waiting.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Protocol
 
@@ -19,6 +19,7 @@ from torch.autograd.graph import get_gradient_edge
 from torch.overrides import TorchFunctionMode
 
 from ...errors import ConfigError
+from .class_weights import ClassWeights, is_weighted_loss
 from .clipping import full_precision
 from .fallback import Fallback, is_checkpointed
 from .frozen_linear import LINEAR_FUNCTIONS, FrozenLinears
@@ -103,13 +104,21 @@ def capture_gradients(
             raise UnbatchableError(str(error)) from error
     capture = _Capture(model, size, view, frozen_linears or FrozenLinears())
     with ExitStack() as stack:
-        if "torch._dynamo" in sys.modules:  # compiled code would hide its operations
-            stack.enter_context(torch.compiler.set_stance("force_eager"))
+        stack.enter_context(force_eager())
         for module in filter(view.swaps_parameters, model.modules()):
             stack.enter_context(module.register_forward_pre_hook(lambda *_: capture.name_parameters()))
         with capture:
             loss = losses()
         return capture.differentiate(loss.sum()) if loss.requires_grad else {}
+
+
+@contextmanager
+def force_eager() -> Iterator[None]:
+    """Disable ``torch.compile``, since compiled code would hide its operations from a function mode."""
+    with ExitStack() as stack:
+        if "torch._dynamo" in sys.modules:
+            stack.enter_context(torch.compiler.set_stance("force_eager"))
+        yield
 
 
 def upcast_half(values: Tensor) -> Tensor:
@@ -155,6 +164,7 @@ class _Capture(TorchFunctionMode):
         self._provenance = Provenance(size, constants) if size > 1 else None
         self._frozen_linears = frozen_linears
         frozen_linears.begin()
+        self._class_weights = ClassWeights()
         self._anchor = torch.zeros((), requires_grad=True)
         self._gradients: dict[str, list[PerSampleGradient]] = {}
 
@@ -172,6 +182,8 @@ class _Capture(TorchFunctionMode):
         inputs, result = list_inputs(name, args, kwargs), None
         if any(t.requires_grad and type(t) is not Tensor and self._is_unnamed(t) for t in inputs):
             self.name_parameters()  # FSDP2 gathers the root's weights without its hooks if the loss calls a method
+        if is_weighted_loss(func, kwargs):
+            return self._run_weighted_loss(func, args, kwargs, inputs)
         if provenance is None:
             if any(id(tensor) in self._names for tensor in inputs) and torch.is_grad_enabled():
                 result = self._run(func, args, kwargs, inputs)
@@ -206,7 +218,19 @@ class _Capture(TorchFunctionMode):
                 if grad is not None:  # autograd's gradient includes the parameter's tapped uses
                     gradients[name] = [DenseGradient(upcast_half(self._view.shard(parameter, grad).to_dense())[None])]
             with full_precision(loss.device):
-                return {name: sum_gradients(parts) for name, parts in gradients.items()}
+                summed = {name: sum_gradients(parts) for name, parts in gradients.items()}
+                return summed | self._class_weights.summarise(self._size)
+
+    def _run_weighted_loss(self, func: Any, args: Any, kwargs: Any, inputs: Sequence[Tensor]) -> Tensor:
+        """Run a loss with class weights. No example's share of the clip norm may come from another's targets."""
+        provenance = self._provenance
+        if provenance is None:
+            return self._class_weights.run(func, args, kwargs)
+        if args[0].requires_grad and not provenance.is_batched(args[0]):
+            raise UnbatchableError("the class weights of the loss cannot be attributed to the examples of a batch")
+        origins, loss = list(map(provenance.origin, inputs)), self._class_weights.run(func, args, kwargs)
+        provenance.record(func.__name__, args, kwargs, inputs, origins, loss)
+        return loss
 
     def _run(self, func: Any, args: Any, kwargs: Any, inputs: Sequence[Tensor]) -> Any:
         """Run an operation that has a trainable weight, with taps. Return None if that is not possible."""

@@ -102,7 +102,8 @@ def load_model(module: nn.Module, model: Model, *, device: torch.device | None =
 def _warn_of_loss_buffer(name: str) -> None:
     log.warning(
         "The loss's weights %r are a buffer of the model, so the run's values replace those computed here. "
-        "To keep a site's own, register them with persistent=False and pass them to a functional loss.",
+        "To keep a site's own, register them with persistent=False and pass them to a functional loss. "
+        "Under DP-SGD, they must not be computed from the site's records.",
         name,
     )
 

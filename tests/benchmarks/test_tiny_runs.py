@@ -62,6 +62,12 @@ def test_default_private_metrics_are_measured() -> None:
     assert "| 8 | 6 | median |" in made.stdout
 
 
+def test_class_weights_are_measured() -> None:
+    (row,) = rows("class_weights", "--seeds", "1", "--tasks", "synthetic, 5%").values()
+    _, (weighted_recall, _), (unweighted_recall, _) = row["scores"]
+    assert weighted_recall > unweighted_recall + 0.5
+
+
 def test_boosted_trees_are_compared_with_xgboost() -> None:
     federated, *_, pooled = rows("boosted_trees", "--data", "heart", "--folds", "3")["heart"]["aucs"]
     assert federated == pytest.approx(pooled, abs=0.01)

@@ -67,7 +67,10 @@ def make_task(model, device, variant):
             return replace(task, collate=lambda rows: Pair(*default_collate(rows)), loss=attribute_loss)
         case "mapping":
             return replace(task, collate=collate_encoding, loss=attribute_loss)
-        case "constant":  # the loss holds a tensor on the GPU, such as class weights or a prior
+        case "constant":  # the loss holds a tensor on the GPU, such as a prior
             prior = torch.linspace(0, 1, cluster_models.VOCABULARY, dtype=torch.float64).to(device)
             return replace(task, loss=lambda m, b: cross_entropy((m(b[0]) + prior).flatten(0, 1), b[1].flatten()))
+        case "class-weights":
+            weight = torch.linspace(1, 9, cluster_models.VOCABULARY, dtype=torch.float64).to(device)
+            return replace(task, loss=lambda m, b: cross_entropy(m(b[0]).flatten(0, 1), b[1].flatten(), weight))
     raise ValueError(variant)

@@ -17,6 +17,7 @@ CASES = {
         f"one-private-{clipper}": {"model": "cnn-grouped", "variant": "example-losses", "clipper": clipper}
         for clipper in ("foedus", "hooks", "functorch", "ghost")
     },
+    "one-class-weights": {"variant": "class-weights", "clipper": "foedus"},
     "one-constant": {"variant": "constant", "clipper": "foedus"},
     "one-dataclass": {"variant": "dataclass"},
     "one-mapping": {"variant": "mapping"},

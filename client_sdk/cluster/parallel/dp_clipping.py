@@ -20,6 +20,7 @@ from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor, Replicate, Shard
 
+from ...dpsgd.class_weights import WEIGHTING
 from ...dpsgd.clipper import trainable_parameters
 from ...dpsgd.clipping import ClipBound, ClippedSums, clip_and_sum
 from ...dpsgd.hooks import LocalView, capture_gradients, upcast_half
@@ -49,7 +50,8 @@ class ShardedClipper:
         """Clip and sum gradients of which this rank holds its tensor-parallel parts."""
         parameters = trainable_parameters(self.model)
         parts = {name: self._part(parameter, gradients.get(name), size) for name, parameter in parameters.items()}
-        return clip_and_sum(parameters, parts, size, bound, self._total)
+        weighting = {name: entry for name, entry in gradients.items() if name == WEIGHTING}
+        return clip_and_sum(parameters, parts | weighting, size, bound, self._total)
 
     def capture(self, losses: Callable[[], Tensor], size: int) -> dict[str, PerSampleGradient]:
         """Capture the gradients. Under FSDP, an error on one replica raises on all of them."""

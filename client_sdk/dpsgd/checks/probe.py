@@ -26,9 +26,10 @@ from ...training.examples import read_example
 from ...training.loading import collate_copies
 from ...training.rng import isolated_randomness, seed_everything, seed_torch
 from ...training.trainer import Batches, module_mode
+from ..class_weights import ClassWeights
 from ..clipper import Clipper, GhostClipper, trainable_parameters
 from ..clipping import ClipBound, ClippedSums
-from ..hooks import UnbatchableError
+from ..hooks import UnbatchableError, force_eager
 from ..losses import Losses
 from ..model_state import ModelState, frozen_statistics, local_values
 from ..sampling import concatenate, group_by_shape
@@ -147,9 +148,10 @@ class Probe:
     def loss_depends_on_batch(self) -> bool:
         """Return whether the mean loss of a batch differs from the mean of its examples' own losses."""
         examples = _spread(self._examples, min(_LOSS_BATCH_SIZE, self._limit))
-        alone, together = sum(self._evaluate([example]) for example in examples), math.nan
-        with suppress(Exception):  # one example at a time needs no memory for a batch
-            together = self._evaluate(examples)
+        with force_eager(), ClassWeights():
+            alone, together = sum(self._evaluate([example]) for example in examples), math.nan
+            with suppress(Exception):  # one example at a time needs no memory for a batch
+                together = self._evaluate(examples)
         return self._differ(alone, together)
 
     def require_clippable(self) -> None:

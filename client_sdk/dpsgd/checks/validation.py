@@ -153,8 +153,8 @@ def _warn_of_changes(model: nn.Module, probe: Probe, losses: Losses) -> None:
     if losses.example_losses is None and probe.loss_depends_on_batch():
         _log(
             "dp_sgd_objective_changed",
-            reason="the loss depends on the whole batch, but DP-SGD evaluates it on each example alone: class weights "
-            "in a weighted mean cancel, long and short texts count equally, and mixup or in-batch negatives do nothing",
+            reason="the loss depends on the whole batch, but DP-SGD evaluates it on each example alone: "
+            "long and short texts count equally, and mixup or in-batch negatives do nothing",
             hint="define the loss per example, for instance with foedus.client_sdk.losses",
         )
 

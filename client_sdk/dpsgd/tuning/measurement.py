@@ -19,6 +19,7 @@ from ....algorithms.tuning.statistics import Floats, RecordGradient, count_stati
 from ....models.structure import Layer, Structure
 from ....privacy.mechanisms.gaussian import deviation
 from ...task import DpSgdParameters
+from ..class_weights import read_scales, read_shares
 from ..clipper import Clipper
 from ..clipping import ClipBound, ClippedSums, full_precision
 from ..mechanism import GaussianNoise
@@ -99,17 +100,20 @@ class _StatisticsClipper:
             return values[:size].cpu().double().numpy()
 
         losses_B = gradients[_LOSS].materialise()[:, 0]
-        errors, inputs = {}, {}
+        # A unit is clipped to its share of the clip norm, so the norm is chosen for gradients divided by their shares.
+        ones_B = torch.ones_like(losses_B)
+        shares_B, errors, inputs = read_shares(gradients, ones_B), {}, {}
         with torch.no_grad(), full_precision(losses_B.device):
             norms = {}
             for group, names in self.structure.groups.items():
                 squares = (gradients[name].squared_norms() for name in names if name in gradients)
-                norms[group] = read(sum(squares, torch.zeros_like(losses_B)).sqrt())
+                norms[group] = read(sum(squares, torch.zeros_like(losses_B)).sqrt() / shares_B)
             for layer in self.centred:
                 if layer.weight in gradients and layer.bias in gradients:
                     # The weight's gradient is the outer product of the error and the input.
                     error_BO, weight_BOI = gradients[layer.bias].materialise(), gradients[layer.weight].materialise()
                     error_B = error_BO.norm(dim=1)
                     input_BI = torch.einsum("bo,boi->bi", error_BO / error_B[:, None], weight_BOI) / error_B[:, None]
-                    errors[layer], inputs[layer] = read(error_B), read(input_BI)
-        return RecordGradient(read(losses_B), norms, errors, inputs)
+                    errors[layer], inputs[layer] = read(error_B / shares_B), read(input_BI)
+        scales_B = read_scales(gradients, ones_B)
+        return RecordGradient(read(losses_B / shares_B), norms, errors, inputs, read(shares_B), read(scales_B))

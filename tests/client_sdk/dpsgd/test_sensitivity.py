@@ -26,7 +26,14 @@ from torch.utils.data import default_collate
 CLIP, WIDTH = 0.5, 4
 CPU = torch.device("cpu")
 WEIGHTS = torch.tensor([1.0, 1.0, 50.0])
-PER_EXAMPLE = ClassificationLoss(WEIGHTS).per_example
+
+
+def weigh_by_hand(model, batch):
+    """Make class 2 an outlier. DP-SGD does not see these weights, so every example has the whole clip norm."""
+    return cross_entropy(model(batch[0]), batch[1], reduction="none") * WEIGHTS[batch[1]]
+
+
+PER_EXAMPLE = weigh_by_hand
 
 
 class Apply(nn.Module):
@@ -89,10 +96,10 @@ LAYERS = {
     "no rule": nn.PReLU,
 }
 LOSSES = {
-    "weighted mean": lambda model, batch: cross_entropy(model(batch[0]), batch[1], WEIGHTS),
+    "weighted mean": lambda model, batch: PER_EXAMPLE(model, batch).sum() / WEIGHTS[batch[1]].sum(),
     "hardest example": lambda model, batch: PER_EXAMPLE(model, batch).max(),
     "root mean square": lambda model, batch: (model(batch[0])[:, 0] - batch[1]).square().mean().sqrt(),
-    "built-in": ClassificationLoss(WEIGHTS),
+    "built-in": ClassificationLoss(),
 }
 
 

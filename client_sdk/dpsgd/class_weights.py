@@ -1,0 +1,183 @@
+"""Class weights under DP-SGD.
+
+A weighted mean over one example cancels its weight, and clipping erases what a weight adds to a gradient's norm. So a
+weighted mean gets a constant divisor, and each example is clipped to a *share* of the clip norm: its weight divided by
+the largest one. See docs/design/class-weights.md.
+
+Shape suffixes: B examples, C classes, T targets of one example.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+from .per_sample_gradients import DenseGradient, PerSampleGradient
+
+# An entry among the per-sample gradients, so that it is averaged over a person's examples too. It holds the share and
+# the scale minus 1, which makes a missing entry equal to zeros. The spaces set it apart from parameter names.
+WEIGHTING = "share and scale of a record"
+MIN_SHARE = 1e-6
+
+_WEIGHT_ARGUMENTS: dict[Callable[..., Tensor], str] = {
+    functional.cross_entropy: "weight",
+    functional.nll_loss: "weight",
+    functional.binary_cross_entropy_with_logits: "pos_weight",
+}
+
+
+def is_weighted_loss(func: Any, kwargs: Mapping[str, Any]) -> bool:
+    """Return whether a call has class weights. PyTorch passes them to a function mode by keyword in every case."""
+    return func in _WEIGHT_ARGUMENTS and kwargs.get(_WEIGHT_ARGUMENTS[func]) is not None
+
+
+def read_shares(gradients: Mapping[str, PerSampleGradient], ones_B: Tensor) -> Tensor:
+    """Return each unit's share of the clip norm. It is positive and at most 1, whatever the loss has computed."""
+    if WEIGHTING not in gradients:
+        return ones_B
+    return (ones_B + gradients[WEIGHTING].materialise()[:, 0].to(ones_B)).nan_to_num(1.0).clamp(MIN_SHARE, 1.0)
+
+
+def read_scales(gradients: Mapping[str, PerSampleGradient], ones_B: Tensor) -> Tensor:
+    """Return the factors by which the units' losses, divided by their shares, exceed the unweighted losses."""
+    if WEIGHTING not in gradients:
+        return ones_B
+    return ones_B + gradients[WEIGHTING].materialise()[:, 1].to(ones_B)
+
+
+@dataclass(slots=True)
+class _Targets:
+    """The targets of one call of a loss function. All tensors broadcast to the shape of ``weights``.
+
+    Attributes:
+        weights: The weight of each target.
+        lightest: The smallest weight that the target could have had.
+        heaviest: The largest such weight.
+        counted: False for targets that are ignored.
+        divisor: What a weighted mean divides the weights by, or 1.
+        used: False for targets whose loss got no gradient, as under a mask. None until the backward pass.
+    """
+
+    weights: Tensor
+    lightest: Tensor
+    heaviest: Tensor
+    counted: Tensor
+    divisor: Tensor
+    used: Tensor | None = None
+
+    def note_use(self, grad: Tensor) -> None:
+        self.used = _to_plain(grad) != 0
+
+    def summarise(self, size: int) -> Tensor:
+        """Return each example's share and scale, [B, 2]. Both are 0 for an example without targets.
+
+        The share compares the L2 norm of the example's weights with that of a reference: one target of the heaviest
+        class among others of the lightest. If all were of the heaviest, no image with a small lesion would come close.
+        """
+        if self.used is None:
+            return self.weights.new_zeros(size, 2)
+        kept = (self.counted & self.used).expand_as(self.weights)
+        own_BT, lightest_BT, heaviest_BT = (
+            torch.where(kept, values.square(), 0).reshape(size, -1)
+            for values in (self.weights, self.lightest, self.heaviest)
+        )
+        count_B = kept.reshape(size, -1).sum(1)
+        reference_B = lightest_BT.sum(1) + (heaviest_BT - lightest_BT).amax(1)
+        shares_B = (own_BT.sum(1) / reference_B).sqrt().clamp(MIN_SHARE, 1.0)
+        scales_B = (reference_B / count_B).sqrt() / self.divisor
+        return torch.where(count_B[:, None] > 0, torch.stack([shares_B, scales_B], 1), 0)
+
+
+class ClassWeights(TorchFunctionMode):
+    """The class weights of one forward and backward pass. As a function mode, it finds those of eager code itself."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._calls: list[_Targets] = []
+
+    def __torch_function__(self, func: Any, _types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if not kwargs:
+            return func(*args)
+        if is_weighted_loss(func, kwargs):
+            return self.run(func, args, kwargs)
+        return func(*args, **kwargs)
+
+    def run(self, func: Callable[..., Tensor], args: Any, kwargs: Mapping[str, Any]) -> Tensor:
+        """Call a weighted loss function, without letting its mean cancel the weights."""
+        target, weight = args[1], kwargs[_WEIGHT_ARGUMENTS[func]]
+        divides_by_weights = _is_mean(kwargs) and not target.is_floating_point()
+        if divides_by_weights:
+            kwargs = {**kwargs, "size_average": None, "reduce": None, "reduction": "sum"}
+        loss = func(*args, **kwargs)
+        with torch.no_grad():
+            target, weight = _to_plain(target), _to_plain(weight)
+            weight = weight.to(torch.promote_types(weight.dtype, torch.float32))
+            if func is functional.binary_cross_entropy_with_logits:
+                targets = _weigh_binary(target, weight)
+            else:
+                targets = _weigh_classes(target, weight, kwargs)
+        if divides_by_weights:
+            targets.divisor = _expect_mean_weight(weight)
+            # Activation checkpointing recomputes the loss without this division, so it must not see its operands.
+            with torch.autograd.graph.saved_tensors_hooks(Tensor.detach, Tensor.detach):
+                loss = loss / (targets.counted.sum().clamp(min=1) * targets.divisor).to(loss.dtype)
+        if loss.requires_grad and targets.weights.numel():
+            loss.register_hook(targets.note_use)  # type: ignore[no-untyped-call]
+            self._calls.append(targets)
+        return loss
+
+    def summarise(self, size: int) -> dict[str, PerSampleGradient]:
+        """Return the ``WEIGHTING`` entry after the backward pass, if any. Of several losses, the largest share applies.
+
+        The first dimension of each loss's targets must hold the ``size`` examples in order.
+        """
+        if not self._calls:
+            return {}
+        best_B2, *others = (targets.summarise(size) for targets in self._calls)
+        for other_B2 in others:
+            best_B2 = torch.where(other_B2[:, :1] > best_B2[:, :1], other_B2, best_B2)
+        return {WEIGHTING: DenseGradient(torch.where(best_B2[:, :1] > 0, best_B2 - 1, 0))}
+
+
+def _weigh_classes(target: Tensor, weight_C: Tensor, kwargs: Mapping[str, Any]) -> _Targets:
+    smoothing = kwargs.get("label_smoothing", 0.0)
+    weight_C = (1 - smoothing) * weight_C + smoothing * weight_C.mean()
+    if target.is_floating_point():  # class probabilities
+        weights = (target.movedim(min(1, target.dim() - 1), -1) * weight_C).sum(-1)
+        counted = torch.ones_like(weights, dtype=torch.bool)
+    else:
+        counted = target != kwargs["ignore_index"]
+        weights = torch.take(weight_C, torch.where(counted, target, 0).long())
+    return _Targets(weights, weight_C.min(), weight_C.max(), counted, weight_C.new_ones(()))
+
+
+def _weigh_binary(target: Tensor, pos_weight: Tensor) -> _Targets:
+    weights = 1 + (pos_weight - 1) * target
+    counted = torch.ones_like(weights, dtype=torch.bool)
+    return _Targets(weights, pos_weight.clamp(max=1), pos_weight.clamp(min=1), counted, weights.new_ones(()))
+
+
+def _expect_mean_weight(weight_C: Tensor) -> Tensor:
+    """Return the harmonic mean of the positive weights, which is the data's mean weight if they balance the classes."""
+    positive_C = weight_C > 0
+    return positive_C.sum() / torch.where(positive_C, 1 / weight_C, 0).sum()
+
+
+def _is_mean(kwargs: Mapping[str, Any]) -> bool:
+    deprecated = (kwargs["size_average"], kwargs["reduce"])
+    if deprecated == (None, None):
+        return bool(kwargs["reduction"] == "mean")
+    return False not in deprecated
+
+
+def _to_plain(values: Tensor) -> Tensor:
+    """Return the whole of a tensor that may be a DTensor."""
+    if hasattr(values, "full_tensor"):
+        values = values.full_tensor()
+    return values
