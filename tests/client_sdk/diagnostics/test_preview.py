@@ -21,8 +21,10 @@ from foedus.protos.messages import (
     Heartbeat,
     Hello,
     InlineUpdate,
+    LedgerState,
     ParcelTaken,
     Phase,
+    Ping,
     PrivacyReport,
     Ready,
     Refusal,
@@ -97,7 +99,8 @@ def test_all_kinds_of_messages_are_shown_and_could_be_sent(home, tmp_path):
     kinds = {"hello": Hello, "heartbeat": Heartbeat, "refusal": Refusal, "evaluation": Evaluation}
     kinds["task_schema"] = TaskSchema
     under_other_plans = {SecureMessage, Ready, PrivacyReport, Delivery, ParcelTaken, StudyDecision, StudyReview}
-    assert {*kinds.values(), *under_other_plans, InlineUpdate, CommitteeKeys} == set(SiteMessage.__args__)
+    unreadable = {LedgerState, Ping}  # one is encrypted for the site itself, and the other is empty
+    assert {*kinds.values(), *under_other_plans, *unreadable, InlineUpdate, CommitteeKeys} == set(SiteMessage.__args__)
     assert [field.name for field in fields(CommitteeKeys)] == ["record", "held"]  # it updates these fields of Hello
     assert [field.name for field in fields(InlineUpdate)] == ["number", "header", "content"]  # the upload below
     for key, kind in {**kinds, "upload": UploadHeader}.items():

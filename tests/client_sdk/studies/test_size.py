@@ -60,6 +60,15 @@ def test_a_target_is_reported_at_the_end_and_never_exceeded():
     assert all(reported >= compute_reference(terms, number + 1) for number, reported in enumerate(first[:-1]))
 
 
+def test_calibrated_noise_does_not_show_in_the_report():
+    reported = set()
+    for noise in (4.1, 4.2):
+        event = PoissonSampledGaussian(noise_multiplier=noise, sampling_probability=0.15, steps=4)
+        use = Use(dataset="toy", purpose="training", federation="f", run="r", round=1, events=(event,))
+        reported.add(state_run([use], DatasetSettings(), PublicTerms(steps=4)).guarantee.training_epsilon)
+    assert len(reported) == 1
+
+
 def test_a_target_that_was_exceeded_is_no_ceiling():
     plan = make_plan({"steps": 4}, rounds=1, noise_multiplier=4.2)
     events = calibrate_dp_sgd(plan.example_privacy, plan.training, 437, 1).events
