@@ -46,12 +46,14 @@ __all__ = [
     "simulate_analysis",
     "simulate_tabular",
     "sklearn_task",
+    "split_records",
     "split_seed",
     "write_report",
 ]
 
 if TYPE_CHECKING:
     from .client_sdk.held_out.seed import split_seed
+    from .client_sdk.people.split import split_records
     from .client_sdk.results import fetch_site_model
     from .client_sdk.site import Site
     from .client_sdk.tabular.scoring import predict
@@ -107,6 +109,7 @@ _HOMES = {
     "simulate_analysis": ".simulations.analytics",
     "simulate_tabular": ".simulations.tabular",
     "sklearn_task": ".client_sdk.tasks.sklearn_task",
+    "split_records": ".client_sdk.people.split",
     "split_seed": ".client_sdk.held_out.seed",
     "write_report": ".server.api.reports",
 }

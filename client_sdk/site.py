@@ -21,9 +21,11 @@ from ..errors import StoreError
 from ..protos.messages import ActivityKind
 from .approval import load_policy
 from .config import SiteConfig
+from .held_out.secret_splits import use_split_secret
 from .home import SiteHome
 from .isolation.site_tasks import OfferedTasks, SiteWorkers, assign_device, view_tasks
 from .isolation.task_spec import SiteFile
+from .ledger.record_key import read_split_secret
 from .loading import InstalledTask, load_tasks
 from .monitoring.endpoint import serve_metrics
 from .rounds.budget import PrivacyBudgets, open_ledger
@@ -71,10 +73,11 @@ class Site:
         config = file.parse()
         load_policy(home)
         home.create()
-        if not isolate:
-            return Site(home, config, load_tasks(config.tasks, home.path, config.cluster, config.devices))
-        workers = SiteWorkers(file)
-        return Site(home, config, cast("dict[str, InstalledTask]", workers.load_tasks()), _workers=workers)
+        with use_split_secret(read_split_secret(home, config.ledger)):
+            if not isolate:
+                return Site(home, config, load_tasks(config.tasks, home.path, config.cluster, config.devices))
+            workers = SiteWorkers(file)
+            return Site(home, config, cast("dict[str, InstalledTask]", workers.load_tasks()), _workers=workers)
 
     def run(self) -> None:
         """Serve until SIGTERM or SIGINT. Unfinished work resumes at the next start.
@@ -94,7 +97,8 @@ class Site:
         Handing over gossip state can delay cancellation by up to ``drain_seconds``. Cancel again to skip the wait.
         """
         try:
-            await self._serve()
+            with use_split_secret(read_split_secret(self.home, self.config.ledger)):
+                await self._serve()
         finally:
             if self._workers is not None:
                 await asyncio.to_thread(self._workers.stop)

@@ -17,10 +17,10 @@ class _ImportWatcher(threading.local):
     imports_task_code = True  # through the finders that it calls, so a search for installed modules must skip it
 
     def __init__(self) -> None:
-        self.on_torch: list[Callable[[], None]] = []
+        self.on_import: list[Callable[[str], None]] = []
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if not self.on_torch:
+        if not self.on_import:
             return None
         later = [finder for finder in sys.meta_path[sys.meta_path.index(self) + 1 :] if hasattr(finder, "find_spec")]
         spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
@@ -31,8 +31,8 @@ class _ImportWatcher(threading.local):
                 state = random.getstate()  # importing scikit-learn, for one, draws from this generator
                 loader.exec_module(module)
                 random.setstate(state)
-                for callback in self.on_torch if name == "torch" else ():
-                    callback()
+                for callback in self.on_import:
+                    callback(name)
 
             loader.exec_module = execute  # type: ignore[method-assign]
         return spec
@@ -42,12 +42,12 @@ _WATCHER = _ImportWatcher()
 
 
 @contextmanager
-def watch_imports(on_torch: Callable[[], None]) -> Iterator[None]:
-    """Undo the draws that installed libraries make on import, and call ``on_torch`` if the block imports torch."""
+def watch_imports(on_import: Callable[[str], None]) -> Iterator[None]:
+    """Undo the draws that installed libraries make on import, and call ``on_import`` with the name of each module."""
     if _WATCHER not in sys.meta_path:
         sys.meta_path.insert(0, _WATCHER)  # for good: removing it could make another thread's import skip a finder
-    _WATCHER.on_torch.append(on_torch)
+    _WATCHER.on_import.append(on_import)
     try:
         yield
     finally:
-        _WATCHER.on_torch.pop()
+        _WATCHER.on_import.pop()

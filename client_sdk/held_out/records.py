@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from typing import Any
 
@@ -27,6 +28,13 @@ def hash_record(value: Any) -> bytes:
     return measure_record(value)[0]
 
 
+def can_hash(value: Any) -> bool:
+    """Return whether ``hash_record`` accepts a value."""
+    with suppress(TypeError, ValueError):
+        return bool(hash_record(value))
+    return False
+
+
 def measure_record(value: Any) -> tuple[bytes, int]:
     """Return the result of ``hash_record``, and the number of bytes that it covers."""
     if hasattr(type(value), "detach"):
@@ -47,7 +55,7 @@ def measure_record(value: Any) -> tuple[bytes, int]:
 
 def resolve_subsets(examples: Any) -> tuple[Any, Sequence[int]]:
     """Return the dataset behind any number of ``Subset`` objects, and the indices of the examples in it."""
-    if ("torch.utils.data.dataset", "Subset") not in _list_classes(examples):
+    if not has_class(examples, "torch.utils.data.dataset", "Subset"):
         return examples, range(len(examples))
     source, indices = resolve_subsets(examples.dataset)
     own = examples.indices
@@ -62,6 +70,11 @@ def find_raw_records(dataset: Any) -> Any:
         if records is not None and len(records) == len(dataset) > 0 and not isinstance(records[0], int | np.integer):
             return records
     return None
+
+
+def has_class(value: object, module: str, name: str) -> bool:
+    """Return whether a value is an instance of a library's class, without importing the library."""
+    return (module, name) in _list_classes(value)
 
 
 def _list_classes(value: object) -> list[tuple[str, str]]:

@@ -23,7 +23,9 @@ from ...planning.tabular import TASK_NAME
 from ..approval import list_changed_tasks
 from ..config import SiteConfig
 from ..devices.visibility import restrict_gpus
+from ..held_out.secret_splits import use_split_secret
 from ..home import SiteHome
+from ..ledger.record_key import read_split_secret
 from ..loading import InstalledTask, load_tasks, make_tabular_entry
 from ..source.snapshot import OWN_PACKAGE, read_code
 from ..tables.registered import load_data_settings
@@ -80,7 +82,9 @@ class ConfiguredTasks(UserDict[str, Any]):
             config = task.load.site.parse()
             log_event(log, "task_not_isolated", task=name, reason="this program has read it from Site.tasks")
             task.pool.retire()
-            task = load_tasks({name: config.tasks[name]}, task.load.site.home, config.cluster, config.devices)[name]
+            home = task.load.site.home
+            with use_split_secret(read_split_secret(SiteHome(home), config.ledger)):
+                task = load_tasks({name: config.tasks[name]}, home, config.cluster, config.devices)[name]
             self.data[name] = task
         return task
 

@@ -9,6 +9,9 @@ from ...core.configuration import validate
 from ...core.toml_parser import parse_toml
 from ...plan import LocalTraining
 from ..config import SiteConfig
+from ..held_out.secret_splits import set_split_secret
+from ..home import SiteHome
+from ..ledger.record_key import read_split_secret
 from ..loading import load_tasks, make_tabular_entry
 from ..task import Task, get_layout
 from ..task_source import require_code
@@ -41,6 +44,7 @@ class LoadTask(Call[DeviceReport]):
         """Import the task; raise ``ConfigError`` on failure."""
         config = self.site.parse()
         entry = config.tasks.get(self.name) or make_tabular_entry(self.site.home)
+        set_split_secret(read_split_secret(SiteHome(self.site.home), config.ledger))
         require_code(entry.entry, self.site.home, self.code_sha256)
         return load_tasks({self.name: entry}, self.site.home, config.cluster, config.devices)[self.name].task
 

@@ -1,7 +1,8 @@
 """Compute each dataset's ε and remaining budget from the privacy ledger's entries, without I/O.
 
 A ``Use`` is one access to a dataset, and a ``Charge`` is its ledger entry. Its purpose is "training", "evaluation",
-"sum" (secure aggregation) or "answer" (an analytics query). Its ``split`` is the digest of the held-out set.
+"sum" (secure aggregation) or "answer" (an analytics query). Its ``split`` names the division into training
+and held-out records, as ``members`` describes.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ def list_uses(entries: Iterable[Entry], dataset: str) -> list[Use]:
 
 
 def is_disjoint(uses: Iterable[Use], limits: DatasetSettings) -> bool:
-    """Return whether no record was both trained and evaluated on: every use must have held out the same set."""
+    """Return whether no record was both trained and evaluated on: every use must belong to the same split."""
     if limits.split != "check":
         return limits.split == "disjoint"
-    splits = {use.split for use in uses if use.purpose in ("training", "evaluation")}
+    splits = {_find_origin(use) for use in uses if use.purpose in ("training", "evaluation")}
     return len(splits) == 1 and "" not in splits
 
 
@@ -43,17 +44,22 @@ def partition_uses(uses: Sequence[Use], limits: DatasetSettings) -> list[list[Us
     """Return each set of uses that may all read one record.
 
     With disjoint sets, these are the uses of a training record and those of a held-out record. If the split has
-    changed, as after adding rows, a record is still in only one set of each split, so there is one per combination.
+    changed, a record is still in only one set of each split, so there is one per combination.
     """
     if is_disjoint(uses, limits):
         training = [use for use in uses if use.purpose != "evaluation"]
         return [training, [use for use in uses if use.purpose in ("evaluation", "answer")]]
-    splits = [use.split for use in reversed(uses) if use.purpose in ("training", "evaluation")]
+    splits = [_find_origin(use) for use in reversed(uses) if use.purpose in ("training", "evaluation")]
     if limits.split != "check" or "" in splits:
         return [list(uses)]
     latest = list(dict.fromkeys(splits))[:MAX_SPLITS]
     choices = product(*([(split, "training"), (split, "evaluation")] for split in latest))
-    return [[use for use in uses if (use.split, use.purpose) not in unread] for unread in choices]
+    return [[use for use in uses if (_find_origin(use), use.purpose) not in unread] for unread in choices]
+
+
+def _find_origin(use: Use) -> str:
+    """Return the part of a split's name that stays the same when records join it."""
+    return use.split.partition("+")[0]
 
 
 def list_events(uses: Iterable[Use]) -> tuple[Event, ...]:

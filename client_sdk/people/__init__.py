@@ -1,1 +1,1 @@
-"""The person as the privacy unit: which examples of a dataset belong to whom."""
+"""The identity of records: which examples belong to one person or are copies, and which set they are in."""

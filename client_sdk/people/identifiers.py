@@ -7,21 +7,17 @@ equal whenever they could be spellings of one value. Shape suffixes: N examples.
 from __future__ import annotations
 
 import hashlib
-import logging
 import numbers
 import re
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
 
-from ...core.logs import log_event
 from ...errors import ConfigError
 from ...privacy.analytics.cells import normalise
-
-log = logging.getLogger(__name__)
 
 Indices = npt.NDArray[np.int64]
 
@@ -67,26 +63,32 @@ def group_by_person(ids: Iterable[Any]) -> People:
             raise ConfigError(f"an example's person ID {problem}", hint=f"see index {index}: {fix}") from None
         owners.append(number)
     person_N = np.array(owners, np.int64)
+    return People(list(numbers_by_id), list_members(person_N, len(numbers_by_id)), person_N)
+
+
+def list_members(person_N: Indices, num_people: int) -> list[Indices]:
+    """Return the indices of each person's examples."""
     order = np.argsort(person_N, kind="stable")
-    starts = np.searchsorted(person_N[order], np.arange(len(numbers_by_id)))
-    return People(list(numbers_by_id), np.split(order, starts)[1:], person_N)
+    return np.split(order, np.searchsorted(person_N[order], np.arange(num_people)))[1:]
 
 
-def fingerprint_held_out(training: People, held_out: People, contents: Iterable[bytes]) -> str:
-    """Return the SHA-256 of the held-out people, or log a warning and return "" if one is also trained on.
+def list_singly(num_examples: int) -> People:
+    """Return a person for each example."""
+    person_N = np.arange(num_examples)
+    return People(range(num_examples), list(person_N[:, None]), person_N)
 
-    Equal examples of different people are no overlap. The digests of the held-out examples, ``contents``, keep a reader
-    of the ledger from confirming a guess of the IDs.
-    """
-    if shared := len(set(training.ids).intersection(held_out.ids)):
-        reason = f"{shared} of {len(held_out)} held-out people also have training examples"
-        if log.hasHandlers():
-            log_event(log, "people_in_both_sets", logging.WARNING, reason=reason, hint="split the data by person")
-        else:  # as in a script that calls simulate(): Python's fallback handler would print the event's name alone
-            log.warning("%s: split the data by person", reason)
-        return ""
-    ids = repr(sorted(map(repr, held_out.ids))).encode()
-    return hashlib.sha256(ids + b"".join(sorted(contents))).hexdigest()
+
+def select_people(people: People, numbers: Indices) -> People:
+    """Return some of the people. The examples of the others belong to nobody."""
+    new_numbers = np.full(len(people) + 1, -1)
+    new_numbers[numbers] = np.arange(len(numbers))
+    ids, examples = ([values[number] for number in numbers.tolist()] for values in (people.ids, people.examples))
+    return People(ids, cast("list[Indices]", examples), new_numbers[people.person_N])
+
+
+def hash_ids(ids: Sequence[Hashable]) -> npt.NDArray[np.uint64]:
+    """Return a 64-bit hash of each normalised ID."""
+    return np.frombuffer(b"".join([hashlib.sha256(repr(one).encode()).digest()[:8] for one in ids]), "<u8")
 
 
 class _InvalidIdError(Exception):

@@ -139,7 +139,7 @@ class PrivacyBudgets:
         return choose_metrics_epsilon(assignment.privacy, limits)
 
     def attach_split(self, use: Use, task: SiteTask, control: Control, training: LocalTraining) -> Use:
-        """Return the use with the digest of the task's held-out set, if that is disjoint from its training set.
+        """Return the use with the name of the task's split, if its held-out set is disjoint from its training set.
 
         The data may change between rounds, so the examples are compared for each job. A task that offers a digest of
         a sample is spared this while that digest, the run, the code and ``training.parameters`` stay the same.
@@ -154,7 +154,9 @@ class PrivacyBudgets:
         try:
             sample = call_task(task, FingerprintSample(training), control)
             if not sample or known is None or known[0] != sample:
-                self._splits[key] = sample, call_task(task, FingerprintSplit(training), control)
+                charged = {one.split for one in list_uses(self.ledger.chain.entries(), use.dataset)}
+                call = FingerprintSplit(training, self.ledger.chain.path.parent, use.dataset, tuple(sorted(charged)))
+                self._splits[key] = sample, call_task(task, call, control)
         except Interrupted:
             raise
         except Exception as error:

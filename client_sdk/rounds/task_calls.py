@@ -21,8 +21,11 @@ from ...protos.messages import Work
 from ..algorithm.broadcast import read_broadcast
 from ..algorithm.runner import dp_sgd_parameters, train_model
 from ..frozen import build_frozen, guard_base, remember_verified
+from ..held_out.keys import SplitDigest
 from ..held_out.overlap import keep_history
+from ..held_out.secret_splits import warn_of_positional_splits
 from ..isolation.call import Call, Control, Interrupted
+from ..ledger.members import name_split
 from ..storage.local_buffers import restore_local_buffers, save_local_buffers
 from ..storage.state_store import StoredState
 from ..task import JobOrigin, LocalResult, Task, TrainingJob, get_layout, get_privacy_unit, outline_evaluation
@@ -258,6 +261,7 @@ class PlanDpSgd(Call[tuple[list[str], Coverage]]):
 
     def perform(self, task: Task, control: Control) -> tuple[list[str], Coverage]:
         parameters = dp_sgd_parameters(task, self.job.to_job(control))
+        warn_of_positional_splits()
         events = [event_to_json(event) for event in parameters.events] if parameters else []
         return events, getattr(parameters, "unit", "example")  # a task may return an object of its own
 
@@ -276,13 +280,24 @@ class RequirePerExample(Call[Coverage]):
 
 @dataclass(frozen=True, slots=True)
 class FingerprintSplit(Call[str]):
-    """Return the digest of the held-out set, or "" unless it is known to be disjoint from the training set."""
+    """Return the name of the task's split, or "" unless its two sets are known to be disjoint.
+
+    With the ``ledger`` folder of a site, the name continues one of the ``charged`` splits of ``dataset`` if it can.
+    """
 
     training: LocalTraining
+    ledger: Path | None = None
+    dataset: str = ""
+    charged: tuple[str, ...] = ()
 
     def perform(self, task: Task, control: Control) -> str:
+        if not isinstance(task, SplitTask):
+            return ""
         with use_parameters(self.training.parameters):  # they may select the data
-            return task.fingerprint_split(control.check) if isinstance(task, SplitTask) else ""
+            split = task.fingerprint_split(control.check)
+        if self.ledger is not None and isinstance(split, SplitDigest):
+            return name_split(self.ledger, self.dataset, split, self.charged)
+        return str(split)
 
 
 @dataclass(frozen=True, slots=True)

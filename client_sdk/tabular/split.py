@@ -7,7 +7,6 @@ ledger's separate budgets for the two sets rely on both. Shape suffixes: R rows.
 from __future__ import annotations
 
 import hashlib
-from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
@@ -16,6 +15,8 @@ import numpy.typing as npt
 
 from ...planning.tabular.recipe import HELD_OUT_SHARE
 from ...privacy.analytics.profile import find_buckets, read_numbers
+from ..held_out.keys import SplitDigest, mix_keys
+from ..people.contents import number_repeats
 
 Mask = npt.NDArray[np.bool_]
 
@@ -29,14 +30,11 @@ def split_rows(keys: Sequence[npt.NDArray[Any]]) -> tuple[Mask, str]:
     """
     hashes_R = np.zeros(len(keys[0]), np.uint64)
     for column_R in keys:
-        hashes_R = _mix(hashes_R + _hash_cells(column_R))
-    seen = Counter[int]()
-    repeats_R = np.empty_like(hashes_R)
-    for row, value in enumerate(hashes_R.tolist()):
-        repeats_R[row] = seen[value] = seen[value] + 1
-    hashes_R = _mix(hashes_R + repeats_R)
+        hashes_R = mix_keys(hashes_R + _hash_cells(column_R))
+    hashes_R = mix_keys(hashes_R + number_repeats(hashes_R) + np.uint64(1))
     held_out_R = hashes_R < np.uint64(HELD_OUT_SHARE * 2**64)
-    return held_out_R, hashlib.sha256(np.sort(hashes_R[held_out_R]).astype("<u8").tobytes()).hexdigest()
+    digest = hashlib.sha256(np.sort(hashes_R[held_out_R]).astype("<u8").tobytes()).hexdigest()
+    return held_out_R, SplitDigest.of(digest, hashes_R[~held_out_R], hashes_R[held_out_R])
 
 
 def _hash_cells(column_R: npt.NDArray[Any]) -> npt.NDArray[np.uint64]:
@@ -45,11 +43,3 @@ def _hash_cells(column_R: npt.NDArray[Any]) -> npt.NDArray[np.uint64]:
     hashes_R, other_R = numbers_R.view(np.uint64), np.isnan(numbers_R)
     hashes_R[other_R] = (find_buckets(column_R[other_R], _BUCKETS) + 2).astype(np.uint64)
     return hashes_R
-
-
-def _mix(values_R: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint64]:
-    """Scramble 64-bit words with the SplitMix64 function (Steele et al. 2014)."""
-    values_R = values_R + np.uint64(0x9E3779B97F4A7C15)
-    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
-        values_R = (values_R ^ (values_R >> np.uint64(shift))) * np.uint64(factor)
-    return values_R ^ (values_R >> np.uint64(31))

@@ -23,8 +23,11 @@ from ...core.parameters import current_parameters
 from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...plan import LocalTraining
+from ..held_out.keys import SplitDigest
+from ..people.contents import shorten
+from ..people.disjoint import fingerprint_held_out
 from ..people.evaluation import order_by_person
-from ..people.identifiers import People, fingerprint_held_out, group_by_person
+from ..people.identifiers import People, group_by_person
 from ..task import EvaluationOutline, LocalResult, TrainingJob
 from ..training.schedule import batches, must_stop, planned_steps
 from .array_task import ArrayTask
@@ -252,10 +255,13 @@ class _LinearAdapter:
                 label = target if self.classes is None else (*self.classes, target).index(target)
                 yield hashlib.sha256(np.append(features, label).astype(np.float32).tobytes()).digest()
 
-        digests = set(hash_rows(held_out))
+        digests = np.unique(np.frombuffer(b"".join(hash_rows(held_out)), "V32"))
         if self.person is not None:
             return fingerprint_held_out(self.find_people(training), self.find_people(held_out), digests)
-        return hashlib.sha256(b"".join(sorted(digests))).hexdigest() if digests.isdisjoint(hash_rows(training)) else ""
+        keys = shorten(np.frombuffer(b"".join(hash_rows(training)), "V32")), shorten(digests)
+        if np.isin(*keys).any():
+            return ""
+        return SplitDigest.of(hashlib.sha256(digests.tobytes()).hexdigest(), *keys)
 
     def compute_metrics(self, fitted: Any, x: npt.NDArray[Any], y: npt.NDArray[Any]) -> dict[str, float]:
         loss = {"loss": _compute_loss(fitted, x, y)}

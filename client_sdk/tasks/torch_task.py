@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import Any, Literal, get_args
+from typing import Any, Literal, cast, get_args
 
 from ...core.extras import explain_imports
 
@@ -39,10 +39,14 @@ from ..dpsgd.tuning.calibration import calibrate_tuned
 from ..dpsgd.tuning.step import TunedDpSgd
 from ..dpsgd.units import plan_people
 from ..held_out.overlap import digest_set, sets_overlap
+from ..held_out.secret_splits import secret_splits
 from ..held_out.seed import SPLIT_SEED, draw_training_set, seed_data, split_seed
+from ..held_out.shuffles import ShuffleCheck, thin_sets
 from ..people.columns import Person, find_people, hide_person
+from ..people.copies import CopyFinder
+from ..people.disjoint import fingerprint_records
 from ..people.evaluation import order_by_person, regroup
-from ..people.identifiers import People
+from ..people.identifiers import People, list_singly, select_people
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
 from ..training.batch_types import map_batch
 from ..training.checkpoint import Checkpoint
@@ -80,7 +84,7 @@ from .recipe import Recipe, apply_schedule, apply_settings, require_separate_rec
 from .torch_evaluation import Evaluator
 from .torch_learnability import LearnabilityCheck
 from .torch_portability import require_portable_loss, require_portable_metrics
-from .torch_split import fingerprint_people, fingerprint_split, hash_sample, list_records
+from .torch_split import fingerprint_people, hash_sample, list_records
 
 BUILD_SEED = SPLIT_SEED  # wherever no job supplies a seed; a split that the model function draws is then the same
 
@@ -122,7 +126,8 @@ class TorchTask:
             ``DataLoader``, whose collate function, workers and sampler are used. The plan's batch size applies unless
             the loader forms its own batches. It is called in every round, so it may return new records.
         test_data: Returns the held-out set in any of these forms, or None. Both functions run under
-            ``foedus.split_seed``, so an unseeded random split is the same in every call.
+            ``foedus.split_seed``, so an unseeded random split is the same in every call. Prefer
+            ``foedus.split_records``, which also keeps each record in its set when the data changes.
         metrics: A ``PooledMetrics``, or a function ``metrics(model, batches)`` that returns named metrics of the
             *whole* held-out set, which are averaged over sites. It runs in evaluation mode without gradients, and may
             iterate over ``batches`` repeatedly. If a metric is missing or NaN, the site does not count in its mean. The
@@ -207,8 +212,9 @@ class TorchTask:
         for problem, applies in problems.items():
             if applies:
                 raise ConfigError(f"task {self.name!r} has {problem}")
+        shuffle = ShuffleCheck(self.train_data, self.test_data, self._list_records)
         for name in ("train_data", "test_data"):
-            object.__setattr__(self, name, seed_data(getattr(self, name)))
+            object.__setattr__(self, name, seed_data(getattr(self, name), shuffle))
 
     def batches(self, data: Data, batch_size: int, device: torch.device, seed: int = BUILD_SEED) -> Batches:
         """Return the batches of the result of ``train_data`` or ``test_data``; raise ConfigError for other values."""
@@ -224,6 +230,27 @@ class TorchTask:
     def find_people(self, examples: Examples, check: Callable[[], None] = no_check) -> People | None:
         """Group examples by person, or return None if the task names none. Raise ConfigError for an invalid ID."""
         return None if self.person is None else find_people(examples, self.person, check)
+
+    def find_units(
+        self, examples: Examples, check: Callable[[], None] = no_check, *, held_out: bool = False
+    ) -> People | None:
+        """Return the privacy units that private releases use, or None if each example is one.
+
+        A unit is a person, or else a record with its copies. ``examples`` is the training set or the held-out set.
+        """
+        units = self._group(examples, check)
+        shuffle = getattr(self.test_data if held_out else self.train_data, "is_shuffle", None)
+        if shuffle is None or not shuffle.has_found:
+            return units
+        other = self.open_records(held_out=not held_out) or ()
+        num_own, num_other = len(units or examples), len(self._group(other, check) or other)
+        kept = thin_sets(num_other, num_own)[1] if held_out else thin_sets(num_own, num_other)[0]
+        return select_people(units or list_singly(len(examples)), kept)
+
+    def _group(self, examples: Examples, check: Callable[[], None]) -> People | None:
+        if self.person is None:
+            return self._find_copies(examples, check)
+        return self.find_people(examples, check)
 
     def draw_training_set(self, job: TrainingJob) -> Data:
         """Call ``train_data`` for a job. Its draws follow the job's seed unless they may affect the held-out set."""
@@ -313,13 +340,13 @@ class TorchTask:
         if len(data.examples):
             self._require_learnable(job, data)
             require_portable_loss(self, data)
-        people = self.find_people(data.examples, data.check)
+        people = self.find_units(data.examples, data.check)
         num_units = len(data.examples if people is None else people)
         if job.privacy.tune == "auto":
             terms = calibrate_tuned(job.privacy, job.training, num_units, job.rounds, job.round)
         else:
             terms = calibrate_dp_sgd(job.privacy, job.training, num_units, job.rounds)
-        return terms if people is None else replace(terms, unit="person")
+        return replace(terms, unit=self.privacy_unit)
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
         """Train with DP-SGD (Abadi et al. 2016). The training loss has no noise, so it is not reported.
@@ -333,7 +360,7 @@ class TorchTask:
         """Take this site's part in a step with shared noise; see ``SharedNoiseTask``."""
         terms, module = self.private_terms(job), self.load_module(received)
         data = self.training_batches(job, self.checked_device, private=True)
-        people = self.find_people(data.examples, data.check)
+        people = self.find_units(data.examples, data.check)
         method = self._build_dp_sgd(terms, job, module, data, people)
         if terms.privacy.tune == "auto":
             sums, statistics_S = TunedDpSgd(method, self.layout(), job).sum_without_noise()
@@ -411,11 +438,15 @@ class TorchTask:
         return replace(outline, metrics=("loss", *self.metrics.layout.metrics))
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
-        """Yield ``loss`` and ``metrics`` of each held-out example alone, for private evaluation."""
+        """Yield ``loss`` and ``metrics`` of each held-out record alone and once, for private evaluation."""
         require_separate_records(self.recipe)
         module, examples, device = self.load_module(model), self.test_data(), self.checked_device
         data = self.test_batches(() if examples is None else examples, device)
         require_portable_metrics(self, data)
+        data = replace(data, examples=distinct_examples(data), order=None)
+        records = self.find_units(data.examples, held_out=True) if self.person is None else None
+        if records is not None:
+            data = replace(data, examples=Subset(data.examples, [int(own[0]) for own in records.examples]))  # type: ignore[arg-type]
         return self._evaluator.evaluate_separately(module, data)
 
     def evaluate_people(self, model: Model, share: slice = slice(None)) -> Iterator[Sequence[Mapping[str, float]]]:
@@ -423,8 +454,9 @@ class TorchTask:
         held_out = self.test_data()
         data = self.test_batches(() if held_out is None else held_out, torch.device("cpu"))
         examples: Any = distinct_examples(data)
-        if (people := self.find_people(examples)) is None:
+        if self.person is None:
             raise ConfigError(f"task {self.name!r} names no person")
+        people = cast("People", self.find_units(examples, held_out=True))
         groups = order_by_person(people)[share]
         ordered = Subset(examples, [index for own in groups for index in own])
         task = replace(self, test_data=lambda: ordered, collate=data.collate)
@@ -440,7 +472,7 @@ class TorchTask:
             examples = distinct_examples(self.test_batches(() if held_out is None else held_out, cpu))
             if self.person is not None:
                 return fingerprint_people(training.examples, examples, self.person, check)
-            return fingerprint_split(training.examples, examples, check)
+            return fingerprint_records(training.examples, examples, check)
 
     def fingerprint_sample(self) -> str:
         """Return a cheap digest of both sets, which changes when records are added, removed or reordered."""
@@ -479,7 +511,7 @@ class TorchTask:
     ) -> LocalResult:
         module, private, job = self.load_module(received), dp_sgd is not None, with_proximal_term(received, job)
         data = self.training_batches(job, self.checked_device, private=private)
-        people = self.find_people(data.examples, data.check) if private else None
+        people = self.find_units(data.examples, data.check) if private else None
         plan = data.plan(job) if people is None else plan_people(job.training, people)
         if not plan.num_steps:
             return LocalResult(model=received, num_examples=0, num_steps=0)
@@ -567,6 +599,10 @@ class TorchTask:
         return LearnabilityCheck(self.fresh, self.layout(), losses, self.precision, self.device)
 
     @cached_property
+    def _find_copies(self) -> CopyFinder:
+        return CopyFinder()
+
+    @cached_property
     def _encoder_outputs(self) -> OutputStore:
         return OutputStore(self.encoder_cache_bytes)
 
@@ -576,7 +612,7 @@ class TorchTask:
         return parse_device(self.device, self.name)
 
     def _build(self, seed: int) -> nn.Module:
-        with isolated_randomness(seed, torch.device("cpu")):
+        with isolated_randomness(seed, torch.device("cpu")), secret_splits():
             return self.model()
 
     def load_module(self, model: Model) -> nn.Module:

@@ -102,7 +102,7 @@ def for_poisson_sampling(batches: Batches) -> Batches:
         raise ConfigError(
             f"the privacy accounting of DP-SGD assumes Poisson sampling, so it cannot use the DataLoader's "
             f"{type(order.source).__name__}",
-            hint="remove the sampler; select examples with a Subset, and weight classes in the loss",
+            hint="remove the sampler, and weight the classes in the loss, as in cross_entropy(weight=...)",
         )
     if order is not None:
         _note("DP-SGD draws Poisson samples, which replace the DataLoader's order and drop_last")

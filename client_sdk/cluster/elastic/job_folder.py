@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from pydantic import ConfigDict
+from pydantic import ConfigDict, Field
 
 from ....core.configuration import Settings, validate_json
 from ....core.files import lock_folder, private_folder, storage_errors, write_private
@@ -22,6 +22,7 @@ from ....errors import StoreError
 from ....plan import ExamplePrivacy, LocalTraining
 from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
+from ...held_out.secret_splits import get_split_secret
 from ...task import DpSgdParameters
 
 log = logging.getLogger(__name__)
@@ -57,6 +58,11 @@ class JobTuning(Settings):
     sha256: str
 
 
+def _read_split_secret() -> str | None:
+    secret = get_split_secret()
+    return None if secret is None else secret.hex()
+
+
 class ClusterJob(Settings):
     """Job description sent to every machine. It names a task but never contains code.
 
@@ -76,6 +82,7 @@ class ClusterJob(Settings):
         correction: The algorithm's gradient correction, or None.
         device: The device type that the client has chosen for a task that names none.
         has_checked_split: See ``TrainingJob``.
+        split_secret: The secret of the site that creates the job, in hex, with which every rank splits the data alike.
         training, seed, run, round, rounds, site: See ``TrainingJob``. Evaluation uses only ``training.parameters``.
     """
 
@@ -94,6 +101,7 @@ class ClusterJob(Settings):
     unpadded: bool = False
     correction: JobCorrection | None = None
     has_checked_split: bool = False
+    split_secret: str | None = Field(default_factory=_read_split_secret, repr=False)
     seed: int = 0
     run: str = ""
     round: int = 0

@@ -82,7 +82,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
         should_stop=rank.heartbeat.should_stop,
     )
     data = replace(task.training_batches(training_job, device, private=job.privacy is not None), check=no_check)
-    people = task.find_people(data.examples) if job.privacy else None
+    people = task.find_units(data.examples) if job.privacy else None
     plan = data.plan(training_job) if people is None else plan_people(job.training, people)
     if not plan.num_steps:
         _commit(rank, JobResult(num_examples=0, metrics={}))

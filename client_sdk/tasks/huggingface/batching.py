@@ -75,6 +75,11 @@ class _EncodedRows:
         """Each row's person ID, read without tokenizing."""
         return None if self.person is None else read_ids(self.rows, self.person)
 
+    @property
+    def source_rows(self) -> Any:
+        """The rows before encoding, which show whether one is listed twice."""
+        return self.rows
+
     def __len__(self) -> int:
         return len(self.rows)
 

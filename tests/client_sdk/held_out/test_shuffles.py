@@ -1,0 +1,102 @@
+"""A split that the data functions cut from their own shuffle is secret at a site, and thinned for private releases."""
+
+import random
+
+import numpy as np
+import pytest
+import torch
+from foedus import TorchTask, TrainingJob
+from foedus.client_sdk.held_out.secret_splits import use_split_secret
+from foedus.client_sdk.held_out.shuffles import MAX_OVERFLOW, _find_rate, thin_sets
+from foedus.plan import ExamplePrivacy, LocalTraining
+from scipy.stats import binom
+from torch.utils.data import TensorDataset, random_split
+
+JOB = {"run": "r", "round": 1, "site": "a", "training": LocalTraining(steps=1), "seed": 7}
+PRIVATE = TrainingJob(**JOB, privacy=ExamplePrivacy(unit="example", noise_multiplier=1.0))
+SHUFFLES = [
+    lambda: torch.randperm(1000),
+    lambda: torch.from_numpy(np.random.permutation(1000)),
+    lambda: torch.tensor(random.sample(range(1000), 1000)),
+]
+
+
+def make_task(split, **options):
+    return TorchTask(
+        name="t",
+        model=lambda: torch.nn.Linear(1, 1),
+        loss=lambda model, batch: model(batch[0].float()[:, None]).square().mean(),
+        train_data=lambda: split()[0],
+        test_data=lambda: split()[1],
+        **options,
+    )
+
+
+def cut(shuffle):
+    return lambda: [TensorDataset(part, part) for part in shuffle().split([800, 200])]
+
+
+def list_ids(examples):
+    return {float(example[0]) for example in examples}
+
+
+@pytest.mark.parametrize("shuffle", SHUFFLES)
+def test_the_seed_is_secret_and_the_sets_stay_disjoint(shuffle):
+    task = make_task(cut(shuffle))
+    public = list_ids(task.test_data())
+    with use_split_secret(b"other"):
+        other = list_ids(task.test_data())
+    with use_split_secret(b"secret"):
+        training, held_out = list_ids(task.train_data()), list_ids(make_task(cut(shuffle)).test_data())
+        assert list_ids(task.draw_training_set(TrainingJob(**JOB))) == training
+    assert (len(training), len(training | held_out)) == (800, 1000)
+    assert len(held_out & public) < 70
+    assert len(held_out & other) < 70
+
+
+@pytest.mark.parametrize("person", [None, 1])
+def test_private_releases_use_the_thinned_sets(person):
+    task = make_task(cut(SHUFFLES[0]), person=person)
+    model = task.initial(0)
+    with use_split_secret(b"secret"):
+        training, held_out = thin_sets(800, 200)
+        assert task.train_privately(model, PRIVATE).num_examples == len(training) < 780
+        evaluate = task.evaluate_people if person else task.evaluate_examples
+        assert len(list(evaluate(model))) == len(held_out) < 180
+        assert task.evaluate(model).num_examples == 200
+    assert task.private_terms(PRIVATE).num_examples == 800
+
+
+def test_thinned_sizes_are_those_of_independent_draws():
+    sizes = []
+    for number in range(400):
+        with use_split_secret(b"%d" % number):
+            sizes.append([len(part) for part in thin_sets(800, 200)])
+    rates = np.array([_find_rate(800, 1000), _find_rate(200, 1000)])
+    assert binom.sf([800, 200], 1000, rates) == pytest.approx(MAX_OVERFLOW, rel=1e-3)
+    assert np.mean(sizes, axis=0) == pytest.approx(1000 * rates, abs=3)
+    np.testing.assert_allclose(np.cov(np.transpose(sizes)), 1000 * (np.diag(rates) - np.outer(rates, rates)), rtol=0.25)
+
+
+def test_other_draws_are_the_same_at_every_site():
+    def project():
+        return cut(lambda: torch.arange(1000) * torch.rand(()))()
+
+    with use_split_secret(b"secret"):
+        at_site = list_ids(make_task(project).train_data())
+    assert at_site == list_ids(make_task(project).train_data())
+
+
+def test_a_library_split_is_not_thinned():
+    task = make_task(lambda: random_split(TensorDataset(torch.arange(1000)), [0.8, 0.2]))
+    with use_split_secret(b"secret"):
+        assert task.private_terms(PRIVATE).num_examples == len(task.train_data())
+
+
+def test_training_needs_no_held_out_set():
+    def fail():
+        raise OSError("no such file")
+
+    task = TorchTask(name="t", model=list, loss=sum, train_data=lambda: [torch.rand(1)], test_data=fail)
+    with use_split_secret(b"secret"):
+        assert len(task.train_data()) == 1

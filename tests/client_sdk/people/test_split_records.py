@@ -1,0 +1,117 @@
+"""A record's part depends on no other record."""
+
+import datetime
+import subprocess
+import sys
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from foedus import split_records
+from foedus.client_sdk.people.disjoint import fingerprint_records
+from foedus.client_sdk.task import no_check
+from foedus.errors import ConfigError
+from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
+
+
+class Noisy(Dataset):
+    def __init__(self, ids):
+        self.ids = ids
+
+    def __len__(self):
+        return len(self.ids)
+
+    def __getitem__(self, index):
+        return self.ids[index], torch.randn(2)
+
+
+def as_rows(ids):
+    return [{"id": one, "day": datetime.date(2020, 1, 1), "note": None} for one in ids]
+
+
+def as_arrow(ids):
+    return pytest.importorskip("datasets").Dataset.from_list(as_rows(ids))
+
+
+FORMS = [  # how to build the data, how to read a part's IDs, and the key that names them
+    (lambda ids: TensorDataset(torch.tensor(ids)), lambda part: [int(one[0]) for one in part], 0),
+    (Noisy, lambda part: [one[0] for one in part], "ids"),
+    (lambda ids: np.array(ids)[:, None], lambda part: part[:, 0].tolist(), 0),
+    (lambda ids: torch.tensor(ids)[:, None], lambda part: part[:, 0].tolist(), lambda row: row[0]),
+    (lambda ids: [f"{one}.png" for one in ids], lambda part: [int(one[:-4]) for one in part], lambda name: name[:-4]),
+    (as_rows, lambda part: [one["id"] for one in part], "id"),
+    (lambda ids: pd.DataFrame(as_rows(ids)).assign(seen=pd.NaT), lambda part: part["id"].tolist(), "id"),
+    (as_arrow, lambda part: list(part["id"]), "id"),
+]
+
+
+@pytest.mark.parametrize(("build", "read", "key"), FORMS)
+@pytest.mark.parametrize("by_key", [False, True])
+def test_records_keep_their_part_as_others_come_and_go(build, read, key, by_key):
+    def split(ids):
+        return [set(read(part)) for part in split_records(build(ids), [0.7, 0.2, 0.1], key=key if by_key else None)]
+
+    before, after = split(list(range(600))), split(list(range(699, 49, -1)))
+    assert sorted(one for part in before for one in part) == list(range(600))
+    assert [len(part) for part in before] == pytest.approx([420, 120, 60], abs=35)
+    assert [part - set(range(50)) for part in before] == [part - set(range(600, 700)) for part in after]
+    if by_key:
+        assert before == [set(part) for part in split_records(list(range(600)), [0.7, 0.2, 0.1], key=range(600))]
+
+
+def test_a_person_stays_together_however_the_id_is_spelt():
+    visits = [{"id": spell(one)} for one in range(200) for spell in (int, float, "{:05}".format)]
+    training, held_out = ({int(visit["id"]) for visit in part} for part in split_records(visits, key="id"))
+    assert training.isdisjoint(held_out)
+    assert len(held_out) == pytest.approx(40, abs=15)
+
+
+def test_copies_stay_together():
+    rows = torch.randn(300, 5, generator=torch.Generator().manual_seed(0))
+    for data in (Subset(TensorDataset(rows), list(range(300)) * 40), TensorDataset(rows.repeat(10, 1))):
+        assert fingerprint_records(*split_records(data), no_check)
+
+
+def test_a_table_with_few_different_rows_has_each_in_both_sets():
+    def load():
+        return split_records(TensorDataset(torch.arange(8000) % 4))
+
+    for part, share in zip(load(), (0.8, 0.2), strict=True):
+        assert np.bincount([int(one[0]) for one in part]) / 2000 == pytest.approx([share] * 4, abs=0.12)
+    assert fingerprint_records(load()[0], load()[1], no_check)
+    assert not fingerprint_records(load()[0], load()[0], no_check)
+
+
+def test_copies_on_both_sides_of_a_split_by_index_overlap():
+    table = TensorDataset(torch.randn(300, 5, generator=torch.Generator().manual_seed(0))[[*range(300), 0]])
+    assert not fingerprint_records(Subset(table, range(250)), Subset(table, range(250, 301)), no_check)
+
+
+def test_the_split_is_a_stored_format_and_needs_no_torch():
+    code = "import foedus, sys; print(*(foedus.split_records(range(20), key=key)[1] for key in (None, int)), 'torch' in sys.modules)"  # noqa: E501
+    printed = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
+    assert printed.strip() == "[3, 6, 8, 10, 13] [5, 14, 17] False"
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "message"),
+    [
+        ([1], {"fractions": 0.2}, "pass a list"),
+        ([1], {"fractions": [80, 20]}, "do not add up to 1"),
+        ([1], {"fractions": [1.5, -0.5]}, "pass a list"),
+        (DataLoader([1]), {}, "got a DataLoader"),
+        ([1, 2], {"key": [1]}, "1 keys for 2 records"),
+        ([{"a": 1}], {"key": "id"}, "cannot read a record's key"),
+        ([{"id": None}], {"key": "id"}, "is missing"),
+        ([object()], {}, "name its ID"),
+    ],
+)
+def test_bad_input(data, options, message):
+    with pytest.raises(ConfigError) as raised:
+        split_records(data, **options)
+    assert message in f"{raised.value} {raised.value.hint}"
+
+
+def test_no_records():
+    assert split_records([]) == [[], []]
