@@ -9,7 +9,7 @@ import hashlib
 import json
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import cached_property, lru_cache
 from typing import Any
@@ -62,11 +62,16 @@ class Layout:
     occupies one contiguous range of the model file. Trainable values and buffers are sent as float32 and counters as
     int64, regardless of the task's dtypes.
 
+    Attributes:
+        tensors: The tensors.
+        labels: The class names in the order of the model's outputs, if known. Equality and the digest ignore them.
+
     Raises:
         ConfigError: a name is repeated, a dimension is negative, or a dtype is invalid for its role.
     """
 
     tensors: tuple[TensorSpec, ...]
+    labels: tuple[str, ...] = field(default=(), compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "tensors", tuple(sorted(self.tensors, key=_role_order)))

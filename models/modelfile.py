@@ -9,6 +9,9 @@ of a file differ in the frozen tensors that follow:
 - A *round* file holds none, and its header has a constant size: it names a manifest in a store (see ``frozen_base``).
   Servers and sites keep and exchange this form if the base is large.
 
+The header of a whole or partial file may list class names. A server keeps them beside the run, and its files have none,
+so sites of all releases compute the same sizes and digests.
+
 Shape suffixes: D trainable values, B floating-point buffer values, C counters (integer buffers).
 """
 
@@ -28,6 +31,7 @@ from typing import Any, BinaryIO
 import numpy as np
 import numpy.typing as npt
 
+from ..core.class_names import Names, format_names, parse_names, validate_names
 from ..core.files import atomic_write, sha256_file, storage_errors
 from ..errors import ConfigError, Corrupt, LayoutMismatch
 from .frozen_base import FrozenBase, Manifest, Raw, hash_tensor, is_digest
@@ -37,6 +41,7 @@ from .layout import stored_dtype as stored_dtype
 
 MAX_HEADER_BYTES = 64 << 20
 LAYOUT_KEY = "foedus.layout"
+LABELS_KEY = "foedus.labels"
 DIGESTS_KEY = "foedus.frozen"  # in a partial file
 BASE_KEY, MANIFEST_BYTES_KEY = "foedus.base", "foedus.manifest_bytes"  # in a round file
 ENCRYPTED_KEY = "foedus.encrypted"  # in a model of a homomorphic run, which is not a model file
@@ -58,15 +63,20 @@ _CODES = {  # safetensors dtype codes
 }
 
 
-@lru_cache(maxsize=4)  # all models of a run share one layout
 def header(layout: Layout) -> bytes:
     """Build the safetensors header of a whole file, padded so that the data is aligned to 8 bytes."""
-    return _encode_header({LAYOUT_KEY: layout.to_json()}, layout.tensors)
+    return _build_whole_header(layout, layout.labels)
+
+
+@lru_cache(maxsize=4)  # all models of a run share one layout
+def _build_whole_header(layout: Layout, labels: Names) -> bytes:
+    return _encode_header({LAYOUT_KEY: layout.to_json(), LABELS_KEY: format_names(labels)}, layout.tensors)
 
 
 def partial_header(manifest: Manifest, omitted: Collection[str]) -> bytes:
     """Build the header of a partial file without the frozen tensors in ``omitted``."""
     metadata = {LAYOUT_KEY: manifest.layout.to_json(), DIGESTS_KEY: manifest.digests_json}
+    metadata[LABELS_KEY] = format_names(manifest.layout.labels)
     return _encode_header(metadata, (tensor for tensor in manifest.layout.tensors if tensor.name not in omitted))
 
 
@@ -92,13 +102,18 @@ def model_bytes(layout: Layout) -> int:
 
 def has_large_base(layout: Layout) -> bool:
     """Return whether runs use round files: a whole file would exceed the other tensors by over 32 kB plus 5%."""
-    return bool(layout.of(Role.FROZEN)) and model_bytes(layout) > 1.05 * layout.update_bytes + SMALL_BASE_BYTES
+    return bool(layout.of(Role.FROZEN)) and _stored_bytes(layout) > 1.05 * layout.update_bytes + SMALL_BASE_BYTES
+
+
+def _stored_bytes(layout: Layout) -> int:
+    """Return the size of a whole file at a server, which has no class names."""
+    return len(_build_whole_header(layout, ())) + sum(stored_bytes(tensor) for tensor in layout.tensors)
 
 
 def round_bytes(layout: Layout) -> int:
     """Return the size of the model file that a site downloads in each round."""
     if not has_large_base(layout):
-        return model_bytes(layout)
+        return _stored_bytes(layout)
     return len(round_header(Manifest.of(layout, ["0" * 64] * len(layout.of(Role.FROZEN))))) + layout.update_bytes
 
 
@@ -147,6 +162,13 @@ class Model:
             layout.flatten(arrays, Role.COUNTER),
             frozen,
         )
+
+    def with_labels(self, labels: Iterable[str]) -> Model:
+        """Return the model with these class names, in the order of its outputs. The tensors are shared."""
+        names = validate_names(tuple(labels))
+        if names == self.layout.labels:
+            return self
+        return replace(self, layout=replace(self.layout, labels=names))
 
     def arrays(self) -> dict[str, npt.NDArray[Any]]:
         """Return views of all tensors except the frozen ones, by name."""
@@ -203,6 +225,15 @@ class ModelFile:
             return header(self.layout)
         manifest = self.base.manifest
         return round_header(manifest) if self.is_round_file else partial_header(manifest, self.omitted)
+
+    def blocks_with_labels(self, labels: Names) -> Iterator[bytes]:
+        """Yield this whole or partial file with other class names."""
+        layout = replace(self.layout, labels=labels)
+        if self.base is None:
+            yield header(layout)
+        else:
+            yield partial_header(Manifest(layout, self.base.digests), self.omitted)
+        yield from _read_blocks(self.path, self.data_offset, self.path.stat().st_size - self.data_offset)
 
     def offsets(self) -> dict[str, int]:
         """Return the byte offset of each tensor that is in the file, by name."""
@@ -319,6 +350,13 @@ def write_model(path: Path, model: Model, *, durable: bool = True, omit: Collect
     with atomic_write(path, durable=durable) as file:
         file.writelines(_blocks(head, model, omitted))
     return ModelFile.open(path) if omitted else ModelFile(path, model.layout, len(head))
+
+
+def write_with_labels(file: ModelFile, labels: Names, path: Path) -> Path:
+    """Copy a whole or partial file to ``path``, which may be its own, with other class names."""
+    with atomic_write(path) as target:
+        target.writelines(file.blocks_with_labels(labels))
+    return path
 
 
 def model_sha256(model: Model) -> str:
@@ -448,7 +486,8 @@ def _build_table(tensors: Iterable[TensorSpec]) -> dict[str, Any]:
 
 
 def _encode_header(metadata: Mapping[str, str], tensors: Iterable[TensorSpec]) -> bytes:
-    table = {"__metadata__": {**metadata, "format": "pt"}, **_build_table(tensors)}
+    stated = {key: value for key, value in metadata.items() if value}
+    table = {"__metadata__": {**stated, "format": "pt"}, **_build_table(tensors)}
     text = json.dumps(table, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     return struct.pack("<Q", len(text)) + text
@@ -522,7 +561,10 @@ def _parse_base_name(metadata: object, path: Path) -> tuple[str, int] | None:
 
 def _parse_layout(table: dict[str, Any], metadata: object, path: Path) -> Layout:
     if isinstance(metadata, dict) and LAYOUT_KEY in metadata:
-        return Layout.from_json(str(metadata[LAYOUT_KEY]))
+        layout = Layout.from_json(str(metadata[LAYOUT_KEY]))
+        if LABELS_KEY in metadata:
+            return replace(layout, labels=parse_names(str(metadata[LABELS_KEY])))
+        return layout
     try:
         rows = sorted(table.items(), key=lambda item: item[1]["data_offsets"])
         return Layout(tuple(_foreign_tensor(name, row, path) for name, row in rows))
