@@ -1,4 +1,4 @@
-"""A Flower app that classifies handwritten digits. Only the last line, and its import, are added for foedus."""
+"""A Flower app that classifies handwritten digits. foedus needs only its last line, and also splits the images."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ def build_model() -> nn.Module:
 
 
 def load_data(context: Context, *, held_out: bool) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return this node's images and labels. Later partitions are larger, and every fifth image is held out."""
+    """Return this node's images and labels. Later partitions are larger, and a fifth of each is held out."""
     images, labels = load_digits(return_X_y=True)
     part, parts = int(context.node_config["partition-id"]), int(context.node_config["num-partitions"])
     rows = torch.arange(len(labels) * part**2 // parts**2, len(labels) * (part + 1) ** 2 // parts**2)
-    rows = rows[(rows % 5 == 0) == held_out]
+    rows = foedus.split_records(rows, [0.8, 0.2])[held_out]
     return torch.tensor(images).float()[rows], torch.tensor(labels)[rows]
 
 

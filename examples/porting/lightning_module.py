@@ -1,6 +1,6 @@
 """A Lightning script that classifies the rows of a CSV file, whose last column is the label.
 
-Only ``task`` and the import of foedus are added.
+Only ``task`` is added, and the rows are split with ``foedus.split_records``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, TensorDataset, random_split
+from torch.utils.data import DataLoader, TensorDataset
 from torchmetrics.classification import MulticlassAccuracy
 
 
@@ -44,7 +44,8 @@ class Rows(lightning.LightningDataModule):
 
     def setup(self, stage: str) -> None:  # noqa: ARG002
         rows = torch.from_numpy(np.loadtxt(self.path, delimiter=",", dtype=np.float32))
-        self.training, self.validation = random_split(TensorDataset(rows[:, :-1], rows[:, -1].long()), [0.8, 0.2])
+        examples = TensorDataset(rows[:, :-1], rows[:, -1].long())
+        self.training, self.validation = foedus.split_records(examples, [0.8, 0.2])
 
     def train_dataloader(self) -> DataLoader[Any]:
         return DataLoader(self.training, batch_size=32, shuffle=True)

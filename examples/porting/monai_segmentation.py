@@ -12,7 +12,6 @@ from monai.inferers import sliding_window_inference
 from monai.losses import DiceCELoss
 from monai.networks.nets import UNet
 from monai.transforms import Compose, RandCropByPosNegLabeld, RandFlipd, ToTensord
-from torch.utils.data import random_split
 
 PATCH, KEYS = (16, 16, 16), ["image", "label"]
 criterion = DiceCELoss(to_onehot_y=True, softmax=True)
@@ -21,8 +20,8 @@ criterion = DiceCELoss(to_onehot_y=True, softmax=True)
 def split_scans() -> list[Any]:
     """Return the training scans and the held-out ones. A site would list its files here."""
     scans = (create_test_image_3d(27, 30, 25, 3, 7, 3, noise_max=0.5, num_seg_classes=1) for _ in range(30))
-    files: Any = [{"image": x[None], "label": y[None].astype(np.int64)} for x, y in scans]
-    return random_split(files, [0.8, 0.2])
+    files = [{"image": x[None], "label": y[None].astype(np.int64)} for x, y in scans]
+    return foedus.split_records(files, [0.8, 0.2])
 
 
 def train_data() -> DataLoader:

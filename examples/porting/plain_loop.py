@@ -1,6 +1,6 @@
 """A PyTorch script that classifies the rows of a CSV file, whose last column is the label.
 
-Only ``task`` and the import of foedus are added.
+Only ``task`` is added, and the rows are split with ``foedus.split_records``.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, Subset, TensorDataset, random_split
+from torch.utils.data import DataLoader, Subset, TensorDataset
 
 
 def build_model() -> nn.Module:
@@ -26,7 +26,7 @@ def compute_loss(model: nn.Module, batch: Sequence[Tensor]) -> Tensor:
 
 def split_rows(path: str) -> list[Subset[tuple[Tensor, ...]]]:
     rows = torch.from_numpy(np.loadtxt(path, delimiter=",", dtype=np.float32))
-    return random_split(TensorDataset(rows[:, :-1], rows[:, -1].long()), [0.8, 0.2])
+    return foedus.split_records(TensorDataset(rows[:, :-1], rows[:, -1].long()), [0.8, 0.2])
 
 
 def task(data: str) -> foedus.TorchTask:

@@ -4,7 +4,7 @@ import csv
 
 import peft
 import transformers
-from foedus import huggingface_task
+from foedus import huggingface_task, split_records
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"  # a name on the Hugging Face Hub, or a save_pretrained folder
 LABELS = ["appointment", "billing", "prescription"]  # in the same order at every site
@@ -15,9 +15,11 @@ transformers.logging.disable_progress_bar()
 
 
 def read_rows(path, split):
-    """Return the "train" or "test" rows of a CSV file with the columns text and label. Every fourth row is held out."""
+    """Return the "train" or "test" rows of a CSV file with the columns text and label. A quarter is held out."""
     with open(path, encoding="utf-8-sig", newline="") as file:
-        return [row for index, row in enumerate(csv.DictReader(file)) if (index % 4 == 3) == (split == "test")]
+        # A row keeps its set when others come and go. If the rows name patients, add key="patient_id".
+        train, test = split_records(list(csv.DictReader(file)), [0.75, 0.25])
+    return train if split == "train" else test
 
 
 def make_task(data=None):

@@ -1,7 +1,7 @@
 """The task that each site runs: its model, loss, metrics and data."""
 
 import torch
-from foedus import PooledMetrics, TorchTask
+from foedus import PooledMetrics, TorchTask, split_records
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -11,11 +11,14 @@ NUM_FEATURES, NUM_CLASSES = 20, 3
 def load_data(site, split):
     """Return a site's "train" or "test" examples. Replace these synthetic ones with your own Dataset."""
     centres = 0.6 * torch.randn(NUM_CLASSES, NUM_FEATURES, generator=torch.Generator().manual_seed(0))
-    generator = torch.Generator().manual_seed(1 + 2 * site + (split == "test"))
+    generator = torch.Generator().manual_seed(1 + site)
     shares = torch.ones(NUM_CLASSES)
     shares[site % NUM_CLASSES] = 4  # non-IID: each site has a dominant class
-    labels = torch.multinomial(shares, 400 if split == "train" else 100, replacement=True, generator=generator)
-    return TensorDataset(centres[labels] + torch.randn(len(labels), NUM_FEATURES, generator=generator), labels)
+    labels = torch.multinomial(shares, 500, replacement=True, generator=generator)
+    examples = TensorDataset(centres[labels] + torch.randn(len(labels), NUM_FEATURES, generator=generator), labels)
+    # An example keeps its set when others come and go. If your examples name patients, add key="patient_id".
+    train, test = split_records(examples, [0.8, 0.2])
+    return train if split == "train" else test
 
 
 def build_model():

@@ -1,0 +1,77 @@
+"""Real sites state a true ε when their code splits by position, and when patients come and go."""
+
+import json
+
+import foedus
+import pytest
+import torch
+from foedus.client_sdk.config import LedgerSettings
+from foedus.client_sdk.held_out.secret_splits import use_split_secret
+from foedus.client_sdk.ledger.record_key import read_split_secret
+from reviewed_sites import README_PLAN, list_homes, make_rows, make_task, settle
+from torch.utils.data import random_split
+
+pytestmark = pytest.mark.slow
+
+ON_IMPORT = """
+import foedus, torch
+from torch.utils.data import random_split
+
+def task(out):
+    training, held_out = random_split([(torch.ones(1), float(one)) for one in range(300)], [0.8, 0.2])
+    with open(out, "w") as file:
+        file.write(str(held_out.indices))
+    loss = lambda model, batch: model(batch[0]).square().mean()
+    return foedus.TorchTask(name="t", model=lambda: torch.nn.Linear(1, 1), loss=loss, train_data=lambda: training)
+"""
+
+
+@pytest.mark.parametrize("person", [2, None])
+def test_patients_come_and_go_between_runs_with_exact_metrics(person, tmp_path):
+    sizes = {"anna": 120, "bert": 180, "cleo": 240, "dora": 360}
+    everyone = {site: make_rows(seed, size + 10) for seed, (site, size) in enumerate(sizes.items())}
+    present = {site: rows[:-20] for site, rows in everyone.items()}
+
+    def load(site, part):
+        return [row[: 3 if person else 2] for row in foedus.split_records(present[site], key=2)[part]]
+
+    tasks = {
+        site: make_task(person=person, train_data=lambda s=site: load(s, 0), test_data=lambda s=site: load(s, 1))
+        for site in sizes
+    }
+    policy = {"datasets": {"risk": {"max_epsilon": 8.0, "metrics": "non-private"}}}
+    plan = README_PLAN | {"rounds": 3, "privacy": {"tune": "auto", "target_epsilon": 4}}
+    with foedus.local_federation(tasks, policy=policy, folder=tmp_path / "federation") as federation:
+        for _ in range(2):
+            run = settle(federation.client, federation.client.submit(plan, tasks["anna"]))
+            assert (run.state, run.reason) == ("finished", "")
+            assert [one.training_epsilon for one in run.privacy_by_site.values()] == pytest.approx([4] * 4, abs=0.1)
+            present.update({site: rows[20:] for site, rows in everyone.items()})
+
+
+def test_a_worker_splits_with_the_secret_of_its_site(tmp_path):
+    (tmp_path / "task.py").write_text(ON_IMPORT)
+    sites = {site: {"out": str(tmp_path / f"{site}.json")} for site in ("anna", "bert")}
+    with foedus.local_federation(f"{tmp_path}/task.py:task", sites=sites) as federation:
+        for site, home in list_homes(federation).items():
+            with use_split_secret(read_split_secret(home, LedgerSettings())), foedus.split_seed():
+                expected = random_split(range(300), [0.8, 0.2])[1].indices
+            assert json.loads((tmp_path / f"{site}.json").read_text()) == expected
+    assert (tmp_path / "anna.json").read_text() != (tmp_path / "bert.json").read_text()
+
+
+def test_sites_in_one_process_have_a_secret_each():
+    seen = {}
+
+    def load(site):
+        training, _ = random_split(make_rows(0, 100), [0.8, 0.2])
+        seen.setdefault(site, set()).add(tuple(training.indices))
+        return training
+
+    tasks = {site: make_task(train_data=lambda s=site: load(s), test_data=lambda: None) for site in ("anna", "bert")}
+    plan = {"rounds": 2, "training": {"steps": 1}, "privacy": {"unit": "example", "target_epsilon": 8}}
+    with foedus.local_federation(tasks) as federation:
+        assert settle(federation.client, federation.client.submit(plan, tasks["anna"])).state == "finished"
+    public = torch.randperm(200, generator=torch.Generator().manual_seed(0))[:160]
+    assert [len(one) for one in seen.values()] == [1, 1]
+    assert len({tuple(public.tolist())} | seen["anna"] | seen["bert"]) == 3
