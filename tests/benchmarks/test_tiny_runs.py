@@ -56,6 +56,12 @@ def test_pooled_auc_is_measured() -> None:
     assert "| 2 | 0.000" in made.stdout
 
 
+def test_identifying_records_is_measured() -> None:
+    made = ran("record_keys", "--records", "200")
+    assert made.returncode == 0, made.stderr
+    assert "| Find copies |" in made.stdout
+
+
 def test_default_private_metrics_are_measured() -> None:
     made = ran("default_metrics", "--draws", "1")
     assert made.returncode == 0, made.stderr

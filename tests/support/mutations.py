@@ -250,7 +250,7 @@ MUTATIONS = {
         "evaluation.evaluate_units", "test_a_held_out_person_counts_once", "== 'person'", "== ''"
     ),
     "person-in-both-sets": Mutation(
-        "identifiers.fingerprint_held_out",
+        "disjoint.fingerprint_held_out",
         "test_a_person_in_both_sets_is_an_overlap_but_equal_values_are_none",
         "return ''",
         "pass",
@@ -684,7 +684,10 @@ MUTATIONS = {
         "JobExecutor._close_charge", "test_dp_sgd_retries_that_are_charged_pause_the_run"
     ),
     "unlimited-repeats": Mutation(
-        "Ledger.charge", "test_a_charge_covers_three_more_starts_of_an_interrupted_training", "repeats[index] + 1", "0"
+        "Ledger._append_charge",
+        "test_a_charge_covers_three_more_starts_of_an_interrupted_training",
+        "repeats[index] + 1",
+        "0",
     ),
     "repeat-ignores-budget": Mutation(
         "ledger._require_again", "test_repeated_training_releases_one_update_and_obeys_a_lowered_budget"
@@ -711,6 +714,210 @@ MUTATIONS = {
         "balance.compute_share_spent",
         "test_an_approval_limits_the_training_although_metrics_are_exact",
         " and (not _is_exact_metrics(use))",
+    ),
+    "copies-clipped-apart": Mutation(
+        "TorchTask._group", "test_dp_sgd_clips_a_record_with_its_copies", "self._find_copies(examples, check)", "None"
+    ),
+    "copies-evaluated-again": Mutation(
+        "TorchTask.evaluate_examples", "test_private_evaluation_reads_a_record_once", "records is not None", "False"
+    ),
+    "copied-contents-missed": Mutation(
+        "find_equal_by_copying", "test_every_way_to_oversample", "not len(repeated)", "True"
+    ),
+    "split-by-public-draws": Mutation(
+        "secret_splits._deal",
+        "test_the_split_is_secret_and_the_same_as_the_table_grows",
+        "(get_split_secret() or b'') + state",
+        "state",
+    ),
+    "split-of-fixed-sizes": Mutation(
+        "secret_splits._deal",
+        "test_records_are_assigned_independently",
+        "np.searchsorted(draws[order], bounds)",
+        "ends",
+    ),
+    "shuffle-with-public-seed": Mutation("seed._seed_secretly", "test_the_seed_is_secret_and_the_sets_stay_disjoint"),
+    "shuffle-not-thinned": Mutation(
+        "TorchTask.find_units", "test_private_releases_use_the_thinned_sets", "not shuffle.has_found", "True"
+    ),
+    "record-changes-sets-unseen": Mutation(
+        "Members.extend",
+        "test_a_record_that_may_have_changed_sets_loses_its_protection",
+        "_count_common(self.training, held_out) or",
+        "False or",
+    ),
+    "replaced-records-taken-for-new": Mutation(
+        "Members.extend",
+        "test_a_record_that_may_have_changed_sets_loses_its_protection",
+        "min(num_joined, num_left)",
+        "0",
+    ),
+    "stale-members-trusted": Mutation(
+        "Members.knows", "test_lost_members_are_not_taken_for_none", "_count_additions(self.origin, charged)", "0"
+    ),
+    "lost-members-forgotten": Mutation(
+        "members._choose_origin",
+        "test_lost_members_are_not_taken_for_none",
+        "_count_additions(digest, charged)",
+        "False",
+    ),
+    "one-cell-refuses-a-noisy-query": Mutation(
+        "read_table_records", "test_no_range_makes_a_site_refuse_a_noisy_query", "strict or query.noise is None", "True"
+    ),
+    "one-cell-refuses-a-noisy-analysis": Mutation(
+        "prepare_records", "test_no_category_makes_a_site_refuse_a_noisy_analysis", "query.noise is None", "True"
+    ),
+    "min-records-counts-fitting-cells": Mutation(
+        "QuerySettings.require_records",
+        "test_no_range_makes_a_site_refuse_a_noisy_query",
+        "query.noise is not None",
+        "False",
+    ),
+    "min-records-counts-usable-records": Mutation(
+        "ExposureLimits.require",
+        "test_no_category_makes_a_site_refuse_a_noisy_analysis",
+        "query.noise is not None",
+        "False",
+    ),
+    "no-min-records-under-noise": Mutation("policy.require_people", "test_min_records_counts_all_people_under_noise"),
+    "size-found-by-bisection": Mutation(
+        "Query.require_size",
+        "test_text_and_the_size_limit_reveal_no_record_of_a_function",
+        "if self.noise:",
+        "if False:",
+    ),
+    "text-refuses-a-noisy-query": Mutation(
+        "counters._encode_part",
+        "test_text_and_the_size_limit_reveal_no_record_of_a_function",
+        "strict=query.noise is None",
+        "strict=True",
+    ),
+    "exact-query-reads-under-a-budget": Mutation(
+        "require_exact_allowed", "test_only_a_site_without_a_budget_reports_a_misfit"
+    ),
+    "reserve-gets-a-strict-check": Mutation(
+        "prepares_exact_release", "test_only_a_site_without_a_budget_reports_a_misfit", "return False", "pass"
+    ),
+    "dictionary-hides-an-edit": Mutation(
+        "RecordsCache._load",
+        "test_an_edit_ends_a_noisy_analysis_whatever_the_dictionary_hides",
+        "if query.noise else",
+        "if False else",
+    ),
+    "one-cell-fails-training-under-a-budget": Mutation("rows._has_budget", "test_no_cell_makes_private_training_fail"),
+    "training-on-a-misfitting-column": Mutation(
+        "statistics._check_misfits",
+        "test_a_tabular_plan_stops_after_one_query_if_a_site_does_not_fit",
+        "if serious:",
+        "if False:",
+    ),
+    "epsilons-add-under-shared-noise": Mutation(
+        "bound_several_sites",
+        "test_bound_for_several_sites_covers_the_exact_loss",
+        "one.unconditional_epsilon",
+        "one.training_epsilon",
+    ),
+    "share-above-the-clip-norm": Mutation(
+        "class_weights.read_shares", "test_no_share_exceeds_the_clip_norm", ".clamp(MIN_SHARE, 1.0)", ""
+    ),
+    "share-from-another-example": Mutation(
+        "_Capture._run_weighted_loss",
+        "test_shares_are_not_taken_from_reordered_examples",
+        "args[0].requires_grad",
+        "False",
+    ),
+    "share-from-a-masked-loss": Mutation(
+        "_Targets.summarise",
+        "test_an_example_that_a_weighted_loss_masks_keeps_the_whole_clip_norm",
+        "self.counted & self.used",
+        "self.counted",
+    ),
+    "class-weights-cancel": Mutation(
+        "ClassWeights.run",
+        "test_balancing_weights_give_the_gradient_of_pytorch_without_a_warning",
+        "_is_mean(kwargs)",
+        "False",
+    ),
+    "class-weights-clipped-away": Mutation(
+        "ClassWeights.summarise",
+        "test_a_person_is_clipped_to_the_mean_share_of_their_examples",
+        "not self._calls",
+        "True",
+    ),
+    "share-outside-the-statistics-bound": Mutation(
+        "statistics._add_share",
+        "test_the_statistics_carry_the_mean_share_within_their_bound",
+        "np.sqrt(1 - deficit ** 2)",
+        "1",
+    ),
+    "charge-unconfirmed": Mutation("Witness.confirm", "test_no_charge_or_release_returns_without_a_receipt"),
+    "release-unconfirmed": Mutation(
+        "Ledger.release", "test_no_charge_or_release_returns_without_a_receipt", "self.witness.confirm()", "pass"
+    ),
+    "gap-not-charged": Mutation("Recovery.catch_up", "test_a_restored_ledger_keeps_its_budget", "list(gap.uses)", "[]"),
+    "site-never-catches-up": Mutation(
+        "LedgerKeeper._catch_up",
+        "test_a_restored_site_cannot_spend_its_budget_again",
+        "catch_up(sealed)",
+        "catch_up(b'')",
+    ),
+    "fork-counted-once": Mutation("summary.find_gap", "test_both_sides_of_a_fork_count_once", "index < shared", "True"),
+    "state-replayed": Mutation("summary.find_gap", "test_old_states_charge_nothing_again", "entry.recovered", "False"),
+    "old-charges-dropped": Mutation(
+        "Recovery._describe_unknown",
+        "test_a_long_ledger_recovers_recent_runs_and_reports_older_ones",
+        "not gap.is_complete",
+        "False",
+    ),
+    "unreadable-state-ignored": Mutation(
+        "Recovery._describe_unknown", "test_the_server_cannot_forge_a_charge", "summary is None", "False"
+    ),
+    "state-older-than-counter": Mutation(
+        "Recovery._describe_unknown",
+        "test_the_counter_exposes_a_server_that_returns_an_old_state",
+        "summary.num_entries >= number",
+        "True",
+    ),
+    "state-unpadded": Mutation(
+        "summary.encode_summary",
+        "test_a_state_shows_neither_content_nor_length",
+        "content.ljust(num_bytes, b'\\x00')",
+        "content",
+    ),
+    "gap-ignored": Mutation("Witness.require_no_gap", "test_a_gap_stops_all_that_depends_on_the_history"),
+    "gap-not-reviewed": Mutation(
+        "Assessor._accept",
+        "test_a_site_with_a_gap_in_its_ledger_accepts_no_private_run",
+        "ledger.witness.require_no_gap()",
+        "pass",
+    ),
+    "charge-reused-after-restore": Mutation(
+        "Ledger.limit_repeats", "test_a_restored_site_does_not_reuse_a_charge_that_is_used_up"
+    ),
+    "second-update-after-restore": Mutation(
+        "Ledger.release", "test_a_restored_site_sends_no_second_update_under_a_charge", "entries[start:]", "entries"
+    ),
+    "budget-checked-before-recovery": Mutation(
+        "Ledger.charge",
+        "test_a_charge_that_waits_is_checked_again_after_a_recovery",
+        "_find_start(self.chain.entries()) == start",
+        "True",
+    ),
+    "state-of-ended-session": Mutation(
+        "LedgerKeeper._send_in", "test_a_state_of_an_ended_session_is_not_sent", "session is self._session", "True"
+    ),
+    "recovered-answers-ignored": Mutation(
+        "recovery.list_recovered_answers",
+        "test_a_recovered_answer_counts_once_for_its_federation",
+        "answers |= charged",
+        "pass",
+    ),
+    "copy-replaces-session": Mutation("copies.refuse_copy", "test_a_session_that_answers_is_kept"),
+    "reported-epsilon-falls": Mutation(
+        "privacy_reports.save_report",
+        "test_a_reported_epsilon_never_falls",
+        "max(report.training_epsilon, earlier['training_epsilon'])",
+        "report.training_epsilon",
     ),
 }
 
