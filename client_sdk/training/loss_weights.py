@@ -103,7 +103,8 @@ def _find_terms(node: Any, output: int) -> Iterator[_Term]:
             yield _Term(node._saved_self_sym_numel)
         elif kind == "Div" and inputs == [node.next_functions[0]] and _is_sum_of_items(inputs[0][0]):
             _zero_gradient_if_empty(node, node._saved_other)
-            yield _Term(node._saved_other)
+            # Label smoothing adds a second mean to the log-probabilities that it gathers.
+            yield _Term(node._saved_other, is_cross_entropy=_sums_gathered(inputs[0][0]))
         elif kind not in _SUMS:
             yield _Term(None)
 
@@ -122,6 +123,10 @@ def _is_sum_of_items(node: Any) -> bool:
     if _kind(node) in _CROSS_ENTROPIES | _ELEMENT_LOSSES:
         return bool(node._saved_reduction != _MEAN)
     return _kind(node) in _SUMS and not _follows(node, {"Mean", "Stack"})
+
+
+def _sums_gathered(node: Any) -> bool:
+    return _kind(node) == "Sum" and _follows(node, {"Gather"})
 
 
 def _follows(reduction: Any, kinds: set[str]) -> bool:
