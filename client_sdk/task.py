@@ -68,11 +68,12 @@ class DpSgdParameters:
 
 @dataclass(frozen=True, slots=True)
 class JobOrigin:
-    """The run, round and site of a job. The defaults describe a call outside a run."""
+    """The run, round and site of a job, and the length of the run. The defaults describe a call outside a run."""
 
     run: str = ""
     round: int = 0
     site: str = ""
+    rounds: int = 0
 
 
 def no_report(_steps: int) -> None:

@@ -620,6 +620,7 @@ class StudyReview:
         metrics: The metrics that the site will send: "exact", "private" or "none".
         has_budget: Whether the run is charged to a limited privacy budget.
         sites_needed: The fewest sites among which the site trains, or 0 if the plan's minimum is enough.
+        warnings, notes: How the run differs from the code that the task was ported from; see ``TrainingChanges``.
     """
 
     run: str
@@ -628,6 +629,8 @@ class StudyReview:
     metrics: str = "none"
     has_budget: bool = False
     sites_needed: int = 0
+    warnings: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
 
     @property
     def accepts(self) -> bool:

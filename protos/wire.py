@@ -24,6 +24,7 @@ from .bounds import (
     MAX_INLINE_BYTES,
     MAX_LABEL_BYTES,
     MAX_MASKED_BYTES,
+    MAX_OBJECTIONS,
     MAX_PEER_RECORD_BYTES,
     MAX_PROPOSAL_BYTES,
     MAX_PROPOSED_SITES,
@@ -524,7 +525,16 @@ def _review_from_pb(message: session_pb2.StudyReview) -> StudyReview:
         raise ProtocolError(f"a site's review of a study offers the unknown metrics {message.metrics[:80]!r}")
     run, sha256 = require_identifier(message.run, "run"), require_digest(message.sha256, "sha256")
     objections = objections_from_pb(message.objections)
-    return StudyReview(run, sha256, objections, message.metrics, message.has_budget, message.sites_needed)
+    return StudyReview(
+        run,
+        sha256,
+        objections,
+        message.metrics,
+        message.has_budget,
+        message.sites_needed,
+        warnings=tuple(map(printable, message.warnings[:MAX_OBJECTIONS])),
+        notes=tuple(map(printable, message.notes[:MAX_OBJECTIONS])),
+    )
 
 
 def _decision_from_pb(message: session_pb2.StudyDecision) -> StudyDecision:

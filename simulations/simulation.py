@@ -22,6 +22,7 @@ from ..models.modelfile import Model
 from ..plan import AggregatorPlan, LocalTraining, Plan, SplitLearning
 from ..planning.check.traffic import estimate_round_traffic
 from ..planning.outline import RoundOutline
+from ..planning.ported_training import adopt_best_metric, build_notices, describe_ported, list_changes
 from ..server.api.inputs import PlanSource, load_plan
 from ..server.storage.records import RunState
 from .engines import (
@@ -132,6 +133,7 @@ def simulate(
         tasks = assign_tasks(task, sites, validated.seed)
     first = next(iter(tasks.values()))
     initial = model if isinstance(model, Model) else import_model(model, first, seed=validated.seed) if model else None
+    validated = adopt_best_metric(validated, describe_ported(first))
     return run(validated, tasks, fleet, vectorised=vectorised, initial=initial)
 
 
@@ -169,6 +171,7 @@ def run(
     notices = list(history.notices)
     if runtime is not Runtime.LOCAL_FEDERATION:
         notices += describe_emulation(plan)
+        notices += build_notices(list_changes(plan, describe_ported(next(iter(admitted.values())))))
         if plan.mode.hides_updates and fleet is None:  # a fleet's links have carried the plain updates
             history = _count_secure_uploads(history, outline)
     if fleet is None:

@@ -19,6 +19,7 @@ from ...core.parameters import to_json
 from ...errors import ConfigError, TaskFailed
 from ...models.layout import Layout
 from ...plan import LocalTraining
+from ...planning.ported_training import PortedTraining, describe_ported
 from ...planning.tabular import TASK_NAME
 from ..approval import list_changed_tasks
 from ..config import SiteConfig
@@ -29,10 +30,10 @@ from ..ledger.record_key import read_split_secret
 from ..loading import InstalledTask, load_tasks, make_tabular_entry
 from ..source.snapshot import OWN_PACKAGE, read_code
 from ..tables.registered import load_data_settings
-from ..task import get_layout
+from ..task import Task, get_layout
 from ..task_source import code_sha256
 from ..tasks.placement import DeviceReport, place_task, report_device
-from .call import Call, Control
+from .call import NO_CONTROL, Call, Control
 from .failures import SEE_LOG
 from .gpu_memory import release_gpu_memory
 from .pool import WorkerPool
@@ -58,6 +59,7 @@ class IsolatedTask:
     pool: WorkerPool
     layouts: dict[str, Layout] = field(default_factory=dict)  # by code digest and parameters
     device: DeviceReport = field(default_factory=DeviceReport)  # when the site started
+    ported: dict[str, PortedTraining | None] = field(default_factory=dict)  # by code digest
 
     @property
     def name(self) -> str:
@@ -71,6 +73,14 @@ class IsolatedTask:
 
 
 SiteTask: TypeAlias = InstalledTask | IsolatedTask
+
+
+@dataclass(frozen=True, slots=True)
+class DescribePorted(Call[PortedTraining | None]):
+    """Describe the training code that the task was ported from, without reading a record."""
+
+    def perform(self, task: Task, _control: Control) -> PortedTraining | None:
+        return describe_ported(task)
 
 
 class ConfiguredTasks(UserDict[str, Any]):
@@ -163,7 +173,9 @@ class SiteWorkers:
                     log.warning("the code of task %s has changed; review it with 'foedus site approve'", name)
                 else:
                     device = pool.start(load)
-                tasks[name] = IsolatedTask(load, entry.entry, pool, device=device)
+                tasks[name] = task = IsolatedTask(load, entry.entry, pool, device=device)
+                if name not in changed and config.worker_idle_seconds:
+                    read_ported(task, NO_CONTROL)  # now, so that a review does not wait for another run's job
         except BaseException:
             self.stop()
             raise
@@ -282,6 +294,15 @@ def read_layout(task: SiteTask, control: Control, training: LocalTraining | None
             task.layouts.clear()
         task.layouts[key] = layout
     return layout
+
+
+def read_ported(task: SiteTask, control: Control) -> PortedTraining | None:
+    """Describe the training code that a task was ported from. A worker is asked again only if the code changes."""
+    if not isinstance(task, IsolatedTask):
+        return describe_ported(task.task)
+    if task.code_sha256 not in task.ported and task.name != TASK_NAME:
+        task.ported[task.code_sha256] = call_task(task, DescribePorted(), control)
+    return task.ported.get(task.code_sha256)
 
 
 def retire_workers(tasks: Mapping[str, SiteTask]) -> None:

@@ -16,13 +16,14 @@ from ...core.logs import log_event
 from ...errors import ConfigError, NotFound, Objection
 from ...plan import Plan
 from ...planning.outline import count_sites_needed
+from ...planning.ported_training import TrainingChanges, list_changes
 from ...privacy.accounting.accountant import epsilon
 from ...protos.messages import ReviewRequest, StudyProposal, StudyReview
 from ...protos.objections import AWAITS_APPROVAL, hash_review
 from ..approval import load_policy
 from ..isolation.call import Control, Interrupted
 from ..isolation.failures import redact_error
-from ..isolation.site_tasks import SiteTask, refresh_task
+from ..isolation.site_tasks import SiteTask, read_ported, refresh_task
 from ..ledger.entries import Charge, Entry, Use
 from ..ledger.forecast import BudgetState, read_budget
 from ..ledger.reservations import Reservation
@@ -68,7 +69,9 @@ class Assessor:
         objections = _list_policy_objections(policy, request) + [_APPROVAL] * policy.approve_studies
         traits = self._read_traits(task, policy, plan, control)
         review = self._estimate(policy, request, objections, traits)
-        return _build_message(message.id, message.plan_json, message.num_sites, review, policy, plan)
+        changes = _read_changes(task, policy, plan, control)
+        answer = _build_message(message.id, message.plan_json, message.num_sites, review, policy, plan)
+        return replace(answer, warnings=changes.warnings, notes=changes.notes)
 
     def review_proposal(self, message: StudyProposal, control: Control) -> StudyReview:
         """Review a recorded run. If the site accepts it, its cost is reserved on return."""
@@ -78,15 +81,17 @@ class Assessor:
         request = replace(request, calibrated_rounds=message.calibrated_rounds)
         objections = _list_policy_objections(policy, request) + self._check_consent(policy, run)
         traits = self._read_traits(task, policy, plan, control)
+        changes = _read_changes(task, policy, plan, control)
         if policy.approve_studies:
             rounds = request.rounds_done, request.rounds_trained, request.calibrated_rounds
-            save_notes(self.budgets.home, run, ReviewNotes(traits, message.model_sha256, *rounds))
+            save_notes(self.budgets.home, run, ReviewNotes(traits, message.model_sha256, *rounds, changes))
         if any(one.scope == "study" for one in objections):
             review = self._estimate(policy, request, objections, traits)
         else:
             self.budgets.studies.admit_code(run, task.code_sha256)
             review = self._accept(task, policy, request, objections, traits, control)
-        return _build_message(run, message.request_json, message.num_sites, review, policy, plan)
+        answer = _build_message(run, message.request_json, message.num_sites, review, policy, plan)
+        return replace(answer, warnings=changes.warnings, notes=changes.notes)
 
     def read_consent(self, run: str) -> tuple[str, float | None]:
         """Return the site's position on a run, and the run's share of the budget."""
@@ -228,6 +233,19 @@ class Assessor:
         use = request.name_use(policy)
         share, reservations = self.budgets.studies.find_share(use), self.budgets.ledger.list_reservations()
         return read_budget(entries, reservations, use, policy.limits_of(use.dataset), share)
+
+
+def _read_changes(task: SiteTask, policy: Policy, plan: Plan, control: Control) -> TrainingChanges:
+    """Return how the plan's training differs from the code that the task was ported from."""
+    if check_code(policy, plan.task, task.code_sha256) or check_hours(policy, datetime.now().time()):
+        return TrainingChanges()  # the code must not run
+    try:
+        return list_changes(plan, read_ported(task, control))
+    except Interrupted:
+        raise
+    except Exception as error:  # noqa: BLE001  (its message may quote data, so only the log has it)
+        log_event(log, "task_not_described", logging.WARNING, error, task=plan.task)
+        return TrainingChanges()
 
 
 def _is_charge_of(entry: Entry, request: RunRequest) -> bool:

@@ -189,6 +189,7 @@ def evaluate_task(
             check()
             yield list(map(flatten_metrics, examples))
 
+    origin = origin and replace(origin, rounds=rounds)
     with use_parameters(parameters or {}), unpadded_evaluation(enabled=dp_sgd), evaluation_scope(origin, state):
         declared = find_count_layout(task, model)
         declared = declared and replace(declared, num_models=1 if models.beside is None else 2)

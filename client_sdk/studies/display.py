@@ -25,6 +25,7 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
         ("warning", study.deviation and f"the server asked for {study.deviation}, which its plan does not state"),
         ("data", format_data(study)),
         ("code", code),
+        *(("unlike the code", change) for change in study.training_changes),
         ("sites", f"{study.num_sites}, according to the server" if study.num_sites else ""),
         *(("leaves the site", output) for output in study.outputs),
         *(("who learns what", f"{party}: {text}") for party, text in study.learns.items()),

@@ -152,6 +152,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("StudyReview", "run sha256", CONTROL),
     ("StudyReview", "has_budget sites_needed", POLICY),
     ("StudyReview", "metrics", REFUSAL),
+    ("StudyReview", "warnings notes", SETUP),
     ("StudyDecision", "run sha256", CONTROL),
     ("StudyDecision", "state reason", POLICY),
     ("Evaluation", "model_sha256", (*CONTROL, *MODEL)),

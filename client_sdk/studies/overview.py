@@ -39,6 +39,7 @@ from .history import History
 from .intake import check_proposal
 from .messages import SentMessages, summarise_messages
 from .record import StudyRecord
+from .review_notes import read_notes
 from .terms import Terms, find_first_rounds, outline_tabular, read_terms
 
 LedgerEntry: TypeAlias = Charge | Released  # the entries that belong to a run or query
@@ -63,6 +64,7 @@ class Study:
         objection: Why the site refuses the study, whatever the administrator decides.
         conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
         costs: What a run costs the training records, and the held-out ones.
+        training_changes: How an open run differs from the code that its task was ported from.
         waiting_reason: Why it needs another approval, if its plan does not show that.
         deviation: Work that the server asked for beyond the plan, and that the policy did not forbid.
         purpose, approval_reference: As stated in the plan.
@@ -95,6 +97,7 @@ class Study:
     objection: str = ""
     conflicts: tuple[str, ...] = ()
     costs: tuple[str, ...] = ()
+    training_changes: tuple[str, ...] = ()
     waiting_reason: str = ""
     deviation: str = ""
     purpose: str = ""
@@ -310,6 +313,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         spent = estimate_query_epsilon(terms.query, limits.delta, len(study.disclosures))
     state: State = "running" if consent == "approved" else consent
     stated = terms.tabular if latest.kind == "query" and terms.tabular else terms.plan or terms.query
+    changes = read_notes(files.home, latest.run).changes
     return replace(
         study,
         name=latest.name,
@@ -325,6 +329,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         costs=tuple(list_costs(terms.plan, limits, outlook.metrics, outlook.metrics_epsilon, growth))
         if terms.plan and not terms.tabular
         else (),
+        training_changes=(*changes.warnings, *changes.notes),
         waiting_reason=history.waiting_reason if consent == "waiting" else "",
         deviation=history.deviation,
         purpose=latest.purpose,

@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from ...core.files import private_folder, storage_errors, write_private
+from ...planning.ported_training import TrainingChanges
 from ..home import SiteHome
 from .review import TaskTraits
 
@@ -21,6 +22,7 @@ class ReviewNotes:
     rounds_done: int = 0
     rounds_trained: int = 0
     calibrated_rounds: int = 0
+    changes: TrainingChanges = field(default_factory=TrainingChanges)
 
 
 def save_notes(home: SiteHome, run: str, notes: ReviewNotes) -> None:
@@ -34,7 +36,8 @@ def read_notes(home: SiteHome, run: str) -> ReviewNotes:
     """Return a run's notes. Without any, a review assumes the best."""
     with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
         fields = json.loads(_get_path(home, run).read_bytes())
-        return ReviewNotes(TaskTraits(**fields.pop("traits")), **fields)
+        changes = TrainingChanges(**{name: tuple(texts) for name, texts in fields.pop("changes", {}).items()})
+        return ReviewNotes(TaskTraits(**fields.pop("traits")), changes=changes, **fields)
     return ReviewNotes()
 
 

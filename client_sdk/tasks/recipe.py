@@ -11,6 +11,7 @@ import torch
 
 from ...errors import ConfigError
 from ...plan import UNLIMITED_STEPS, LocalTraining
+from ...planning.ported_training import BestMetric, PortedTraining
 from ..task import TrainingJob
 from ..training.optimizer import GroupSettings, set_group_settings
 
@@ -59,12 +60,22 @@ class Recipe:
         schedule: The code's learning rate schedule, which spans the whole run.
         not_run: The callbacks, hooks and options that foedus does not run.
         private_obstacle: Why DP-SGD and private evaluation would not protect a record, and the fix.
+        notes, best_metric, unfreeze_epoch: As in ``PortedTraining``.
     """
 
     settings: Callable[[], Mapping[str, Any]] = dict
     schedule: Schedule | None = None
     not_run: tuple[str, ...] = ()
     private_obstacle: tuple[str, str] | None = None
+    notes: tuple[str, ...] = ()
+    best_metric: BestMetric | None = None
+    unfreeze_epoch: int | None = None
+
+    def describe_ported(self) -> PortedTraining:
+        """Return what a site's review needs to know about the code."""
+        return PortedTraining(
+            not_run=self.not_run, notes=self.notes, best_metric=self.best_metric, unfreeze_epoch=self.unfreeze_epoch
+        )
 
 
 def require_separate_records(recipe: Recipe | None) -> None:

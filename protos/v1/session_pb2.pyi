@@ -340,20 +340,24 @@ class ReviewRequest(_message.Message):
     def __init__(self, id: _Optional[str] = ..., plan_json: _Optional[str] = ..., num_sites: _Optional[int] = ..., model_sha256: _Optional[str] = ...) -> None: ...
 
 class StudyReview(_message.Message):
-    __slots__ = ("run", "sha256", "objections", "metrics", "has_budget", "sites_needed")
+    __slots__ = ("run", "sha256", "objections", "metrics", "has_budget", "sites_needed", "warnings", "notes")
     RUN_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
     OBJECTIONS_FIELD_NUMBER: _ClassVar[int]
     METRICS_FIELD_NUMBER: _ClassVar[int]
     HAS_BUDGET_FIELD_NUMBER: _ClassVar[int]
     SITES_NEEDED_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    NOTES_FIELD_NUMBER: _ClassVar[int]
     run: str
     sha256: str
     objections: _containers.RepeatedCompositeFieldContainer[_common_pb2.Objection]
     metrics: str
     has_budget: bool
     sites_needed: int
-    def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ..., metrics: _Optional[str] = ..., has_budget: bool = ..., sites_needed: _Optional[int] = ...) -> None: ...
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    notes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ..., metrics: _Optional[str] = ..., has_budget: bool = ..., sites_needed: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StudyDecision(_message.Message):
     __slots__ = ("run", "sha256", "state", "reason")

@@ -16,6 +16,7 @@ from ...core.blocking import iterate_blocking, run_blocking
 from ...errors import ConfigError, ConnectionFailed, FoedusError, PeerUntrusted, RoundFailed, VersionMismatch
 from ...models.modelfile import Model, write_model
 from ...plan import Plan
+from ...planning.ported_training import adopt_best_metric, describe_ported
 from ...planning.tabular import TASK_NAME as TABULAR_TASK
 from ...planning.tabular.plan import TabularPlan
 from ...privacy.analytics.analyses.results import Results
@@ -654,6 +655,7 @@ def _load_submission(
 ) -> tuple[Plan, Path]:
     """Return the validated plan and the path of its model. A model in memory is written to the folder ``scratch``."""
     checked, named = load_plan(plan, model.name if isinstance(model, ModelFactory) else None)
+    checked = adopt_best_metric(checked, describe_ported(model))
     source = model.initial(checked.seed) if isinstance(model, ModelFactory) else model or named
     if source is None and checked.task == TABULAR_TASK and checked.trains:
         raise ConfigError(

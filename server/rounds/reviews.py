@@ -13,7 +13,7 @@ from ..notices import record_notice
 from ..storage.records import Run
 from ..studies.consent import list_unapproved
 from ..studies.proposals import update_review_sizes
-from ..studies.review import describe_exposure, list_not_evaluating, list_reviewing, list_reviews
+from ..studies.review import describe_exposure, list_not_evaluating, list_reviewing, list_reviews, list_training_notices
 from ..studies.verdict import expects_all, format_objections, judge_reviews
 from .membership import is_starting, list_sites
 from .retries import FIRST_DELAY_SECONDS
@@ -79,7 +79,7 @@ class ReviewWait:
 
 
 def confirm_start(fed: Federation, run: Run, connected: Collection[str]) -> None:
-    """Judge the reviews among the sites with which a round is about to open, and note those that send no metrics.
+    """Judge the reviews among the sites with which a round is about to open, and record what they report.
 
     Raises:
         PolicyRefused: Without the sites that are offline, the run is not worth its privacy cost.
@@ -89,6 +89,9 @@ def confirm_start(fed: Federation, run: Run, connected: Collection[str]) -> None
         verdict = judge_reviews(run.plan, reviews, {*connected} - list_unapproved(fed, run.id).keys())
         if verdict.state == "refused":
             raise PolicyRefused(_explain(run, verdict.reason, starting=True))
+    for notice in list_training_notices(reviews):
+        if not fed.runs.has_notice(run.id, notice.code):  # saves a transaction in every round
+            record_notice(fed, run.id, notice)
     if silent := list_not_evaluating(fed, run.id):
         text = f"The metrics do not cover {format_objections({site: reviews[site] for site in silent})}."
         record_notice(fed, run.id, Notice("evaluation_declined", text))

@@ -17,7 +17,7 @@ from ..federation import Federation
 from ..protection.committee.candidates import describe_missing_committee
 from ..protection.earlier_runs import trace_lineage
 from ..rounds.shortfall import format_reasons
-from ..studies.review import ask_sites, describe_exposure
+from ..studies.review import ask_sites, describe_exposure, list_training_notices
 from ..studies.verdict import count_needed, judge_reviews, refuses
 from .submission import check_submission, fit_to_model, list_submission_notices, read_plan, require_model_size
 from .views import notice_to_pb
@@ -36,6 +36,7 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     notices = [*list_plan_notices(spec.plan), *list_submission_notices(fed, spec, trace_lineage(fed, sha256))]
     answers = await ask_sites(fed, spec.plan, sha256)
     notices += _warn_of_unknown_cost(spec.plan, answers)
+    notices += list_training_notices({site: one for site, one in answers.items() if isinstance(one, StudyReview)})
     state, reason = _judge(fed, spec.plan, sha256, answers)
     first = operations_pb2.RunReview(
         state=state,

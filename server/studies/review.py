@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
+from ...core.notice import Notice
 from ...plan import Plan
+from ...planning.ported_training import TrainingChanges, build_notices
 from ...protos.features import describe_missing_features
 from ...protos.messages import STUDY_REVIEW, ReviewRequest, StudyReview
 from ...protos.objections import hash_review
 from ..federation import Federation
+from ..monitoring.refusals import group_sites
 from ..sessions import AskedReview, LiveSession
 from .verdict import describe_objections, find_exposure, list_possible, needs_new_review
 from .verdict import format_objections as format_objections
 from .verdict import judge_reviews as judge_reviews
 
 REVIEWED = "study_reviewed"  # the event
+MAX_LISTED_CHANGES = 12
 DRY_RUN_SECONDS = 120.0  # a site may have to start a worker for its task
 
 
@@ -49,6 +53,23 @@ def describe_exposure(fed: Federation, reviews: Mapping[str, StudyReview], model
         return ""
     earlier = fed.participations.find_masked_cohorts(model_sha256, except_run=run)
     return find_exposure(reviews, ((work.run, sites) for work, sites in earlier.items()))
+
+
+def list_training_notices(reviews: Mapping[str, StudyReview]) -> list[Notice]:
+    """Return the sites' reports of how a run differs from their tasks' code, with each difference once."""
+    warnings = _merge_reports({site: review.warnings for site, review in reviews.items()})
+    notes = _merge_reports({site: review.notes for site, review in reviews.items()})
+    return build_notices(TrainingChanges(warnings, notes))
+
+
+def _merge_reports(reports: Mapping[str, Sequence[str]]) -> tuple[str, ...]:
+    """Return each text once, with the sites that report it unless all do."""
+    common = [text for text in next(iter(reports.values()), ()) if all(text in own for own in reports.values())]
+    others = ((site, text) for site in sorted(reports) for text in reports[site] if text not in common)
+    merged = [*common, *(f"at {sites}, {text}" for sites, text in group_sites(others))]
+    if len(merged) > MAX_LISTED_CHANGES:
+        merged[MAX_LISTED_CHANGES:] = [f"and {len(merged) - MAX_LISTED_CHANGES} more"]
+    return tuple(merged)
 
 
 def record_review(fed: Federation, session: LiveSession, review: StudyReview) -> None:

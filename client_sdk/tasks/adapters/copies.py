@@ -14,13 +14,14 @@ from torch import nn
 _COLLECT_BYTES = 64 << 20  # a collection takes longer than a smaller model is worth
 
 
-def copy_module(template: nn.Module) -> nn.Module:
+def copy_module(template: nn.Module, copies: dict[int, Any] | None = None) -> nn.Module:
     """Return a deep copy on the CPU that shares nothing with the template.
 
     TRL and others replace ``forward`` with a closure over the original method. ``deepcopy`` does not copy closures, so
-    the copy would compute with the template's weights.
+    the copy would compute with the template's weights. ``copies`` is the memo of ``deepcopy``.
     """
-    copies: dict[int, Any] = {}
+    if copies is None:
+        copies = {}
     module = copy.deepcopy(template, copies)
     for submodule in module.modules():
         for name, value in list(vars(submodule).items()):

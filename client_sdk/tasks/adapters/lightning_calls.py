@@ -5,10 +5,13 @@ from __future__ import annotations
 import inspect
 import math
 import re
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import cached_property
+from importlib import import_module
 from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
@@ -66,7 +69,7 @@ class _TrainerState:
     progress_bar_callback = None
     logger, loggers, optimizers = _NoLogger(), (), (_OPTIMIZER,)
 
-    def __init__(self, position: RunPosition, stage: str, load_datamodule: Callable[[], Any]) -> None:
+    def __init__(self, position: RunPosition, stage: str, load_datamodule: Callable[[], Any], owner: Any) -> None:
         self.global_step, self.current_epoch = position.step, position.epoch
         self._lengths = {
             "max_steps": position.num_steps,
@@ -78,7 +81,19 @@ class _TrainerState:
         self.training, self.validating, self.testing = stage == "train", stage == "validation", stage == "test"
         self.evaluating = self.validating or self.testing
         self.callback_metrics: dict[str, Any] = defaultdict(lambda: torch.tensor(math.nan))
-        self._load_datamodule = load_datamodule
+        self._load_datamodule, self._owner = load_datamodule, owner
+
+    @cached_property
+    def strategy(self) -> Any:
+        """Lightning's strategy for a single device. A cluster combines the results of its ranks itself."""
+        packages = [kind.__module__.partition(".")[0] for kind in type(self._owner).__mro__]
+        library = "lightning.pytorch"
+        if "pytorch_lightning" in packages or library not in sys.modules:
+            library = "pytorch_lightning"
+        device = "cpu"
+        if isinstance(self._owner, torch.nn.Module):
+            device = self._owner.device  # type: ignore[assignment]
+        return import_module(f"{library}.strategies").SingleDeviceStrategy(device)
 
     @property
     def datamodule(self) -> Any:
@@ -169,16 +184,16 @@ class LightningCalls:
 
     load_datamodule: Callable[[], Any]
 
-    def describe_trainer(self, position: RunPosition, stage: str = "train") -> Any:
-        """Return the object that stands in for Lightning's trainer."""
-        return _TrainerState(position, stage, self.load_datamodule)
+    def describe_trainer(self, owner: Any, position: RunPosition, stage: str = "train") -> Any:
+        """Return the object that stands in for the trainer of a module or a data module."""
+        return _TrainerState(position, stage, self.load_datamodule, owner)
 
     @contextmanager
     def attach(
         self, module: Any, position: RunPosition, stage: str = "train", log: Callable[..., None] = _discard
     ) -> Iterator[None]:
         """Give the module and the Lightning modules inside it a ``trainer`` and a ``log`` for the block."""
-        trainer = self.describe_trainer(position, stage)
+        trainer = self.describe_trainer(module, position, stage)
         attached = [vars(one) for one in module.modules() if "_trainer" in vars(one)]
         replaced = [
             (vars(one), name, method)

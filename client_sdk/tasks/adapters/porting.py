@@ -12,6 +12,7 @@ import torch
 from ....core.name_lookup import nearest
 from ....errors import ConfigError
 from ...training.batch_types import batch_leaves
+from ..pooled_metrics import PooledMetrics
 from ..recipe import Recipe
 from ..torch_task import TorchTask
 
@@ -30,10 +31,23 @@ def assemble_task(ported: Mapping[str, Any], recipe: Recipe, options: Mapping[st
     if "optimizer" in options:  # the schedule and the clipping were chosen for the code's own optimizer
         settings = recipe.settings
         recipe = replace(recipe, schedule=None, settings=lambda: {"batch_size": settings().get("batch_size")})
+    if "metrics" in options:
+        recipe = _replace_metrics(recipe, options["metrics"])
     task = TorchTask(**{**ported, "recipe": recipe, **options})
     if recipe.not_run:
         log.warning("Task %r does not run: %s.", task.name, "; ".join(recipe.not_run))
     return task
+
+
+def _replace_metrics(recipe: Recipe, metrics: object) -> Recipe:
+    """Keep the code's choice of the best model only if the metrics that replace the code's are known to have it."""
+    best = recipe.best_metric
+    if best is None or best.name == "loss":
+        return recipe
+    if isinstance(metrics, PooledMetrics) and best.name in metrics.layout.metrics:
+        return replace(recipe, best_metric=replace(best, allows_noise=True))
+    not_run = (*recipe.not_run, f"the choice of the best model by {best.name!r}")
+    return replace(recipe, best_metric=None, not_run=not_run)
 
 
 def list_overridden(instance: object, names: Iterable[str], libraries: Collection[str]) -> list[str]:

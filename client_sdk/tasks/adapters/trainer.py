@@ -18,7 +18,9 @@ with explain_imports():
     from torch import nn
     from torch.utils.data import DataLoader, RandomSampler
 
+from ....core.metrics import is_valid_name
 from ....errors import ConfigError
+from ....planning.ported_training import BestMetric
 from ...held_out.seed import split_seed
 from ...training.order import SeededShuffle
 from ..recipe import Recipe, RunPosition
@@ -34,10 +36,15 @@ _LAUNCHER_VARIABLES = (
     *("PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE"),
 )
 _BUILT_IN_CALLBACKS = ("DefaultFlowCallback", "ProgressCallback", "PrinterCallback", "NotebookProgressCallback")
+_TRACKERS = "transformers.integrations."  # the callbacks of report_to, which do not affect training
+_ACCUMULATION = (
+    "accumulation always gives the gradient of the whole batch, "
+    "which the Trainer's does not if the model ignores num_items_in_batch"
+)
 _LOOP_METHODS = ("train", "_inner_training_loop", "training_step", "evaluate", "evaluation_loop")
 _UNUSED_ARGUMENTS = (
     *("neftune_noise_alpha", "deepspeed", "fsdp", "torch_compile", "use_liger_kernel", "activation_offloading"),
-    *("auto_find_batch_size", "load_best_model_at_end", "resume_from_checkpoint", "push_to_hub"),
+    *("auto_find_batch_size", "resume_from_checkpoint", "push_to_hub"),
 )
 _PACKING = (
     "the trainer packs several rows into one example, so differential privacy would not protect a row",
@@ -54,8 +61,8 @@ def from_trainer(trainer: Any, *, name: str = "trainer", **options: Any) -> Torc
 
     The task has the trainer's model, datasets, collator, loss, optimizer, schedule and metrics. foedus runs the loop,
     for as many epochs or steps as the plan says. The trainer's batch size, learning rate and gradient clipping apply
-    unless the plan states its own. ``task.recipe.not_run`` lists the callbacks and options that are left out.
-    See docs/guides/porting.md.
+    unless the plan states its own, and so does ``metric_for_best_model`` in a plan that is submitted with the task.
+    The review of a run lists the callbacks and options that are left out. See docs/guides/porting.md.
 
     Args:
         trainer: A function without arguments that returns the trainer, or the trainer itself. A function is called now
@@ -78,6 +85,8 @@ def from_trainer(trainer: Any, *, name: str = "trainer", **options: Any) -> Torc
         settings=settings.copy,
         schedule=optimizer.schedule,
         not_run=_list_not_run(template),
+        notes=(_ACCUMULATION,) * (args.gradient_accumulation_steps > 1),
+        best_metric=_find_best_metric(template),
         private_obstacle=_PACKING if any(getattr(args, name, False) for name in ("packing", "eval_packing")) else None,
     )
     person = options.get("person")
@@ -229,13 +238,26 @@ def _needs_metric(scheduler: object) -> bool:
     return type(scheduler).__name__ in ("ReduceLROnPlateau", "GreedyLR")
 
 
+def _find_best_metric(trainer: Any) -> BestMetric | None:
+    name = (trainer.args.metric_for_best_model or "").removeprefix("eval_")
+    if not is_valid_name(name) or isinstance(trainer.eval_dataset, Mapping):
+        return None
+    allows_noise = name in ("loss", "accuracy")  # another metric may not be a mean over examples
+    if trainer.args.greater_is_better:
+        return BestMetric(name, "max", allows_noise)
+    return BestMetric(name, "min", allows_noise)
+
+
 def _list_not_run(trainer: Any) -> tuple[str, ...]:
-    callbacks = [type(callback).__name__ for callback in trainer.callback_handler.callbacks]
+    kinds = map(type, trainer.callback_handler.callbacks)
+    callbacks = [kind.__name__ for kind in kinds if not kind.__module__.startswith(_TRACKERS)]
     not_run = [name for name in callbacks if name not in _BUILT_IN_CALLBACKS]
     not_run += list_overridden(trainer, _LOOP_METHODS, ("transformers", "trl"))
     not_run += [name for name in _UNUSED_ARGUMENTS if getattr(trainer.args, name, None)]
     if _needs_metric(trainer.lr_scheduler) or trainer.args.lr_scheduler_type in ("reduce_lr_on_plateau", "greedy"):
         not_run.append("the scheduler, which needs a validation metric")
-    if isinstance(trainer.eval_dataset, Mapping):
-        not_run += [f"eval_dataset[{name!r}]" for name in list(trainer.eval_dataset)[1:]]
+    if isinstance(trainer.eval_dataset, Mapping):  # its names and their number may come from the records
+        not_run.append("any eval_dataset after the first")
+        if trainer.args.metric_for_best_model:
+            not_run.append("metric_for_best_model")
     return tuple(not_run)

@@ -20,6 +20,7 @@ from ....models.layout import Role
 from ....models.modelfile import Model, ModelFile
 from ....planning.tabular.model import PREPROCESSING, TabularModel
 from ...task import Task
+from .library_files import write_lightning_checkpoint, write_transformers_config
 from .modules import find_torch_task, is_instance
 
 log = logging.getLogger(__name__)
@@ -42,7 +43,8 @@ def export_model(
 
     A transformers model then loads with ``from_pretrained``, and a peft model with ``PeftModel.from_pretrained``. If an
     adapter does not fit the base that it names, the base is written too, to ``folder/base``. Any other model becomes a
-    ``model.safetensors`` with its whole ``state_dict`` or all of its arrays.
+    ``model.safetensors`` with its whole ``state_dict`` or all of its arrays. A Lightning module also gets a
+    ``model.ckpt`` for ``load_from_checkpoint``. These rules apply to a Flower client if its ``initial`` is a module.
 
     With ``onnx``, the folder instead gets a ``model.onnx``, whose outputs in onnxruntime have been compared with the
     model's on synthetic inputs of several shapes, and an ``onnx.json`` that describes it. The graph uses opset
@@ -111,14 +113,16 @@ def _write(model: Model, task: Task, scratch: Path, target: Path, merge: bool, w
     module = _load_module(model, task, merge)
     if module is None:
         _write_arrays(model, scratch / WEIGHTS)
-        return
+        module = _load_flower_module(task, scratch / WEIGHTS)
+        write_transformers_config(module, scratch)
+    elif not is_instance(module, "peft", "PeftModel"):
+        write_module(module, scratch)
     if is_instance(module, "peft", "PeftModel"):
         from .adapter_export import write_adapter
 
         if base := write_adapter(module, scratch, target, warn):
             write_module(*base)
-    else:
-        write_module(module, scratch)
+    write_lightning_checkpoint(module, scratch)
     if (tokenizer := _find_tokenizer(task)) is not None:
         tokenizer.save_pretrained(scratch)
 
@@ -158,6 +162,16 @@ def _load_module(model: Model, task: Task, merge: bool) -> Any:
     return module
 
 
+def _load_flower_module(task: Task, weights: Path) -> Any:
+    """Return a Flower client's module with the exported weights, or None if the task has only arrays."""
+    module = getattr(task, "build_initial_module", lambda: None)()
+    if module is not None:
+        from safetensors.torch import load_file
+
+        module.load_state_dict(load_file(weights))
+    return module
+
+
 def _find_tokenizer(task: Task) -> Any:
     collate = getattr(find_torch_task(task), "collate", None)
     tokenizer = getattr(task, "tokenizer", None) or getattr(collate, "tokenizer", None)
@@ -181,5 +195,7 @@ def _write_arrays(model: Model, path: Path) -> None:
     for spec in model.layout.of(Role.FROZEN):
         arrays[spec.name] = np.frombuffer(model.frozen[spec.name], spec.dtype).reshape(spec.shape)
     safetensors.numpy.save_file(
-        {spec.name: arrays[spec.name].astype(spec.dtype) for spec in model.layout.tensors}, path
+        {spec.name: arrays[spec.name].astype(spec.dtype) for spec in model.layout.tensors},
+        path,
+        metadata={"format": "pt"},  # transformers 4 requires it
     )

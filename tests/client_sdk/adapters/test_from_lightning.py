@@ -325,7 +325,7 @@ def test_mistakes_name_their_fix():
         r"missing 1 required.*lambda: NeedsWidth": NeedsWidth,
         r"optimizes manually.*train_function": manual,
         "exactly one optimizer": partial(Classifier, lambda module: [plain(module), plain(module)]),
-        r"self\.trainer\.strategy": partial(Classifier, lambda module: module.trainer.strategy),
+        r"self\.trainer\.fit_loop": partial(Classifier, lambda module: module.trainer.fit_loop),
         "expected a LightningModule": nn.Linear(1, 1),
     }
     for message, module in cases.items():

@@ -12,7 +12,8 @@ import pytest
 import torch
 import transformers
 from foedus.errors import ConfigError
-from foedus.plan import ExamplePrivacy
+from foedus.plan import ExamplePrivacy, Plan
+from foedus.planning.ported_training import adopt_best_metric, describe_ported
 from ported import assert_same_update, load_weights, make_job, read_weights, train_rounds
 from torch.nn.functional import cross_entropy
 
@@ -77,6 +78,7 @@ def slow(*values):
         slow({"warmup_steps": 3, "lr_scheduler_type": "cosine", "weight_decay": 0.3, "adam_beta2": 0.95, "seed": 7}),
         slow({"kind": Weighted, "max_grad_norm": 0.1, "data_seed": 3}),
         slow({"case": "t5", "label_smoothing_factor": 0.1, "dataloader_drop_last": True}),
+        {"case": "t5", "label_smoothing_factor": 0.1, "gradient_accumulation_steps": 2},
         # Not GPT-2: its key bias has no gradient, and Adafactor would amplify the rounding errors.
         slow({"case": "llama", "optim": "adafactor", "gradient_checkpointing": True}),
         slow({"case": "llama-tied", "optim": "sgd", "learning_rate": 0.1}),
@@ -85,6 +87,36 @@ def slow(*values):
 )
 def test_one_round_equals_the_trainer(settings):
     compare(partial(build_trainer, **settings))
+
+
+def test_accumulation_of_t5_equals_the_trainer_with_the_whole_batch():
+    # T5 accepts num_items_in_batch but ignores it, so the Trainer itself would add up the micro-batches' means.
+    task = foedus.from_trainer(partial(build_trainer, "t5", gradient_accumulation_steps=2))
+    compare(partial(build_trainer, "t5", per_device_train_batch_size=8), task)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"metric_for_best_model": "eval_accuracy"},
+        {"metric_for_best_model": "accuracy", "greater_is_better": False},
+        {"metric_for_best_model": "hinge_loss"},
+    ],
+)
+def test_plan_takes_the_trainers_choice_of_the_best_model(settings):
+    trainer = build_trainer(**settings)
+    plan = Plan(name="p", task="t", rounds=2, training={"epochs": 1})
+    plan = adopt_best_metric(plan, describe_ported(foedus.from_trainer(trainer)))
+    trainer.state.best_metric = 0.5
+    is_better = trainer._determine_best_metric({f"eval_{plan.evaluation.metric}": 0.7}, None)
+    assert plan.evaluation.improves(0.7, 0.5) == is_better
+
+
+def test_replaced_metrics_keep_the_best_metric_only_if_they_have_it():
+    port = partial(foedus.from_trainer, metrics=foedus.PooledMetrics("multiclass", 3))
+    assert port(build_trainer(metric_for_best_model="f1")).recipe.best_metric.allows_noise
+    recipe = port(build_trainer(metric_for_best_model="bleu")).recipe
+    assert (recipe.best_metric, recipe.not_run) == (None, ("the choice of the best model by 'bleu'",))
 
 
 def test_trainer_object_with_its_own_optimizer():

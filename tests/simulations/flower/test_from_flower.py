@@ -354,3 +354,49 @@ def test_telemetry_of_flower_and_its_datasets_is_off(monkeypatch):
     wrap(echo)
     assert telemetry.FLWR_TELEMETRY_ENABLED == datasets.FLWR_TELEMETRY_ENABLED == "0"
     assert os.environ["FLWR_TELEMETRY_ENABLED"] == "0"
+
+
+@pytest.mark.parametrize("fleet", [None, INSTANT_FLEET])
+def test_plans_rounds_replace_the_apps(fleet):
+    seen = set()
+
+    def train(message, context):
+        seen.add(("train", context.run_config["num-server-rounds"], message.content["config"]["total_rounds"]))
+        return echo(message, context)
+
+    def evaluate(message, context):
+        seen.add(("evaluate", context.run_config["num-server-rounds"], context.run_config["warmup-rounds"]))
+        return reply(message, loss=1.0)
+
+    own = {"run_config": {"num-server-rounds": 2, "warmup-rounds": 1}, "config": {"total_rounds": 2}}
+    task = foedus.from_flower(make_app(train, evaluate), initial=[np.zeros(2)], **own)
+    foedus.simulate({"a": task}, rounds=4, fleet=fleet)
+    assert seen == {("train", 4, 4), ("evaluate", 4, 1)}
+
+
+@pytest.mark.parametrize("adapter", [False, True])
+def test_export_of_a_transformers_model_loads_with_from_pretrained(tmp_path, adapter):
+    transformers, peft = pytest.importorskip("transformers"), pytest.importorskip("peft")
+    from safetensors.torch import load_file
+
+    config = transformers.GPT2Config(vocab_size=8, n_embd=8, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
+
+    def build():
+        model = transformers.GPT2LMHeadModel(config)  # with tied weights
+        if adapter:
+            lora = peft.LoraConfig(target_modules=["c_attn"], fan_in_fan_out=True, init_lora_weights=False)
+            return peft.get_peft_model(model, lora)
+        return model
+
+    task = foedus.from_flower(make_app(echo), initial=build)
+    folder = foedus.export_model(task.initial(7), tmp_path / "result", task)
+    if adapter:
+        loaded = peft.PeftModel.from_pretrained(
+            transformers.AutoModelForCausalLM.from_pretrained(folder / "base"), folder
+        )
+    else:
+        loaded = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    expected, tokens = build().eval(), torch.tensor([[1, 2, 3]])
+    expected.load_state_dict(load_file(folder / "model.safetensors"))
+    assert all(np.array_equal(values, expected.state_dict()[name]) for name, values in task.initial(7).arrays().items())
+    torch.testing.assert_close(loaded(tokens).logits, expected(tokens).logits)

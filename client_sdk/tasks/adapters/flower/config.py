@@ -13,6 +13,9 @@ from typing import Any
 
 from .....errors import ConfigError
 
+ROUNDS_KEY = "num-server-rounds"  # in Flower's templates
+
+_ROUNDS = re.compile(r"(num[-_](server[-_])?|total[-_])rounds")
 _FIXES = {
     "node_config": 'set it at each site: --with {key}=VALUE, or pass node_config={{"{key}": …}} to from_flower',
     "run_config": "pass the app's folder as project=… to from_flower, or set it in the plan's [training.parameters]",
@@ -28,6 +31,11 @@ def load_run_config(project: Path) -> dict[str, Any]:
             f"{file} is missing or has no [tool.flwr.app] table", hint="set project to the folder of the Flower app"
         )
     return dict(_flatten(app.get("config", {})))
+
+
+def set_rounds(config: Mapping[str, Any], rounds: int) -> dict[str, Any]:
+    """Return a config with ``rounds`` in each key that holds the length of the run. Outside a run, ``rounds`` is 0."""
+    return {**config, **{key: rounds for key in config if rounds and _ROUNDS.fullmatch(key)}}
 
 
 def find_project(client: object, caller: str) -> Path | None:

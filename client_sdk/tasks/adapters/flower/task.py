@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import logging
 import os
@@ -19,12 +20,12 @@ from .....errors import ConfigError
 from .....models.layout import Layout, Role
 from .....models.modelfile import Model
 from .....models.site_state import SiteState
-from .....plan import LocalTraining
+from .....planning.ported_training import PortedTraining, list_ignored_keys
 from ....task import JobOrigin, LocalResult, Measurement, TrainingJob, current_evaluation, no_check
 from ...array_task import ArrayTask
 from .activity import report_activity
 from .arrays import Arrays, infer_roles, seed_generators, to_arrays
-from .config import find_project, load_run_config
+from .config import ROUNDS_KEY, find_project, load_run_config, set_rounds
 from .telemetry import disable_telemetry
 
 if TYPE_CHECKING:
@@ -59,8 +60,8 @@ def from_flower(
         task = foedus.from_flower(app, initial=Net, config={"lr": 0.01})
 
     The client keeps its own training loop, so DP-SGD is refused, and the plan's optimizer, epochs and batch size have
-    no effect. The plan's ``[training.parameters]`` override ``config``, ``evaluate_config`` and ``run_config``. See
-    docs/guides/flower.md.
+    no effect. The plan's ``[training.parameters]`` override ``config``, ``evaluate_config`` and ``run_config``. The
+    plan's rounds replace "num-server-rounds". See docs/guides/flower.md.
 
     ``training.proximal_mu`` is passed on in the config, for a client that implements FedProx. A metric such as
     "eval_loss" is also reported as "loss". A training reply must have one ``ArrayRecord``, with the shapes that were
@@ -144,6 +145,18 @@ class FlowerTask:
         """Build the initial model with the generators of ``random``, NumPy and PyTorch seeded from ``seed``."""
         return self._task.initial(seed)
 
+    def build_initial_module(self) -> Any:
+        """Return a new PyTorch module, or None if the initial model is only arrays."""
+        if self.initial_model is None or not hasattr(model := self._build_initial(0), "load_state_dict"):
+            return None
+        if model is self.initial_model:
+            return copy.deepcopy(model)
+        return model
+
+    def describe_ported(self) -> PortedTraining:
+        """Return what a site's review needs to know about the client."""
+        return PortedTraining(has_own_loop=True)
+
     def train(self, received: Model, job: TrainingJob) -> LocalResult:
         """Send the client a training message. Raise ConfigError if the plan's algorithm corrects gradients."""
         if job.corrector is not None and job.corrector.required:
@@ -151,7 +164,8 @@ class FlowerTask:
                 f"the plan's algorithm corrects gradients, but task {self.name!r} is a Flower client with its own "
                 "loop; remove [algorithm], and set training.proximal_mu if the client implements FedProx"
             )
-        self._warn_of_ignored_keys(job.training)
+        for text in list_ignored_keys(job.training):
+            self._warn(text)
         with report_activity(job.report):
             return self._task.train(received, job)
 
@@ -205,7 +219,8 @@ class FlowerTask:
     def _train(self, arrays: Arrays, job: TrainingJob) -> tuple[Arrays, int, dict[str, Any]]:
         mu, before = job.training.proximal_mu, _read_state(job.state)
         settings = ({"proximal-mu": mu, "proximal_mu": mu} if mu else {}) | job.training.parameters
-        reply, after = self._call("train", arrays, JobOrigin(job.run, job.round, job.site), settings, before)
+        origin = JobOrigin(job.run, job.round, job.site, job.rounds)
+        reply, after = self._call("train", arrays, origin, settings, before)
         if after != before:
             job.state.put(STATE_GROUP, {"records": np.frombuffer(after, np.uint8)} if after else {})
         return reply.arrays, reply.num_examples, reply.metrics
@@ -224,25 +239,12 @@ class FlowerTask:
         from .app import encode_state, make_context
 
         own = self.configs[kind]
-        config = {**(own(origin.round) if callable(own) else own), **settings, "server-round": origin.round}
-        run_config = {**self.run_config, **settings}
+        rounds = max(origin.rounds, origin.round)  # an extended run keeps its first length
+        given = own(origin.round) if callable(own) else own
+        config = {**set_rounds(given, rounds), **settings, "server-round": origin.round}
+        run_config = {**set_rounds({ROUNDS_KEY: 1, **self.run_config}, rounds), **settings}
         context = make_context(_to_id(origin.run), _to_id(origin.site), self.node_config, run_config, state)
         return self.app.run(kind, arrays, config, context), encode_state(context)
-
-    def _warn_of_ignored_keys(self, training: LocalTraining) -> None:
-        neutral = LocalTraining(epochs=1)
-        ignored = [
-            f"training.{key}"
-            for key, value in training
-            if key not in ("parameters", "proximal_mu", "stated_defaults")
-            if value not in (getattr(neutral, key), None)
-            if (key, value) != ("steps", 1)
-        ]
-        if ignored:
-            self._warn(
-                f"the Flower client has its own training loop and ignores the plan's {', '.join(ignored)}; "
-                "set the client's own keys in [training.parameters]"
-            )
 
     def _warn(self, text: str) -> None:
         if text not in self._warnings:
