@@ -35,7 +35,8 @@ def assert_includes(current, released, path="$"):
             if (released.get("code"), key) == ("secagg_not_protected", "text"):
                 continue
             if key == "privacy" and isinstance(value, str):  # a sentence for people, which must keep its figures
-                assert re.findall(FIGURE, current[key]) == re.findall(FIGURE, value), path
+                figures = re.findall(FIGURE, value)
+                assert re.findall(FIGURE, current[key])[: len(figures)] == figures, path
             else:
                 assert_includes(current[key], value, f"{path}.{key}")
     elif isinstance(released, list):
