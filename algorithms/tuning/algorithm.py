@@ -28,6 +28,7 @@ STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
 DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, above which little is learned
 # A robust mean has more noise than a mean, and an attacker's part of it does not average out.
 ROBUST_MEASUREMENT_NOISE, ROBUST_TRAINING_NOISE = 1.5, 1.25
+NOISE_LEVELS_PER_OCTAVE = 8
 # These rules keep the most central updates. In units of the noise, those would be the smallest sites'.
 _SELECTING_RULES = ("krum", "multi-krum", "bulyan", "bulyan-selection", "mda", "dnc")
 
@@ -73,7 +74,7 @@ class AutoTune(Algorithm):
         size = count_statistics(find_structure(layout))
         return (
             Extra(STATISTICS, size, "differentially private statistics of its gradients", noised=True),
-            Extra(NOISE, 2, "the level of its noise, which follows from its number of records", noised=True),
+            Extra(NOISE, 2, "the rounded level of its noise, which hints at its number of records", noised=True),
         )
 
     def downloads(self, layout: Layout) -> tuple[Extra, ...]:
@@ -85,15 +86,17 @@ class AutoTune(Algorithm):
         extras: Tensors = getattr(site, "task_extras", {})  # not a member of the public protocol
         if STATISTICS not in extras:
             raise unsupported_task_error(site.task.name)
+        sent = {**extras, NOISE: _round_noise(extras[NOISE])}
         if self.units is None or site.round == 1:
-            return Contribution(trained, extras)
+            return Contribution(trained, sent)
         layout = site.received.layout
         change_D = np.subtract(trained.trainable_D, site.received.trainable_D, dtype=np.float64)
         steps_D = undo_precondition(layout, read_tuning(find_structure(layout), site.broadcast), change_D)
         if self.units == "noise":  # it falls with the batch size, so a larger site counts more without a claimed count
+            # The exact level: after division by the rounded one, the upload's norm would show their ratio.
             _, training_noise = _read_noise(extras)
             steps_D /= training_noise
-        return Contribution(trained, extras, steps_D.astype(np.float32))
+        return Contribution(trained, sent, steps_D.astype(np.float32))
 
     def broadcast(self, state: Tensors) -> Tensors:
         return {SETTINGS: state[SETTINGS]}
@@ -182,6 +185,13 @@ def choose_units(plan: Plan) -> str | None:
     if plan.protection not in ("none", "committee"):
         return None
     return "clip-norm" if rule.name in _SELECTING_RULES else "noise"
+
+
+def _round_noise(levels: Vector) -> Vector:
+    """Round noise levels to a coarse grid. They determine a site's size, and a median reveals one site's values."""
+    octaves = np.log2(levels, out=np.full(len(levels), -np.inf), where=levels > 0)
+    rounded = np.exp2(np.round(NOISE_LEVELS_PER_OCTAVE * octaves) / NOISE_LEVELS_PER_OCTAVE)
+    return np.asarray(rounded, np.float32)
 
 
 def _read_noise(extras: Tensors) -> list[float]:

@@ -21,9 +21,7 @@ def make_plan(name="robust", aggregator=(), **keys):
     return Plan.model_validate(VALUES | {"aggregator": {"name": name, "f": 1, **dict(aggregator)}} | keys)
 
 
-@pytest.mark.parametrize(("rule", "num_records"), [("robust", 20), ("robust", 200), ("krum", 20)])
-def test_noise_is_the_same_in_every_coordinate_at_every_site_and_the_server_undoes_the_units(rule, num_records):
-    plan = resolve(make_plan(rule, training={"schedule": "constant"}), 5).plan
+def train_round(plan, num_records, round=4):
     task = TorchTask(
         name="t",
         model=lambda: torch.nn.Linear(4, 1000),
@@ -31,9 +29,24 @@ def test_noise_is_the_same_in_every_coordinate_at_every_site_and_the_server_undo
         example_losses=lambda model, batch: 1e-9 * model(batch[0]).mean(1),
         train_data=lambda: torch.utils.data.TensorDataset(torch.randn(num_records, 4)),
     )
-    job = TrainingJob(run="r", round=4, rounds=6, site="s", training=plan.training, seed=0, privacy=plan.privacy)
+    job = TrainingJob(run="r", round=round, rounds=6, site="s", training=plan.training, seed=0, privacy=plan.privacy)
     received = task.initial(0)
-    result = train_model(task, received, replace(job, algorithm=plan.algorithm, broadcast={"settings": SETTINGS}))
+    job = replace(job, algorithm=plan.algorithm, broadcast={"settings": SETTINGS})
+    return received, train_model(task, received, job)
+
+
+@pytest.mark.parametrize("round", [1, 4])
+def test_the_noise_levels_do_not_show_the_exact_size(round):
+    plan = resolve(make_plan(), 5).plan
+    small, neighbour, large = (train_round(plan, size, round)[1].extras["noise"] for size in (200, 201, 400))
+    assert small.tolist() == neighbour.tolist()
+    np.testing.assert_allclose(large, small / 2, rtol=1e-6)
+
+
+@pytest.mark.parametrize(("rule", "num_records"), [("robust", 20), ("robust", 200), ("krum", 20)])
+def test_noise_is_the_same_in_every_coordinate_at_every_site_and_the_server_undoes_the_units(rule, num_records):
+    plan = resolve(make_plan(rule, training={"schedule": "constant"}), 5).plan
+    received, result = train_round(plan, num_records)
     unit = result.extras["noise"][1] if rule == "krum" else 1
     for tensor in np.split(result.update_D, [4000]):  # the five rounds' noise adds up to a variance of 1
         assert tensor.std() == pytest.approx(unit * 5**-0.5, rel=0.13)
@@ -54,7 +67,10 @@ def test_noise_is_the_same_in_every_coordinate_at_every_site_and_the_server_undo
     )
     state = {"settings": SETTINGS, "noise": result.extras["noise"][1:]}
     change, _ = algorithm_for(plan.algorithm).update(state, round)
-    np.testing.assert_allclose(change, result.model.trainable_D - received.trainable_D, atol=1e-4)
+    trained_D = result.model.trainable_D - received.trainable_D
+    factor = np.linalg.norm(change) / np.linalg.norm(trained_D)  # the server knows only the rounded noise level
+    assert factor == pytest.approx(1, rel=0.045)
+    np.testing.assert_allclose(change, factor * trained_D, atol=1e-3)
 
 
 @pytest.mark.parametrize("protection", ["none", "auto"])
