@@ -135,6 +135,11 @@ class SiteHome:
         return self.outbox / "contributions"
 
     @property
+    def labels(self) -> Path:
+        """The class names of runs, and the lists of names that the site has compared with its own."""
+        return self.path / "labels"
+
+    @property
     def splits(self) -> Path:
         """Digests of training records by run, which show whether one is held out later."""
         return self.path / "splits"

@@ -21,10 +21,11 @@ NO_CLUSTER = ClusterSettings()
 
 @dataclass(frozen=True, slots=True)
 class InstalledTask:
-    """A loaded task and the SHA-256 of its code."""
+    """A loaded task and the SHA-256 of its code. ``labels`` are the class names of the run that it works for."""
 
     task: Task
     code_sha256: str
+    labels: tuple[str, ...] = ()
 
 
 def make_tabular_entry(home: Path) -> TaskEntry:

@@ -30,6 +30,7 @@ from .gossip.model_store import GossipStore
 from .home import SiteHome
 from .rounds.download import CALL_SECONDS, UNPACED_CALLS
 from .run_keys import has_run_key, require_run_key
+from .storage.run_labels import LabelStore
 from .storage.state_store import StateStore
 from .task_source import load_task
 from .tasks.personal.store import PersonalStore
@@ -103,7 +104,7 @@ def fetch_site_model(
         if best:
             raise ConfigError("a site keeps only its last model of a gossip run", hint="omit --best")
         run = gossip.find(run)
-        return SiteModel(run, path, write_model(path, gossip.load_model(run)).digest())
+        return SiteModel(run, path, write_model(path, _add_labels(site, run, gossip.load_model(run))).digest())
     return run_blocking(_fetch(site, run, path, best=best))
 
 
@@ -145,7 +146,7 @@ def export_site_model(
 async def _fetch(home: SiteHome, run: str, path: Path, *, best: bool) -> SiteModel:
     folder = _locate_download(path)
     result, model = await _download(home, run, folder, best=best)
-    written = write_model(path, model)
+    written = write_model(path, _add_labels(home, result.run, model))
     shutil.rmtree(folder, ignore_errors=True)
     record, warnings = PersonalStore(home).read(result.run), []
     if record and (algorithm := find_personal(record.algorithm)) and not algorithm.trains_global_model:
@@ -181,13 +182,17 @@ async def _export_personal(home: SiteHome, run: str, path: Path) -> SiteModel:
             f"the personal weights of run {run} in {home.state} are damaged", hint="restore them from a backup"
         )
     private = folder / "personal.safetensors"
-    written = write_model(private, personal)
+    written = write_model(private, _add_labels(home, run, personal))
     digest = written.digest()
     with storage_errors(f"writing {path}"):
         private.chmod(0o600)
         private.replace(path)
     shutil.rmtree(folder, ignore_errors=True)
     return SiteModel(run, path, digest, tuple(sorted(written.omitted)), name, round, tuple(warnings))
+
+
+def _add_labels(home: SiteHome, run: str, model: Model) -> Model:
+    return model.with_labels(LabelStore(home).read(run))
 
 
 def _locate_download(path: Path) -> Path:

@@ -61,6 +61,7 @@ from .split_learning.data_site import run_split_job
 from .storage.evaluations import EvaluationStore, StoredEvaluation
 from .storage.outbox import Outbox, UpdateMetadata
 from .storage.residuals import ResidualStore
+from .storage.run_labels import LabelStore
 from .storage.state_store import StateStore
 from .task import Measurement
 from .transport.inline import InlineUploads
@@ -398,7 +399,9 @@ class SiteWorker(BaseWorker):
     def _require_installed(self, assignment: Assignment) -> SiteTask:
         if assignment.task not in self._tasks:
             raise Refused(NotFound.__name__, f"there is no task {assignment.task!r} at this site")
-        return refresh_task(self._tasks[assignment.task])
+        # Only reviewed names apply. Whether a job fails under others would reveal the site's classes.
+        labels = LabelStore(self._home).read(assignment.work.run)
+        return replace(refresh_task(self._tasks[assignment.task]), labels=labels)
 
     def _make_trainer(self, job: Job, turn: Turn) -> SiteTrainer:
         executor = self._make_executor(job, self._require_installed(job.assignment))

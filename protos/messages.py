@@ -579,6 +579,8 @@ class StudyProposal:
     model_sha256: str = ""
     rounds_done: int = 0
     calibrated_rounds: int = 0  # over which a target ε is spread; an extension does not change them
+    labels_json: str = field(default="", repr=False)  # the run's class names
+    best_numbering: str = ""  # among the reviews so far
 
     @property
     def sha256(self) -> str:
@@ -621,6 +623,7 @@ class StudyReview:
         has_budget: Whether the run is charged to a limited privacy budget.
         sites_needed: The fewest sites among which the site trains, or 0 if the plan's minimum is enough.
         warnings, notes: How the run differs from the code that the task was ported from; see ``TrainingChanges``.
+        numbering: How the site's class numbers relate to the run's; see ``client_sdk.class_numbering``.
     """
 
     run: str
@@ -631,6 +634,7 @@ class StudyReview:
     sites_needed: int = 0
     warnings: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
+    numbering: str = ""
 
     @property
     def accepts(self) -> bool:

@@ -10,6 +10,8 @@ from ..errors import Objection, Remedy
 from .bounds import MAX_OBJECTIONS, MAX_PROPOSED_SITES, printable
 from .v1 import common_pb2
 
+_RANKED_NUMBERINGS = ("partial", "full", "matched")
+NUMBERINGS = ("", "unknown", *_RANKED_NUMBERINGS)
 AWAITS_APPROVAL = "study/approval"  # the rule of a review that another one follows once the study is approved
 
 _REMEDIES: dict[str, Remedy] = {remedy: remedy for remedy in get_args(Remedy)}
@@ -64,3 +66,13 @@ def objections_from_pb(messages: Sequence[common_pb2.Objection]) -> tuple[Object
         )
         for one in messages[:MAX_OBJECTIONS]
     )
+
+
+def find_best_numbering(numberings: Iterable[str]) -> str:
+    """Return the most reliable of the sites' ``StudyReview.numbering``, or "" if none can be ranked."""
+    return max((one for one in numberings if one in _RANKED_NUMBERINGS), key=_RANKED_NUMBERINGS.index, default="")
+
+
+def is_outranked(numbering: str, best: str) -> bool:
+    """Return whether a site's list of classes must differ from that of a site with the numbering ``best``."""
+    return numbering in _RANKED_NUMBERINGS and find_best_numbering([numbering, best]) != numbering

@@ -92,7 +92,7 @@ from .messages import (
     Watermark,
     Welcome,
 )
-from .objections import objections_from_pb, objections_to_pb
+from .objections import NUMBERINGS, objections_from_pb, objections_to_pb
 from .timelines import timeline_to_pb, timelines_from_pb, transfer_from_pb, transfer_to_pb
 from .v1 import common_pb2, session_pb2, transfer_pb2
 
@@ -494,7 +494,7 @@ def _hello_from_pb(message: session_pb2.Hello) -> Hello:
 
 
 def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
-    for text in (message.request_json, message.tabular_json):
+    for text in (message.request_json, message.tabular_json, message.labels_json):
         require_size(text.encode(), MAX_PROPOSAL_BYTES, "the description of a study")
     return StudyProposal(
         require_identifier(message.run, "run"),
@@ -507,6 +507,8 @@ def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
         message.model_sha256 and require_digest(message.model_sha256, "model_sha256"),
         min(message.rounds_done, MAX_ROUND),
         min(message.calibrated_rounds, MAX_ROUND),
+        labels_json=message.labels_json,
+        best_numbering=message.best_numbering,
     )
 
 
@@ -523,6 +525,8 @@ def _review_request_from_pb(message: session_pb2.ReviewRequest) -> ReviewRequest
 def _review_from_pb(message: session_pb2.StudyReview) -> StudyReview:
     if message.metrics not in ("exact", "private", "none"):
         raise ProtocolError(f"a site's review of a study offers the unknown metrics {message.metrics[:80]!r}")
+    if message.numbering not in NUMBERINGS:
+        raise ProtocolError(f"a site's review of a study has the unknown numbering {message.numbering[:80]!r}")
     run, sha256 = require_identifier(message.run, "run"), require_digest(message.sha256, "sha256")
     objections = objections_from_pb(message.objections)
     return StudyReview(
@@ -534,6 +538,7 @@ def _review_from_pb(message: session_pb2.StudyReview) -> StudyReview:
         message.sites_needed,
         warnings=tuple(map(printable, message.warnings[:MAX_OBJECTIONS])),
         notes=tuple(map(printable, message.notes[:MAX_OBJECTIONS])),
+        numbering=message.numbering,
     )
 
 

@@ -15,6 +15,7 @@ from ..client_sdk.frozen import with_own_base
 from ..client_sdk.task import Task
 from ..client_sdk.tasks.interchange.importing import import_model
 from ..core import configuration
+from ..core.class_names import use_labels
 from ..core.notice import Notice
 from ..core.parameters import use_parameters
 from ..errors import RoundFailed
@@ -25,6 +26,7 @@ from ..planning.outline import RoundOutline
 from ..planning.ported_training import adopt_best_metric, build_notices, describe_ported, list_changes
 from ..server.api.inputs import PlanSource, load_plan
 from ..server.storage.records import RunState
+from .class_names import add_labels, agree_on_labels
 from .engines import (
     Runtime,
     choose_runtime,
@@ -160,16 +162,18 @@ def run(
     plan, outline = spec.plan, spec.require_round()
     runtime = choose_runtime(plan, fleet)
     log_warnings(spec.notices)
+    with use_parameters(plan.training.parameters):  # they may select the data
+        labels, label_notices = agree_on_labels(admitted, initial.layout.labels)
     if runtime is Runtime.LOCAL_FEDERATION:
-        history = _run_in_local_federation(plan, admitted, initial)
-    elif plan.split is not None:
-        history = _run_split(plan, plan.split, admitted, initial, runtime)
-    elif runtime is Runtime.VIRTUAL_TIME:
-        history = _run_in_virtual_time(plan, admitted, initial, fleet)
+        history = _run_in_local_federation(plan, admitted, initial.with_labels(labels))
     else:
-        history = run_untimed(plan, admitted, vectorised=vectorised, initial=initial)
+        with use_labels(labels):
+            history = _run_in_process(plan, admitted, initial.with_labels(()), runtime, fleet, vectorised)
+    history = add_labels(history, labels)
     notices = list(history.notices)
     if runtime is not Runtime.LOCAL_FEDERATION:
+        log_warnings(label_notices)
+        notices += label_notices
         notices += describe_emulation(plan)
         notices += build_notices(list_changes(plan, describe_ported(next(iter(admitted.values())))))
         if plan.mode.hides_updates and fleet is None:  # a fleet's links have carried the plain updates
@@ -183,6 +187,16 @@ def run(
         )
         notices.append(Notice("personal_shared_test_set", text))
     return attach_notices(spec, replace(history, notices=tuple(notices)))
+
+
+def _run_in_process(
+    plan: Plan, tasks: Mapping[str, Task], initial: Model, runtime: Runtime, fleet: Fleet | None, vectorised: bool
+) -> History:
+    if plan.split is not None:
+        return _run_split(plan, plan.split, tasks, initial, runtime)
+    if runtime is Runtime.VIRTUAL_TIME:
+        return _run_in_virtual_time(plan, tasks, initial, fleet)
+    return run_untimed(plan, tasks, vectorised=vectorised, initial=initial)
 
 
 def _prepare_initial(plan: Plan, task: Task, initial: Model | None) -> Model:

@@ -31,12 +31,14 @@ class Control:
         check: Called regularly during a pass over the data. Raises ``Interrupted`` after a cancellation.
         should_stop: Returns True after a cancellation.
         hang_seconds: A worker that is idle and uses none of these callbacks for this long counts as hung.
+        labels: The class names of the run, which a worker receives with the call.
     """
 
     report: Callable[[int], None] = no_report
     check: Callable[[], None] = no_check
     should_stop: Callable[[], bool] = never_stop
     hang_seconds: float = DEFAULT_HANG_SECONDS
+    labels: tuple[str, ...] = ()
 
 
 class Call(ABC, Generic[R]):

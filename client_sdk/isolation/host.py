@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, cast
 
+from ...core.class_names import use_labels
 from ...errors import FoedusError, TaskFailed
 from ...protos.bounds import MAX_EXAMPLES
 from ..supervision.stacks import dump_stacks_on_signal
@@ -70,7 +71,8 @@ class Host:
             call = decode_call(message)
             if isinstance(call, LoadTask):
                 self._task = call.load()
-            return {"result": encode_result(call, call.perform(self._task, self._control))}
+            with use_labels(tuple(message["labels"])):
+                return {"result": encode_result(call, call.perform(self._task, self._control))}
         except Interrupted:
             return {"terminated": False}
         except FoedusError as error:

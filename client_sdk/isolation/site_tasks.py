@@ -14,6 +14,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeAlias, TypeVar
 
+from ...core.class_names import use_labels
 from ...core.logs import log_event
 from ...core.parameters import to_json
 from ...errors import ConfigError, TaskFailed
@@ -52,13 +53,14 @@ MAX_CACHED_LAYOUTS = 8
 
 @dataclass(frozen=True, slots=True)
 class IsolatedTask:
-    """One version of a task's code, and the workers that run it."""
+    """One version of a task's code, and the workers that run it. ``labels`` are as in ``InstalledTask``."""
 
     load: LoadTask
     entry: str
     pool: WorkerPool
     layouts: dict[str, Layout] = field(default_factory=dict)  # by code digest and parameters
     device: DeviceReport = field(default_factory=DeviceReport)  # when the site started
+    labels: tuple[str, ...] = ()
     ported: dict[str, PortedTraining | None] = field(default_factory=dict)  # by code digest
 
     @property
@@ -276,9 +278,10 @@ def refresh_task(task: SiteTask) -> SiteTask:
 def call_task(task: SiteTask, call: Call[R], control: Control) -> R:
     """Perform a call in the task's worker, or in this thread for a Python object."""
     if isinstance(task, IsolatedTask):
-        return task.pool.call(task.load, call, control)
+        return task.pool.call(task.load, call, replace(control, labels=task.labels))
     try:
-        return call.perform(task.task, control)
+        with use_labels(task.labels):
+            return call.perform(task.task, control)
     finally:
         release_gpu_memory()
 

@@ -121,7 +121,8 @@ class WorkerProcess:
         changes, self._environment = environment.list_changes(self._environment), environment
         log_level = logging.getLogger("foedus").getEffectiveLevel()
         with suppress(ConnectionError):  # the exit is noticed below
-            self._channel.send({**encode_call(call), "environment": changes, "log_level": log_level})
+            context = {"environment": changes, "log_level": log_level, "labels": control.labels}
+            self._channel.send(encode_call(call) | context)
         hangs = HangDetector(patience.limit(control.hang_seconds), time.monotonic())
         reply = self._await_reply(control, hangs, patience)
         self._busy = False

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
+from ...core.class_names import parse_names
 from ...core.configuration import validate_json
 from ...core.logs import log_event
 from ...errors import ConfigError, NotFound, Objection
@@ -36,6 +37,7 @@ from ..studies.cost import Cost, RunWork
 from ..studies.intake import check_proposal
 from ..studies.review import Review, RunRequest, TaskTraits, check_policy, conclude, outline_work, review_run
 from ..studies.review_notes import ReviewNotes, save_notes
+from .class_names import review_classes
 from .task_facts import plan_noised_sums, plan_training, read_traits
 
 log = logging.getLogger(__name__)
@@ -85,13 +87,18 @@ class Assessor:
         if policy.approve_studies:
             rounds = request.rounds_done, request.rounds_trained, request.calibrated_rounds
             save_notes(self.budgets.home, run, ReviewNotes(traits, message.model_sha256, *rounds, changes))
+        numbering = ""
+        if not any(one.scope == "study" for one in objections):
+            self.budgets.studies.admit_code(run, task.code_sha256)
+            task = replace(task, labels=parse_names(message.labels_json))
+            numbering, conflicts = review_classes(self.budgets.home, task, request, message.best_numbering, control)
+            objections += conflicts
         if any(one.scope == "study" for one in objections):
             review = self._estimate(policy, request, objections, traits)
         else:
-            self.budgets.studies.admit_code(run, task.code_sha256)
             review = self._accept(task, policy, request, objections, traits, control)
         answer = _build_message(run, message.request_json, message.num_sites, review, policy, plan)
-        return replace(answer, warnings=changes.warnings, notes=changes.notes)
+        return replace(answer, warnings=changes.warnings, notes=changes.notes, numbering=numbering)
 
     def read_consent(self, run: str) -> tuple[str, float | None]:
         """Return the site's position on a run, and the run's share of the budget."""

@@ -125,6 +125,7 @@ EPSILON = (
 DISJOINTNESS = _exact("whether any record is both trained on and held out", When.ACCOUNTED)
 TIMING = _exact("how long each job takes, which hints at the site's size")
 REFUSAL = _exact("why the site refuses a job, or the type of error with which it fails")
+NUMBERING = _exact("whether the site's class names match the run's, or are as many as the model's outputs")
 
 # Things that do not, given what the server has sent.
 SETUP = _public("software, devices and model structure")
@@ -152,6 +153,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("StudyReview", "run sha256", CONTROL),
     ("StudyReview", "has_budget sites_needed", POLICY),
     ("StudyReview", "metrics", REFUSAL),
+    ("StudyReview", "numbering", NUMBERING),
     ("StudyReview", "warnings notes", SETUP),
     ("StudyDecision", "run sha256", CONTROL),
     ("StudyDecision", "state reason", POLICY),

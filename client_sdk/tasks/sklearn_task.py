@@ -23,6 +23,7 @@ from ...core.parameters import current_parameters
 from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...plan import LocalTraining
+from ..class_numbering import DeclaredNames, TaskClasses
 from ..held_out.keys import SplitDigest
 from ..people.contents import shorten
 from ..people.disjoint import fingerprint_held_out
@@ -92,7 +93,7 @@ def sklearn_task(
             rows = list(linear.evaluate_rows(arrays, linear.drop_ids(table)))
             yield from ([rows[index] for index in own] for own in order_by_person(linear.find_people(table)))
 
-    return _EstimatorTask(
+    task = _EstimatorTask(
         name=name,
         initial=lambda _seed: linear.zeros(),
         train=lambda arrays, job, rows: linear.train(arrays, (rows[0], rows[1]), job),
@@ -104,9 +105,24 @@ def sklearn_task(
         fingerprint_split=None if test_data is None else lambda check: linear.fingerprint(data(), test_data(), check),
         pooled_metrics=linear.build_pooled_metrics(estimator),
     )
+    if classes is not None and all(isinstance(label, str) and label for label in classes):
+        task.labels = tuple(sorted(set(map(str, classes))))  # the order of the estimator's outputs
+    return task
 
 
 class _EstimatorTask(ArrayTask):
+    labels: tuple[str, ...] = ()
+
+    def describe_classes(self, *, probe: bool = False) -> TaskClasses | None:  # noqa: ARG002  (it has no batches)
+        """Return the class names, if ``classes`` holds strings."""
+        if not self.labels:
+            return None
+        return TaskClasses(DeclaredNames(self.labels, is_explicit=True, num_classes=len(self.labels)))
+
+    def initial(self, seed: int) -> Model:
+        """Create the model of zeros, with the class names."""
+        return super().initial(seed).with_labels(self.labels)
+
     def outline_evaluation(self) -> EvaluationOutline:
         """Describe the evaluation without running it."""
         outline = replace(super().outline_evaluation(), has_held_out=self._evaluate is not None)

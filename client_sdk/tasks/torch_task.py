@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, Literal, cast, get_args
 
+from ...core.class_names import get_run_labels, use_labels
 from ...core.extras import explain_imports
 
 with explain_imports():
@@ -25,6 +26,7 @@ from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ..algorithm.optimizer_state import KeptOptimizer
 from ..algorithm.runner import with_proximal_term
 from ..algorithm.shared_noise import build_clipped_sum
+from ..class_numbering import DeclaredNames, TaskClasses, choose_labels
 from ..cluster_settings import Precision
 from ..devices.choice import UNSET, parse_device
 from ..dpsgd.calibration import calibrate_dp_sgd, require_charged
@@ -50,6 +52,7 @@ from ..people.identifiers import People, list_singly, select_people
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
 from ..training.batch_types import map_batch
 from ..training.checkpoint import Checkpoint
+from ..training.class_numbers import RenumberingCollate
 from ..training.conversion import frozen_parameters, load_model, module_to_layout, module_to_model
 from ..training.datasets import (
     Data,
@@ -81,6 +84,7 @@ from ..training.workers import WorkerOptions
 from .continual.torch_set import TorchSet
 from .pooled_metrics import PooledMetrics
 from .recipe import Recipe, apply_schedule, apply_settings, require_separate_records
+from .torch_classes import can_renumber, describe_outputs, find_table, read_sets, renumber, validate_labels
 from .torch_evaluation import Evaluator
 from .torch_learnability import LearnabilityCheck
 from .torch_portability import require_portable_loss, require_portable_metrics
@@ -166,6 +170,9 @@ class TorchTask:
             example and returns its ID.
         encoder_cache_bytes: Memory in which DP-SGD on a CPU keeps the outputs of frozen encoders; 0 disables the cache.
         recipe: The settings and the schedule of ported code, which ``from_trainer`` and ``from_lightning`` fill in.
+        labels: The class names of all sites, in the order of the model's outputs. By default they come from the model's
+            ``id2label`` or from the dataset. A site gives its targets the run's numbers; ``labels=()`` turns that off.
+            See docs/guides/class-names.md.
     """
 
     name: str
@@ -191,6 +198,7 @@ class TorchTask:
     person: Person | None = None
     encoder_cache_bytes: int = 1 << 30
     recipe: Recipe | None = None
+    labels: Sequence[Any] | None = None
 
     def __post_init__(self) -> None:
         problems = {
@@ -212,12 +220,47 @@ class TorchTask:
         for problem, applies in problems.items():
             if applies:
                 raise ConfigError(f"task {self.name!r} has {problem}")
+        if self.labels is not None:
+            object.__setattr__(self, "labels", validate_labels(self.labels, self.name))
         shuffle = ShuffleCheck(self.train_data, self.test_data, self._list_records)
         for name in ("train_data", "test_data"):
             object.__setattr__(self, name, seed_data(getattr(self, name), shuffle))
 
     def batches(self, data: Data, batch_size: int, device: torch.device, seed: int = BUILD_SEED) -> Batches:
         """Return the batches of the result of ``train_data`` or ``test_data``; raise ConfigError for other values."""
+        batches = self._open_batches(data, batch_size, device, seed)
+        if isinstance(self.collate, RenumberingCollate):  # a task that is derived from another one's batches
+            return batches
+        return renumber(batches, self._find_table(data))
+
+    def _find_table(self, data: Data) -> tuple[int, ...]:
+        if self.labels == () or not (self.labels or get_run_labels()):
+            return ()
+        return find_table(data, self.declare_classes)
+
+    def declare_classes(self) -> DeclaredNames:
+        """Return the task's ``labels``, or else what its module says about its classes."""
+        if self.labels is not None:
+            return DeclaredNames(tuple(self.labels), is_explicit=True, num_classes=len(self.labels))
+        declared = self._structure[1]
+        if declared.names or not isinstance(self.metrics, PooledMetrics) or callable(self.metrics.num_classes):
+            return declared
+        return replace(declared, num_classes=self.metrics.layout.num_classes)  # the last layer may not be the head
+
+    def describe_classes(self, *, probe: bool = False) -> TaskClasses | None:
+        """Return the class names of the task and its datasets. With ``probe``, look for the targets of a batch."""
+        if self.labels == ():
+            return None
+        self.layout()  # first, because the model function may draw a split and cache it
+        declared, sets = self.declare_classes(), read_sets(self.train_data, self.test_data)
+        classes = TaskClasses(declared, tuple(names for _, names in sets) or (None,))
+        num_classes = len(get_run_labels() or self.labels or ())
+        if not probe or not num_classes or self.train_function is not None:
+            return classes
+        opened = (self._open_batches(data, 1, torch.device("cpu"), BUILD_SEED) for data, _ in sets)
+        return replace(classes, can_renumber=all(can_renumber(batches, num_classes) for batches in opened))
+
+    def _open_batches(self, data: Data, batch_size: int, device: torch.device, seed: int) -> Batches:
         workers = WorkerOptions(self.num_workers, pin_memory=True, seed=seed)
         batches = open_batches(data, batch_size, self.collate, device, workers)
         return replace(batches, collate=hide_person(batches.collate, self.person))
@@ -283,12 +326,16 @@ class TorchTask:
 
     def layout(self) -> Layout:
         """Return the module's layout; raise ConfigError if nothing is trainable or a tensor is unsupported."""
-        return self._layout
+        return self._structure[0]
 
     def initial(self, seed: int) -> Model:
-        """Build an initial model with all random generators seeded from ``seed``."""
+        """Build an initial model with all random generators seeded from ``seed``.
+
+        It has the task's class names. Without ``labels``, the data functions are called for them, and may fail.
+        """
         layout = self.layout()  # first, because the model function may draw a split and cache it
-        return module_to_model(self._build(seed), layout)
+        labels = self.labels or choose_labels(self.describe_classes())
+        return module_to_model(self._build(seed), layout).with_labels(labels)
 
     def fresh(self) -> nn.Module:
         """Build the module on the CPU with a fixed seed, without loading weights into it."""
@@ -317,9 +364,10 @@ class TorchTask:
             ConfigError: the data or optimizer is unsupported, the loss is not a scalar, or the device is unavailable.
             StoreError: a checkpoint could not be written.
         """
-        if self.train_function is not None:
-            return self._train_by_function(self.train_function, received, job)
-        return self._train(received, apply_settings(self.recipe, job), None)
+        with use_labels(received.layout.labels):
+            if self.train_function is not None:
+                return self._train_by_function(self.train_function, received, job)
+            return self._train(received, apply_settings(self.recipe, job), None)
 
     def private_terms(self, job: TrainingJob) -> DpSgdParameters:
         """Compute the steps, sample rate and noise multiplier that ``job.privacy`` implies for this dataset.
@@ -354,7 +402,8 @@ class TorchTask:
         Raises:
             ConfigError: ``private_terms`` fails, or the task keeps state between examples that cannot be restored.
         """
-        return self._train(received, job, partial(self._build_dp_sgd, self.private_terms(job), job))
+        with use_labels(received.layout.labels):
+            return self._train(received, job, partial(self._build_dp_sgd, self.private_terms(job), job))
 
     def sum_clipped_gradients(self, received: Model, job: TrainingJob) -> ClippedSum:
         """Take this site's part in a step with shared noise; see ``SharedNoiseTask``."""
@@ -413,7 +462,7 @@ class TorchTask:
         if examples is None or length_of(examples) == 0:
             return Measurement(num_examples=0, metrics={})
         module = self.load_module(model)
-        with module_mode(module, training=False), torch.no_grad():
+        with module_mode(module, training=False), torch.no_grad(), use_labels(model.layout.labels):
             return self.measured(module, examples, self.checked_device, check)
 
     def describe_counts(self, _model: Model) -> CountLayout | None:
@@ -441,7 +490,8 @@ class TorchTask:
         """Yield ``loss`` and ``metrics`` of each held-out record alone and once, for private evaluation."""
         require_separate_records(self.recipe)
         module, examples, device = self.load_module(model), self.test_data(), self.checked_device
-        data = self.test_batches(() if examples is None else examples, device)
+        with use_labels(model.layout.labels):
+            data = self.test_batches(() if examples is None else examples, device)
         require_portable_metrics(self, data)
         data = replace(data, examples=distinct_examples(data), order=None)
         records = self.find_units(data.examples, held_out=True) if self.person is None else None
@@ -579,6 +629,11 @@ class TorchTask:
         module, examples = self.load_module(received), self.draw_training_set(job)
         if length_of(examples) == 0:
             return LocalResult(model=received, num_examples=0, num_steps=0)
+        if self._find_table(examples):
+            raise ConfigError(
+                f"task {self.name!r} numbers its classes differently from the run, and has its own train_function",
+                hint="number the classes like the run",
+            )
         tracked_job, num_steps = track_steps(with_proximal_term(received, job))
         with isolated_randomness(job.seed, self.checked_device), module_mode(module, training=True):
             num_examples, metrics = train(module, examples, tracked_job)
@@ -590,8 +645,9 @@ class TorchTask:
         )
 
     @cached_property
-    def _layout(self) -> Layout:
-        return module_to_layout(self._build(BUILD_SEED))
+    def _structure(self) -> tuple[Layout, DeclaredNames]:
+        module = self._build(BUILD_SEED)
+        return module_to_layout(module), describe_outputs(module)
 
     @cached_property
     def _require_learnable(self) -> LearnabilityCheck:

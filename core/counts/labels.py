@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from ..metric_direction import POOLED_PREFIX
@@ -59,3 +59,13 @@ def describe_pooling(metrics: Collection[str], pooled: Mapping[str, Any] | None)
 
 def _join(names: tuple[str, ...]) -> str:
     return ", ".join(names[:MAX_LISTED]) + (f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else "")
+
+
+def name_classes(pooled: Mapping[str, Any] | None, labels: Sequence[str]) -> Mapping[str, Any] | None:
+    """Add the class names to the pooled tables as "labels", if these have one row for each."""
+    if not pooled or not labels:
+        return pooled
+    rows = pooled.get("confusion_matrix") or next(iter(pooled.get("per_class", {}).values()), ())
+    if len(rows) != len(labels):
+        return pooled
+    return {**pooled, "labels": list(labels)}

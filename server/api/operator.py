@@ -18,8 +18,9 @@ from typing import BinaryIO, TypeVar
 import grpc
 
 from ...core.blocking import run_blocking
+from ...core.class_names import parse_names
 from ...core.configuration import read_toml, validate
-from ...core.files import atomic_write, write
+from ...core.files import atomic_write, sha256_file, write
 from ...core.protections import MODES
 from ...errors import (
     AccessDenied,
@@ -35,7 +36,7 @@ from ...errors import (
     VersionMismatch,
     error_classes,
 )
-from ...models.modelfile import ModelFile
+from ...models.modelfile import ModelFile, write_with_labels
 from ...plan import Plan
 from ...privacy.analytics.analyses.results import Results
 from ...privacy.analytics.answer import Answers
@@ -463,7 +464,7 @@ async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, 
     """Download a run's "last", "best" or "initial" model to ``path`` atomically, and return the file's SHA-256.
 
     The file is whole if the server holds the frozen base. Otherwise it names the missing tensors by digest. The model
-    of a homomorphic run is decrypted with the key in the operator's folder.
+    of a homomorphic run is decrypted with the key in the operator's folder. The run's class names are added last.
 
     Raises:
         CorruptTransfer: The download does not match the digest recorded for the run.
@@ -471,6 +472,15 @@ async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, 
         Corrupt: An encrypted model is not the sum of the sites' uploads.
     """
     status = await stub.ShowRun(operations_pb2.RunRequest(run=run))
+    sha256 = await _fetch_tensors(stub, status, which, path)
+    if not (labels := parse_names(status.labels_json)):
+        return sha256
+    return await asyncio.to_thread(lambda: sha256_file(write_with_labels(ModelFile.open(path), labels, path)))
+
+
+async def _fetch_tensors(
+    stub: operations_pb2_grpc.OperationsStub, status: operations_pb2.Run, which: str, path: Path
+) -> str:
     mode = MODES.get(json.loads(status.plan_json or "{}").get("protection"))
     # With the key at hand, the server cannot pass off a model of its own by describing the run as unencrypted.
     has_key = isinstance(stub, ChannelStub) and has_run_key(stub.home, status.id)

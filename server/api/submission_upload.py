@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tempfile
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
@@ -10,9 +11,11 @@ from pathlib import Path
 
 import grpc
 
+from ...core.class_names import format_names
 from ...core.files import sha256_file
 from ...errors import ConfigError, ConnectionFailed, CorruptTransfer, VersionMismatch
-from ...models.modelfile import ModelFile
+from ...models.layout import Layout
+from ...models.modelfile import ModelFile, write_with_labels
 from ...plan import Plan, drop_derived_limits
 from ...planning.effects import list_stated_keys
 from ...protos.chunks import serialise_upload
@@ -55,7 +58,18 @@ async def upload_submission(
     stub: operations_pb2_grpc.OperationsStub, plan: Plan, model: Path, *, tabular_json: str = ""
 ) -> operations_pb2.Run:
     """Submit a plan with the model file ``model``, and return the new run."""
-    layout, size = await asyncio.to_thread(lambda: (ModelFile.open(model).layout, model.stat().st_size))
+    file = await asyncio.to_thread(ModelFile.open, model)
+    if not file.layout.labels:
+        return await _upload(stub, plan, model, file.layout, tabular_json)
+    with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
+        plain = await asyncio.to_thread(write_with_labels, file, (), Path(scratch, "initial.safetensors"))
+        return await _upload(stub, plan, plain, file.layout, tabular_json)
+
+
+async def _upload(
+    stub: operations_pb2_grpc.OperationsStub, plan: Plan, model: Path, layout: Layout, tabular_json: str
+) -> operations_pb2.Run:
+    size = model.stat().st_size
     sha256 = await asyncio.to_thread(sha256_file, model)
     plan_json, stated = serialise_plan(plan)
     signer = find_signer(stub)
@@ -68,6 +82,7 @@ async def upload_submission(
             stated_keys=stated,
             signature=signature,
             tabular_json=tabular_json,
+            labels_json=format_names(layout.labels),
         )
     )
     try:

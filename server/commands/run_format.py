@@ -113,7 +113,8 @@ def _format_pooling(round: Round) -> list[str]:
     matrix = (round.pooled or {}).get("confusion_matrix", ())
     if 0 < len(matrix) <= MAX_SHOWN_CLASSES:
         headings = ("TRUE CLASS", *(f"PREDICTED {index}" if not index else str(index) for index in range(len(matrix))))
-        rows = [(index, *row) for index, row in enumerate(matrix)]
+        names = (round.pooled or {}).get("labels") or [""] * len(matrix)
+        rows = [(f"{index} {names[index]:.20}".strip(), *row) for index, row in enumerate(matrix)]
         lines += ["", f"Confusion matrix in round {round.number}:", table(headings, rows)]
     return lines
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from ...core.counts.labels import label_averages
+from ...core.counts.labels import label_averages, name_classes
 from ...errors import FoedusError
 from ...planning.notices.evaluation import check_bounds
 from ...protos.messages import Outcome, Phase, Release, Work
@@ -132,8 +132,9 @@ def _finish(
         if step.is_best and round.model_sha256:  # without a value only if the metrics do not steer the run
             best = round.model_sha256, score.value
     absent = {p.site: late for p in parts if p.verdict is Verdict.ASKED}
+    tables = name_classes(outcome.pooled, fed.studies.find_labels(run.id))
     round = fed.rounds.finish_evaluation(
-        run.id, round.number, metrics=metrics, pooled=outcome.pooled, absent=absent, best=best, selection=selection
+        run.id, round.number, metrics=metrics, pooled=tables, absent=absent, best=best, selection=selection
     )
     fed.protection(plan.protection).forget_evaluation(work)
     for site in absent:

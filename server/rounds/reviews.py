@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from ...core.notice import Notice
 from ...errors import PolicyRefused
+from ...planning.notices.class_names import check_numbering
 from ...protos.objections import AWAITS_APPROVAL
 from ..federation import Federation
 from ..notices import record_notice
@@ -89,12 +90,19 @@ def confirm_start(fed: Federation, run: Run, connected: Collection[str]) -> None
         verdict = judge_reviews(run.plan, reviews, {*connected} - list_unapproved(fed, run.id).keys())
         if verdict.state == "refused":
             raise PolicyRefused(_explain(run, verdict.reason, starting=True))
-    for notice in list_training_notices(reviews):
+    for notice in (*list_training_notices(reviews), *_check_class_numbers(fed, run, connected)):
         if not fed.runs.has_notice(run.id, notice.code):  # saves a transaction in every round
             record_notice(fed, run.id, notice)
     if silent := list_not_evaluating(fed, run.id):
         text = f"The metrics do not cover {format_objections({site: reviews[site] for site in silent})}."
         record_notice(fed, run.id, Notice("evaluation_declined", text))
+
+
+def _check_class_numbers(fed: Federation, run: Run, connected: Collection[str]) -> Iterator[Notice]:
+    reviews = list_reviews(fed, run.id)
+    numberings = dict.fromkeys({*connected} - reviews.keys() - list_reviewing(fed, run.id), "")  # older releases
+    numberings |= {site: review.numbering for site, review in reviews.items() if review.accepts}
+    return check_numbering(numberings, has_names=bool(fed.studies.find_labels(run.id)))
 
 
 def _choose_review_seconds(run: Run, *, starting: bool, is_latecomer: bool) -> float:

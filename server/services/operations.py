@@ -8,6 +8,7 @@ from contextlib import aclosing
 
 from ... import __version__
 from ...aggregators.compute.kernel_compiled import best_kernel
+from ...core.class_names import format_names
 from ...errors import AccessDenied, ConfigError, Draining, NotFound, RunStateError
 from ...planning.amendment import Amendment
 from ...privacy.pki.identity import Identity
@@ -111,6 +112,7 @@ class OperationsService(HistoryMethods):
         run.initial_sha256, run.last_sha256, run.best_sha256 = (whole.get(sha256, sha256) for sha256 in digests)
         if chain := self._fed.signatures.chain(run.id):
             run.statement_sha256 = chain[-1].digest
+        run.labels_json = format_names(self._fed.studies.find_labels(run.id))
         run.lineage_json = load_lineage(self._fed.runs.store, run.id)
         run.MergeFrom(operations_pb2.Run(privacy_reports=load_reports(self._fed.runs.store, run.id)))
         return run

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from ...core.class_names import parse_names
 from ...core.configuration import validate_json
 from ...core.files import storage_errors, sync_file
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
@@ -84,6 +85,7 @@ async def receive_submission(
             hint="submit with 'foedus run submit' or foedus.connect, of release 0.3.0 or later",
         )
     validate_tabular(header.tabular_json)
+    labels = parse_names(header.labels_json)
     submission = await check_submission(fed, submitted, header.stated_keys)  # before the model is uploaded
     sha256 = require_digest(header.model_sha256, "model_sha256")
     with scratch_files(fed.blobs, f"submitted-{secrets.token_hex(6)}") as scratch:
@@ -102,6 +104,7 @@ async def receive_submission(
                 plan, split.model.sha256, id=claim_id(fed, signed), base_blobs=base, lineage=stored, submitter=submitter
             )
             fed.studies.save_tabular(run.id, header.tabular_json)
+            fed.studies.save_labels(run.id, labels or layout.labels)  # an older client leaves them in the file
             record_signature(fed, run, signed)
     for notice in list_submission_notices(fed, spec, lineage):
         record_notice(fed, run.id, notice)

@@ -59,7 +59,11 @@ def split_model(submitted: WrittenFile) -> SplitModel:
 
 def hash_as_stored(file: ModelFile) -> str:
     """Return the digest of the model that ``split_model`` makes of a file, by which sites know it."""
-    return sha256_file(file.path) if _stays_whole(file) else file.round_digest()
+    if not _stays_whole(file):
+        return file.round_digest()
+    if file.layout.labels:  # the client uploads the file without them
+        return hash_blocks(file.blocks_with_labels(()))
+    return sha256_file(file.path)
 
 
 def _stays_whole(file: ModelFile) -> bool:

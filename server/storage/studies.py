@@ -1,10 +1,11 @@
-"""Storage of the sites' decisions about runs and queries, and of the tabular plan that one belongs to."""
+"""Storage of the sites' decisions about runs and queries, of their tabular plans, and of class names."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from ...core.class_names import Names, format_names, parse_names
 from ...core.clock import Clock
 from ...protos.messages import StudyDecision
 from .audit_log import append_event
@@ -44,6 +45,19 @@ class StudyRecords:
         if tabular_json:
             with self.store.transaction(f"recording the tabular plan of {id}") as db:
                 db.execute("INSERT INTO tabular_plans VALUES (?, ?)", (id, tabular_json))
+
+    def save_labels(self, run: str, labels: Names) -> None:
+        """Record the class names of a new run, if it has any."""
+        if labels:
+            with self.store.transaction(f"recording the class names of {run}") as db:
+                db.execute("INSERT INTO run_labels VALUES (?, ?)", (run, format_names(labels)))
+
+    def find_labels(self, run: str) -> Names:
+        """Return the class names of a run, or none."""
+        rows = self.store.query("SELECT labels_json FROM run_labels WHERE run = ?", run)
+        if not rows:
+            return ()
+        return parse_names(rows[0][0])
 
     def find_tabular(self, id: str) -> str:
         """Return the tabular plan's JSON, or ""."""

@@ -6,12 +6,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
 
+from ...core.class_names import format_names
 from ...core.configuration import validate_json
 from ...planning.tabular.plan import TabularPlan
 from ...protos.bounds import MAX_QUERY_BYTES, require_size
 from ...protos.features import describe_missing_features
 from ...protos.messages import STUDIES, STUDY_APPROVAL, STUDY_REVIEW, StudyDecision, StudyEnd, StudyProposal
-from ...protos.objections import hash_review
+from ...protos.objections import find_best_numbering, hash_review, is_outranked
 from ..federation import Federation
 from ..sessions import AskedReview, LiveSession
 from ..storage.queries import StoredQuery
@@ -67,7 +68,10 @@ def propose_amended_run(fed: Federation, id: str) -> None:
 
 
 def update_review_sizes(fed: Federation, run: Run, *, is_starting: bool) -> None:
-    """Ask sites to review a run again if the number of its sites has changed. After the start, ask only objectors."""
+    """Ask sites to review a run again if its size has changed, or if another site names its classes more fully.
+
+    After the start, ask only objectors.
+    """
     asked = [session for session in _list_sessions(fed) if run.id in session.reviews]
     if not is_starting:
         objecting = {site for site, review in list_reviews(fed, run.id).items() if review.objections}
@@ -77,10 +81,11 @@ def update_review_sizes(fed: Federation, run: Run, *, is_starting: bool) -> None
         return
     stored = fed.runs.find(run.id)  # ``run`` may have its round's fallback mode
     possible = _list_possible(fed, stored)
-    outdated = []
+    outdated, best = [], _find_best_numbering(fed, run)
     for session in asked:
         last, size = session.reviews[run.id], len(possible) + (session.site not in possible)
-        if needs_new_review(last.review, last.num_sites, size):
+        is_behind = last.review is not None and last.review.accepts and is_outranked(last.review.numbering, best)
+        if is_behind or needs_new_review(last.review, last.num_sites, size):
             outdated.append(session)
     for session in outdated:
         session.proposals[run.id] = ""
@@ -142,6 +147,8 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
             model_sha256=model_sha256,
             rounds_done=rounds_done,
             calibrated_rounds=run.announced_rounds,
+            labels_json=format_names(fed.studies.find_labels(run.id)),
+            best_numbering=_find_best_numbering(fed, run),
         )
 
     text = run.plan.model_dump_json() if sessions else ""
@@ -153,6 +160,10 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
                 session.send(StudyEnd(run.id, "removed"))
         elif any(offer.name == run.plan.task for offer in session.hello.tasks):
             _send(fed, session, run.id, sha256, partial(build, session))
+
+
+def _find_best_numbering(fed: Federation, run: Run) -> str:
+    return find_best_numbering(review.numbering for review in list_reviews(fed, run.id).values() if review.accepts)
 
 
 def _list_possible(fed: Federation, run: Run) -> set[str]:

@@ -152,6 +152,7 @@ class _Extended:
     codec: ExampleCodec
     encoded: Sequence[bytes]
     picks: Indices
+    keeps_targets = True  # so the class names of ``own`` apply
 
     def __len__(self) -> int:
         return len(self.own) + len(self.picks)

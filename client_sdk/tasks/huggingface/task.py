@@ -73,7 +73,7 @@ def huggingface_task(
             For "causal-lm" it may hold chat messages, and rows without it are read from "messages".
         target: The column with the label, the words' labels or the target text. Defaults to "labels" or "label". For
             "causal-lm" it is optional: if given, ``text`` is a prompt and only the target counts in the loss.
-        labels: All class names, in the same order at every site. Defaults to the model's ``id2label``. A row gives
+        labels: All class names, in the order of the model's outputs. Defaults to the model's ``id2label``. A row gives
             its label by name or, unless the names are numbers, by index. A ``ClassLabel`` column is matched by its
             names. Without ``labels``, it is matched by index if its names differ but it has as many classes.
         max_length: Number of tokens to which texts are truncated. Defaults to the model's limit. A completion keeps up
@@ -127,6 +127,7 @@ def huggingface_task(
     fields: dict[str, Any] = {
         "example_losses": loss.per_example if independent_examples else None,
         "metrics": PooledMetrics("multiclass", lambda: len(source.class_names)) if classifies else defaults.metrics,
+        "labels": labels,
         "evaluation_loss": evaluation_loss,
         "collate": Collator(source, max_length),
         "evaluation_batch_size": batch_limit,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import secrets
@@ -26,6 +27,7 @@ from .modules import find_torch_task, is_instance
 log = logging.getLogger(__name__)
 
 WEIGHTS = "model.safetensors"
+LABELS = "labels.json"
 
 
 def export_model(
@@ -45,6 +47,8 @@ def export_model(
     adapter does not fit the base that it names, the base is written too, to ``folder/base``. Any other model becomes a
     ``model.safetensors`` with its whole ``state_dict`` or all of its arrays. A Lightning module also gets a
     ``model.ckpt`` for ``load_from_checkpoint``. These rules apply to a Flower client if its ``initial`` is a module.
+
+    The model's class names become ``id2label`` in ``config.json``. Without that file, they go to ``labels.json``.
 
     With ``onnx``, the folder instead gets a ``model.onnx``, whose outputs in onnxruntime have been compared with the
     model's on synthetic inputs of several shapes, and an ``onnx.json`` that describes it. The graph uses opset
@@ -91,6 +95,8 @@ def export_model(
                 _write_onnx(trained, task, scratch, merge, inputs, warn)
             else:
                 _write(trained, task, scratch, target, merge, warn)
+            if trained.layout.labels and not (scratch / "config.json").exists():
+                (scratch / LABELS).write_text(json.dumps(trained.layout.labels) + "\n")
             scratch.replace(target)
     except SafetensorError as error:
         raise StoreError(f"writing {folder} failed: {error}") from None
@@ -110,7 +116,7 @@ def _validate_tabular(model: Model, *, onnx: bool, has_torch_options: bool) -> N
 
 
 def _write(model: Model, task: Task, scratch: Path, target: Path, merge: bool, warn: Callable[[str], None]) -> None:
-    module = _load_module(model, task, merge)
+    module = _load_module(model, task, merge, warn)
     if module is None:
         _write_arrays(model, scratch / WEIGHTS)
         module = _load_flower_module(task, scratch / WEIGHTS)
@@ -138,12 +144,12 @@ def _write_onnx(
     from .onnx_export.torch_graph import write_torch_graph
 
     tokenizer = _find_tokenizer(task)
-    write_torch_graph(_load_module(model, task, merge), torch_task, scratch, inputs, tokenizer, warn)
+    write_torch_graph(_load_module(model, task, merge, warn), torch_task, scratch, inputs, tokenizer, warn)
     if tokenizer is not None:
         tokenizer.save_pretrained(scratch)
 
 
-def _load_module(model: Model, task: Task, merge: bool) -> Any:
+def _load_module(model: Model, task: Task, merge: bool, warn: Callable[[str], None]) -> Any:
     """Return the task's module with the model's weights, or None if the task has none."""
     torch_task = find_torch_task(task)
     module: Any = torch_task.fresh() if torch_task else None
@@ -152,8 +158,10 @@ def _load_module(model: Model, task: Task, merge: bool) -> Any:
     if module is None:
         return None
     from ...training.conversion import load_model
+    from ..torch_classes import name_outputs
 
     load_model(module, model)
+    name_outputs(module, model.layout.labels, warn)
     module = getattr(module, "_orig_mod", module)
     if merge:
         from .adapter_export import merge_adapter

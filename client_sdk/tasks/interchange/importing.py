@@ -14,6 +14,7 @@ from ....models.interchange.checkpoint import Checkpoint, is_foedus_model, open_
 from ....models.interchange.matching import Match, match_checkpoint
 from ....models.interchange.schema import ModelSchema
 from ....models.modelfile import Model, ModelFile
+from ...class_numbering import choose_labels, read_classes
 from ...task import Task
 from .description import ModuleDescription
 from .modules import find_torch_task
@@ -52,7 +53,7 @@ def import_model(
             return file.read()
     schema, match = _match_task(open_checkpoint(path), task, patterns)
     model = assemble_model(schema, match, seed=seed, initial=task.initial(seed) if match.new or match.base else None)
-    model = replace(model, frozen=dict(model.frozen))
+    model = replace(model, frozen=dict(model.frozen)).with_labels(choose_labels(read_classes(task)))
     for warning in match.warnings:
         warn(warning)
     return model

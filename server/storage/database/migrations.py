@@ -425,4 +425,7 @@ MIGRATIONS: tuple[str, ...] = (
     """
     CREATE TABLE ledger_states (site TEXT PRIMARY KEY, sealed BLOB NOT NULL) STRICT;
     """,
+    """
+    CREATE TABLE run_labels (run TEXT PRIMARY KEY, labels_json TEXT NOT NULL) STRICT;
+    """,
 )

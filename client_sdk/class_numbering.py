@@ -1,0 +1,190 @@
+"""The comparison of a task's class names with a run's. docs/guides/class-names.md states the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from ..core.class_names import Names, are_indices, locate_names, validate_names
+from ..errors import ConfigError
+
+MATCHED = "matched"  # the site uses the run's numbers
+FULL = "full"  # the site names as many classes as the model has outputs, but the run's names do not apply
+PARTIAL = "partial"  # the same, but it names fewer
+UNKNOWN = "unknown"  # the run has names, and nothing says how the site numbers its classes
+CONFLICT = "conflict"  # this one never leaves the site
+
+_WORST_FIRST = (CONFLICT, PARTIAL, UNKNOWN, FULL, MATCHED)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredNames:
+    """The class names of a dataset, by number. An unused number has the name "".
+
+    Attributes:
+        is_certain: False if a wrapper around the dataset may change its targets.
+        is_consistent: False if the parts of a concatenated dataset have different names.
+    """
+
+    names: Names
+    is_certain: bool = True
+    is_consistent: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class DeclaredNames:
+    """What a task says about its classes without its data.
+
+    Attributes:
+        names: The task's ``labels``, or else its model's ``id2label``.
+        is_explicit: Whether they are the task's ``labels``. An ``id2label`` may be left over from another head.
+        num_classes: The number of classes that the model can predict, or 0 if unknown.
+    """
+
+    names: Names = ()
+    is_explicit: bool = False
+    num_classes: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class TaskClasses:
+    """All that a task knows of its classes.
+
+    Attributes:
+        sets: The names of the training set and of the held-out set, as far as the task has these sets.
+        can_renumber: Whether foedus can change the numbers in the task's batches.
+    """
+
+    declared: DeclaredNames
+    sets: tuple[StoredNames | None, ...] = (None,)
+    can_renumber: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Numbering:
+    """The result of a comparison. ``table`` has the run's number for each own one, and is empty if they are equal."""
+
+    status: str = ""
+    table: tuple[int, ...] = ()
+
+
+def read_classes(task: Any, *, probe: bool = False) -> TaskClasses | None:
+    """Return the classes of a task, or of one that it wraps. ``can_renumber`` needs ``probe``, which reads a batch."""
+    while task is not None and not hasattr(task, "describe_classes"):
+        task = getattr(task, "task", None)
+    if task is None:
+        return None
+    classes: TaskClasses | None = task.describe_classes(probe=probe)
+    return classes
+
+
+def choose_labels(classes: TaskClasses | None) -> Names:
+    """Return the class names of a new model, or none if the task cannot name every output."""
+    if classes is None:
+        return ()
+    declared = classes.declared
+    if declared.is_explicit:
+        return declared.names
+    for stored in filter(None, classes.sets):
+        if declared.names and (_fits(stored.names, declared.names) or are_indices(stored.names)):
+            continue
+        if len(stored.names) == declared.num_classes and stored.is_consistent:
+            return _keep_valid(stored.names)
+    return _keep_valid(declared.names)
+
+
+def compare_classes(labels: Names, classes: TaskClasses | None) -> Numbering:
+    """Return the worst result among a task's sets, with a table if any of them is renumbered."""
+    if classes is None:
+        return Numbering(UNKNOWN * bool(labels))
+    results = [compare_set(labels, classes.declared, stored) for stored in classes.sets]
+    table = max((result.table for result in results), default=())
+    if table and not classes.can_renumber:
+        return Numbering(CONFLICT)
+    statuses = {result.status for result in results}
+    if MATCHED in statuses and not table:  # a set without names is most likely numbered like the other one
+        statuses.discard(UNKNOWN)
+    if FULL in statuses and len({stored.names for stored in classes.sets if stored}) > 1:
+        statuses.add(PARTIAL)  # the two sets disagree, so they cannot both have the full list
+    return Numbering(next((status for status in _WORST_FIRST if status in statuses), ""), table)
+
+
+def compare_set(labels: Names, declared: DeclaredNames, stored: StoredNames | None) -> Numbering:
+    """Compare the numbering of one dataset with the run's ``labels``, which may be empty."""
+    if not labels and declared.is_explicit:
+        result = compare_set(declared.names, declared, stored)
+        if result.status == MATCHED:  # only with the task's own list
+            return Numbering("", result.table)
+        return result
+    if stored is None:
+        return _compare_declared(labels, declared)
+    if not stored.is_consistent:
+        return Numbering(CONFLICT if labels else PARTIAL)
+    if not labels:
+        return Numbering(_count_names(stored.names, declared))
+    if _fits(stored.names, labels):
+        result = _match(stored.names, labels)
+        if result.table and not stored.is_certain:
+            return Numbering(CONFLICT)
+        return result
+    is_foreign = _is_foreign(stored.names, labels)
+    if is_foreign and (are_indices(stored.names) or not stored.is_certain):  # the names say nothing about the targets
+        return _compare_declared(labels, declared)
+    if is_foreign and are_indices(labels):
+        return Numbering(_count_names(stored.names, declared) or UNKNOWN)
+    if declared.names and _fits(declared.names, labels) and (is_foreign or not declared.is_explicit):
+        # The run has this task's own declared names, and the dataset has other words, as under a pretrained head.
+        return Numbering(_count_names(stored.names, declared) or UNKNOWN, _match(declared.names, labels).table)
+    return Numbering(CONFLICT)
+
+
+def _compare_declared(labels: Names, declared: DeclaredNames) -> Numbering:
+    if not declared.names:
+        return Numbering(UNKNOWN * bool(labels))
+    if not labels:
+        return Numbering(FULL)
+    if _fits(declared.names, labels):
+        return _match(declared.names, labels)
+    if not _is_foreign(declared.names, labels):
+        return Numbering(CONFLICT)
+    if not declared.is_explicit or are_indices(declared.names) or are_indices(labels):
+        return Numbering(UNKNOWN)
+    return Numbering(CONFLICT)
+
+
+def _count_names(names: Names, declared: DeclaredNames) -> str:
+    if len(names) == declared.num_classes:
+        return FULL
+    if len(names) < declared.num_classes:
+        return PARTIAL
+    return ""  # the model does not predict these classes
+
+
+def _locate(own: Names, labels: Names) -> list[int | None]:
+    return [position for name, position in zip(own, locate_names(own, labels), strict=True) if name]
+
+
+def _fits(own: Names, labels: Names) -> bool:
+    positions = _locate(own, labels)
+    return None not in positions and len(set(positions)) == len(positions) and len(own) <= len(labels)
+
+
+def _is_foreign(own: Names, labels: Names) -> bool:
+    return all(position is None for position in _locate(own, labels))
+
+
+def _match(own: Names, labels: Names) -> Numbering:
+    """Return the numbering of names that fit. The run's other classes fill the unused numbers."""
+    positions: Sequence[int | None] = [*locate_names(own, labels), *[None] * (len(labels) - len(own))]
+    if all(position in (None, number) for number, position in enumerate(positions)):
+        return Numbering(MATCHED)
+    unused = iter(sorted(set(range(len(labels))).difference(positions)))
+    return Numbering(MATCHED, tuple(next(unused) if position is None else position for position in positions))
+
+
+def _keep_valid(names: Names) -> Names:
+    try:
+        return validate_names(names)
+    except ConfigError:  # there are gaps, or too many
+        return ()

@@ -1,0 +1,138 @@
+"""The review of a run's class names. The site's own names stay here, and few lists of names get an answer."""
+
+from __future__ import annotations
+
+import json
+import logging
+from dataclasses import dataclass
+
+from ...core.class_names import Names, locate_names, normalise_name
+from ...core.logs import log_event
+from ...core.parameters import use_parameters
+from ...errors import Objection
+from ...plan import LocalTraining
+from ...protos.objections import is_outranked
+from ..class_numbering import CONFLICT, MATCHED, UNKNOWN, TaskClasses, compare_classes, read_classes
+from ..home import SiteHome
+from ..isolation.call import Call, Control, Interrupted
+from ..isolation.failures import redact_error
+from ..isolation.site_tasks import SiteTask, call_task, get_name
+from ..storage.run_labels import LabelStore
+from ..studies.review import RunRequest
+from ..task import Task
+
+log = logging.getLogger(__name__)
+
+MAX_ANSWERS = 2  # the second is for the operator's correction
+
+_FIX = "list the classes of all sites as labels=[...] in the task, and submit a new initial model"
+# One text for every cause, because the cause depends on the data.
+_CONFLICT = Objection(
+    "labels/conflict",
+    "the site cannot match its class labels with the run's; its log says why",
+    fix=_FIX,
+    code="ConfigError",
+)
+_OUTRANKED = Objection(
+    "labels/unverified",
+    "the site's class labels may be numbered differently from those of the other sites",
+    fix=_FIX,
+    code="ConfigError",
+)
+_TOO_MANY = Objection(
+    "labels/too-many-lists",
+    f"the site has compared its class labels with {MAX_ANSWERS} other lists, and more answers could reveal its classes",
+    fix="use one of those lists, or ask its administrator to delete labels/answers-* in the site's home",
+)
+_CHANGED = Objection("labels/changed", "the run's class labels have changed since the site accepted them")
+
+
+@dataclass(frozen=True, slots=True)
+class ReadClasses(Call[TaskClasses | None]):
+    """Return what the task and its datasets say about their classes."""
+
+    training: LocalTraining
+
+    def perform(self, task: Task, _control: Control) -> TaskClasses | None:
+        with use_parameters(self.training.parameters):  # they may select the data
+            return read_classes(task, probe=True)
+
+
+def _ask_classes(task: SiteTask, training: LocalTraining, control: Control) -> TaskClasses | None:
+    """Return a task's classes, or None if it names none or crashes. The first job then reports the crash."""
+    try:
+        return call_task(task, ReadClasses(training), control)
+    except Interrupted:
+        raise
+    except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+        log_event(log, "classes_not_read", logging.WARNING, task=get_name(task), reason=str(redact_error(error)))
+        return None
+
+
+def review_classes(
+    home: SiteHome, task: SiteTask, request: RunRequest, best: str, control: Control
+) -> tuple[str, list[Objection]]:
+    """Return the site's numbering for its review, and its objections. Without any, store the run's names for its jobs.
+
+    ``task.labels`` are the run's names, and ``best`` is the best numbering that the server knows among its sites.
+    """
+    store, run, labels = LabelStore(home), request.run, task.labels
+    accepted = store.read(run)
+    if accepted and accepted != labels:
+        return "", [_CHANGED]
+    classes = _ask_classes(task, request.plan.training, control)
+    numbering = compare_classes(labels, classes)
+    if labels and classes and not accepted and not _may_answer(store, task, classes, numbering.status):
+        return "", [_TOO_MANY]
+    if numbering.status == CONFLICT:
+        log_event(log, "classes_differ", logging.WARNING, run=run, reason=_explain(labels, classes))
+        return "", [_CONFLICT]
+    status = numbering.status
+    if is_outranked(status, best):
+        if not request.rounds_trained:
+            log_event(log, "classes_differ", logging.WARNING, run=run, reason=_explain(labels, classes))
+            return "", [_OUTRANKED]
+        status = UNKNOWN  # leaving now would not undo its updates
+    if numbering.table:
+        log_event(log, "classes_renumbered", run=run)
+    store.save(run, labels)
+    return status, []
+
+
+def _may_answer(store: LabelStore, task: SiteTask, classes: TaskClasses, status: str) -> bool:
+    """Count a list of names against the limit, unless earlier answers imply this one.
+
+    Otherwise a server could leave out one name after another, and learn from the objections which ones the site holds.
+    """
+    own = sorted({name for stored in classes.sets if stored for name in stored.names} or classes.declared.names)
+    if not own:
+        return True
+    subject, asked = json.dumps([get_name(task), own]), [normalise_name(name) for name in task.labels]
+    answers = store.read_answers(subject)
+    for earlier, result in answers:
+        if earlier == asked:
+            return True
+        if result == status == MATCHED and classes.can_renumber and set(earlier) <= set(asked):
+            return True
+    if len(answers) >= MAX_ANSWERS:
+        return False
+    store.save_answers(subject, [*answers, (asked, status)])
+    return True
+
+
+def _explain(labels: Names, classes: TaskClasses | None) -> str:
+    """Return the cause of an objection, for the site's own log."""
+    if classes is None:
+        return "the task names no classes"
+    sets = [stored for stored in classes.sets if stored]
+    own = tuple(dict.fromkeys(name for stored in sets for name in stored.names if name)) or classes.declared.names
+    if not all(stored.is_consistent for stored in sets):
+        return "the parts of a ConcatDataset have different classes"
+    labels = labels or classes.declared.names
+    if not labels:
+        return f"the run has no class names, and a dataset does not name all {classes.declared.num_classes} classes"
+    if unknown := [name for name, found in zip(own, locate_names(own, labels), strict=True) if found is None]:
+        return f"the run has no class named {', '.join(map(repr, unknown[:10]))}"
+    if not all(stored.is_certain for stored in sets):
+        return "a wrapper may change the dataset's targets; give it an attribute 'classes' with their names"
+    return "the numbers differ from the run's, and foedus cannot change the targets of this task's batches"

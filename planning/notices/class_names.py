@@ -1,0 +1,38 @@
+"""The warning that the sites of a run may number their classes differently."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from ...core.notice import Notice
+
+MAX_NAMED = 10
+
+_FIX = "List the classes of all sites as labels=[...] in the task, and submit a new initial model."
+
+
+def check_numbering(numberings: Mapping[str, str], *, has_names: bool) -> Iterator[Notice]:
+    """Yield a warning unless all sites use the run's class names, or nobody has any.
+
+    ``numberings`` has the ``StudyReview.numbering`` of each site that takes part, and "" for one that does not review.
+    """
+    if has_names:
+        if sites := [site for site, numbering in numberings.items() if numbering != "matched"]:
+            yield Notice(
+                "labels_unverified",
+                f"The class labels at {_list(sites)} cannot be compared with the model's, so their numbers are used as "
+                f"they are. If they mean other classes, the model and its metrics are wrong. {_FIX} Upgrade any site "
+                "of release 0.3.0 or earlier.",
+            )
+    elif len(numberings) > 1 and any(numberings.values()):
+        text = "The initial model has no class labels, so the sites' numbering of their classes cannot be compared."
+        if partial := [site for site, numbering in numberings.items() if numbering in ("partial", "unknown")]:
+            text += f" The data at {_list(partial)} does not name every output, so its numbers may be shifted."
+        yield Notice("labels_unverified", f"{text} {_FIX}")
+
+
+def _list(sites: list[str]) -> str:
+    text = ", ".join(sorted(sites)[:MAX_NAMED])
+    if len(sites) > MAX_NAMED:
+        return f"{text} and {len(sites) - MAX_NAMED} more"
+    return text
