@@ -112,6 +112,7 @@ SIZE = _exact("the number of examples that the site trains on, and its steps", W
 SUMMED_SIZE = _exact(
     "the number of examples, in a sum over all sites; two sums that differ by one site reveal it", When.WEIGHTED
 )
+NOISE_LEVEL = _exact("the amount of noise in the update, which depends on the site's size", When.DP_SGD, When.SIZE_KEPT)
 TRAINING_METRICS = _exact("training metrics", When.SIZE_SENT, When.NO_DP_SGD)
 OVERLAP = _exact("whether held-out records were also trained on", When.EXACT_METRICS, When.NO_DP_SGD)
 FIT = (
@@ -176,8 +177,8 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("TensorRule", "names adapter_names part optional fill converted", SETUP),
     # Uploads and downloads.
     ("InlineUpdate", "number", CONTROL),
-    ("InlineUpdate", "content", (*UPDATE, *SUMMED_SIZE)),
-    ("UploadMessage", "chunk", (*UPDATE, *SUMMED_SIZE)),
+    ("InlineUpdate", "content", (*UPDATE, *SUMMED_SIZE, *NOISE_LEVEL)),
+    ("UploadMessage", "chunk", (*UPDATE, *SUMMED_SIZE, *NOISE_LEVEL)),
     ("UploadMessage", "split_link", SERVICE),
     ("UploadHeader", "run round model_sha256 layout_sha256", CONTROL),
     ("UploadHeader", "num_bytes sha256 masked", UPDATE),
