@@ -26,6 +26,7 @@ from .rounds.best_model_upgrade import upgrade_best_models
 from .rounds.buffer import list_buffered, list_training, make_training_work
 from .rounds.evaluation_gaps import conclude_evaluation_only, describe_missing_metrics, require_first_metrics
 from .rounds.membership import describe_missed, record_round, warn_of_exclusions
+from .rounds.pausing import pause_if_futile, warn_of_divergence
 from .rounds.peers import describe_unmerged
 from .rounds.stopping import check_privacy_budget, is_last_round
 from .run_files import fetch_models, fetch_received
@@ -101,7 +102,7 @@ class RunManager:
         return run
 
     def hold(self, id: str, reason: str) -> None:
-        """Pause a run after a server-side failure, such as a full disk."""
+        """Pause a run without an operator, as after a server-side failure such as a full disk."""
         task = self._tasks.pop(id, None)
         if task is not None and task is not asyncio.current_task():
             task.cancel()
@@ -186,6 +187,9 @@ class RunManager:
             last = self._fed.rounds.last(run.id)
             if run.plan.trains and last is not None and last.state in (RoundState.COMMITTED, RoundState.EVALUATED):
                 record_round(self._fed, run, last)
+                warn_of_divergence(self._fed, run, last)
+                if not is_last_round(run, last) and pause_if_futile(self._fed, run, last):
+                    return
             if last is not None and last.state is RoundState.EVALUATED and is_last_round(run, last):
                 warn_of_exclusions(self._fed, run)
                 self._end(run.id, RunState.FINISHED, self._conclude(run, last))

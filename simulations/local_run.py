@@ -19,8 +19,10 @@ from ..models.modelfile import Model, ModelFile
 from ..models.site_state import SiteState
 from ..plan import PROTECTIONS, Plan
 from ..protos.v1 import operations_pb2
+from ..server.api.client import Client
 from ..server.api.privacy import find_privacy_loss
 from ..server.api.results import Run
+from ..server.rounds.pausing import was_paused
 from .history import History, Round
 from .launch import RunningFederation, local_federation
 from .notices import describe_early_end
@@ -50,7 +52,7 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
         client = federation.client
         submitted = client.submit(_remove_time_limits(plan), initial)
         try:
-            run = client.wait(submitted, warn=lambda _: None)  # the notices repeat its warning
+            run = _wait(client, submitted.id)
         except RoundFailed:
             raise RoundFailed(f"the simulated run has failed: {client.status(submitted).reason}") from None
         path = client.fetch(run, path=federation.folder / "last.safetensors").path
@@ -66,6 +68,16 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
             privacy=run.privacy,
             privacy_loss=find_privacy_loss(run.plan, site_epsilon, run.privacy_by_site),
         )
+
+
+def _wait(client: Client, id: str) -> Run:
+    """Wait until a run has finished. Stop it if it pauses to keep its budget, since nobody would resume it."""
+    while not (status := client.status(id)).ended:
+        if was_paused(notice.code for notice in status.notices):
+            client.stop(id)
+            return client.show(id)
+        time.sleep(POLL_SECONDS)
+    return client.wait(id, warn=lambda _: None)  # the notices repeat its warning
 
 
 def _name_members(sites: Collection[str]) -> dict[str, str]:

@@ -12,6 +12,7 @@ from ..planning.notices.compression import check_overshoot
 from ..planning.notices.evaluation import check_bounds
 from ..planning.resolver import RunSpec
 from ..server.monitoring.notice_sources.metrics import check_reported
+from ..server.rounds.pausing import was_paused
 from .history import History
 
 log = logging.getLogger(__name__)
@@ -33,6 +34,9 @@ def describe_early_end(reason: str, num_rounds: int, plan: Plan) -> Iterator[Not
 def attach_notices(spec: RunSpec, history: History) -> History:
     """Return the history with its ``spec`` and all notices. Log the warnings that ``spec`` does not have."""
     plan, found = spec.plan, list(history.notices)
+    if was_paused(notice.code for notice in found):
+        text = f"The simulation ended after {len(history.rounds)} of {plan.rounds} rounds, where a real run pauses."
+        found = [notice for notice in found if notice.code != "run_ended_early"] + [Notice("run_ended_early", text)]
     found += [notice for round in history.rounds for notice in check_bounds(plan, round.metrics)]
     found += check_overshoot(plan, [loss for _, loss in history.curve("loss")])
     if plan.adapts_uploads or plan.adapts_words or plan.adapts_downloads:

@@ -25,6 +25,7 @@ from ..planning.check.traffic import estimate_round_traffic
 from ..planning.outline import RoundOutline
 from ..planning.ported_training import adopt_best_metric, build_notices, describe_ported, list_changes
 from ..server.api.inputs import PlanSource, load_plan
+from ..server.rounds.pausing import was_paused
 from ..server.storage.records import RunState
 from .class_names import add_labels, agree_on_labels
 from .engines import (
@@ -249,7 +250,7 @@ def run_untimed(
     """Run a resolved plan in the in-process loop. It gives the same models as the virtual clock, but faster."""
     initial = initial or next(iter(tasks.values())).initial(plan.seed)
     executor = (GossipExecutor if plan.gossip else SynchronousExecutor)(plan, tasks, initial, vectorised=vectorised)
-    rounds = run_rounds(executor, plan.rounds, plan.evaluation, executor.has_reached_target)
+    rounds = run_rounds(executor, plan.rounds, plan.evaluation, executor.has_reached_target, executor.pauses_after)
 
     def complete(round: Round) -> Round:
         (up, down), site_metrics = executor.traffic.get(round.number, (0, 0)), executor.site_metrics
@@ -273,7 +274,7 @@ def _run_in_virtual_time(plan: Plan, tasks: Mapping[str, Task], initial: Model, 
     cohort = plan.cohort.model_copy(update={"exclude": ()})  # only the admitted sites exist
     plain = remove_protection(plan).model_copy(update={"cohort": cohort})
     result = run_in_time(plain, tasks, fleet or INSTANT_FLEET, seed=plan.seed, initial=initial)
-    if result.run.state is not RunState.FINISHED:
+    if result.run.state is not RunState.FINISHED and not was_paused(notice.code for notice in result.notices):
         raise RoundFailed(f"the simulated run is {result.run.state}: {result.run.reason}")
     uploads = [activity for activity in result.stints if activity.doing == "upload"]
     rounds = (

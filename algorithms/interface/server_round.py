@@ -60,6 +60,8 @@ class ServerRound:
         inform: Shows the operator a statement about the run. Only the first is kept.
         layout: The model's layout.
         num_updates: The number of updates, including those that the rule left out.
+        is_robust: The aggregation rule tolerates Byzantine sites.
+        pause: Shows the operator a warning, and pauses the run after this round. A run is paused only once for this.
     """
 
     number: int
@@ -76,3 +78,5 @@ class ServerRound:
     inform: Callable[[str], None] = lambda _text: None
     layout: Layout | None = None
     num_updates: int = 0
+    is_robust: bool = False
+    pause: Callable[[str], None] = lambda _text: None

@@ -22,7 +22,7 @@ from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, 
 from .direction import Tuning as Tuning
 from .direction import precondition, undo_precondition
 from .recipe import Body, GroupSettings, choose_settings, divide_sensitivity
-from .statistics import Scales, count_statistics, estimate_scales, list_norms
+from .statistics import Floats, Scales, count_statistics, estimate_scales, lacks_signal, list_norms
 
 STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
 DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, above which little is learned
@@ -31,6 +31,10 @@ ROBUST_MEASUREMENT_NOISE, ROBUST_TRAINING_NOISE = 1.5, 1.25
 NOISE_LEVELS_PER_OCTAVE = 8
 # These rules keep the most central updates. In units of the noise, those would be the smallest sites'.
 _SELECTING_RULES = ("krum", "multi-krum", "bulyan", "bulyan-selection", "mda", "dnc")
+_NO_SIGNAL = (
+    "Most records probably fail in the task, or have no gradient: run 'foedus site doctor' at the sites, and read "
+    "their logs."
+)
 
 
 class AutoTune(Algorithm):
@@ -109,14 +113,20 @@ class AutoTune(Algorithm):
             return update_D, state
         structure = find_structure(round.layout)
         measurement_noise, training_noise = _read_noise(round.extras)
+        root = math.sqrt(max(round.num_updates, len(round.sites)))
+        statistics_S, warnings = round.extras[STATISTICS].astype(np.float64), []
+        if lacks_signal(structure, statistics_S, measurement_noise / root, initial=not state):
+            if not state:
+                warnings += _raise_alarm(structure, statistics_S, measurement_noise / root, round)
+            statistics_S = np.zeros_like(statistics_S)  # settings from a peak of the noise can be absurd
         caution = 1.0
         if self.units:
             measurement_noise, caution = ROBUST_MEASUREMENT_NOISE * measurement_noise, ROBUST_TRAINING_NOISE
         scales = estimate_scales(
             structure,
             _read_scales(structure, state) if state else None,
-            round.extras[STATISTICS].astype(np.float64),
-            measurement_noise / math.sqrt(max(round.num_updates, len(round.sites))),
+            statistics_S,
+            measurement_noise / root,
         )
         body = _measure_body(structure, round.layout, round.received_D)
         body = Body(body.size, float(state["body"][0])) if state else body
@@ -126,7 +136,8 @@ class AutoTune(Algorithm):
         if not state:
             round.inform(_describe_settings(groups))
             drowning = self._check_noise(structure, noise / scales.share, round)
-            if warnings := [*drowning, *_check_rate(chosen, groups, round.training)]:
+            warnings += [*drowning, *_check_rate(chosen, groups, round.training)]
+            if warnings:
                 round.notify(" ".join(warnings))
         settings = [value for one in groups.values() for value in (one.clip_norm, one.step)]
         return update_D, {
@@ -192,6 +203,14 @@ def _round_noise(levels: Vector) -> Vector:
     octaves = np.log2(levels, out=np.full(len(levels), -np.inf), where=levels > 0)
     rounded = np.exp2(np.round(NOISE_LEVELS_PER_OCTAVE * octaves) / NOISE_LEVELS_PER_OCTAVE)
     return np.asarray(rounded, np.float32)
+
+
+def _raise_alarm(structure: Structure, statistics_S: Floats, deviation: float, round: ServerRound) -> list[str]:
+    """Pause a run whose first statistics lack a signal. Return a warning instead if one site could have hidden it."""
+    if not lacks_signal(structure, statistics_S, deviation, initial=True, robust=round.is_robust):
+        return [f"The statistics of round 1 show no signal, unless a Byzantine site hides it. {_NO_SIGNAL}"]
+    round.pause(f"The statistics of round 1 are pure noise. {_NO_SIGNAL}")
+    return []
 
 
 def _read_noise(extras: Tensors) -> list[float]:

@@ -4,7 +4,7 @@ Each record contributes one vector of norm at most 1. It holds the direction of 
 histograms of a few norms. A layer's *error* is the gradient of its bias. With class weights, the lowest bin of the
 first round's histogram of the loss also holds the record's share of the clip norm minus 1, which is otherwise zero.
 
-Shape suffixes: I inputs of a layer, H bins, S all statistics.
+Shape suffixes: I inputs of a layer, H bins, S all statistics, T typical histograms.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
 
 import numpy as np
 import numpy.typing as npt
@@ -27,6 +28,10 @@ _FIRST_SPREAD, _LATER_SPREAD = 4.0, 1.0  # of the prior of a histogram's mode, i
 _SHIFT_SHARE = 0.5  # of a record's squared norm; the histograms share the rest
 _CLIP_SHARE_WEIGHT = math.sqrt(0.5)  # of the share of the clip norm, within the histogram of the loss
 _LEAST_SHARE = 0.01
+_SPREADS = (0.0, 1.0, 2.0, 4.0)  # standard deviations of the records' norms, in octaves
+_LEAST_ODDS = 1e-3  # a signal is ruled out below this likelihood ratio to pure noise
+_ROBUST_HEIGHT = 0.35  # the part of a histogram that is assumed to survive a Byzantine site
+_VISIBLE = 4.5  # a peak or dip of this many standard deviations is not noise
 _CENTRING_ERROR = 0.1  # relative error of a shift, apart from its noise
 
 # The norms that are estimated, with the values expected before any measurement.
@@ -133,6 +138,44 @@ def estimate_scales(structure: Structure, before: Scales | None, mean_S: Floats,
         for name in names:
             norms[name] *= math.sqrt(min(1.0, max(0.0, 1 - length**2) + uncertainty))
     return Scales(centres, norms if structure.head else norms | {"error": 1.0}, share)
+
+
+def lacks_signal(
+    structure: Structure, mean_S: Floats, deviation: float, *, initial: bool, robust: bool = False
+) -> bool:
+    """Return whether the statistics look like pure noise, although working sites would have risen above that noise.
+
+    Noise that merely hides the histograms rules nothing out, so small sites are not taken for broken ones. With
+    ``robust``, the answer is no if a Byzantine site could have hidden the signal from a median.
+    """
+    names = list_norms(structure)
+    by_name = zip(names, mean_S[-len(names) * len(_OCTAVES_H) :].reshape(len(names), -1), strict=True)
+    _, weight = _weigh_blocks(structure, initial=initial)
+    histograms = {name: one_H / weight for name, one_H in by_name if initial or name not in _INITIAL_ONLY}
+    # Most bins are empty. They show the real noise, which exceeds the stated one if sites are unequal or Byzantine.
+    noise = max(deviation / weight, math.sqrt(np.mean(np.square([*histograms.values()]))), 1e-6)
+    shapes_TH = _list_shapes() * (_ROBUST_HEIGHT if robust else 1.0)
+    lengths_T, log_odds = np.linalg.norm(shapes_TH, axis=1) / noise, 0.0
+    for name, histogram_H in histograms.items():
+        scores_T = shapes_TH @ histogram_H / (lengths_T * noise**2)
+        if np.abs(scores_T).max() > _VISIBLE:  # a dip is the work of a Byzantine site
+            return False
+        own = np.logaddexp.reduce(lengths_T * scores_T - lengths_T**2 / 2) - math.log(len(shapes_TH))
+        if name in ("body", "first"):  # a head that starts at zero leaves them empty
+            own = np.logaddexp(own, 0.0) - math.log(2)
+        log_odds += own
+    return log_odds < math.log(_LEAST_ODDS)
+
+
+@cache
+def _list_shapes() -> Floats:
+    """Return the histograms of log-normally distributed norms, for a range of medians and spreads."""
+    octaves = _CANDIDATES[::8]
+    shapes = []
+    for spread in _SPREADS:
+        weights = np.exp(-0.5 * ((octaves[:, None] - octaves) / max(spread, 1e-3)) ** 2)
+        shapes.append(weights / weights.sum(axis=1, keepdims=True) @ _make_bumps(octaves))
+    return np.concatenate(shapes)
 
 
 def _weigh_blocks(structure: Structure, *, initial: bool) -> tuple[float, float]:

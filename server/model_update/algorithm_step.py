@@ -23,6 +23,8 @@ from .aggregate import Aggregate, StepContext
 from .algorithm_state import AlgorithmState, write_algorithm_state
 from .combine import AlgorithmResult, ServerHalf
 
+ALGORITHM_ALARM = "algorithm_alarm"  # the code of the warning that ``ServerRound.pause`` records
+
 
 def build_server_half(plan: Plan, context: StepContext, aggregate: Aggregate) -> ServerHalf | None:
     """Return the server half of the plan's algorithm for one round, or None if it has none."""
@@ -67,6 +69,8 @@ class AlgorithmStep:
             inform=lambda text: notices.append(Notice("algorithm_statement", text, "info")),
             layout=model.layout,
             num_updates=len(self.aggregate.scores),
+            is_robust=aggregator_for(self.plan.aggregator).rule.f != 0,
+            pause=lambda text: notices.append(Notice(ALGORITHM_ALARM, text)),
         )
         return self._run(round, notices)
 

@@ -28,7 +28,9 @@ from ...server.monitoring.notice_sources.overlap import warn_of_overlap
 from ...server.monitoring.notice_sources.private_metrics import warn_of_omitted
 from ...server.monitoring.notice_sources.weights import check_weights, relate_weights
 from ...server.rounds.comparison import Score
+from ...server.rounds.divergence import NUM_RECENT, Readings, check_divergence, read_reports, read_sum
 from ...server.rounds.model_selection import Attendance, Selection, has_reached_target, update_selection
+from ...server.rounds.pausing import describe_pause, find_cause
 from ...server.rounds.pooling.counts import choose_layout
 from ...server.rounds.pooling.outcome import combine_reports, combine_sum
 from ...server.storage.records import Notice
@@ -62,6 +64,7 @@ class TaskExecutor:
         self._num_excluded: Counter[str] = Counter()
         self._weights: list[tuple[int, str, float | None]] = []
         self._selection = Selection()
+        self._readings: list[Readings] = []
         self._splits = {site: SplitHistory() for site in tasks}
         self._staged: dict[str, SiteState] = {}
         self._broadcast: Tensors = {}
@@ -84,6 +87,14 @@ class TaskExecutor:
     def has_reached_target(self) -> bool:
         """Return whether a comparable evaluation has met the plan's target."""
         return has_reached_target(self.plan, self._selection)
+
+    def pauses_after(self, number: int) -> bool:
+        """Return whether a server would pause the run after this round, and record that."""
+        cause = find_cause(self.plan, self.notices.values())
+        if cause is None or number == self.plan.rounds:
+            return False
+        self._record([describe_pause(cause, number)], number)
+        return True
 
     def list_notices(self) -> Iterator[Notice]:
         """Yield the notices of a finished run."""
@@ -131,9 +142,15 @@ class TaskExecutor:
                 own = None if layout is None else Counts.from_text(counts[site])
                 sum_K = sum_K + encode_metrics(count, values, names, own)
             outcome = combine_sum(plan, number, sum_K, models, layout, lacking)
+            readings = read_sum(outcome.metrics, outcome.pooled)
         else:
             outcome = combine_reports(plan, number, reports, counts)
             self.site_metrics[number] = {site: values for site, _, values in reports if values}
+            readings = read_reports(plan, reports, {})
+        if readings and plan.example_privacy is not None:
+            self._readings.append(readings)
+            if notice := check_divergence(plan, self._readings[0], self._readings[-NUM_RECENT:]):
+                self._record([notice], number)
         self.pooled[number] = outcome.pooled
         self._record(outcome.notices, number)
         return outcome.metrics, outcome.score

@@ -31,11 +31,12 @@ def run_rounds(
     num_rounds: int,
     evaluation: Evaluation = NO_EVALUATION,
     has_reached_target: Callable[[], bool] | None = None,
+    pauses_after: Callable[[int], bool] = lambda _number: False,
 ) -> tuple[Round, ...]:
     """Run ``num_rounds`` rounds, evaluating on schedule and stopping early at the evaluation target.
 
     An executor that knows each site's metrics supplies ``has_reached_target``, so that only comparable evaluations end
-    the run. Otherwise every evaluation counts.
+    the run. Otherwise every evaluation counts. The run also ends where a server would pause it.
     """
     rounds = []
     for number in range(1, num_rounds + 1):
@@ -44,5 +45,7 @@ def run_rounds(
         rounds.append(Round(number=number, metrics=metrics))
         value = metrics.get(evaluation.metric)
         if has_reached_target() if has_reached_target else value is not None and evaluation.reached(value):
+            break
+        if pauses_after(number):
             break
     return tuple(rounds)

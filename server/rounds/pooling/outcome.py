@@ -17,6 +17,7 @@ from ....privacy.evaluation import clamp_metrics, decode_counts, decode_metrics,
 from ...monitoring.notice_sources.metrics import Report, check_evaluation_complete, check_pooled_complete
 from ...monitoring.notice_sources.pooled import check_averages, warn_of_lacking
 from ..comparison import Score, score_pooled, score_reports
+from ..divergence import estimate_planned_errors
 from ..sampling import aggregate_metrics
 from .counts import Pooling, pool_reports, pool_sum
 
@@ -75,7 +76,12 @@ def combine_sum(
     score = replace(
         score_pooled(plan, round, metrics, sites, sizes), from_counts=plan.evaluation.metric in pooling.metrics
     )
-    return _build_outcome(plan, metrics, score, pooling, tuple(check_pooled_complete(plan, sizes)))
+    outcome = _build_outcome(plan, metrics, score, pooling, tuple(check_pooled_complete(plan, sizes)))
+    if errors := estimate_planned_errors(plan, sizes, len(sites)):
+        pooled = {"metrics": [], **(outcome.pooled or {})}
+        pooled["standard_errors"] = errors | pooled.get("standard_errors", {})
+        return replace(outcome, pooled=pooled)
+    return outcome
 
 
 def _build_outcome(

@@ -1,0 +1,124 @@
+"""Detection of a diverging loss from differentially private evaluations. These functions are pure.
+
+Shape suffix: N sites.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from ...aggregators.registry import aggregator_for
+from ...core.notice import Notice
+from ...plan import EvaluationPrivacy, Plan
+from ...privacy.evaluation import calibrate, compute_total_noise
+from ..monitoring.notice_sources.metrics import Report
+
+LOSS_DIVERGED = "loss_diverged"  # the code of the notice
+GROWTH = 2.0  # a loss has diverged above this multiple of its first value
+SIGNIFICANT = 3.0  # standard errors
+OMITTED_SCORE = 4.0  # the standard errors that a site's omission of its loss counts for
+NUM_RECENT = 2  # the evaluations in a row that must show it
+_ALL_SITES = ""  # stands for the sites of a masked sum
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """A noisy mean, and the standard deviation of its noise."""
+
+    value: float
+    error: float
+
+
+Readings = Mapping[str, Mapping[str, Reading]]  # of one evaluation, by metric and site
+
+
+def read_reports(plan: Plan, reports: Iterable[Report], choices: Mapping[str, EvaluationPrivacy]) -> Readings:
+    """Return the noisy means among the sites' reports. ``choices`` has the noise that sites chose themselves."""
+    readings: dict[str, dict[str, Reading]] = {}
+    for site, count, values in reports:
+        privacy = choices.get(site) or _calibrate(plan)
+        if privacy is None or not count:
+            continue
+        for name, deviation in compute_total_noise(privacy).items():
+            if name in values and deviation > 0:
+                readings.setdefault(name, {})[site] = Reading(values[name], deviation / count)
+        # A site omits a loss that is mostly above its bound, or not a number. It decides that on noisy counts.
+        if "loss" not in values and privacy.bounds.get("loss", (1.0,))[0] <= 0:
+            readings.setdefault("loss", {})[site] = Reading(math.inf, 1.0)
+    return readings
+
+
+def read_sum(metrics: Mapping[str, float], pooled: Mapping[str, Any] | None) -> Readings:
+    """Return the noisy means of a masked sum. Exact means have no standard error."""
+    errors = (pooled or {}).get("standard_errors", {})
+    return {name: {_ALL_SITES: Reading(metrics[name], errors[name])} for name in metrics if errors.get(name)}
+
+
+def estimate_planned_errors(plan: Plan, counts: Mapping[str, int], num_sites: int) -> dict[str, float]:
+    """Return the standard errors that the plan's own noise gives the means of a masked sum of ``counts`` examples."""
+    if (privacy := _calibrate(plan)) is None:
+        return {}
+    noise = compute_total_noise(privacy)
+    return {name: noise[name] * math.sqrt(num_sites) / counts[name] for name in noise if counts.get(name, 0) > 0}
+
+
+def check_divergence(plan: Plan, first: Readings, recent: Sequence[Readings]) -> Notice | None:
+    """Return a warning if the loss has diverged between the first evaluation and each of the recent ones."""
+    if len(recent) < NUM_RECENT:
+        return None
+    num_byzantine = _count_byzantine(plan, len(recent[-1].get("loss", {})))
+    for readings in recent[-NUM_RECENT:]:
+        if _combine(_score_rises(first, readings, "loss", GROWTH), num_byzantine) < SIGNIFICANT:
+            return None
+    # Clipping can make a model overconfident, so that its loss rises while it learns.
+    drops_N = [-score for score in _score_rises(first, recent[-1], "accuracy", 1.0)]
+    if _combine(drops_N, num_byzantine) < -SIGNIFICANT:
+        return None
+    text = (
+        f"The private loss has diverged: in {NUM_RECENT} evaluations in a row it was over {GROWTH:g} times that of the "
+        "first, by more than its noise explains. The learning rate may be too high, or the sites' labels may disagree."
+    )
+    return Notice(LOSS_DIVERGED, text)
+
+
+def _count_byzantine(plan: Plan, num_sites: int) -> int:
+    if plan.evaluation.is_pooled:  # there is only the sum
+        return 0
+    tolerated = aggregator_for(plan.aggregator).rule.f
+    if tolerated is None:  # a rule such as the median tolerates any minority
+        return num_sites // 2
+    return tolerated
+
+
+def _calibrate(plan: Plan) -> EvaluationPrivacy | None:
+    if (privacy := plan.evaluation.privacy) is None:
+        return None
+    return privacy.model_copy(update={"noise_multiplier": calibrate(plan.evaluation, plan.rounds).noise_multiplier})
+
+
+def _score_rises(first: Readings, later: Readings, name: str, factor: float) -> list[float]:
+    """Return how many standard errors each site's later value lies above ``factor`` times its first."""
+    scores_N = []
+    for site, after in later.get(name, {}).items():
+        before = first.get(name, {}).get(site)
+        if before is None or math.isinf(before.value):
+            continue
+        if math.isinf(after.value):
+            scores_N.append(OMITTED_SCORE)
+            continue
+        limit = before.value + (factor - 1) * abs(before.value)  # a loss can be negative
+        score = (after.value - limit) / math.hypot(after.error, factor * before.error)
+        if not math.isnan(score):
+            scores_N.append(score)
+    return scores_N
+
+
+def _combine(scores_N: Sequence[float], num_byzantine: int) -> float:
+    """Combine standard scores by Stouffer's method, without the highest ones, which Byzantine sites can choose."""
+    kept = sorted(scores_N, reverse=True)[num_byzantine:]
+    if not kept:
+        return 0.0
+    return sum(kept) / math.sqrt(len(kept))
