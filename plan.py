@@ -113,6 +113,8 @@ class Cohort(Settings):
         reconnect_seconds: Time for which the run waits for an offline site that it could do without, once per absence.
             It then goes on with a warning. Defaults to five times ``deadline_seconds``, or less if the plan sets a
             quorum or samples its sites. See docs/guides/failures.md.
+        same_code: Require the same digest of the task's code at all sites. A site that differs is named and charges
+            nothing, and the run fails until it is resumed with equal code. By default, a difference is a warning.
     """
 
     fraction: Annotated[float, Field(gt=0, le=1)] = 1.0
@@ -128,6 +130,7 @@ class Cohort(Settings):
     sites: tuple[Name, ...] = ()
     exclude: tuple[Name, ...] = ()
     reconnect_seconds: NonNegative | None = None
+    same_code: bool = False
 
     def admits(self, site: str) -> bool:
         """Return whether ``sites`` and ``exclude`` allow a site to take part."""
@@ -137,6 +140,8 @@ class Cohort(Settings):
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Leave out the unused keys that earlier releases reject."""
         unused = {key for key in ("sites", "exclude", "reconnect_seconds") if getattr(self, key) in ((), None)}
+        if not self.same_code:
+            unused.add("same_code")
         return {key: value for key, value in handler(self).items() if key not in unused}
 
     @property

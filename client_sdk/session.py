@@ -364,6 +364,7 @@ class ServerConnection:
             self._outgoing = None
             self._ledger.end_session()
             self.reviewer.end_session()
+            self.worker.code.resume(enabled=False)
             self.worker.inline.reset(enabled=False)
             self.connected.clear()
             call.cancel()
@@ -502,6 +503,7 @@ class ServerConnection:
         self.reviewer.begin_session()
         self._server.learn(welcome.addresses, welcome.instance)
         self.worker.resume_reports(enabled=welcome.accepts_privacy_reports, accepts_units=welcome.accepts_privacy_units)
+        self.worker.code.resume(enabled=welcome.accepts_code_reports)
         self.worker.inline.reset(enabled=welcome.accepts_inline_updates)
         self.backoff.reset()
         self.attestation_problem = ""

@@ -47,6 +47,7 @@ from .protection.interface import SiteProtection, UpdateSpent
 from .protection.registry import SiteProtections, SiteServices
 from .protection.session.client import SecAggClient
 from .rounds.budget import PrivacyBudgets
+from .rounds.code_report import CodeReporter
 from .rounds.download import BaseFetcher
 from .rounds.executor import JobExecutor
 from .rounds.job import Job, Refused, build_refusal, build_training_job
@@ -105,6 +106,7 @@ class SiteWorker(BaseWorker):
         self._connect = connect
         self._send = send
         self._reporter = PrivacyReporter(accounts, send)
+        self.code = CodeReporter(send)
         self.inline = InlineUploads(send)
         uploader = Uploader(outbox, accounts, connect, self.add_progress, self.inline)
         self._protections = SiteProtections(SiteServices(uploader, secagg, self._reporter, self._plan_use))
@@ -394,6 +396,7 @@ class SiteWorker(BaseWorker):
         rounds_done = self._outbox.rounds_done(work.run, besides=work.round if assignment.split else 0)
         if refusal := check_assignment(self._home, task, assignment, rounds_done, trains=work.phase.trains):
             raise Refused(refusal.code, refusal.reason, refusal.error.objections)
+        self.code.report(assignment, task.code_sha256)
         return task
 
     def _require_installed(self, assignment: Assignment) -> SiteTask:
@@ -405,6 +408,7 @@ class SiteWorker(BaseWorker):
 
     def _make_trainer(self, job: Job, turn: Turn) -> SiteTrainer:
         executor = self._make_executor(job, self._require_installed(job.assignment))
+        self.code.report(job.assignment, executor.task.code_sha256)
         return SiteTrainer(executor, self._home, self._connect, self.add_progress, turn)
 
     def _make_executor(self, job: Job, task: SiteTask) -> JobExecutor:

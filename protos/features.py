@@ -11,6 +11,7 @@ AUTO_COMPRESSION = "auto-compression"  # the feature of a site that reports down
 COLLUDING_ALL_BUT = "colluding-all-but:"  # followed by that key's value in the site's policy
 HOMOMORPHIC = "homomorphic"  # the feature of a site that has TenSEAL
 OPTIMIZER_STATE = "optimizer-state"  # the feature of a site that follows training.keep_optimizer_state
+SAME_CODE = "same-code"  # the feature of a site that checks Assignment.code_sha256
 STATED_DEFAULTS = "stated-defaults"  # the feature of a site whose digests cover training.stated_defaults
 
 
@@ -27,6 +28,8 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
         required[SHARED_NOISE] = "shared noise"
     if settings.training.keep_optimizer_state:
         required[OPTIMIZER_STATE] = "support for training.keep_optimizer_state"
+    if isinstance(settings, Plan) and settings.cohort.same_code:
+        required[SAME_CODE] = "support for cohort.same_code"
     if settings.split is not None:
         required[SPLIT_LEARNING] = "split learning"
     # Patches and the choices of "auto" are optional.

@@ -25,6 +25,7 @@ from ..plan import (
     SplitLearning,
 )
 from ..plan import Evaluation as EvaluationPlan
+from .code import TaskCode
 
 COMMITTEE_VERSION: Final = 2  # version of the committee protocol
 SHARED_NOISE: Final = "shared-noise"  # the feature of a site that can add a share of DP-SGD's noise
@@ -244,6 +245,7 @@ class Welcome:
     accepts_privacy_units: bool = False
     keeps_ledger_states: bool = False
     ledger_state: bytes = field(default=b"", repr=False)  # the site's latest ``LedgerState.sealed``
+    accepts_code_reports: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,6 +261,14 @@ class LedgerReceipt:
     """The confirmation that the ``LedgerState`` with this number is stored durably."""
 
     number: int
+
+
+@dataclass(frozen=True, slots=True)
+class CodeReport:
+    """The code with which a site works on a run, from ``work`` on."""
+
+    work: Work
+    code: TaskCode
 
 
 @dataclass(frozen=True, slots=True)
@@ -378,6 +388,7 @@ class Assignment:
     model_content: bytes = field(default=b"", compare=False, repr=False)  # a small model, to save its download
     chosen_compression: Compression | None = field(default=None, compare=False)  # this site's codec under "auto"
     evaluation_every: int = 0
+    code_sha256: str = ""  # the code that ``cohort.same_code`` requires
 
     @property
     def evaluation_settings(self) -> EvaluationPlan:
@@ -624,6 +635,7 @@ class StudyReview:
         sites_needed: The fewest sites among which the site trains, or 0 if the plan's minimum is enough.
         warnings, notes: How the run differs from the code that the task was ported from; see ``TrainingChanges``.
         numbering: How the site's class numbers relate to the run's; see ``client_sdk.class_numbering``.
+        code: The code that was reviewed.
     """
 
     run: str
@@ -635,6 +647,7 @@ class StudyReview:
     warnings: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     numbering: str = ""
+    code: TaskCode | None = None
 
     @property
     def accepts(self) -> bool:
@@ -667,6 +680,7 @@ SiteMessage = (
     | StudyReview
     | LedgerState
     | Ping
+    | CodeReport
 )
 ServerMessage = (
     Welcome

@@ -50,8 +50,10 @@ from .bounds import (
     require_size,
 )
 from .channel import SECURE_BYTES
+from .code import code_from_pb, code_to_pb
 from .messages import (
     Assignment,
+    CodeReport,
     CommitteeKeys,
     CommitteeRelease,
     CommitteeRequest,
@@ -184,7 +186,12 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
             return session_pb2.SiteMessage(study_decision=session_pb2.StudyDecision(**asdict(message)))
         case StudyReview():
             fields = asdict(message) | {"objections": objections_to_pb(message.objections)}
+            fields["code"] = code_to_pb(message.code)
             return session_pb2.SiteMessage(study_review=session_pb2.StudyReview(**fields))
+        case CodeReport(work, code):
+            return session_pb2.SiteMessage(
+                code_report=session_pb2.CodeReport(work=work_to_pb(work), code=code_to_pb(code))
+            )
         case LedgerState():
             return session_pb2.SiteMessage(ledger_state=session_pb2.LedgerState(**asdict(message)))
         case Ping():
@@ -254,6 +261,8 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
             return _decision_from_pb(message.study_decision)
         case "study_review":
             return _review_from_pb(message.study_review)
+        case "code_report":
+            return CodeReport(work_from_pb(message.code_report.work), code_from_pb(message.code_report.code))
         case "ledger_state":
             state = message.ledger_state
             return LedgerState(state.number, require_size(state.sealed, LEDGER_STATE_BYTES, "the site's ledger state"))
@@ -279,6 +288,7 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
                 accepts_privacy_units=message.accepts_privacy_units,
                 keeps_ledger_states=message.keeps_ledger_states,
                 ledger_state=message.ledger_state,
+                accepts_code_reports=message.accepts_code_reports,
             )
             return session_pb2.ServerMessage(welcome=welcome)
         case Assignment():
@@ -354,6 +364,7 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
                 welcome.accepts_privacy_units,
                 welcome.keeps_ledger_states,
                 require_size(welcome.ledger_state, LEDGER_STATE_BYTES, "the site's ledger state"),
+                welcome.accepts_code_reports,
             )
         case "ledger_receipt":
             return LedgerReceipt(message.ledger_receipt.number)
@@ -539,6 +550,7 @@ def _review_from_pb(message: session_pb2.StudyReview) -> StudyReview:
         warnings=tuple(map(printable, message.warnings[:MAX_OBJECTIONS])),
         notes=tuple(map(printable, message.notes[:MAX_OBJECTIONS])),
         numbering=message.numbering,
+        code=code_from_pb(message.code) if message.HasField("code") else None,
     )
 
 

@@ -32,6 +32,7 @@ from ..policy import Policy, check_code, check_hours
 from ..policy.history import read_model_uses
 from ..policy.review import review_plan
 from ..rounds.budget import PrivacyBudgets
+from ..rounds.code_report import describe_code
 from ..storage.outbox import Outbox
 from ..studies.cost import Cost, RunWork
 from ..studies.intake import check_proposal
@@ -73,7 +74,7 @@ class Assessor:
         review = self._estimate(policy, request, objections, traits)
         changes = _read_changes(task, policy, plan, control)
         answer = _build_message(message.id, message.plan_json, message.num_sites, review, policy, plan)
-        return replace(answer, warnings=changes.warnings, notes=changes.notes)
+        return replace(answer, warnings=changes.warnings, notes=changes.notes, code=describe_code(task.code_sha256))
 
     def review_proposal(self, message: StudyProposal, control: Control) -> StudyReview:
         """Review a recorded run. If the site accepts it, its cost is reserved on return."""
@@ -98,6 +99,7 @@ class Assessor:
         else:
             review = self._accept(task, policy, request, objections, traits, control)
         answer = _build_message(run, message.request_json, message.num_sites, review, policy, plan)
+        answer = replace(answer, code=describe_code(task.code_sha256))
         return replace(answer, warnings=changes.warnings, notes=changes.notes, numbering=numbering)
 
     def read_consent(self, run: str) -> tuple[str, float | None]:

@@ -145,6 +145,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("Hello", "peer_card committee_record committee_keys", KEYS),
     ("Hello", "unix_seconds watermarks", CONTROL),
     ("TaskOffer", "name code_sha256", SETUP),
+    ("TaskCode", "sha256 libraries", SETUP),
     ("Heartbeat", "progress", TIMING),
     ("TimedActivity", "kind started_seconds_ago ended_seconds_ago", TIMING),
     ("TimedTransfer", "num_bytes seconds", TIMING),

@@ -19,6 +19,7 @@ ASSIGNMENT: Final = {
     "model_sha256": "only the server knows the model; each result is counted",
     "model_bytes": "describes the model",
     "layout_sha256": "is compared with the task's own model",
+    "code_sha256": "can only make the site refuse",
     "model_content": "is checked against the model's digest",
     "patches": "must lead to the model's digest",
     "broadcast_sha256": "is the algorithm's part of the model",

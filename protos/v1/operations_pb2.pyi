@@ -117,7 +117,7 @@ class RunRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ...) -> None: ...
 
 class Run(_message.Message):
-    __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports", "site_statuses", "lineage_json", "submitter", "best_value", "statement_sha256", "labels_json")
+    __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports", "site_statuses", "lineage_json", "submitter", "best_value", "statement_sha256", "labels_json", "code_json")
     class PrivacyReportsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -152,6 +152,7 @@ class Run(_message.Message):
     BEST_VALUE_FIELD_NUMBER: _ClassVar[int]
     STATEMENT_SHA256_FIELD_NUMBER: _ClassVar[int]
     LABELS_JSON_FIELD_NUMBER: _ClassVar[int]
+    CODE_JSON_FIELD_NUMBER: _ClassVar[int]
     id: str
     name: str
     state: str
@@ -172,7 +173,8 @@ class Run(_message.Message):
     best_value: float
     statement_sha256: str
     labels_json: str
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., round: _Optional[int] = ..., initial_sha256: _Optional[str] = ..., last_sha256: _Optional[str] = ..., best_sha256: _Optional[str] = ..., rounds: _Optional[_Iterable[_Union[Round, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., calibrated_rounds: _Optional[int] = ..., privacy_reports: _Optional[_Mapping[str, _common_pb2.PrivacyReport]] = ..., site_statuses: _Optional[_Mapping[str, str]] = ..., lineage_json: _Optional[str] = ..., submitter: _Optional[str] = ..., best_value: _Optional[float] = ..., statement_sha256: _Optional[str] = ..., labels_json: _Optional[str] = ...) -> None: ...
+    code_json: str
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., round: _Optional[int] = ..., initial_sha256: _Optional[str] = ..., last_sha256: _Optional[str] = ..., best_sha256: _Optional[str] = ..., rounds: _Optional[_Iterable[_Union[Round, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., calibrated_rounds: _Optional[int] = ..., privacy_reports: _Optional[_Mapping[str, _common_pb2.PrivacyReport]] = ..., site_statuses: _Optional[_Mapping[str, str]] = ..., lineage_json: _Optional[str] = ..., submitter: _Optional[str] = ..., best_value: _Optional[float] = ..., statement_sha256: _Optional[str] = ..., labels_json: _Optional[str] = ..., code_json: _Optional[str] = ...) -> None: ...
 
 class Notice(_message.Message):
     __slots__ = ("code", "text", "level", "round", "num_rounds")

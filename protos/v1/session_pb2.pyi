@@ -22,7 +22,7 @@ OUTCOME_LATE: Outcome
 OUTCOME_CANCELLED: Outcome
 
 class SiteMessage(_message.Message):
-    __slots__ = ("hello", "heartbeat", "refusal", "evaluation", "secure", "delivery", "parcel_taken", "ready", "privacy_report", "task_schema", "update", "committee_keys", "study_decision", "study_review", "ledger_state", "ping")
+    __slots__ = ("hello", "heartbeat", "refusal", "evaluation", "secure", "delivery", "parcel_taken", "ready", "privacy_report", "task_schema", "update", "committee_keys", "study_decision", "study_review", "ledger_state", "ping", "code_report")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
@@ -39,6 +39,7 @@ class SiteMessage(_message.Message):
     STUDY_REVIEW_FIELD_NUMBER: _ClassVar[int]
     LEDGER_STATE_FIELD_NUMBER: _ClassVar[int]
     PING_FIELD_NUMBER: _ClassVar[int]
+    CODE_REPORT_FIELD_NUMBER: _ClassVar[int]
     hello: Hello
     heartbeat: Heartbeat
     refusal: Refusal
@@ -55,7 +56,31 @@ class SiteMessage(_message.Message):
     study_review: StudyReview
     ledger_state: LedgerState
     ping: Ping
-    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., evaluation: _Optional[_Union[Evaluation, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., parcel_taken: _Optional[_Union[ParcelTaken, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., privacy_report: _Optional[_Union[_common_pb2.PrivacyReport, _Mapping]] = ..., task_schema: _Optional[_Union[TaskSchema, _Mapping]] = ..., update: _Optional[_Union[InlineUpdate, _Mapping]] = ..., committee_keys: _Optional[_Union[CommitteeKeys, _Mapping]] = ..., study_decision: _Optional[_Union[StudyDecision, _Mapping]] = ..., study_review: _Optional[_Union[StudyReview, _Mapping]] = ..., ledger_state: _Optional[_Union[LedgerState, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ...) -> None: ...
+    code_report: CodeReport
+    def __init__(self, hello: _Optional[_Union[Hello, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., evaluation: _Optional[_Union[Evaluation, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., delivery: _Optional[_Union[Delivery, _Mapping]] = ..., parcel_taken: _Optional[_Union[ParcelTaken, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., privacy_report: _Optional[_Union[_common_pb2.PrivacyReport, _Mapping]] = ..., task_schema: _Optional[_Union[TaskSchema, _Mapping]] = ..., update: _Optional[_Union[InlineUpdate, _Mapping]] = ..., committee_keys: _Optional[_Union[CommitteeKeys, _Mapping]] = ..., study_decision: _Optional[_Union[StudyDecision, _Mapping]] = ..., study_review: _Optional[_Union[StudyReview, _Mapping]] = ..., ledger_state: _Optional[_Union[LedgerState, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., code_report: _Optional[_Union[CodeReport, _Mapping]] = ...) -> None: ...
+
+class CodeReport(_message.Message):
+    __slots__ = ("work", "code")
+    WORK_FIELD_NUMBER: _ClassVar[int]
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    work: _common_pb2.Work
+    code: TaskCode
+    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., code: _Optional[_Union[TaskCode, _Mapping]] = ...) -> None: ...
+
+class TaskCode(_message.Message):
+    __slots__ = ("sha256", "libraries")
+    class LibrariesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    SHA256_FIELD_NUMBER: _ClassVar[int]
+    LIBRARIES_FIELD_NUMBER: _ClassVar[int]
+    sha256: str
+    libraries: _containers.ScalarMap[str, str]
+    def __init__(self, sha256: _Optional[str] = ..., libraries: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class LedgerState(_message.Message):
     __slots__ = ("number", "sealed")
@@ -344,7 +369,7 @@ class ReviewRequest(_message.Message):
     def __init__(self, id: _Optional[str] = ..., plan_json: _Optional[str] = ..., num_sites: _Optional[int] = ..., model_sha256: _Optional[str] = ...) -> None: ...
 
 class StudyReview(_message.Message):
-    __slots__ = ("run", "sha256", "objections", "metrics", "has_budget", "sites_needed", "warnings", "notes", "numbering")
+    __slots__ = ("run", "sha256", "objections", "metrics", "has_budget", "sites_needed", "warnings", "notes", "numbering", "code")
     RUN_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
     OBJECTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -354,6 +379,7 @@ class StudyReview(_message.Message):
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
     NUMBERING_FIELD_NUMBER: _ClassVar[int]
+    CODE_FIELD_NUMBER: _ClassVar[int]
     run: str
     sha256: str
     objections: _containers.RepeatedCompositeFieldContainer[_common_pb2.Objection]
@@ -363,7 +389,8 @@ class StudyReview(_message.Message):
     warnings: _containers.RepeatedScalarFieldContainer[str]
     notes: _containers.RepeatedScalarFieldContainer[str]
     numbering: str
-    def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ..., metrics: _Optional[str] = ..., has_budget: bool = ..., sites_needed: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., numbering: _Optional[str] = ...) -> None: ...
+    code: TaskCode
+    def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ..., metrics: _Optional[str] = ..., has_budget: bool = ..., sites_needed: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., numbering: _Optional[str] = ..., code: _Optional[_Union[TaskCode, _Mapping]] = ...) -> None: ...
 
 class StudyDecision(_message.Message):
     __slots__ = ("run", "sha256", "state", "reason")
@@ -472,7 +499,7 @@ class ParcelTaken(_message.Message):
     def __init__(self, sealed_sha256: _Optional[str] = ..., code: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("version", "federation", "unix_seconds", "heartbeat_seconds", "accepts_privacy_reports", "addresses", "instance", "accepts_inline_updates", "accepts_privacy_units", "keeps_ledger_states", "ledger_state")
+    __slots__ = ("version", "federation", "unix_seconds", "heartbeat_seconds", "accepts_privacy_reports", "addresses", "instance", "accepts_inline_updates", "accepts_privacy_units", "keeps_ledger_states", "ledger_state", "accepts_code_reports")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -484,6 +511,7 @@ class Welcome(_message.Message):
     ACCEPTS_PRIVACY_UNITS_FIELD_NUMBER: _ClassVar[int]
     KEEPS_LEDGER_STATES_FIELD_NUMBER: _ClassVar[int]
     LEDGER_STATE_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_CODE_REPORTS_FIELD_NUMBER: _ClassVar[int]
     version: str
     federation: str
     unix_seconds: float
@@ -495,10 +523,11 @@ class Welcome(_message.Message):
     accepts_privacy_units: bool
     keeps_ledger_states: bool
     ledger_state: bytes
-    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., accepts_inline_updates: bool = ..., accepts_privacy_units: bool = ..., keeps_ledger_states: bool = ..., ledger_state: _Optional[bytes] = ...) -> None: ...
+    accepts_code_reports: bool
+    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., accepts_inline_updates: bool = ..., accepts_privacy_units: bool = ..., keeps_ledger_states: bool = ..., ledger_state: _Optional[bytes] = ..., accepts_code_reports: bool = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "chosen_compression_json", "patches", "model_content", "evaluation_every")
+    __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "chosen_compression_json", "patches", "model_content", "evaluation_every", "code_sha256")
     WORK_FIELD_NUMBER: _ClassVar[int]
     RUN_NAME_FIELD_NUMBER: _ClassVar[int]
     TASK_FIELD_NUMBER: _ClassVar[int]
@@ -531,6 +560,7 @@ class Assignment(_message.Message):
     PATCHES_FIELD_NUMBER: _ClassVar[int]
     MODEL_CONTENT_FIELD_NUMBER: _ClassVar[int]
     EVALUATION_EVERY_FIELD_NUMBER: _ClassVar[int]
+    CODE_SHA256_FIELD_NUMBER: _ClassVar[int]
     work: _common_pb2.Work
     run_name: str
     task: str
@@ -563,7 +593,8 @@ class Assignment(_message.Message):
     patches: _containers.RepeatedCompositeFieldContainer[ModelPatch]
     model_content: bytes
     evaluation_every: int
-    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., run_name: _Optional[str] = ..., task: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., layout_sha256: _Optional[str] = ..., training: _Optional[_Union[LocalTraining, _Mapping]] = ..., cohort_size: _Optional[int] = ..., rounds: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., seed: _Optional[int] = ..., local_buffers: bool = ..., protection: _Optional[str] = ..., examples_per_weight: _Optional[int] = ..., privacy: _Optional[_Union[ExamplePrivacy, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., staleness: _Optional[_Iterable[int]] = ..., evaluation_json: _Optional[str] = ..., protected_task: _Optional[str] = ..., metric: _Optional[str] = ..., committee_task: _Optional[str] = ..., committee: _Optional[_Union[CommitteeOffer, _Mapping]] = ..., counted: _Optional[_Union[CountedUpdate, _Mapping]] = ..., algorithm_json: _Optional[str] = ..., broadcast_sha256: _Optional[str] = ..., broadcast_bytes: _Optional[int] = ..., split_json: _Optional[str] = ..., compression_json: _Optional[str] = ..., chosen_compression_json: _Optional[str] = ..., patches: _Optional[_Iterable[_Union[ModelPatch, _Mapping]]] = ..., model_content: _Optional[bytes] = ..., evaluation_every: _Optional[int] = ...) -> None: ...
+    code_sha256: str
+    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., run_name: _Optional[str] = ..., task: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., layout_sha256: _Optional[str] = ..., training: _Optional[_Union[LocalTraining, _Mapping]] = ..., cohort_size: _Optional[int] = ..., rounds: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., seed: _Optional[int] = ..., local_buffers: bool = ..., protection: _Optional[str] = ..., examples_per_weight: _Optional[int] = ..., privacy: _Optional[_Union[ExamplePrivacy, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., staleness: _Optional[_Iterable[int]] = ..., evaluation_json: _Optional[str] = ..., protected_task: _Optional[str] = ..., metric: _Optional[str] = ..., committee_task: _Optional[str] = ..., committee: _Optional[_Union[CommitteeOffer, _Mapping]] = ..., counted: _Optional[_Union[CountedUpdate, _Mapping]] = ..., algorithm_json: _Optional[str] = ..., broadcast_sha256: _Optional[str] = ..., broadcast_bytes: _Optional[int] = ..., split_json: _Optional[str] = ..., compression_json: _Optional[str] = ..., chosen_compression_json: _Optional[str] = ..., patches: _Optional[_Iterable[_Union[ModelPatch, _Mapping]]] = ..., model_content: _Optional[bytes] = ..., evaluation_every: _Optional[int] = ..., code_sha256: _Optional[str] = ...) -> None: ...
 
 class ModelPatch(_message.Message):
     __slots__ = ("base_sha256", "sha256", "num_bytes")

@@ -28,6 +28,7 @@ from .results import (
     Run,
     RunState,
     RunSummary,
+    SiteCode,
     SiteShare,
     describe_notices,
 )
@@ -69,6 +70,7 @@ def read_run(message: operations_pb2.Run) -> Run:
         combined_privacy_by_site=combine_guarantees(message.lineage_json, guarantees),
         rounds=rounds,
         sites=_count_shares(rounds, message.site_statuses),
+        code=tuple(SiteCode(**entry) for entry in json.loads(message.code_json or "[]")),
     )
 
 

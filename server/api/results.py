@@ -204,6 +204,25 @@ class RunSummary:
 
 
 @dataclass(frozen=True, kw_only=True)
+class SiteCode:
+    """The code with which some sites have worked on a run.
+
+    Attributes:
+        sites: The sites' names.
+        first_round: The first round with this code.
+        last_round: The round before the sites' code or libraries changed, or None if they have not.
+        code_sha256: The digest of the task's code, as in the sites' ``policy.toml``.
+        libraries: The versions of the main libraries, by name.
+    """
+
+    sites: list[str]
+    first_round: int
+    last_round: int | None
+    code_sha256: str
+    libraries: Mapping[str, str]
+
+
+@dataclass(frozen=True, kw_only=True)
 class Run(RunSummary):
     """A run with its history.
 
@@ -215,6 +234,7 @@ class Run(RunSummary):
         sites: Each site's share of the rounds, by name. A site of the run that has never counted is included.
         earlier_runs: The IDs of the runs on this server that produced the initial model, oldest first.
         combined_privacy_by_site: Like ``privacy_by_site``, for this run and ``earlier_runs`` together.
+        code: The code and the library versions that the sites have reported, by first round.
     """
 
     calibrated_rounds: int | None = field(repr=False)
@@ -224,6 +244,7 @@ class Run(RunSummary):
     sites: tuple[SiteShare, ...] = field(default=(), repr=False)
     earlier_runs: tuple[str, ...] = field(default=(), repr=False)
     combined_privacy_by_site: Mapping[str, Guarantee | None] = field(default_factory=dict, repr=False)
+    code: tuple[SiteCode, ...] = field(default=(), repr=False)
 
     @property
     def metrics(self) -> Mapping[str, float]:
@@ -285,6 +306,7 @@ class Run(RunSummary):
             },
             "notices": describe_notices(self.notices),
             "sites": [dict(vars(site)) for site in self.sites],
+            "code": [dict(vars(one)) for one in self.code],
             "rounds": [vars(r) | {"participations": [dict(vars(p)) for p in r.participations]} for r in self.rounds],
         }
 

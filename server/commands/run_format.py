@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...core.counts.labels import describe_pooling
 from ...core.output import escape, format_metrics, format_parameters, format_share, format_time, rank_metrics, table
+from ...core.site_names import format_sites
 from ...plan import AGREEMENT
 from ..api.messages import read_event, read_run, read_summary
 from ..api.privacy import describe_privacy as describe_privacy
@@ -71,6 +72,8 @@ def format_run(run: Run | operations_pb2.Run) -> str:
         lines += ["", *_format_pooling(last)]
     if found.sites:
         lines += ["", _format_shares(found)]
+    if found.code:
+        lines += ["", _format_code(found)]
     if found.plan["aggregator"]["name"] == AGREEMENT:
         lines += _format_weights(found)
     if comparison := compare_latest(found.to_json()):
@@ -79,6 +82,15 @@ def format_run(run: Run | operations_pb2.Run) -> str:
     if any(format_metrics(metrics, metric).endswith(" more)") for metrics in reported):
         lines.append("\nFor all metrics, add --json or use 'foedus run report'.")
     return "\n".join(lines)
+
+
+def _format_code(run: Run) -> str:
+    """Return the table of the sites' code. Warnings name the library versions that differ."""
+    rows = [
+        (one.code_sha256[:12], f"{one.first_round} to {one.last_round or 'last'}", format_sites(one.sites))
+        for one in run.code
+    ]
+    return table(("CODE", "ROUNDS", "SITES"), rows)
 
 
 def format_evaluation(run: Run) -> list[str]:

@@ -25,6 +25,7 @@ from ..sessions import FEW_SITES
 from ..storage.records import Round, Run, with_protection
 from ..storage.retries import load_retry_state
 from ..storage.run_sites import SiteStatus
+from ..studies.code import record_opening_code
 from ..studies.consent import EVENTS as DECISION_EVENTS
 from .asynchronous import cancel_outdated
 from .cohort import Pool, describe_shortage, explain_ineligible, find_pool, sample_cohort
@@ -72,6 +73,7 @@ async def _open_attempt(
     pool, selection = await _wait_for_cohort(fed, run.id, attempt, protection)
     run = fed.runs.find(run.id)
     ineligible = explain_ineligible(fed, with_protection(run, protection), attempt, pool)
+    record_opening_code(fed, run, attempt.number, pool.eligible)
     record_opening(fed, run, attempt.number, pool.eligible, ineligible)
     base_sha256 = await choose_start(fed, run, attempt.number, protection, attempt.base_sha256, pool.available)
     fed.runs.set_reason(run.id, retrying)

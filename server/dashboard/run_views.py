@@ -65,6 +65,7 @@ async def _build_overview(source: Source, progress: pb.RunProgress, plan: Values
         "round_seconds": durations[len(durations) // 2] if durations else None,
         "timeline": lay_out(number, work, progress, started),
         "pinned": parameters.get_number("round"),
+        "code": json.loads(progress.run.code_json or "[]"),
     }
 
 

@@ -20,6 +20,7 @@ from ..federation import Federation
 from ..model_update.algorithm_state import AlgorithmState
 from ..notices import record_notice
 from ..storage.records import ALIVE, EXCLUDED, Notice, Round, RoundState, Run, RunState, Verdict, with_protection
+from ..studies.code import find_required_code
 from .buffer import list_buffered, list_training, make_training_work
 from .compression.patches import list_patches
 from .peers import build_peers
@@ -63,6 +64,7 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
         deadline_seconds=cohort.deadline_seconds,
         broadcast_sha256=state.broadcast_sha256 if state else "",
         broadcast_bytes=state.broadcast.num_bytes if state else 0,
+        code_sha256=find_required_code(fed, run, round.number) if phase.trains else "",
         peers=build_peers(fed, run, round, phase),
         patches=list_patches(fed, run.id, model_sha256) if run.plan.compresses else (),
     )

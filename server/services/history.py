@@ -15,6 +15,7 @@ from ..monitoring.activity import queries
 from ..progress import describe_progress
 from ..storage.database import Store
 from ..storage.privacy_reports import load_lineage, load_reports
+from ..studies.code import describe_code
 from . import views
 from .access import Context
 
@@ -38,6 +39,7 @@ class HistoryMethods(operations_pb2_grpc.OperationsServicer):
         progress, run = describe_progress(self._fed, record), views.run_to_pb(self._fed, record)
         # The digests of whole model files would cost a pass over the frozen base in every round.
         run.initial_sha256 = run.last_sha256 = run.best_sha256 = ""
+        run.code_json = describe_code(self._fed, record)
         run.lineage_json = load_lineage(self._fed.runs.store, run.id)
         run.MergeFrom(pb.Run(privacy_reports=load_reports(self._fed.runs.store, run.id)))
         progress.run.CopyFrom(run)

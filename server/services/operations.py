@@ -30,6 +30,7 @@ from ..storage.members import MemberState, OperatorRole
 from ..storage.privacy_reports import load_lineage, load_reports
 from ..storage.queries import StoredQuery
 from ..storage.records import Run, RunState
+from ..studies.code import describe_code
 from ..studies.proposals import repeat_proposals
 from . import views
 from .access import Context, caller
@@ -113,6 +114,7 @@ class OperationsService(HistoryMethods):
         if chain := self._fed.signatures.chain(run.id):
             run.statement_sha256 = chain[-1].digest
         run.labels_json = format_names(self._fed.studies.find_labels(run.id))
+        run.code_json = describe_code(self._fed, record)
         run.lineage_json = load_lineage(self._fed.runs.store, run.id)
         run.MergeFrom(operations_pb2.Run(privacy_reports=load_reports(self._fed.runs.store, run.id)))
         return run

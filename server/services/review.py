@@ -14,9 +14,12 @@ from ...protos.messages import StudyReview
 from ...protos.objections import objections_to_pb
 from ...protos.v1 import operations_pb2
 from ..federation import Federation
+from ..monitoring.notice_sources.code import check_code
 from ..protection.committee.candidates import describe_missing_committee
 from ..protection.earlier_runs import trace_lineage
 from ..rounds.shortfall import format_reasons
+from ..storage.site_code import CodePeriod
+from ..studies.code import find_code_conflict
 from ..studies.review import ask_sites, describe_exposure, list_training_notices
 from ..studies.verdict import count_needed, judge_reviews, refuses
 from .submission import check_submission, fit_to_model, list_submission_notices, read_plan, require_model_size
@@ -37,7 +40,11 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     answers = await ask_sites(fed, spec.plan, sha256)
     notices += _warn_of_unknown_cost(spec.plan, answers)
     notices += list_training_notices({site: one for site, one in answers.items() if isinstance(one, StudyReview)})
+    willing = {site: one for site, one in answers.items() if isinstance(one, StudyReview) and not refuses(one)}
     state, reason = _judge(fed, spec.plan, sha256, answers)
+    if spec.plan.cohort.same_code and state != "refused" and (conflict := find_code_conflict(willing)):
+        state, reason = "refused", conflict
+    notices += check_code({site: [CodePeriod(1, one.code)] for site, one in willing.items() if one.code})
     first = operations_pb2.RunReview(
         state=state,
         reason=reason,

@@ -12,6 +12,7 @@ from ...privacy.peers.records import PeerRecord
 from ...privacy.secagg.abort import AbortCode, Rejection
 from ...protos.messages import (
     LEDGER_STATES,
+    CodeReport,
     CommitteeKeys,
     Delivery,
     Evaluation,
@@ -54,6 +55,7 @@ from ..rounds.site_sizes import record_size_needed
 from ..sessions import LiveSession
 from ..storage.privacy_reports import load_ledger_state, save_ledger_state, save_report
 from ..storage.records import Verdict
+from ..studies.code import record_code_report
 from ..studies.proposals import greet_site, record_decision
 from ..studies.review import record_review
 
@@ -93,6 +95,7 @@ class SessionHandler:
                 instance=fed.instance,
                 accepts_inline_updates=True,
                 accepts_privacy_units=True,
+                accepts_code_reports=True,
                 keeps_ledger_states=keeps_states,
                 ledger_state=load_ledger_state(fed.runs.store, site) if keeps_states else b"",
             )
@@ -147,6 +150,8 @@ class SessionHandler:
                 fed.collector.record_progress(site, progress)  # even without work: gossip runs in the background
             case PrivacyReport():
                 self._record_report(site, message)
+            case CodeReport():
+                record_code_report(fed, session, message)
             case LedgerState():
                 self._keep_ledger_state(session, message)
             case Ping():

@@ -22,6 +22,7 @@ from ..storage.queries import AskedSite, StoredQuery
 from ..storage.records import Participation, Round, Run, RunState
 from ..storage.registry import SiteReputation
 from ..storage.run_sites import SiteStatus
+from ..studies.code import list_code_notices
 
 MAX_PARTICIPATIONS = 100  # per round message
 MAX_PARTICIPATION_BYTES = 2 << 20  # per round message; half of the message size limit
@@ -50,7 +51,7 @@ def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
         best_sha256=record.best_sha256 or "",
         calibrated_rounds=record.calibrated_rounds,
         submitter=record.submitter,
-        notices=map(notice_to_pb, list_notices(fed, record)),
+        notices=map(notice_to_pb, [*list_notices(fed, record), *list_code_notices(fed, record)]),
     )
 
 

@@ -34,6 +34,7 @@ _STATEMENTS = (
     "DELETE FROM traffic WHERE run = ?1",
     "DELETE FROM notices WHERE run = ?1",
     "DELETE FROM signatures WHERE study = ?1",
+    "DELETE FROM site_code WHERE run = ?1",
     "DELETE FROM run_sites WHERE run = ?1",
     "DELETE FROM study_decisions WHERE study = ?1",
     "DELETE FROM tabular_plans WHERE study = ?1",

@@ -15,7 +15,8 @@ from ...protos.objections import hash_review
 from ..federation import Federation
 from ..monitoring.refusals import group_sites
 from ..sessions import AskedReview, LiveSession
-from .verdict import describe_objections, find_exposure, list_possible, needs_new_review
+from .code import record_reviewed_code
+from .verdict import describe_objections, find_exposure, list_possible, needs_new_review, refuses
 from .verdict import format_objections as format_objections
 from .verdict import judge_reviews as judge_reviews
 
@@ -80,6 +81,8 @@ def record_review(fed: Federation, session: LiveSession, review: StudyReview) ->
     asked.review, asked.is_pending = review, False
     fed.sessions.announce_change()
     if not asked.is_dry_run:
+        if not refuses(review):
+            record_reviewed_code(fed, session.site, review)
         detail = describe_objections(review.objections)
         fed.feed.publish(REVIEWED, run=review.run, site=session.site, detail=detail)
 

@@ -428,4 +428,14 @@ MIGRATIONS: tuple[str, ...] = (
     """
     CREATE TABLE run_labels (run TEXT PRIMARY KEY, labels_json TEXT NOT NULL) STRICT;
     """,
+    """
+    CREATE TABLE site_code (
+        run TEXT NOT NULL REFERENCES runs,
+        site TEXT NOT NULL,
+        first_round INTEGER NOT NULL,
+        sha256 TEXT NOT NULL,
+        libraries TEXT NOT NULL,
+        PRIMARY KEY (run, site, first_round)
+    ) STRICT;
+    """,
 )

@@ -1,0 +1,69 @@
+"""Reports of the code and the library versions with which the site works on a run."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import lru_cache
+from importlib import metadata
+from pathlib import Path
+
+from ... import __version__
+from ...errors import Objection, SiteVeto
+from ...protos.code import LIBRARIES, TaskCode
+from ...protos.messages import Assignment, CodeReport, Phase
+from .job import Refused
+
+MAX_REMEMBERED = 20
+
+
+@dataclass(slots=True)
+class CodeReporter:
+    """The sender of a report for each job. ``send`` drops messages while the site is disconnected."""
+
+    send: Callable[[CodeReport], None]
+    _is_enabled: bool = False
+    _latest: dict[tuple[str, Phase], CodeReport] = field(default_factory=dict)  # by run and phase, oldest first
+
+    def resume(self, *, enabled: bool) -> None:
+        """Repeat the latest reports on a new session, if its server accepts them."""
+        self._is_enabled = enabled
+        for report in self._latest.values() if enabled else ():
+            self.send(report)
+
+    def report(self, assignment: Assignment, code_sha256: str) -> None:
+        """Report a job's code. Raise ``Refused`` if the assignment requires other code."""
+        report = CodeReport(assignment.work, describe_code(code_sha256))
+        key = report.work.run, report.work.phase
+        if self._latest.pop(key, None) != report and self._is_enabled:
+            self.send(report)
+        self._latest[key] = report
+        if len(self._latest) > MAX_REMEMBERED:
+            del self._latest[next(iter(self._latest))]
+        if assignment.code_sha256 not in ("", code_sha256):
+            reason = f"the task's code is {code_sha256[:12]}, but the run requires {assignment.code_sha256[:12]}"
+            fix = "install the same code at all sites"
+            objection = Objection("code/differs", reason, fix=fix, remedy="time", code=SiteVeto.__name__)
+            raise Refused(objection.code, str(objection), (objection,))
+
+
+def describe_code(code_sha256: str) -> TaskCode:
+    """Return a task's code with the versions of the libraries that are installed now."""
+    stamps = []
+    for folder in sys.path:
+        if folder.endswith("-packages"):
+            with suppress(OSError):
+                stamps.append(Path(folder).stat().st_mtime_ns)
+    return TaskCode(code_sha256, _read_versions(tuple(stamps)))
+
+
+@lru_cache(maxsize=1)
+def _read_versions(_stamps: tuple[int, ...]) -> tuple[tuple[str, str], ...]:
+    """Read the versions again only once an installation has changed a folder of packages."""
+    versions = {}
+    for name in LIBRARIES:
+        with suppress(metadata.PackageNotFoundError):
+            versions[name] = metadata.version(name) or ""
+    return tuple(sorted((versions | {"foedus": __version__}).items()))
