@@ -65,8 +65,10 @@ def describe_ported(task: Any) -> PortedTraining | None:
 
 def adopt_best_metric(plan: Plan, ported: PortedTraining | None) -> Plan:
     """Return the plan with the code's choice of the best model, unless it has its own or could not measure that one."""
-    evaluation, best = plan.evaluation, ported and ported.best_metric
-    if best is None or not plan.trains or not evaluation.every:
+    if ported is None or ported.best_metric is None:
+        return plan
+    evaluation, best = plan.evaluation, ported.best_metric
+    if not plan.trains or not evaluation.every:
         return plan
     if evaluation.model_fields_set & {"metric", "goal", "target"}:
         return plan
@@ -85,7 +87,7 @@ def list_changes(plan: Plan, ported: PortedTraining | None) -> TrainingChanges:
     if ported is None or not plan.trains:
         return TrainingChanges()
     if ported.has_own_loop:
-        return TrainingChanges(tuple(list_ignored_keys(plan.training)), ported.notes)
+        return TrainingChanges(tuple(_list_ignored_keys(plan.training)), ported.notes)
     warnings, notes = [], [*_list_replaced(plan), *ported.notes]
     if ported.not_run:
         warnings.append(f"foedus does not run {', '.join(ported.not_run)}")
@@ -106,7 +108,19 @@ def list_changes(plan: Plan, ported: PortedTraining | None) -> TrainingChanges:
     return TrainingChanges(tuple(warnings), tuple(notes))
 
 
-def list_ignored_keys(training: LocalTraining) -> list[str]:
+def build_notices(changes: TrainingChanges) -> list[Notice]:
+    """Return at most one warning and one statement."""
+    notices = []
+    if changes.warnings:
+        text = f"The run does not train as the task's code would: {'; '.join(changes.warnings)}."
+        notices.append(Notice("training_changed", text))
+    if changes.notes:
+        text = f"Compared with the task's own training loop, {'; '.join(changes.notes)}."
+        notices.append(Notice("training_settings", text, "info"))
+    return notices
+
+
+def _list_ignored_keys(training: LocalTraining) -> list[str]:
     """Return a warning about the plan's keys that a Flower client ignores, if there are any."""
     neutral = LocalTraining(epochs=1)
     ignored = [
@@ -122,18 +136,6 @@ def list_ignored_keys(training: LocalTraining) -> list[str]:
         f"the Flower client has its own training loop and ignores the plan's {', '.join(ignored)} "
         "(set the client's own keys in [training.parameters])"
     ]
-
-
-def build_notices(changes: TrainingChanges) -> list[Notice]:
-    """Return at most one warning and one statement."""
-    notices = []
-    if changes.warnings:
-        text = f"The run does not train as the task's code would: {'; '.join(changes.warnings)}."
-        notices.append(Notice("training_changed", text))
-    if changes.notes:
-        text = f"Compared with the task's own training loop, {'; '.join(changes.notes)}."
-        notices.append(Notice("training_settings", text, "info"))
-    return notices
 
 
 def _list_replaced(plan: Plan) -> list[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import TypeVar
 
 from ..client_sdk.task import Task
@@ -11,6 +12,7 @@ from ..errors import ConfigError
 from ..models.modelfile import Model
 from ..plan import Plan
 from ..planning.check.verdict import resolve_or_suggest
+from ..planning.ported_training import build_notices, describe_ported, list_changes
 from ..planning.resolver import RunSpec
 
 T = TypeVar("T")
@@ -57,7 +59,9 @@ def resolve_for_tasks(plan: Plan, tasks: Mapping[str, Task], initial: Model | No
     names = [task.name for task in admitted.values()]
     if plan.task not in names:
         plan = plan.model_copy(update={"task": names[0]})
-    return resolve_or_suggest(plan, len(admitted), initial.layout if initial else None)
+    spec = resolve_or_suggest(plan, len(admitted), initial.layout if initial else None)
+    changes = list_changes(spec.plan, describe_ported(next(iter(admitted.values()))))
+    return replace(spec, recorded_notices=(*spec.recorded_notices, *build_notices(changes)))
 
 
 def adapt_plan(plan: Plan, tasks: Mapping[str, Task]) -> Plan:

@@ -23,7 +23,7 @@ from ..models.modelfile import Model
 from ..plan import AggregatorPlan, LocalTraining, Plan, SplitLearning
 from ..planning.check.traffic import estimate_round_traffic
 from ..planning.outline import RoundOutline
-from ..planning.ported_training import adopt_best_metric, build_notices, describe_ported, list_changes
+from ..planning.ported_training import adopt_best_metric, describe_ported
 from ..server.api.inputs import PlanSource, load_plan
 from ..server.rounds.pausing import was_paused
 from ..server.storage.records import RunState
@@ -176,7 +176,6 @@ def run(
         log_warnings(label_notices)
         notices += label_notices
         notices += describe_emulation(plan)
-        notices += build_notices(list_changes(plan, describe_ported(next(iter(admitted.values())))))
         if plan.mode.hides_updates and fleet is None:  # a fleet's links have carried the plain updates
             history = _count_secure_uploads(history, outline)
     if fleet is None:

@@ -31,14 +31,14 @@ from ..ledger.record_key import read_split_secret
 from ..loading import InstalledTask, load_tasks, make_tabular_entry
 from ..source.snapshot import OWN_PACKAGE, read_code
 from ..tables.registered import load_data_settings
-from ..task import Task, get_layout
+from ..task import get_layout
 from ..task_source import code_sha256
 from ..tasks.placement import DeviceReport, place_task, report_device
 from .call import NO_CONTROL, Call, Control
 from .failures import SEE_LOG
 from .gpu_memory import release_gpu_memory
 from .pool import WorkerPool
-from .task_spec import LoadTask, ReadLayout, SiteFile
+from .task_spec import DescribePorted, LoadTask, ReadLayout, SiteFile
 from .worker_process import GRACE_SECONDS
 
 log = logging.getLogger(__name__)
@@ -75,14 +75,6 @@ class IsolatedTask:
 
 
 SiteTask: TypeAlias = InstalledTask | IsolatedTask
-
-
-@dataclass(frozen=True, slots=True)
-class DescribePorted(Call[PortedTraining | None]):
-    """Describe the training code that the task was ported from, without reading a record."""
-
-    def perform(self, task: Task, _control: Control) -> PortedTraining | None:
-        return describe_ported(task)
 
 
 class ConfiguredTasks(UserDict[str, Any]):

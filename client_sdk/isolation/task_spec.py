@@ -8,6 +8,7 @@ from pathlib import Path
 from ...core.configuration import validate
 from ...core.toml_parser import parse_toml
 from ...plan import LocalTraining
+from ...planning.ported_training import PortedTraining, describe_ported
 from ..config import SiteConfig
 from ..held_out.secret_splits import set_split_secret
 from ..home import SiteHome
@@ -63,3 +64,11 @@ class ReadLayout(Call[str]):
 
     def perform(self, task: Task, _control: Control) -> str:
         return get_layout(task, self.training).to_json()
+
+
+@dataclass(frozen=True, slots=True)
+class DescribePorted(Call[PortedTraining | None]):
+    """Describe the training code that the task was ported from, without reading a record."""
+
+    def perform(self, task: Task, _control: Control) -> PortedTraining | None:
+        return describe_ported(task)

@@ -43,7 +43,7 @@ def find_best_metric(callbacks: Sequence[Any]) -> BestMetric | None:
     """Return what the first ``ModelCheckpoint`` that monitors a validation metric selects by."""
     for callback in filter(_is_checkpoint, callbacks):
         if _is_validation_metric(callback.monitor):
-            return BestMetric(callback.monitor, callback.mode)
+            return BestMetric(callback.monitor, callback.mode, allows_noise=callback.monitor.endswith("loss"))
     return None
 
 

@@ -242,7 +242,7 @@ def _find_best_metric(trainer: Any) -> BestMetric | None:
     name = (trainer.args.metric_for_best_model or "").removeprefix("eval_")
     if not is_valid_name(name) or isinstance(trainer.eval_dataset, Mapping):
         return None
-    allows_noise = name in ("loss", "accuracy")  # another metric may not be a mean over examples
+    allows_noise = name.endswith("loss") or name == "accuracy"  # another metric may not be a mean over examples
     if trainer.args.greater_is_better:
         return BestMetric(name, "max", allows_noise)
     return BestMetric(name, "min", allows_noise)

@@ -128,7 +128,7 @@ def _write(model: Model, task: Task, scratch: Path, target: Path, merge: bool, w
 
         if base := write_adapter(module, scratch, target, warn):
             write_module(*base)
-    write_lightning_checkpoint(module, scratch)
+    write_lightning_checkpoint(module, scratch, warn)
     if (tokenizer := _find_tokenizer(task)) is not None:
         tokenizer.save_pretrained(scratch)
 

@@ -3,24 +3,39 @@
 from __future__ import annotations
 
 import copy
+import logging
+from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from .modules import is_instance
 
+log = logging.getLogger(__name__)
+
 CHECKPOINT = "model.ckpt"
 
 
-def write_lightning_checkpoint(module: Any, folder: Path) -> None:
+def write_lightning_checkpoint(module: Any, folder: Path, warn: Callable[[str], None] = log.warning) -> None:
     """Write a checkpoint without optimizer state for ``load_from_checkpoint``, if the module is Lightning's."""
     libraries = ("lightning.pytorch", "pytorch_lightning")
     library = next((name for name in libraries if is_instance(module, name, "LightningModule")), None)
     if library is None:
         return
-    from importlib import import_module
-
     import torch
 
+    try:
+        checkpoint = _build_checkpoint(module, library)
+        with (folder / CHECKPOINT).open("wb") as file:
+            torch.save(checkpoint, file)
+    except OSError:
+        raise
+    except Exception as error:  # noqa: BLE001  (the module's hook may need a trainer, and the weights are still of use)
+        (folder / CHECKPOINT).unlink(missing_ok=True)
+        warn(f"{CHECKPOINT} is not written ({error}); load model.safetensors with load_state_dict instead")
+
+
+def _build_checkpoint(module: Any, library: str) -> dict[str, Any]:
     checkpoint = {
         "epoch": 0,
         "global_step": 0,
@@ -37,8 +52,7 @@ def write_lightning_checkpoint(module: Any, folder: Path) -> None:
         checkpoint[module.CHECKPOINT_HYPER_PARAMS_KEY] = parameters
         checkpoint[module.CHECKPOINT_HYPER_PARAMS_NAME] = getattr(module, "_hparams_name", None)
     module.on_save_checkpoint(checkpoint)
-    with (folder / CHECKPOINT).open("wb") as file:  # given a path, torch would not raise OSError on a full disk
-        torch.save(checkpoint, file)
+    return checkpoint
 
 
 def write_transformers_config(module: Any, folder: Path) -> None:

@@ -163,6 +163,17 @@ def test_export_loads_with_load_from_checkpoint(tmp_path):
     foedus.simulate(task, sites=2, rounds=1, model=folder)  # the pickle beside it does not bar an import
 
 
+def test_export_keeps_the_weights_if_the_checkpoint_fails(tmp_path, caplog):
+    class Saving(Transfer):
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["loops"] = self.trainer.fit_loop
+
+    task = foedus.from_lightning(Saving, make_loaders())
+    folder = foedus.export_model(task.initial(0), tmp_path / "result", task)
+    assert [file.name for file in folder.iterdir()] == ["model.safetensors"]
+    assert "model.ckpt is not written" in caplog.text
+
+
 def test_operator_and_approver_see_each_change_once():
     def port(*callbacks):
         checkpoint = ModelCheckpoint(monitor="val_margin", mode="min")

@@ -248,7 +248,7 @@ def test_site_loads_an_app_with_its_pyproject_node_config_and_plan_parameters(tm
     training = LocalTraining(epochs=1, parameters={"batch-size": 64, "lr": 0.5})
     job = foedus.TrainingJob(run="run", round=1, site="north", training=training, seed=0)
     expected = {"local-epochs": 2, "batch-size": 64, "model.width": 8, "partition-id": 3, "lr": 0.5}
-    assert task.train(task.initial(0), job).metrics == expected
+    assert task.train(task.initial(0), job).metrics == expected | {"num-server-rounds": 1}
 
 
 @pytest.mark.parametrize(

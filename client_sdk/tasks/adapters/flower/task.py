@@ -20,7 +20,7 @@ from .....errors import ConfigError
 from .....models.layout import Layout, Role
 from .....models.modelfile import Model
 from .....models.site_state import SiteState
-from .....planning.ported_training import PortedTraining, list_ignored_keys
+from .....planning.ported_training import PortedTraining
 from ....task import JobOrigin, LocalResult, Measurement, TrainingJob, current_evaluation, no_check
 from ...array_task import ArrayTask
 from .activity import report_activity
@@ -164,8 +164,6 @@ class FlowerTask:
                 f"the plan's algorithm corrects gradients, but task {self.name!r} is a Flower client with its own "
                 "loop; remove [algorithm], and set training.proximal_mu if the client implements FedProx"
             )
-        for text in list_ignored_keys(job.training):
-            self._warn(text)
         with report_activity(job.report):
             return self._task.train(received, job)
 
