@@ -115,7 +115,7 @@ def compare_set(labels: Names, declared: DeclaredNames, stored: StoredNames | No
     if not labels and declared.is_explicit:
         result = compare_set(declared.names, declared, stored)
         if result.status == MATCHED:  # only with the task's own list
-            return Numbering("", result.table)
+            return Numbering(FULL, result.table)
         return result
     if stored is None:
         return _compare_declared(labels, declared)

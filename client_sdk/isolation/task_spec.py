@@ -6,9 +6,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...core.configuration import validate
+from ...core.parameters import use_parameters
 from ...core.toml_parser import parse_toml
 from ...plan import LocalTraining
 from ...planning.ported_training import PortedTraining, describe_ported
+from ..class_numbering import TaskClasses, read_classes
 from ..config import SiteConfig
 from ..held_out.secret_splits import set_split_secret
 from ..home import SiteHome
@@ -72,3 +74,14 @@ class DescribePorted(Call[PortedTraining | None]):
 
     def perform(self, task: Task, _control: Control) -> PortedTraining | None:
         return describe_ported(task)
+
+
+@dataclass(frozen=True, slots=True)
+class ReadClasses(Call[TaskClasses | None]):
+    """Return what the task and its datasets say about their classes."""
+
+    training: LocalTraining
+
+    def perform(self, task: Task, _control: Control) -> TaskClasses | None:
+        with use_parameters(self.training.parameters):  # they may select the data
+            return read_classes(task, probe=True)

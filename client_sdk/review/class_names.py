@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import json
 import logging
-from dataclasses import dataclass
 
 from ...core.class_names import Names, locate_names, normalise_name
 from ...core.logs import log_event
-from ...core.parameters import use_parameters
 from ...errors import Objection
 from ...plan import LocalTraining
 from ...protos.objections import is_outranked
-from ..class_numbering import CONFLICT, MATCHED, UNKNOWN, TaskClasses, compare_classes, read_classes
+from ..class_numbering import CONFLICT, MATCHED, UNKNOWN, TaskClasses, compare_classes
 from ..home import SiteHome
-from ..isolation.call import Call, Control, Interrupted
+from ..isolation.call import Control, Interrupted
 from ..isolation.failures import redact_error
 from ..isolation.site_tasks import SiteTask, call_task, get_name
+from ..isolation.task_spec import ReadClasses
 from ..storage.run_labels import LabelStore
 from ..studies.review import RunRequest
-from ..task import Task
 
 log = logging.getLogger(__name__)
 
@@ -45,17 +43,6 @@ _TOO_MANY = Objection(
     fix="use one of those lists, or ask its administrator to delete labels/answers-* in the site's home",
 )
 _CHANGED = Objection("labels/changed", "the run's class labels have changed since the site accepted them")
-
-
-@dataclass(frozen=True, slots=True)
-class ReadClasses(Call[TaskClasses | None]):
-    """Return what the task and its datasets say about their classes."""
-
-    training: LocalTraining
-
-    def perform(self, task: Task, _control: Control) -> TaskClasses | None:
-        with use_parameters(self.training.parameters):  # they may select the data
-            return read_classes(task, probe=True)
 
 
 def _ask_classes(task: SiteTask, training: LocalTraining, control: Control) -> TaskClasses | None:

@@ -31,7 +31,8 @@ def find_stored_names(dataset: Any, depth: int = 0) -> StoredNames | None:
         return None
     if _has_own_numbers(dataset):
         return None
-    if names := _read_attributes(dataset) or _read_features(dataset):
+    names = _read_attributes(dataset) or _read_features(dataset)
+    if not are_placeholders(names):
         return StoredNames(names)
     inner = [getattr(dataset, name, None) for name in ("dataset", "subset", "own")]
     if isinstance(dataset, ConcatDataset):
@@ -90,8 +91,6 @@ def _read_features(dataset: Any) -> Names:
         return ()
     feature = next((features[key] for key in TARGET_KEYS if key in features), None)
     names = getattr(getattr(feature, "feature", feature), "names", None) or ()
-    if are_placeholders(names):
-        return ()
     return tuple(map(str, names))
 
 

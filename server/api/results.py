@@ -119,7 +119,8 @@ class Round:
         evaluation_metrics: Metrics on held-out examples.
         site_averages: The evaluation metrics that are means or medians of the sites' values.
         pooled: The names of the other "metrics", which are computed over all sites' examples together. Where they
-            apply, it also has "standard_errors", the "confusion_matrix", "per_class" metrics and a "calibration" curve.
+            apply, it also has "standard_errors", the "confusion_matrix", "per_class" metrics, their class
+            names as "labels", and a "calibration" curve.
         account: The cumulative site-level privacy account, if the model has noise.
         participations: Each site's part in each phase.
     """

@@ -45,12 +45,7 @@ def encode_dataset(data: Any, encoder: Encoder, person: Person | None = None) ->
 
 def _find_stored_names(rows: Any, encoder: Encoder) -> Sequence[str] | None:
     """Return the names of a ``datasets.ClassLabel`` column, whose numbering can differ from site to site."""
-    features = getattr(rows, "features", None)
-    if not isinstance(features, Mapping):
-        return None
-    feature = features.get(encoder.target or next((name for name in TARGET_COLUMNS if name in features), None))
-    names: Sequence[str] | None = getattr(getattr(feature, "feature", feature), "names", None)
-    source = encoder.source
+    names, source = _read_class_label(rows, encoder), encoder.source
     if not names or not OBJECTIVES[source.objective].has_classes or source.labels:
         return names or None
     own = {str(name).casefold(): str(name) for name in source.class_names}
@@ -64,12 +59,29 @@ def _find_stored_names(rows: Any, encoder: Encoder) -> Sequence[str] | None:
     return None
 
 
+def _read_class_label(rows: Any, encoder: Encoder) -> Sequence[str] | None:
+    features = getattr(rows, "features", None)
+    if not isinstance(features, Mapping):
+        return None
+    feature = features.get(encoder.target or next((name for name in TARGET_COLUMNS if name in features), None))
+    return getattr(getattr(feature, "feature", feature), "names", None)
+
+
 @dataclass(frozen=True, eq=False)
-class _EncodedRows:
+class _Encoded:
     rows: Any
     encode: Encoder
     person: Person | None = None
 
+    @property
+    def classes(self) -> Sequence[str] | None:
+        """The names of a ``ClassLabel`` column whose numbers the encoder keeps, for comparison with the run's."""
+        if self.encode.stored_names is not None:
+            return None
+        return _read_class_label(self.rows, self.encode)
+
+
+class _EncodedRows(_Encoded):
     @property
     def person_id(self) -> Sequence[Any] | None:
         """Each row's person ID, read without tokenizing."""
@@ -87,12 +99,7 @@ class _EncodedRows:
         return self.encode(self.rows[int(index)])
 
 
-@dataclass(frozen=True, eq=False)
-class _EncodedStream(IterableDataset[Example]):
-    rows: Any
-    encode: Encoder
-    person: Person | None = None
-
+class _EncodedStream(_Encoded, IterableDataset[Example]):
     def __iter__(self) -> Iterator[Example]:
         for row in self.rows:
             yield self.encode(row) | ({} if self.person is None else {PERSON_COLUMN: read_id(row, self.person)})

@@ -112,6 +112,7 @@ def test_an_initial_model_has_names_only_if_they_describe_every_output(data, id2
     [
         (lambda: Folders(LACKING), {}, (), "partial"),
         (lambda: Folders(NAMES), {}, (), "full"),
+        (lambda: Folders(LACKING), {"labels": NAMES}, (), "full"),
         (lambda: Folders(NAMES), {"test_data": lambda: Folders(NAMES[::-1])}, (), "partial"),
         (lambda: Folders(NAMES), {}, ("atypical", "benign", "cyst"), "conflict"),
         (lambda: Folders(NAMES), {}, ("a", "b", "c"), "conflict"),

@@ -19,7 +19,9 @@ from foedus import huggingface_task
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.client_sdk.tasks.huggingface.independence import INDEPENDENT_TYPES
 from foedus.client_sdk.tasks.huggingface.lora import freeze_lora_a
+from foedus.client_sdk.tasks.interchange.export import export_model
 from foedus.client_sdk.training.conversion import load_model
+from foedus.core.class_names import use_labels
 from foedus.errors import ConfigError, FoedusError
 
 WORDS = ["no", "chest", "pain", "fever", "cough", "since", "noon", "take", "rest", "##s", "##ing"]
@@ -375,6 +377,20 @@ def test_class_label_column_is_never_renumbered_silently(classify, folders, tmp_
     assert encode("a", "b", "c") == [0, 1, 2]
     with pytest.raises(ConfigError, match="ClassLabel"):
         encode("a", "c")
+
+
+def test_a_class_label_column_names_the_model_and_its_export(classify, tmp_path):
+    def build(*names):
+        features = datasets.Features({"text": datasets.Value("string"), "label": datasets.ClassLabel(names=names)})
+        rows = datasets.Dataset.from_dict({"text": [WORDS[0]] * 2, "label": ["x", "y"]}, features)
+        return classify(labels=None, train_data=rows, model_options={"num_labels": 2})
+
+    initial, site = build("x", "y").initial(0), build("y", "x")
+    with use_labels(initial.layout.labels):
+        (batch,) = site.batches(site.train_data(), 2, torch.device("cpu"))
+    assert batch["labels"].tolist() == [0, 1]
+    config = transformers.AutoConfig.from_pretrained(export_model(initial, tmp_path / "export", site))
+    assert (config.id2label, config.label2id) == ({0: "x", 1: "y"}, {"x": 0, "y": 1})
 
 
 def test_only_the_first_build_prints_a_load_report(classify, caplog, monkeypatch):
