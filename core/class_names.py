@@ -84,14 +84,21 @@ def get_run_labels() -> Names:
     return _run_labels.get() or ()
 
 
+def choose_run_labels(names: Names) -> Names:
+    """Return the class names that apply to a model whose file lists ``names``; see ``use_labels``."""
+    outer = _run_labels.get()
+    if outer is None:
+        return names
+    return outer
+
+
 @contextmanager
 def use_labels(names: Names) -> Iterator[None]:
     """Number the classes by ``names`` within the block, unless an enclosing block has decided that already.
 
     A site sets the names that it has reviewed, even if there are none, so a model file cannot replace them.
     """
-    outer = _run_labels.get()
-    token = _run_labels.set(names if outer is None else outer)
+    token = _run_labels.set(choose_run_labels(names))
     try:
         yield
     finally:
