@@ -73,7 +73,7 @@ class Site:
         config = file.parse()
         load_policy(home)
         home.create()
-        with use_split_secret(read_split_secret(home, config.ledger)):
+        with use_split_secret(read_split_secret(home.path, config.ledger)):
             if not isolate:
                 return Site(home, config, load_tasks(config.tasks, home.path, config.cluster, config.devices))
             workers = SiteWorkers(file)
@@ -97,7 +97,7 @@ class Site:
         Handing over gossip state can delay cancellation by up to ``drain_seconds``. Cancel again to skip the wait.
         """
         try:
-            with use_split_secret(read_split_secret(self.home, self.config.ledger)):
+            with use_split_secret(read_split_secret(self.home.path, self.config.ledger)):
                 await self._serve()
         finally:
             if self._workers is not None:

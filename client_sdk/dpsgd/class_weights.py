@@ -24,6 +24,7 @@ from .per_sample_gradients import DenseGradient, PerSampleGradient
 # the scale minus 1, which makes a missing entry equal to zeros. The spaces set it apart from parameter names.
 WEIGHTING = "share and scale of a record"
 MIN_SHARE = 1e-6
+MAX_OVER_MEDIAN = 10
 
 _WEIGHT_ARGUMENTS: dict[Callable[..., Tensor], str] = {
     functional.cross_entropy: "weight",
@@ -154,13 +155,24 @@ def _weigh_classes(target: Tensor, weight_C: Tensor, kwargs: Mapping[str, Any]) 
     else:
         counted = target != kwargs["ignore_index"]
         weights = torch.take(weight_C, torch.where(counted, target, 0).long())
-    return _Targets(weights, weight_C.min(), weight_C.max(), counted, weight_C.new_ones(()))
+    heaviest = weight_C.max()
+    if len(weight_C) > 2:
+        heaviest = _limit_weights(weight_C).max()
+    return _Targets(weights, weight_C.min(), heaviest, counted, weight_C.new_ones(()))
 
 
 def _weigh_binary(target: Tensor, pos_weight: Tensor) -> _Targets:
     weights = 1 + (pos_weight - 1) * target
     counted = torch.ones_like(weights, dtype=torch.bool)
-    return _Targets(weights, pos_weight.clamp(max=1), pos_weight.clamp(min=1), counted, weights.new_ones(()))
+    return _Targets(
+        weights, pos_weight.clamp(max=1), _limit_weights(pos_weight.clamp(min=1)), counted, weights.new_ones(())
+    )
+
+
+def _limit_weights(weights: Tensor) -> Tensor:
+    """Keep one very rare class from making the shares of all other classes smaller than the noise."""
+    median = torch.where(weights > 0, weights, torch.nan).nanmedian().nan_to_num(0.0)
+    return torch.minimum(weights, MAX_OVER_MEDIAN * median)
 
 
 def _expect_mean_weight(weight_C: Tensor) -> Tensor:

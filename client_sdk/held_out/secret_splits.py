@@ -127,10 +127,10 @@ def _divide_torch(original: Any, *args: Any, **kwargs: Any) -> Any:
 
 def _divide_sklearn(original: Any, *arrays: Any, **options: Any) -> Any:
     state = _read_numpy_state()
-    parts = original(*arrays, **options)
     is_seeded = options.get("random_state") is not None or not options.get("shuffle", True)
     if not _applies("train_test_split", is_seeded=is_seeded):
-        return parts
+        return original(*arrays, **options)
+    parts = original(*arrays, **options | {"stratify": None})  # an earlier split may have left one record of a class
     utils = sys.modules["sklearn.utils"]
     dealt = _deal(_count_rows(arrays[0]), list(map(_count_rows, parts[:2])), state)
     return [utils._safe_indexing(array, indices) for array in utils.indexable(*arrays) for indices in dealt]
@@ -139,10 +139,11 @@ def _divide_sklearn(original: Any, *arrays: Any, **options: Any) -> Any:
 def _divide_datasets(original: Any, rows: Any, *args: Any, **kwargs: Any) -> Any:
     state = _read_numpy_state()
     given = signature(original).bind(rows, *args, **kwargs).arguments
-    parts = original(rows, *args, **kwargs)
+    del given["self"]
     is_seeded = given.get("seed") is not None or given.get("generator") is not None or not given.get("shuffle", True)
     if not _applies("train_test_split", is_seeded=is_seeded) or not len(rows):
-        return parts
+        return original(rows, *args, **kwargs)
+    parts = original(rows, **given | {"stratify_by_column": None})
     training, test = _deal(len(rows), [len(parts["train"]), len(parts["test"])], state)
     return type(parts)(train=rows.select(training), test=rows.select(test))
 

@@ -64,11 +64,8 @@ class SeededData(Generic[T]):
         if not secret or self.is_shuffle is None:
             with split_seed():
                 return self.function()
-        with _seeded(SPLIT_SEED) as replaced:
-            before = _read_states()
-            data = self.function()
-            has_own_draws = _read_states() != before and not replaced
-        if not has_own_draws or not self.is_shuffle():
+        data, is_random = call_and_watch(self.function, SPLIT_SEED)
+        if not is_random or not self.is_shuffle():
             return data
         del data  # it may be large
         with _seeded(SPLIT_SEED):
@@ -115,11 +112,16 @@ def draw_training_set(
     return varied if digest_held_out(seed) == before and not overlaps(varied) else seed_data(training)()
 
 
-def call_and_watch(function: Callable[[], T], seed: int) -> tuple[T, bool]:
-    """Call a data function under ``seed``. Also return whether it drew from a global generator."""
-    with _seeded(seed):
+def call_and_watch(function: Callable[[], T], seed: int, *, counts_replaced: bool = True) -> tuple[T, bool]:
+    """Call a data function under ``seed``. Also return whether it drew from a global generator.
+
+    Without ``counts_replaced``, that is False if a split function has used the site's secret.
+    """
+    with _seeded(seed) as replaced:
         before = _read_states()
         data = seed_data(function).function()
+        if replaced and not counts_replaced:
+            return data, False
         return data, _read_states() != before
 
 

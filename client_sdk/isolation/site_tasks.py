@@ -87,7 +87,7 @@ class ConfiguredTasks(UserDict[str, Any]):
             log_event(log, "task_not_isolated", task=name, reason="this program has read it from Site.tasks")
             task.pool.retire()
             home = task.load.site.home
-            with use_split_secret(read_split_secret(SiteHome(home), config.ledger)):
+            with use_split_secret(read_split_secret(home, config.ledger)):
                 task = load_tasks({name: config.tasks[name]}, home, config.cluster, config.devices)[name]
             self.data[name] = task
         return task

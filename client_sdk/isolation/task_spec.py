@@ -13,7 +13,6 @@ from ...planning.ported_training import PortedTraining, describe_ported
 from ..class_numbering import TaskClasses, read_classes
 from ..config import SiteConfig
 from ..held_out.secret_splits import set_split_secret
-from ..home import SiteHome
 from ..ledger.record_key import read_split_secret
 from ..loading import load_tasks, make_tabular_entry
 from ..task import Task, get_layout
@@ -47,7 +46,7 @@ class LoadTask(Call[DeviceReport]):
         """Import the task; raise ``ConfigError`` on failure."""
         config = self.site.parse()
         entry = config.tasks.get(self.name) or make_tabular_entry(self.site.home)
-        set_split_secret(read_split_secret(SiteHome(self.site.home), config.ledger))
+        set_split_secret(read_split_secret(self.site.home, config.ledger))
         require_code(entry.entry, self.site.home, self.code_sha256)
         return load_tasks({self.name: entry}, self.site.home, config.cluster, config.devices)[self.name].task
 

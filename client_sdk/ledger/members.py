@@ -50,7 +50,7 @@ class Members:
         num_current = len(training) + len(held_out)
         num_known = _count_common(self.training, training) + _count_common(self.held_out, held_out)
         num_joined, num_left = num_current - num_known, len(self.training) + len(self.held_out) - num_known
-        if min(num_joined, num_left) > MAX_REPLACED_SHARE * num_current:
+        if min(num_joined, num_left) > MAX_REPLACED_SHARE * min(num_current, num_known + num_left):
             return None
         if not num_joined:
             return self

@@ -13,7 +13,6 @@ from pathlib import Path
 from ...core.files import private_folder, storage_errors, sync_folder, write_private
 from ...errors import Corrupt
 from ..config import LedgerSettings
-from ..home import SiteHome
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +40,7 @@ class RecordKey:
         return hmac.digest(self.secret, b"foedus/members", "sha256")
 
 
-def open_record_key(folder: Path, site_key: Path | None = None) -> RecordKey:
+def open_record_key(folder: Path, site_key: Path | None = None, *, keeps_public_splits: bool = False) -> RecordKey:
     """Return the key in a ledger's folder, and create it if there is none.
 
     A new key is derived from the site's private key, so a restored site splits its records as it did before.
@@ -52,7 +51,7 @@ def open_record_key(folder: Path, site_key: Path | None = None) -> RecordKey:
     path = folder / "records.key"
     with storage_errors(f"reading {path}"):
         if not path.exists():
-            _create(path, site_key)
+            _create(path, site_key, keeps_public_splits=keeps_public_splits)
         content = path.read_bytes()
     with suppress(ValueError, KeyError, TypeError):
         fields = json.loads(content)
@@ -65,17 +64,18 @@ def open_record_key(folder: Path, site_key: Path | None = None) -> RecordKey:
     )
 
 
-def read_split_secret(home: SiteHome, place: LedgerSettings) -> bytes:
+def read_split_secret(home: Path, place: LedgerSettings) -> bytes:
     """Return the secret with which a site splits its records. Raises like ``open_record_key``."""
-    return open_record_key(home.path / place.folder, home.key).split_secret
+    return open_record_key(home / place.folder, home / "key.pem").split_secret  # a SiteHome would import grpc
 
 
-def _create(path: Path, site_key: Path | None) -> None:
+def _create(path: Path, site_key: Path | None, *, keeps_public_splits: bool) -> None:
     secret = secrets.token_hex(32)
     if site_key is not None and site_key.exists():
         secret = hmac.digest(site_key.read_bytes(), b"foedus/records", "sha256").hex()
     ledger = private_folder(path.parent) / "ledger"
-    fields = {"secret": secret, "keeps_public_splits": ledger.exists() and ledger.stat().st_size > 0}
+    has_charges = ledger.exists() and ledger.stat().st_size > 0
+    fields = {"secret": secret, "keeps_public_splits": keeps_public_splits or has_charges}
     draft = path.with_name(f".{path.name}.{secrets.token_hex(8)}")
     write_private(draft, json.dumps(fields))
     try:

@@ -72,6 +72,11 @@ def renumber(labels_N: Indices) -> Indices:
     return np.argsort(np.argsort(first))[inverse_N]
 
 
+def list_sources(examples: Any) -> list[Any]:
+    """Return the datasets from which a dataset selects or concatenates its examples, or else that dataset."""
+    return _locate_examples(examples)[0]
+
+
 def list_raw_records(examples: Any) -> list[Any] | None:
     """Return each example before its transforms, such as its file name and label, if a library's dataset has that."""
     sources, source_N, index_N = _locate_examples(examples)

@@ -27,12 +27,14 @@ from .identifiers import Indices, People, list_members
 
 log = logging.getLogger(__name__)
 
-_NUM_PROBES = 64  # examples that show whether a dataset has changed
+_NUM_PROBES = 16  # examples that show whether a dataset has changed
 _NUM_CACHED = 4
 _NUM_SAMPLED = 512  # distinct examples, from which the frequency of each value is estimated
 _NUM_VALUES = 1024  # compared in each example
-_MAX_FREQUENCY = 0.05  # a more common value, such as a category or a zero, does not tell patients apart
-_MARGIN_BITS = 16
+_MAX_CATEGORIES = 16  # a column with more values is a measurement
+_MIN_DISTINCT = 0.95  # the share of different examples that their measurements must tell apart
+_MIN_UNCOPIED = 0.1  # the share of contents that must have the fewest repeats
+_MARGIN_BITS, _MIN_MARGIN_BITS = 16, 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +46,7 @@ class CopyFinder:
     def __call__(self, examples: Any, check: Callable[[], None]) -> People | None:
         """Return the examples of each record, or None if no record has a copy."""
         rows_N = number_rows(examples)
-        probes = np.linspace(0, len(examples) - 1, min(_NUM_PROBES, len(examples))).astype(np.int64)
-        key = hashlib.sha256(rows_N.tobytes() + _hash_if_possible(examples, probes, check).tobytes()).digest()
+        key = hashlib.sha256(rows_N.tobytes() + _probe(examples, check)).digest()
         found = self._found.copy()  # simulated sites share a task between threads
         if key not in found:
             found[key] = _group(examples, rows_N, check)
@@ -64,18 +65,31 @@ def find_equal_by_copying(examples: Any, indices_N: Indices, digests_N: Digests)
     own_N = np.arange(len(digests_N))
     if not len(repeated):
         return own_N
-    if np.mean(counts_D == counts_D.min()) < 0.5:  # as if many patients shared few values, such as encoded diagnoses
+    if np.mean(counts_D == counts_D.min()) < _MIN_UNCOPIED:  # many patients share few rows, such as encoded diagnoses
         return own_N
     is_copied_D = np.zeros(len(counts_D), bool)
     with reading_alike(examples) as read:
         # The order of the digests is random, and does not depend on that of the examples.
-        sample_SF = np.stack([_list_measurements(read(index)) for index in indices_N[first_D[:_NUM_SAMPLED]].tolist()])
-        width = 1 + np.flatnonzero(~np.isnan(sample_SF).all(axis=0)).max(initial=0)
+        sample_SF = np.stack([_list_numbers(read(index)) for index in indices_N[first_D[:_NUM_SAMPLED]].tolist()])
+        is_measured_F = _find_measurements(sample_SF)
+        if not is_measured_F.any():
+            return own_N
+        sample_SF = sample_SF[:, is_measured_F]
         for content in repeated.tolist():
-            values_F = _list_measurements(read(int(indices_N[first_D[content]])))
-            bits = _count_bits(values_F[:width], sample_SF[:, :width])
-            is_copied_D[content] = bits >= math.log2(len(counts_D)) + _MARGIN_BITS
+            values_F = _list_numbers(read(int(indices_N[first_D[content]])))[is_measured_F]
+            margin = max(_MIN_MARGIN_BITS, _MARGIN_BITS / (counts_D[content] - 1))  # each further match is evidence
+            is_copied_D[content] = _count_bits(values_F, sample_SF) >= math.log2(len(counts_D)) + margin
     return np.where(is_copied_D[content_N], first_D[content_N], own_N)
+
+
+def _probe(examples: Any, check: Callable[[], None]) -> bytes:
+    """Return the digests of a few examples, without those that differ from one read to the next."""
+    raw = list_raw_records(examples)
+    if raw is not None:
+        examples = raw
+    probes = np.linspace(0, len(examples) - 1, min(_NUM_PROBES, len(examples))).astype(np.int64)
+    first, second = (_hash_if_possible(examples, probes, check) for _ in range(2))
+    return first[first == second].tobytes()
 
 
 def _group(examples: Any, rows_N: Indices, check: Callable[[], None]) -> People | None:
@@ -133,7 +147,7 @@ def _list_leaves(value: Any) -> Iterator[Any]:
         yield value
 
 
-def _list_measurements(example: Any) -> npt.NDArray[np.float32]:
+def _list_numbers(example: Any) -> npt.NDArray[np.float32]:
     """Return evenly spaced real numbers and pixels, padded with NaN. Different patients can share tokens and codes."""
     parts = [np.empty(0, np.float32)]
     for leaf in _list_leaves(example):
@@ -149,8 +163,16 @@ def _list_measurements(example: Any) -> npt.NDArray[np.float32]:
     return np.pad(joined, (0, _NUM_VALUES - len(joined)), constant_values=np.nan)
 
 
+def _find_measurements(sample_SF: npt.NDArray[np.float32]) -> npt.NDArray[np.bool_]:
+    """Mark the columns with many different values, unless different examples often agree in all of them."""
+    num_values_F = 1 + (np.diff(np.sort(sample_SF, axis=0), axis=0) > 0).sum(axis=0)
+    is_measured_F: npt.NDArray[np.bool_] = num_values_F > _MAX_CATEGORIES
+    num_distinct = len({row.tobytes() for row in sample_SF[:, is_measured_F]})
+    return is_measured_F & (num_distinct >= _MIN_DISTINCT * len(sample_SF))
+
+
 def _count_bits(values_F: npt.NDArray[np.float32], sample_SF: npt.NDArray[np.float32]) -> float:
-    """Estimate how improbable it is that another patient has all of an example's rare values."""
+    """Estimate how improbable it is that another patient has all of an example's measurements."""
     frequency_F = np.maximum(1, (sample_SF == values_F).sum(axis=0)) / len(sample_SF)
-    is_rare_F = (frequency_F <= _MAX_FREQUENCY) & ~np.isnan(values_F) & (values_F != 0)  # 0 often means missing
-    return float(-np.log2(frequency_F[is_rare_F]).sum())
+    is_known_F = ~np.isnan(values_F) & (values_F != 0)  # 0 often means missing
+    return float(-np.log2(frequency_F[is_known_F]).sum())

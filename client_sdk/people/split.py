@@ -15,15 +15,15 @@ import numpy.typing as npt
 from ...errors import ConfigError
 from ..held_out.keys import mix_keys
 from ..held_out.records import can_hash, has_class
-from ..held_out.transforms import use_global_generator
 from ..task import no_check
-from .contents import hash_examples, list_raw_records, number_repeats, number_rows, shorten
+from .contents import hash_examples, list_raw_records, list_sources, number_repeats, number_rows, shorten
 from .identifiers import Indices, group_by_person, hash_ids
 
 Key = str | int | Callable[[Any], Any] | Iterable[Any]
 
 # Copies and chance duplicates belong in one set. Only a table with few different rows must divide them.
 _EQUAL_ROWS_TOGETHER = 16
+_TORCH = "torch.utils.data.dataset"
 
 
 def split_records(data: Any, fractions: Sequence[float] = (0.8, 0.2), *, key: Key | None = None) -> list[Any]:
@@ -42,7 +42,8 @@ def split_records(data: Any, fractions: Sequence[float] = (0.8, 0.2), *, key: Ke
         fractions: The share of each part. They must add up to 1.
         key: The ID of each record's person, in any form of ``TorchTask.person`` or as a sequence with one ID per
             record. Records with equal IDs end in the same part. By default the key is the record's content, or its
-            file name in a dataset of torchvision or MONAI, so a corrected record may change parts.
+            file name in a dataset of torchvision or MONAI, so a corrected record may change parts. A dataset class of
+            your own needs a key.
 
     Returns:
         The parts in the order of ``fractions``: a ``Subset`` of a PyTorch dataset, and otherwise the type of ``data``.
@@ -75,7 +76,7 @@ def _hash_keys(data: Any, key: Key) -> npt.NDArray[np.uint64]:
 def _read_ids(data: Any, key: Any) -> Sequence[Any]:
     if not callable(key) and not isinstance(key, str | int):
         return list(key)
-    if has_class(data, "torch.utils.data.dataset", "Dataset"):
+    if has_class(data, _TORCH, "Dataset"):
         from .columns import read_ids
 
         return read_ids(data, key)
@@ -96,9 +97,8 @@ def _read_ids(data: Any, key: Any) -> Sequence[Any]:
 
 def _hash_contents(data: Any) -> npt.NDArray[np.uint64]:
     if hasattr(data, "iloc"):
-        data = data.to_numpy(object).reshape(len(data), -1).tolist()
-    use_global_generator(data)
-    records = list_raw_records(data) or data
+        data = data.to_numpy(object).tolist()
+    records = list_raw_records(data) or _remove_transforms(data)
     try:
         keys_N = shorten(hash_examples(records, no_check))
     except (TypeError, ValueError):
@@ -106,6 +106,20 @@ def _hash_contents(data: Any) -> npt.NDArray[np.uint64]:
     _, first_R, row_N = np.unique(number_rows(data), return_index=True, return_inverse=True)
     blocks_R = number_repeats(keys_N[first_R]) // np.uint64(_EQUAL_ROWS_TOGETHER)
     return keys_N + blocks_R[row_N]
+
+
+def _remove_transforms(data: Any) -> Any:
+    """Return the stored records. With two transforms of one table, hashing their results would give two splits."""
+    if has_class(data, "datasets.arrow_dataset", "Dataset"):
+        return data.with_format(None)
+    for source in list_sources(data):
+        is_stored = isinstance(source, list | tuple | range) or hasattr(source, "shape")
+        if not is_stored and (type(source).__module__, type(source).__name__) != (_TORCH, "TensorDataset"):
+            raise ConfigError(
+                f"split_records needs the key of each record, because a {type(source).__name__} may transform them",
+                hint="pass one ID per record, as in key=dataset.paths, or split the list from which it is built",
+            )
+    return data
 
 
 def _spell_out(record: Any) -> Any:

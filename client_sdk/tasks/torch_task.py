@@ -43,12 +43,12 @@ from ..dpsgd.units import plan_people
 from ..held_out.overlap import digest_set, sets_overlap
 from ..held_out.secret_splits import secret_splits
 from ..held_out.seed import SPLIT_SEED, draw_training_set, seed_data, split_seed
-from ..held_out.shuffles import ShuffleCheck, thin_sets
 from ..people.columns import Person, find_people, hide_person
 from ..people.copies import CopyFinder
 from ..people.disjoint import fingerprint_records
 from ..people.evaluation import order_by_person, regroup
 from ..people.identifiers import People, list_singly, select_people
+from ..people.shuffles import ShuffleCheck, require_enough_left, thin_sets
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
 from ..training.batch_types import map_batch
 from ..training.checkpoint import Checkpoint
@@ -285,9 +285,15 @@ class TorchTask:
         shuffle = getattr(self.test_data if held_out else self.train_data, "is_shuffle", None)
         if shuffle is None or not shuffle.has_found:
             return units
-        other = self.open_records(held_out=not held_out) or ()
-        num_own, num_other = len(units or examples), len(self._group(other, check) or other)
-        kept = thin_sets(num_other, num_own)[1] if held_out else thin_sets(num_own, num_other)[0]
+        other = self.open_records(held_out=not held_out)
+        if other is None:  # a stream
+            return units
+        sizes = len(units or examples), len(self._group(other, check) or other)
+        if held_out:
+            kept = thin_sets(*reversed(sizes))[1]
+        else:
+            require_enough_left(*sizes)
+            kept = thin_sets(*sizes)[0]
         return select_people(units or list_singly(len(examples)), kept)
 
     def _group(self, examples: Examples, check: Callable[[], None]) -> People | None:

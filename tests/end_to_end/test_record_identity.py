@@ -54,10 +54,24 @@ def test_a_worker_splits_with_the_secret_of_its_site(tmp_path):
     sites = {site: {"out": str(tmp_path / f"{site}.json")} for site in ("anna", "bert")}
     with foedus.local_federation(f"{tmp_path}/task.py:task", sites=sites) as federation:
         for site, home in list_homes(federation).items():
-            with use_split_secret(read_split_secret(home, LedgerSettings())), foedus.split_seed():
+            with use_split_secret(read_split_secret(home.path, LedgerSettings())), foedus.split_seed():
                 expected = random_split(range(300), [0.8, 0.2])[1].indices
             assert json.loads((tmp_path / f"{site}.json").read_text()) == expected
     assert (tmp_path / "anna.json").read_text() != (tmp_path / "bert.json").read_text()
+
+
+def test_a_task_that_is_divided_among_sites_evaluates_no_trained_record():
+    rows = make_rows(0, 200)
+    with foedus.split_seed():
+        trained = {float(row[0][0]) for row in random_split(rows, [0.8, 0.2])[0]}
+    task = make_task(
+        train_data=lambda: random_split(rows, [0.8, 0.2])[0],
+        test_data=lambda: random_split(rows, [0.8, 0.2])[1],
+        metrics=lambda _model, batches: {"trained": sum(float(x[0]) in trained for xs, _ in batches for x in xs)},
+    )
+    with foedus.local_federation(task, sites=2) as federation:
+        run = settle(federation.client, federation.client.submit({"rounds": 1, "training": {"steps": 1}}, task))
+    assert run.curve("trained") == [(1, 0)]
 
 
 def test_sites_in_one_process_have_a_secret_each():

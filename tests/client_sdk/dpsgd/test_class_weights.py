@@ -377,3 +377,13 @@ def test_a_cluster_keeps_the_weights(layout, tmp_path):
     start = cluster.initial(0)
     found = start.trainable_D - cluster.train_privately(start, make_job(5, TIGHT)).model.trainable_D
     assert_close(found, reference(cluster.task, cluster.task.train_data(), weigh_sum))
+
+
+def test_one_very_rare_class_leaves_the_others_a_useful_share():
+    weights, records = torch.tensor([1.0, 2.0, 500.0]), draw_records()
+    task = make_task(example_losses=lambda logits, labels: cross_entropy(logits, labels, weights, reduction="none"))
+
+    def weigh(logits, label):
+        return weights[label] * cross_entropy(logits, torch.tensor(label)), [0.05, 0.1, 1.0][label]
+
+    np.testing.assert_allclose(clipped_sum(task, records), reference(task, records, weigh), atol=1e-6)

@@ -66,13 +66,21 @@ def test_later_draws_are_the_same_at_every_site():
         by_fractions(count), by_sklearn(count)
         return torch.rand(1).item(), np.random.rand()
 
-    with split_seed():
-        assert draw_after(100) == at_site(draw_after, 100)
+    assert at_site(draw_after, 100, b"other") == at_site(draw_after, 100)
 
 
 def test_a_second_split_is_independent_of_the_first():
     first, second = at_site(lambda count: [by_fractions(count)[1], by_fractions(count)[1]], 500)
     assert len(set(first) & set(second)) < 45
+
+
+def test_a_rare_class_survives_two_stratified_splits():
+    def split(count):
+        labels = np.arange(count) < 7
+        training, rest = train_test_split(np.arange(count), test_size=0.3, stratify=labels)
+        return training, *train_test_split(rest, test_size=0.5, stratify=labels[rest])
+
+    assert {sum(map(len, at_site(split, 200, b"%d" % number))) for number in range(30)} == {200}
 
 
 def test_no_part_of_a_tiny_table_is_empty():

@@ -69,6 +69,7 @@ def test_patients_come_and_go(site):
         [(TRAINING - {3}, HELD_OUT), (TRAINING - {3}, HELD_OUT | {3})],
         [(TRAINING, HELD_OUT | {200}), (TRAINING | {200}, HELD_OUT)],
         [({one + 1000 for one in TRAINING}, {one + 1000 for one in HELD_OUT})],  # other IDs or preprocessing
+        [(set(range(1000, 3000)), set(range(3000, 3500)))],
     ],
 )
 def test_a_record_that_may_have_changed_sets_loses_its_protection(site, states):

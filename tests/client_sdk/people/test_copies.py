@@ -73,6 +73,28 @@ def test_files_are_compared_by_name(tmp_path):
     assert len(opened) <= 64
 
 
+def test_resampled_classes_and_rounded_measurements():
+    rng = np.random.default_rng(0)
+    measured = rng.normal([54, 26, 246, 150], [9, 3.4, 50, 23], (500, 4)).round()
+    table = torch.from_numpy(np.c_[measured, rng.exponential(1, 500).round(1), rng.integers(3, size=(500, 8))])
+    assert len(list_groups(TensorDataset(table[np.r_[:200, np.repeat(np.r_[200:500], 10)]]))) >= 297
+    drawn = np.r_[rng.integers(160, size=160), rng.integers(160, 200, size=160)]
+    assert len(CopyFinder()(TensorDataset(X[drawn]), no_check)) == len(set(drawn))
+
+
+def test_a_dataset_with_its_own_generator_is_read_once():
+    reads, rng, find = [], np.random.default_rng(0), CopyFinder()
+
+    class Own(Augmented):
+        def __getitem__(self, index):
+            reads.append(index)
+            return rng.random(3)
+
+    for _ in range(3):
+        find(Own(X, Y), no_check)
+    assert len(reads) < 2 * len(X)
+
+
 def draw_equal_rows():
     rng = np.random.default_rng(0)
     binary = (rng.random((3000, 20)) < 0.1).astype(np.float32)
@@ -80,6 +102,8 @@ def draw_equal_rows():
     yield (binary - binary.mean(0)) / binary.std(0)
     yield (rng.random((3000, 1000)) < 0.001).astype(np.float32)  # rare codes
     yield np.c_[rng.integers(30, 90, 3000), binary[:, :3]]  # age
+    age = rng.integers(30, 90, 3000)
+    yield np.c_[age, age**2, np.log(age), 2020 - age, binary[:, :5]]
     yield rng.normal(size=(100, 64))[rng.integers(100, size=3000)]  # an embedding of the diagnosis
     yield np.r_[rng.normal(size=(2000, 8)), np.zeros((1000, 8))]  # all values imputed
     yield np.r_[rng.integers(30000, size=(2000, 64)), np.tile(np.arange(64), (1000, 1))]  # a standard report

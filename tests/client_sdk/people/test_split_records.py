@@ -36,7 +36,6 @@ def as_arrow(ids):
 
 FORMS = [  # how to build the data, how to read a part's IDs, and the key that names them
     (lambda ids: TensorDataset(torch.tensor(ids)), lambda part: [int(one[0]) for one in part], 0),
-    (Noisy, lambda part: [one[0] for one in part], "ids"),
     (lambda ids: np.array(ids)[:, None], lambda part: part[:, 0].tolist(), 0),
     (lambda ids: torch.tensor(ids)[:, None], lambda part: part[:, 0].tolist(), lambda row: row[0]),
     (lambda ids: [f"{one}.png" for one in ids], lambda part: [int(one[:-4]) for one in part], lambda name: name[:-4]),
@@ -58,6 +57,14 @@ def test_records_keep_their_part_as_others_come_and_go(build, read, key, by_key)
     assert [part - set(range(50)) for part in before] == [part - set(range(600, 700)) for part in after]
     if by_key:
         assert before == [set(part) for part in split_records(list(range(600)), [0.7, 0.2, 0.1], key=range(600))]
+
+
+def test_two_transforms_of_a_dataset_are_split_alike():
+    with pytest.raises(ConfigError, match="a Noisy may transform them"):
+        split_records(Subset(Noisy(range(100)), range(50)))
+    assert split_records(Noisy(range(100)), key="ids")[1].indices == split_records(range(100), key=int)[1]
+    rows = as_arrow(range(100))
+    assert list(split_records(rows.with_transform(lambda _: {}))[1].with_format(None)) == list(split_records(rows)[1])
 
 
 def test_a_person_stays_together_however_the_id_is_spelt():
@@ -115,3 +122,4 @@ def test_bad_input(data, options, message):
 
 def test_no_records():
     assert split_records([]) == [[], []]
+    assert list(map(len, split_records(pd.DataFrame({"age": []})))) == [0, 0]

@@ -7,7 +7,8 @@ import pytest
 import torch
 from foedus import TorchTask, TrainingJob
 from foedus.client_sdk.held_out.secret_splits import use_split_secret
-from foedus.client_sdk.held_out.shuffles import MAX_OVERFLOW, _find_rate, thin_sets
+from foedus.client_sdk.people.shuffles import MAX_OVERFLOW, _find_rate, thin_sets
+from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
 from scipy.stats import binom
 from torch.utils.data import TensorDataset, random_split
@@ -91,6 +92,33 @@ def test_a_library_split_is_not_thinned():
     task = make_task(lambda: random_split(TensorDataset(torch.arange(1000)), [0.8, 0.2]))
     with use_split_secret(b"secret"):
         assert task.private_terms(PRIVATE).num_examples == len(task.train_data())
+
+
+def test_both_functions_get_the_same_seed_if_one_splits_again():
+    def split_training():
+        return random_split(cut(SHUFFLES[1])()[0], [0.9, 0.1])[0]
+
+    task = TorchTask(name="t", model=list, loss=sum, train_data=split_training, test_data=lambda: cut(SHUFFLES[1])()[1])
+    with use_split_secret(b"secret"):
+        assert list_ids(task.train_data()).isdisjoint(list_ids(task.test_data()))
+
+
+def test_a_shuffle_is_found_if_only_training_is_augmented():
+    def split():
+        training, held_out = torch.randperm(1000).float()[:, None].split([800, 200])
+        return training + 0.1 * torch.rand(800, 1), held_out
+
+    public = list_ids(make_task(split).test_data())
+    with use_split_secret(b"secret"):
+        task = make_task(split)
+        assert len(list_ids(task.test_data()) & public) < 70
+        assert len(task.find_units(task.train_data())) < 780
+
+
+def test_a_small_site_refuses_before_it_loses_most_records():
+    task = make_task(lambda: [TensorDataset(part) for part in torch.randperm(50).split([40, 10])])
+    with use_split_secret(b"secret"), pytest.raises(ConfigError, match="too few"):
+        task.private_terms(PRIVATE)
 
 
 def test_training_needs_no_held_out_set():

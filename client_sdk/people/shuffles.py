@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -17,13 +18,19 @@ import numpy as np
 
 from ...core.logs import log_event
 from ...core.parameters import current_parameters, to_json
-from .overlap import sets_overlap
-from .secret_splits import Indices, get_split_secret
-from .seed import SPLIT_SEED, call_and_watch, split_seed
+from ...errors import ConfigError
+from ..held_out.secret_splits import Indices, get_split_secret
+from ..held_out.seed import SPLIT_SEED, call_and_watch
+from ..task import no_check
+from .contents import UNKNOWN, Digests, hash_examples, list_raw_records
 
 log = logging.getLogger(__name__)
 
 MAX_OVERFLOW = 1e-11  # the probability that a set has fewer records than were drawn for it
+_MIN_KEPT = 2 / 3  # of the training records
+_MAX_SEEDS = 5  # two small held-out sets may share no record by chance
+_LARGE_SET = 200
+_HINT = "split with foedus.split_records, which lets private releases use all records"
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -44,26 +51,45 @@ class ShuffleCheck:
         return self._found.get(_get_key(), False)
 
     def __call__(self) -> bool:
-        """Return whether another seed holds out records that the public one trains on."""
+        """Return whether other seeds hold out some of the same records, but not all. Every process finds the same."""
         key = _get_key()
         if key not in self._found:
-            self._found[key] = self._compare()
+            self._found[key] = False
+            with suppress(Exception):  # the task's code may raise anything, which its own job then reports
+                self._found[key] = self._compare()
+            if self._found[key]:
+                reason = "the task splits its records by its own shuffle, so private releases must leave some out"
+                log_event(log, "split_by_shuffle", logging.WARNING, reason=reason, hint=_HINT)
         return self._found[key]
 
     def _compare(self) -> bool:
-        try:
-            held_out, is_random = call_and_watch(self.held_out, SPLIT_SEED + 1)
-        except Exception:  # noqa: BLE001  (the evaluation reports it; training needs no held-out set)
-            held_out, is_random = None, False
-        if not is_random:
-            return False
-        training, _ = call_and_watch(self.training, SPLIT_SEED)
-        with split_seed():
-            if not sets_overlap(self.list_records(training), self.list_records(held_out)):
+        draws: list[Digests] = []
+        for seed in range(SPLIT_SEED, SPLIT_SEED + _MAX_SEEDS):
+            held_out, is_random = call_and_watch(self.held_out, seed, counts_replaced=False)
+            if not is_random:
                 return False
-        reason = "the task splits its records by its own shuffle, so private releases must leave some out"
-        log_event(log, "split_by_shuffle", reason=reason, hint="split with foedus.split_records to use them all")
-        return True
+            examples = self.list_records(held_out)
+            digests = np.unique(hash_examples(list_raw_records(examples) or examples, no_check))
+            digests = digests[digests != UNKNOWN]
+            if any(_overlap_partly(digests, earlier) for earlier in draws):
+                return call_and_watch(self.training, SPLIT_SEED)[1]
+            draws.append(digests)
+            if seed > SPLIT_SEED and len(digests) >= _LARGE_SET:
+                break
+        return False
+
+
+def _overlap_partly(first: Digests, second: Digests) -> bool:
+    return 0 < len(np.intersect1d(first, second)) < len(first)
+
+
+def require_enough_left(num_training: int, num_held_out: int) -> None:
+    """Raise ConfigError if thinning would cost the training set so many records that the model suffers."""
+    total = num_training + num_held_out
+    if total * _find_rate(num_training, total) < _MIN_KEPT * num_training:
+        raise ConfigError(
+            "the task splits its records by its own shuffle, and the site has too few to make that private", hint=_HINT
+        )
 
 
 def thin_sets(num_training: int, num_held_out: int) -> tuple[Indices, Indices]:
