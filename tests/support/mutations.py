@@ -919,6 +919,61 @@ MUTATIONS = {
         "max(report.training_epsilon, earlier['training_epsilon'])",
         "report.training_epsilon",
     ),
+    "exact-epsilon-reported": Mutation(
+        "size.state_run", "test_similar_sites_report_the_same_epsilon_in_every_round", "terms is None", "True"
+    ),
+    "reported-steps-not-rounded": Mutation(
+        "size._round_event",
+        "test_similar_sites_report_the_same_epsilon_in_every_round",
+        "event.steps != terms.steps",
+        "False",
+    ),
+    "reported-noise-not-rounded": Mutation(
+        "size._round_event",
+        "test_calibrated_noise_does_not_show_in_the_report",
+        "event.noise_multiplier != terms.noise_multiplier",
+        "False",
+    ),
+    "exceeded-target-caps-the-report": Mutation(
+        "size.state_run", "test_a_target_that_was_exceeded_is_no_ceiling", "spent <= ceiling", "True"
+    ),
+    "strict-site-trusts-a-plain-plan": Mutation(
+        "size.read_public_terms",
+        "test_only_a_site_that_sends_plain_updates_reports_the_exact_epsilon",
+        "'none' in policy.for_task(request.task).protections",
+        "True",
+    ),
+    "later-proposal-probes-epsilon": Mutation(
+        "StudyGate.find_public_terms",
+        "test_a_later_proposal_cannot_probe_the_epsilon",
+        "in history.proposals",
+        "in reversed(history.proposals)",
+    ),
+    "heartbeat-counts-steps": Mutation(
+        "SessionExit._hide_steps",
+        "test_heartbeats_show_progress_but_no_steps",
+        "progress=self._num_advances",
+        "progress=beat.progress",
+    ),
+    "exact-cost-in-refusal": Mutation(
+        "SessionExit._hide_losses",
+        "test_a_refusal_states_the_exact_cost_only_for_plain_updates",
+        "rounded == message",
+        "True",
+    ),
+    "messages-not-recorded": Mutation("StudyGate.note_message", "test_the_report_describes_recorded_messages"),
+    "unbounded-message-record": Mutation(
+        "Histories.find_news",
+        "test_a_server_cannot_fill_the_record_with_refusals",
+        "len(texts) > MAX_TEXTS",
+        "False",
+    ),
+    "exact-noise-levels": Mutation(
+        "AutoTune.finish",
+        "test_the_noise_levels_do_not_show_the_exact_size",
+        "_round_noise(extras[NOISE])",
+        "extras[NOISE]",
+    ),
 }
 
 
