@@ -95,16 +95,29 @@ def _may_answer(store: LabelStore, task: SiteTask, classes: TaskClasses, status:
     if not own:
         return True
     subject, asked = json.dumps([get_name(task), own]), [normalise_name(name) for name in task.labels]
+    has_repeats = len(set(asked)) < len(asked)
+    if has_repeats:  # a name then matches only by its exact spelling, which the server could vary
+        asked = list(task.labels)
     answers = store.read_answers(subject)
     for earlier, result in answers:
         if earlier == asked:
             return True
-        if result == status == MATCHED and classes.can_renumber and set(earlier) <= set(asked):
+        is_wider = set(map(normalise_name, own)) <= set(earlier) <= set(asked)
+        if result == MATCHED and is_wider and not has_repeats and _fits_any_order(classes):
             return True
     if len(answers) >= MAX_ANSWERS:
         return False
     store.save_answers(subject, [*answers, (asked, status)])
     return True
+
+
+def _fits_any_order(classes: TaskClasses) -> bool:
+    """Return whether the result of a comparison is independent of the order of the run's names."""
+    if not classes.can_renumber:
+        return False
+    if not any(classes.sets):
+        return True
+    return all(stored is not None and stored.is_certain for stored in classes.sets)
 
 
 def _explain(labels: Names, classes: TaskClasses | None) -> str:

@@ -41,6 +41,14 @@ def test_a_series_of_lists_does_not_reveal_the_classes(tmp_path):
     assert rules(ask("malignant")[-1]) == ["labels/too-many-lists"]
 
 
+def test_repeated_names_in_a_wider_list_do_not_reveal_the_classes(tmp_path):
+    def ask(own):
+        lists = [NAMES, [*NAMES, "x", "x"], *(["x", "y", "z", *NAMES, name] for name in NAMES)]
+        return [review(tmp_path / own, own, labels, run=f"r{i}") for i, labels in enumerate(lists)]
+
+    assert ask("atypical") == ask("malignant")
+
+
 def test_a_corrected_list_is_answered_and_so_is_any_that_includes_it(tmp_path):
     assert rules(review(tmp_path, "benign", ["atypical", "bening", "malignant"], "r1")) == ["labels/conflict"]
     for run, labels in enumerate([NAMES, NAMES[::-1], ["Cyst", *map(str.upper, NAMES)]]):
