@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.utils._pytree import tree_map_only
 
+from ....errors import ConfigError
 from ..mesh import Mesh
 from ..model.meta_init import FrozenTensors, materialize
 from .compression import CastingReduceScatter
@@ -40,15 +41,58 @@ def apply_fsdp(
     reduce = wire if wire is not None or half is None else torch.float32
     policy = MixedPrecisionPolicy(param_dtype=half, reduce_dtype=reduce)
     users = Counter(p for owner in module.modules() for p in owner.parameters(recurse=False))
+
+    def shard(unit: nn.Module) -> None:
+        for part in _find_other_dtypes(unit, users):
+            shard(part)
+        unit.register_forward_hook(_clone_views)
+        fully_shard(unit, mesh=mesh.axis("shard"), mp_policy=policy)
+
     for unit in units:
         parameters = list(unit.parameters())
         if parameters and all(users[parameter] == 1 for parameter in parameters):
-            unit.register_forward_hook(_clone_views)
-            fully_shard(unit, mesh=mesh.axis("shard"), mp_policy=policy)
+            shard(unit)
+    for part in _find_other_dtypes(module, users):
+        shard(part)
     # Return float32 to the loss or the next stage, to match training with autocast alone.
     policy = MixedPrecisionPolicy(half, reduce, None if half is None else torch.float32)
     fully_shard(module, mesh=mesh.axis("shard"), mp_policy=policy)
     materialize(module, torch.device(mesh.devices.device_type), frozen)
+
+
+def _find_other_dtypes(unit: nn.Module, users: Mapping[nn.Parameter, int]) -> list[nn.Module]:
+    """Return the submodules that need units of their own, since FSDP allows a unit one trainable dtype.
+
+    Raises:
+        ConfigError: Parameters of two dtypes cannot be separated.
+    """
+    sharded = {part for inner in _list_sharded([unit]) for part in inner.modules()}
+    trainable = {
+        part: [parameter for parameter in part.parameters(recurse=False) if parameter.requires_grad]
+        for part in unit.modules()
+        if part not in sharded
+    }
+    sizes, fixed = Counter[torch.dtype](), set()
+    for part, parameters in trainable.items():
+        # A unit's weights are gathered when it is called, which a container never is.
+        is_fixed = part is unit or isinstance(part, nn.ParameterList | nn.ParameterDict)
+        for parameter in parameters:
+            sizes[parameter.dtype] += parameter.numel()
+            if is_fixed or users[parameter] > 1:
+                fixed.add(parameter.dtype)
+    if len(fixed) > 1:
+        raise ConfigError(
+            f"shard = true cannot separate the trainable parameters of {type(unit).__name__}, whose dtypes are "
+            + " and ".join(sorted(map(str, fixed))),
+            hint="give them one dtype, or use a layout without shard",
+        )
+    if len(sizes) < 2:
+        return []
+    # Full precision stays where it is: adapters such as DoRA read their weights without calling the module.
+    kept = max(fixed or sizes, key=lambda dtype: (dtype.itemsize, sizes[dtype]))
+    others = [part for part, parameters in trainable.items() if any(one.dtype != kept for one in parameters)]
+    nested = {inner for part in others for inner in part.modules() if inner is not part}
+    return [part for part in others if part not in nested]
 
 
 @contextmanager
