@@ -20,6 +20,7 @@ from .per_sample_gradients import (
     PerSampleGradient,
     compute_gram_norms,
     keep_rows,
+    multiply_batched,
     squared_norm_bound,
 )
 
@@ -57,7 +58,7 @@ class ConvGradient:
     grad_B: Tensor
 
     def materialise(self) -> Tensor:
-        parts = [grad_BGOT @ patches_BGIT.mT for patches_BGIT, grad_BGOT in self._chunks()]
+        parts = [multiply_batched(grad_BGOT, patches_BGIT.mT) for patches_BGIT, grad_BGOT in self._chunks()]
         return torch.cat(parts).reshape(-1, *self.layer.shape)
 
     def squared_norms(self) -> Tensor:
@@ -100,7 +101,7 @@ def _squared_norms(patches_BGIT: Tensor, grad_BGOT: Tensor) -> Tensor:
         return compute_gram_norms(grad_BGOT.mT, patches_BGIT.mT)
     # Norms are floored relative to this upper bound, so that rounding errors cannot escape clipping.
     bound_B = squared_norm_bound(grad_BGOT, patches_BGIT).sum(1)
-    return (grad_BGOT @ patches_BGIT.mT).square().sum((1, 2, 3)).maximum(NORM_FLOOR**2 * bound_B)
+    return multiply_batched(grad_BGOT, patches_BGIT.mT).square().sum((1, 2, 3)).maximum(NORM_FLOOR**2 * bound_B)
 
 
 def _pad(layer: Convolution, input_B: Tensor) -> Tensor:

@@ -90,8 +90,8 @@ class LinearGradient:
 
     def materialise(self) -> Tensor:
         if self.input_BTI.shape[2] < min(_NARROW, self.grad_BTO.shape[2]):
-            return (self.input_BTI.mT @ self.grad_BTO).mT.contiguous()
-        return self.grad_BTO.mT @ self.input_BTI
+            return multiply_batched(self.input_BTI.mT, self.grad_BTO).mT.contiguous()
+        return multiply_batched(self.grad_BTO.mT, self.input_BTI)
 
     def squared_norms(self) -> Tensor:
         positions, inputs, outputs = *self.input_BTI.shape[1:], self.grad_BTO.shape[2]
@@ -169,7 +169,7 @@ class TiedGradient:
 
     def squared_norms(self) -> Tensor:
         ids_BT = self.rows.ids_BT
-        products_BTS = self.rows.grad_BTO @ self.outer.input_BTI.mT
+        products_BTS = multiply_batched(self.rows.grad_BTO, self.outer.input_BTI.mT)
         looked_up_BTS = self.outer.grad_BTO.mT.gather(
             1, ids_BT.clamp_min(0)[..., None].expand(-1, -1, self.outer.grad_BTO.shape[1])
         ).masked_fill((ids_BT < 0)[..., None], 0)
@@ -228,9 +228,16 @@ def squared_norm_bound(grads: Tensor, inputs: Tensor) -> Tensor:
     return norms.square()
 
 
+def multiply_batched(left: Tensor, right: Tensor) -> Tensor:
+    """Return ``left @ right``. Outer products avoid ``bmm``, for which PyTorch needs a C compiler on a GPU."""
+    if left.shape[-1] == 1:
+        return left * right
+    return left @ right
+
+
 def compute_gram_norms(grad_BGTO: Tensor, input_BGTI: Tensor) -> Tensor:
     """Return the squared norms of a weight with G groups from Gram matrices, with margins for rounding, [B]."""
-    grams = grad_BGTO @ grad_BGTO.mT, input_BGTI @ input_BGTI.mT
+    grams = multiply_batched(grad_BGTO, grad_BGTO.mT), multiply_batched(input_BGTI, input_BGTI.mT)
     grads_BG, inputs_BG = (gram.diagonal(dim1=2, dim2=3).sum(2) for gram in grams)
     lost_BG = bound_underflow(grads_BG, inputs_BG, grad_BGTO.shape[2:].numel() + input_BGTI.shape[2:].numel())
     return inner(*grams).maximum(NORM_FLOOR * (grads_BG * inputs_BG).sum(1)) + lost_BG.sum(1)

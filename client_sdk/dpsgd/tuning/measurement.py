@@ -23,7 +23,7 @@ from ..class_weights import read_scales, read_shares
 from ..clipper import Clipper
 from ..clipping import ClipBound, ClippedSums, full_precision
 from ..mechanism import GaussianNoise
-from ..per_sample_gradients import DenseGradient, PerSampleGradient
+from ..per_sample_gradients import DenseGradient, PerSampleGradient, multiply_batched
 from .centring import CentredLayer
 
 _LOSS, _SUM = "a record's loss", "statistics of the records"  # the spaces set them apart from parameter names
@@ -113,7 +113,8 @@ class _StatisticsClipper:
                     # The weight's gradient is the outer product of the error and the input.
                     error_BO, weight_BOI = gradients[layer.bias].materialise(), gradients[layer.weight].materialise()
                     error_B = error_BO.norm(dim=1)
-                    input_BI = torch.einsum("bo,boi->bi", error_BO / error_B[:, None], weight_BOI) / error_B[:, None]
+                    unit_B1O = (error_BO / error_B[:, None])[:, None]
+                    input_BI = multiply_batched(unit_B1O, weight_BOI)[:, 0] / error_B[:, None]
                     errors[layer], inputs[layer] = read(error_B / shares_B), read(input_BI)
         scales_B = read_scales(gradients, ones_B)
         return RecordGradient(read(losses_B / shares_B), norms, errors, inputs, read(shares_B), read(scales_B))
