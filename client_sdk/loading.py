@@ -11,7 +11,7 @@ from ..errors import ConfigError
 from .cluster_settings import ClusterSettings
 from .config import TaskEntry
 from .devices.choice import Devices
-from .devices.visibility import restrict_gpus
+from .devices.visibility import avoid_missing_compiler, restrict_gpus
 from .task import Task
 from .task_source import code_sha256, load_task
 from .tasks.placement import place_task
@@ -51,6 +51,7 @@ def load_tasks(
         ConfigError: a task cannot be loaded, differs from its configured name, or does not support a layout.
     """
     restrict_gpus(devices, os.environ)  # before any task can initialise CUDA
+    avoid_missing_compiler(os.environ)
     tasks: dict[str, InstalledTask] = {}
     for name, entry in entries.items():
         task = load_task(entry.entry, entry.parameters, base_folder)

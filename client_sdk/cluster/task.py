@@ -5,11 +5,14 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
 from ...algorithms.interface.training_set import TrainingSet
+from ...core.class_names import choose_run_labels, get_run_labels
 from ...core.counts.layout import CountLayout, Counts
 from ...core.counts.predictions import CountedMetrics
 from ...core.files import private_folder, storage_errors, write_private
@@ -43,8 +46,10 @@ from ..task import (
 from ..tasks.recipe import apply_settings
 from ..tasks.torch_task import TorchTask
 from ..training.datasets import Data
+from ..training.loading import CPU
 from ..training.schedule import list_rates
 from .collective_errors import JobCancelled
+from .elastic.idle import take_turn
 from .elastic.job_folder import ClusterJob, JobFolder, JobResult, LocalJob, job_folder
 from .elastic.pool import RankPool
 from .elastic.scheduler import apply_allocation, detect_allocation
@@ -125,7 +130,40 @@ class ClusterTask:
         """Return the job's DP-SGD parameters. Raise ``ConfigError`` if the task or layout does not support DP-SGD."""
         validate_dpsgd_layout(ParallelLayout() if self.parallel == "auto" else self.parallel)
         self._refuse_kept_optimizer(job)  # before the ledger is charged
+        if job.privacy is not None and self.task.train_function is None:
+            self.task.rehearsals.require(job, partial(self._rehearse, job))  # instead of the task's own, in one process
         return self.task.private_terms(job)
+
+    def _rehearse(self, job: TrainingJob) -> bool:
+        """Rehearse DP-SGD on the ranks, which then stay for the run's first round."""
+        job = apply_settings(self.task.recipe, job)
+        if not len(self.task.training_batches(job, CPU, private=True).examples):
+            return False
+
+        def report(_steps: int) -> None:
+            job.report(0)
+
+        with take_turn(self.folder, partial(report, 0), alone=True), job_folder(self.folder / "jobs") as folder:
+            parallel, settings = self._resolve_training_layout(job.training, report, private=True)
+            cluster_job = ClusterJob(
+                kind="rehearse",
+                labels=get_run_labels(),
+                declared_names=self.task.declare_classes(),
+                task=self.name,
+                code_sha256=self.code_sha256,
+                received_sha256="",
+                layout=parallel,
+                settings=settings,
+                training=job.training,
+                privacy=job.privacy,
+                run=job.run,
+                site=job.site,
+                device=read_device_type(self.task),
+            )
+            result = self._launch(cluster_job, folder, report, never_stop)
+        if result is None:
+            raise AssertionError("the rehearsal ended without a result although it was not stopped")
+        return result.num_steps > 0
 
     def _refuse_kept_optimizer(self, job: TrainingJob) -> None:
         if job.training.keep_optimizer_state:
@@ -141,6 +179,7 @@ class ClusterTask:
         result = self._run_training(received, job, terms)
         if result.num_examples:  # the ranks have read the data themselves
             require_charged(terms, job, result.num_examples)
+        self.task.rehearsals.require(job, partial(self._rehearse, job))
         return result
 
     def open_training_set(self, received: Model, job: TrainingJob, check: Callable[[], None]) -> TrainingSet:
@@ -199,18 +238,15 @@ class ClusterTask:
                 raise JobCancelled
 
         try:
-            parallel, settings = self._resolve_layout(job.training, report_probe, private=dpsgd is not None)
+            parallel, settings = self._resolve_training_layout(job.training, report_probe, private=dpsgd is not None)
         except JobCancelled:
             return LocalResult(model=received, num_examples=0, num_steps=0)
-        # Fix the micro-batch size, so that the result does not change if the job continues with fewer ranks.
-        size = micro_batch_size(settings, parallel, job.training.batch_size)
-        if self.settings.micro_batch_size is None:
-            size = min(size, self.task.micro_batch_size or size)
-        settings = settings.model_copy(update={"micro_batch_size": size})
         checkpoints = self.settings.checkpoints or (str(job.checkpoints) if job.checkpoints else None)
         with job_folder(self.folder / "jobs") as folder:
             cluster_job = ClusterJob(
                 kind="train",
+                labels=choose_run_labels(received.layout.labels),
+                declared_names=self.task.declare_classes(),
                 task=self.name,
                 code_sha256=self.code_sha256,
                 received_sha256=self._write_received(folder, received),
@@ -232,6 +268,8 @@ class ClusterTask:
             result = self._launch(cluster_job, folder, lambda steps: job.report(probed + steps), job.should_stop)
             if result is None or not result.num_examples:
                 return LocalResult(model=received, num_examples=0, num_steps=0)
+            if dpsgd is not None:
+                self.task.rehearsals.note_example(job, result.example_works)
             return LocalResult(
                 model=read_trained(folder.trained, received) if result.num_steps else received,
                 extras=read_extras(folder) if tuned else {},
@@ -263,6 +301,8 @@ class ClusterTask:
         with job_folder(self.folder / "jobs") as folder:
             cluster_job = ClusterJob(
                 kind="evaluate",
+                labels=choose_run_labels(model.layout.labels),
+                declared_names=self.task.declare_classes(),
                 task=self.name,
                 code_sha256=self.code_sha256,
                 received_sha256=self._write_received(folder, model),
@@ -292,7 +332,10 @@ class ClusterTask:
         local = LocalJob(
             job=job, entry=self.entry, base_folder=self.base_folder, checkpoint_key=self._load_signing_key()
         )
-        return self.ranks.run(local, folder, self.folder / "dumps", report=report, should_stop=should_stop)
+        with ExitStack() as stack:
+            if job.kind != "rehearse":  # which has its turn already
+                stack.enter_context(take_turn(self.folder, partial(report, 0), alone=False))
+            return self.ranks.run(local, folder, self.folder / "dumps", report=report, should_stop=should_stop)
 
     def _offload_base(self, model: Model) -> None:
         """Make room for ``model`` on the GPU of this process, where an idle rank may hold another copy of its base."""
@@ -301,6 +344,16 @@ class ClusterTask:
             job = last.job.model_copy(update={"kind": "offload", "offload_slot": device.index or 0})
             with job_folder(self.folder / "jobs") as folder:
                 self._launch(job, folder, no_report, never_stop)
+
+    def _resolve_training_layout(
+        self, training: LocalTraining, report: Callable[[int], None], *, private: bool
+    ) -> tuple[ParallelLayout, ClusterSettings]:
+        parallel, settings = self._resolve_layout(training, report, private=private)
+        # Fix the micro-batch size, so that the result does not change if the job continues with fewer ranks.
+        size = micro_batch_size(settings, parallel, training.batch_size)
+        if self.settings.micro_batch_size is None:
+            size = min(size, self.task.micro_batch_size or size)
+        return parallel, settings.model_copy(update={"micro_batch_size": size})
 
     def _resolve_layout(
         self, training: LocalTraining, report: Callable[[int], None], *, private: bool = False

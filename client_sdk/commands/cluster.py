@@ -103,7 +103,7 @@ def _load_site_task(home: Path, name: str, processes: int | None) -> SiteTask:
     from ...errors import ConfigError
     from ..cluster.jobs.site_task import SiteTask, apply_task_precision, read_device_type
     from ..config import SiteConfig
-    from ..devices.visibility import restrict_gpus
+    from ..devices.visibility import avoid_missing_compiler, restrict_gpus
     from ..home import SiteHome
     from ..task_source import code_sha256, load_task
     from ..tasks.placement import place_task
@@ -118,6 +118,7 @@ def _load_site_task(home: Path, name: str, processes: int | None) -> SiteTask:
     settings, limit = config.cluster, None
     device: Literal["cpu", "cuda"] = "cpu"
     restrict_gpus(config.devices, os.environ)
+    avoid_missing_compiler(os.environ)
     if isinstance(task := load_task(entry.entry, entry.parameters, home), TorchTask):  # the ranks refuse any other
         place_task(task, config.devices)
         settings, limit, device = apply_task_precision(settings, task), task.micro_batch_size, read_device_type(task)
@@ -160,13 +161,14 @@ def cluster_agent(address: str | None, processes: int | None, home: Path, log_fo
     from ..cluster.elastic.machine import SiteMachine, default_processes
     from ..cluster.elastic.scheduler import detect_allocation
     from ..config import SiteConfig
-    from ..devices.visibility import restrict_gpus
+    from ..devices.visibility import avoid_missing_compiler, restrict_gpus
     from ..home import SiteHome
 
     site_home = SiteHome(home)
     config = load(SiteConfig, site_home.config)
     logs.configure(config.log_level, format=log_format)
     restrict_gpus(config.devices, os.environ)
+    avoid_missing_compiler(os.environ)
     allocation = detect_allocation(os.environ)
     address = address or (allocation.address if allocation else None)
     if address is None:

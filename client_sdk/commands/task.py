@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from ...core.output import echo, emit, escape, json_option, print_warning, skip_option
-from ...errors import EXIT_FAILED
+from ...errors import EXIT_FAILED, ConfigError
 from .export_options import describe_graph, export_options
+
+if TYPE_CHECKING:
+    from ..task import Task
 
 _parameters_option = click.option(
     "--with", "parameters", multiple=True, help="KEY=VALUE argument for the task's factory function."
@@ -43,6 +47,11 @@ def task() -> None:
     show_default=True,
     help="Time for trying the examples of each dataset one at a time.",
 )
+@click.option(
+    "--home",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="A site's home. ENTRY then names one of its tasks, which runs with the site's devices and layout.",
+)
 @json_option
 def check(
     entry: str,
@@ -51,11 +60,12 @@ def check(
     model: Path | None,
     sites: int | None,
     seconds: float,
+    home: Path | None,
     as_json: bool,
 ) -> None:
     """Try a task with a plan, and suggest fixes.
 
-    ENTRY is FILE.py:NAME or MODULE:NAME. Checks that DP-SGD can learn from the loss, looks for examples that raise,
+    ENTRY is FILE.py:NAME or MODULE:NAME. Rehearses DP-SGD as a site does before a run, looks for examples that raise,
     trains for one step and evaluates. Nothing is sent, and no privacy budget is spent. The output describes the real
     records, so keep it at the site.
     """
@@ -63,12 +73,10 @@ def check(
     from ...plan import Plan
     from ..diagnostics.task_check import check_task
     from ..frozen import with_own_base
-    from ..task_source import load_task
     from ..tasks.interchange.importing import import_model
-    from .site import parse_parameter
 
     stated = load(Plan, plan)
-    found = load_task(entry, dict(map(parse_parameter, parameters)), Path.cwd())
+    found = _load_checked_task(entry, parameters, home)
     initial = with_own_base(import_model(model, found), found) if model else found.initial(0)
     report = check_task(found, stated, initial, num_sites=sites or 0, seconds=seconds)
     for text in () if as_json else report.tracebacks.values():
@@ -173,3 +181,26 @@ def digest(entry: str, as_json: bool) -> None:
     code = read_code(entry, Path.cwd())
     files = sorted(file.name for file in code.files.values())
     emit({"code_sha256": code.sha256, "files": files}, code.sha256, as_json=as_json)
+
+
+def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | None) -> Task:
+    from ...core.configuration import load
+    from ..config import SiteConfig
+    from ..devices.visibility import avoid_missing_compiler
+    from ..home import SiteHome
+    from ..loading import load_tasks
+    from ..task_source import load_task
+    from .site import parse_parameter
+
+    given = dict(map(parse_parameter, parameters))
+    if home is None:
+        avoid_missing_compiler(os.environ)
+        return load_task(entry, given, Path.cwd())
+    path = SiteHome(home).config
+    config = load(SiteConfig, path)
+    if entry not in config.tasks:
+        known = ", ".join(config.tasks) or "none"
+        raise ConfigError(f"there is no task {entry!r} in {path}", hint=f"with --home, name one of its tasks: {known}")
+    listed = config.tasks[entry]
+    listed = listed.model_copy(update={"parameters": {**listed.parameters, **given}})
+    return load_tasks({entry: listed}, home.absolute(), config.cluster, config.devices)[entry].task

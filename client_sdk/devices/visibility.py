@@ -1,8 +1,11 @@
-"""Restrict a process to some of the machine's GPUs with ``CUDA_VISIBLE_DEVICES``."""
+"""The environment variables that select a process's GPUs, and the kernels that PyTorch uses on them."""
 
 from __future__ import annotations
 
+import shutil
+import sysconfig
 from collections.abc import Mapping, MutableMapping, Sequence
+from pathlib import Path
 
 from ...errors import ConfigError
 from .choice import Devices
@@ -46,3 +49,10 @@ def restrict_gpus(devices: Devices | None, environment: MutableMapping[str, str]
             hint=f'unset {VISIBLE}, or set devices = "auto" to use the GPUs that it allows',
         )
     environment[VISIBLE] = ",".join(names)
+
+
+def avoid_missing_compiler(environment: MutableMapping[str, str]) -> None:
+    """Make PyTorch use its built-in GPU kernels if Triton could not compile others. Call this before importing it."""
+    has_compiler = "CC" in environment or shutil.which("gcc") or shutil.which("clang")
+    if not has_compiler or not Path(sysconfig.get_path("include"), "Python.h").exists():
+        environment.setdefault("TORCH_DISABLE_NATIVE_JIT", "1")

@@ -27,12 +27,13 @@ from ...protos.address import FOLLOWED, IGNORED, describe_ignored_proxy, is_prox
 from ...protos.status import TIME_KEY, TLS_PROXY_HINT
 from ..analytics.records import read_records
 from ..approval import load_policy
+from ..cluster_settings import ClusterSettings
 from ..config import LedgerSettings, RecordsEntry, SiteConfig, TaskEntry
 from ..devices.choice import Devices
 from ..enrolment import recover
 from ..home import PIN_ROSTER_KEY, Credentials, SiteHome
 from ..ledger_keeper import require_no_gap
-from ..loading import load_tasks
+from ..loading import NO_CLUSTER, load_tasks
 from ..policy import Policy, check_membership
 from ..renewal import describe_expiry
 from ..rounds.budget import open_ledger
@@ -44,7 +45,7 @@ from ..transport.rpc import translate_rpc_errors
 from .doctor_algorithms import check_algorithms
 from .doctor_attestation import examine_attestation
 from .doctor_committee import examine_committee
-from .doctor_devices import check_device, check_listed_gpus
+from .doctor_devices import check_device, check_listed_gpus, check_rehearsal
 from .doctor_peers import examine_peers
 from .doctor_requirements import describe_requirements
 from .findings import Finding, fail_check
@@ -113,7 +114,7 @@ def _examine_work(home: SiteHome, config: SiteConfig, policy: Policy | FoedusErr
     if isinstance(policy, Policy):
         split = [name for name, task in policy.tasks.items() if task.split_learning != "none"]
     tasks, codes, needed_bytes = check_tasks(
-        config.tasks, home.path, split, has_data=not config.split_worker, devices=config.devices
+        config.tasks, home.path, split, has_data=not config.split_worker, devices=config.devices, cluster=config.cluster
     )
     ledger = check_ledger(home, config.ledger)
     if isinstance(policy, FoedusError):
@@ -187,6 +188,7 @@ def check_tasks(
     *,
     has_data: bool = True,
     devices: Devices | None = None,
+    cluster: ClusterSettings = NO_CLUSTER,
 ) -> tuple[list[Finding], dict[str, str], int]:
     """Load each task; return the findings, the code digests and the disk space that the largest task needs.
 
@@ -198,7 +200,7 @@ def check_tasks(
     for name, entry in entries.items():
         label = f"task {name}"
         try:
-            installed = load_tasks({name: entry}, base_folder, devices=devices)[name]
+            installed = load_tasks({name: entry}, base_folder, cluster, devices)[name]
             layout = _read_split_layout(installed.task) if name in split else installed.task.layout()
             data = getattr(installed.task, "train_data", None)
             examples = data() if callable(data) and has_data else None
@@ -221,7 +223,9 @@ def check_tasks(
                 continue
         findings.append(Finding(label, True, detail))
         run_model = name not in split and entry.layout is None  # these models may not fit in this process
-        on_device = check_device(name, installed.task, devices, entry, run_model=run_model and has_data)
+        on_device = check_device(name, installed.task, devices, entry)
+        if has_data and name not in split and all(finding.ok for finding in on_device):
+            on_device += check_rehearsal(name, installed.task)
         findings += on_device
         if has_data:
             findings += _check_examples(name, installed.task, run_model=run_model and all(f.ok for f in on_device))

@@ -135,7 +135,10 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
             report.findings.append(_check_noise(plan, terms, initial.layout, num_sites or plan.cohort.count or 0))
     if (torch_task := find_torch_task(task)) is not None:
         with report.attempt("examples"), use_parameters(plan.training.parameters):
-            _check_examples(report, torch_task, initial, job, seconds)
+            if hasattr(task, "ranks"):  # a cluster's model may not fit in this process
+                _read_examples(report, torch_task, seconds)
+            else:
+                _check_examples(report, torch_task, initial, job, seconds)
     if job.privacy is None or report.dp_sgd is not None:
         with report.attempt("training"):
             report.findings.append(_check_training(task, plan, initial, job))
@@ -179,6 +182,12 @@ def _check_noise(plan: Plan, terms: DpSgdParameters, layout: Layout, num_sites: 
         return Finding("noise", True, detail)
     hint = "train fewer parameters, add records or raise ε" + ', or set privacy.tune = "auto"' * (not plan.is_tuned)
     return Finding("noise", True, f"warning: it will drown the gradients: {detail}", hint)
+
+
+def _read_examples(report: TaskReport, task: TorchTask, seconds: float) -> None:
+    from .example_scan import check_examples
+
+    report.findings += check_examples("", task, seconds, run_model=False)
 
 
 def _check_examples(report: TaskReport, task: TorchTask, initial: Model, job: TrainingJob, seconds: float) -> None:

@@ -63,7 +63,11 @@ class SingleExampleClipper:
 
     def __call__(self, losses: Callable[[], Tensor], size: int, bound: ClipBound) -> ClippedSums:
         """Return the clipped gradient, or zeros if it is not finite. ``size`` must be 1."""
-        grads, weighting = self._differentiate(losses, size)
+        used, weighting = self._differentiate(losses, size)
+        grads = {
+            name: used[name] if name in used else upcast_half(torch.zeros_like(parameter))
+            for name, parameter in self._parameters.items()
+        }
         # Elementwise operations only: TF32 and autocast do not round them. Shapes: K clipped groups, 1 example.
         squared, rows = [grad.square().sum()[None] for grad in grads.values()], bound.assign_rows(grads)
         squared_K1 = sum_rows(squared, rows, torch.zeros_like(squared[0]))
@@ -99,9 +103,8 @@ class SingleExampleClipper:
                 loss.backward()  # type: ignore[no-untyped-call]
         grads = {}
         for name, parameter in self._parameters.items():
-            grads[name] = upcast_half(
-                torch.zeros_like(parameter) if parameter.grad is None else parameter.grad.to_dense()
-            )
+            if parameter.grad is not None:
+                grads[name] = upcast_half(parameter.grad.to_dense())
             parameter.grad = None
         return grads, class_weights.summarise(1)
 

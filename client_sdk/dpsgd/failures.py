@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache
 
 from ...core.logs import log_event
@@ -13,11 +15,26 @@ log = logging.getLogger(__name__)
 
 MAX_LOGGED = 10  # examples per round
 
+_collected: ContextVar[list[Exception] | None] = ContextVar("foedus_dp_sgd_failures", default=None)
+
+
+@contextmanager
+def collect_failures() -> Iterator[list[Exception]]:
+    """Collect the errors of examples that count as zero, and log nothing. This is for synthetic examples only."""
+    errors: list[Exception] = []
+    token = _collected.set(errors)
+    try:
+        yield errors
+    finally:
+        _collected.reset(token)
+
 
 def log_locally(
     logger: logging.Logger, event: str, level: int = logging.WARNING, error: Exception | None = None, **fields: str
 ) -> None:
     """Log an event. In a script that calls ``simulate`` without a log handler, print its fields instead."""
+    if _collected.get() is not None:
+        return
     if logger.hasHandlers():
         log_event(logger, event, level, error, **fields)
     else:  # Python's fallback handler would print the event's name alone
@@ -37,7 +54,9 @@ class FailureLog:
 
     def add(self, part: MicroBatch, error: Exception | None = None) -> None:
         """Log the single example of ``part``, which raised ``error`` or could not be loaded."""
-        (index,) = part.members
+        (index,), collected = part.members, _collected.get()
+        if collected is not None:
+            collected.append(error or ValueError(part.error))
         if index not in self._logged and len(self._logged) < MAX_LOGGED:
             self._logged.add(index)
             cause = part.error or f"{type(error).__name__}: {error}"

@@ -28,6 +28,7 @@ from .failures import FailureLog
 from .losses import Losses
 from .mechanism import DpSgdMechanism, GaussianNoise
 from .precision import AutocastRunner, ScaledClipper
+from .rehearsal import try_example
 from .sampling import MicroBatch, PoissonSampler, list_loads
 from .units import UnitClipper
 
@@ -122,6 +123,12 @@ class DpSgd:
         steps = self._prefetcher.follow(iter([(0, PoissonSampler(self.terms.num_examples, rate).draw())]))
         with module_mode(self.module, training=True), closing_steps(steps):
             return self._clipped_sums(*next(steps), outputs)[0]
+
+    def try_example(self) -> bool | None:
+        """Differentiate a synthetic example with the current weights. See ``rehearsal.try_example``."""
+        runner = AutocastRunner(self.module, self.precision, self.data.device)  # a cache would skip the encoders
+        losses = Losses(self.loss, self.losses)
+        return try_example(runner, losses, self.clipper, self.data, writes_frozen=self.writes_frozen)
 
     def clip_norm(self) -> float:
         return self._mechanism.clip_norm

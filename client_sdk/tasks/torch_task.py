@@ -35,7 +35,9 @@ from ..dpsgd.encoder_cache.encoders import disable_frozen_dropout
 from ..dpsgd.encoder_cache.runner import cache_encoders
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.losses import Losses
+from ..dpsgd.model_state import ModelState
 from ..dpsgd.precision import AutocastRunner
+from ..dpsgd.rehearsal import Rehearsals, rehearse
 from ..dpsgd.step import DpSgd
 from ..dpsgd.tuning.calibration import calibrate_tuned
 from ..dpsgd.tuning.step import TunedDpSgd
@@ -86,8 +88,7 @@ from .pooled_metrics import PooledMetrics
 from .recipe import Recipe, apply_schedule, apply_settings, require_separate_records
 from .torch_classes import can_renumber, describe_outputs, find_table, read_sets, renumber, validate_labels
 from .torch_evaluation import Evaluator
-from .torch_learnability import LearnabilityCheck
-from .torch_portability import require_portable_loss, require_portable_metrics
+from .torch_rehearsal import rehearse_evaluation, take_step
 from .torch_split import fingerprint_people, hash_sample, list_records
 
 BUILD_SEED = SPLIT_SEED  # wherever no job supplies a seed; a split that the model function draws is then the same
@@ -381,7 +382,7 @@ class TorchTask:
         Raises:
             ConfigError: the task has a custom training loop, a stream, a sampler or no examples, or the target ε is
                 unreachable.
-            CannotLearn: the loss of a single example has no gradient.
+            CannotLearn: a step on synthetic values, taken once per run, shows that DP-SGD would train on noise alone.
         """
         if job.privacy is None:
             raise ConfigError("DP-SGD needs privacy settings, but job.privacy is None")
@@ -392,8 +393,7 @@ class TorchTask:
             )
         data = self.training_batches(apply_settings(self.recipe, job), torch.device("cpu"), private=True)
         if len(data.examples):
-            self._require_learnable(job, data)
-            require_portable_loss(self, data)
+            self.rehearsals.require(job, partial(self._rehearse, job, data))
         people = self.find_units(data.examples, data.check)
         num_units = len(data.examples if people is None else people)
         if job.privacy.tune == "auto":
@@ -407,12 +407,20 @@ class TorchTask:
 
         Raises:
             ConfigError: ``private_terms`` fails, or the task keeps state between examples that cannot be restored.
+            TaskFailed: the machine has stopped working, so the result would be noise.
         """
         with use_labels(received.layout.labels):
-            return self._train(received, job, partial(self._build_dp_sgd, self.private_terms(job), job))
+            result = self._train(received, job, partial(self._build_dp_sgd, self.private_terms(job), job))
+            self.rehearsals.require(job, partial(self._rehearse, job))
+        return result
 
     def sum_clipped_gradients(self, received: Model, job: TrainingJob) -> ClippedSum:
         """Take this site's part in a step with shared noise; see ``SharedNoiseTask``."""
+        result = self._sum_clipped_gradients(received, job)
+        self.rehearsals.require(job, partial(self._rehearse, job))
+        return result
+
+    def _sum_clipped_gradients(self, received: Model, job: TrainingJob) -> ClippedSum:
         terms, module = self.private_terms(job), self.load_module(received)
         data = self.training_batches(job, self.checked_device, private=True)
         people = self.find_units(data.examples, data.check)
@@ -421,12 +429,40 @@ class TorchTask:
             sums, statistics_S = TunedDpSgd(method, self.layout(), job).sum_without_noise()
         else:
             sums, statistics_S = method.sum_first_step(), None
+        self.rehearsals.note_example(job, method.try_example())
         parts = [sums[tensor.name].flatten().float().cpu() for tensor in received.layout.of(Role.TRAINABLE)]
         return build_clipped_sum(terms, torch.cat(parts).numpy(), statistics_S)
 
+    def _rehearse(self, job: TrainingJob, data: Batches | None = None) -> bool:
+        """Rehearse DP-SGD with the task's own initial weights; see ``rehearse``."""
+        if data is None:
+            data = self.training_batches(job, self.checked_device, private=True)
+        data, layout = replace(data, device=self.checked_device), self.layout()
+        module = self.fresh().to(data.device)
+        runner, losses = AutocastRunner(module, self.precision, data.device), Losses(self.loss, self.example_losses)
+
+        def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
+            store = OutputStore(self.encoder_cache_bytes)
+            method = self._build_dp_sgd(terms, replace(job, charged_rate=None), module, synthetic, people, store)
+            return take_step(method, layout, job)
+
+        state = ModelState(module, parameters=False)  # the model function may return the same module every time
+        try:
+            return rehearse(runner, losses, data, job, self.privacy_unit, step)
+        finally:
+            state.restore()
+
     def _build_dp_sgd(
-        self, terms: DpSgdParameters, job: TrainingJob, module: nn.Module, data: Batches, people: People | None
+        self,
+        terms: DpSgdParameters,
+        job: TrainingJob,
+        module: nn.Module,
+        data: Batches,
+        people: People | None,
+        store: OutputStore | None = None,
     ) -> DpSgd:
+        if store is None:
+            store = self._encoder_outputs
         require_charged(terms, job, len(data.examples if people is None else people))
         losses = infer_example_losses(Losses(self.loss, self.example_losses), lambda: module)
         if job.privacy is not None and job.privacy.tune == "auto":
@@ -445,7 +481,7 @@ class TorchTask:
             writes_frozen=path.writes_frozen,
             precision=self.precision,
             people=people,
-            runner=cache_encoders(runner, data, losses, path, self._encoder_outputs, job.training.parameters),
+            runner=cache_encoders(runner, data, losses, path, store, job.training.parameters),
         )
 
     def open_training_set(self, _received: Model, job: TrainingJob, check: Callable[[], None]) -> TorchSet:
@@ -495,10 +531,23 @@ class TorchTask:
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield ``loss`` and ``metrics`` of each held-out record alone and once, for private evaluation."""
         require_separate_records(self.recipe)
+        self.rehearse_evaluation()
+        return self._evaluate_examples(model)
+
+    def rehearse_evaluation(self) -> None:
+        """Raise ConfigError if the evaluation of a synthetic example fails on the task's GPU. It is tried once."""
+        if self.checked_device.type == "cpu" or self.rehearsals.has_evaluated:
+            return
+        self.layout()  # the model function is the first that may draw a split and cache it
+        examples = self.test_data()
+        if examples is not None:
+            rehearse_evaluation(self._evaluator, self.fresh(), self.test_batches(examples, self.checked_device))
+        self.rehearsals.has_evaluated = True
+
+    def _evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         module, examples, device = self.load_module(model), self.test_data(), self.checked_device
         with use_labels(model.layout.labels):
             data = self.test_batches(() if examples is None else examples, device)
-        require_portable_metrics(self, data)
         data = replace(data, examples=distinct_examples(data), order=None)
         records = self.find_units(data.examples, held_out=True) if self.person is None else None
         if records is not None:
@@ -516,7 +565,9 @@ class TorchTask:
         groups = order_by_person(people)[share]
         ordered = Subset(examples, [index for own in groups for index in own])
         task = replace(self, test_data=lambda: ordered, collate=data.collate)
-        return regroup(TorchTask.evaluate_examples(task, model), groups)
+        require_separate_records(self.recipe)
+        self.rehearse_evaluation()
+        return regroup(task._evaluate_examples(model), groups)
 
     def fingerprint_split(self, check: Callable[[], None]) -> str:
         """Return a digest of the held-out examples, or "" if one of them, or its person, is also trained on."""
@@ -575,7 +626,7 @@ class TorchTask:
         method: GradientMethod
         tuned, optimizer, last_step = None, self.optimizer, plan.num_steps
         if dp_sgd is not None:
-            method = dp_sgd(module, data, people)
+            method = clipping = dp_sgd(module, data, people)
             privacy, last_step = method.terms.privacy, method.terms.steps
             if privacy.tune == "auto":
                 method = tuned = TunedDpSgd(method, self.layout(), job)
@@ -601,6 +652,8 @@ class TorchTask:
         checkpoint = Checkpoint.for_job(job, received, plan.num_examples, self._checkpoint_variant(job, updater))
         progress = train_module(module, job, method, data.device, checkpoint, self.checkpoint_seconds, updater)
         extras = tuned.finish() if tuned else {}
+        if dp_sgd is not None:
+            self.rehearsals.note_example(job, clipping.try_example())
         if kept and progress.num_steps:
             kept.save()
         updater.finish()
@@ -656,9 +709,9 @@ class TorchTask:
         return module_to_layout(module), describe_outputs(module)
 
     @cached_property
-    def _require_learnable(self) -> LearnabilityCheck:
-        losses = Losses(self.loss, self.example_losses)
-        return LearnabilityCheck(self.fresh, self.layout(), losses, self.precision, self.device)
+    def rehearsals(self) -> Rehearsals:
+        """The record of the task's steps on synthetic values."""
+        return Rehearsals()
 
     @cached_property
     def _find_copies(self) -> CopyFinder:

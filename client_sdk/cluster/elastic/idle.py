@@ -9,10 +9,11 @@ from __future__ import annotations
 import fcntl
 import os
 import time
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from ....core.files import storage_errors
+from ....core.files import private_folder, storage_errors
 
 FILE_NAME = "idle"
 END_SECONDS = 30.0  # longest wait for an owner, which may have been suspended
@@ -55,9 +56,27 @@ def end_idle_ranks(jobs: Path) -> None:
                 time.sleep(POLL_SECONDS)
 
 
-def _try_lock(descriptor: int) -> bool:
+@contextmanager
+def take_turn(folder: Path, check: Callable[[], None], *, alone: bool) -> Iterator[None]:
+    """Keep a rehearsal, which runs ``alone``, apart from the site's other jobs. They need the same GPUs and address.
+
+    ``check`` is called while waiting, and raises to cancel.
+    """
+    with storage_errors(f"creating a file in {folder}"):
+        descriptor = os.open(private_folder(folder) / "turn", os.O_RDWR | os.O_CREAT, 0o600)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        while not _try_lock(descriptor, fcntl.LOCK_EX if alone else fcntl.LOCK_SH):
+            check()
+            time.sleep(POLL_SECONDS)
+        yield
+    finally:
+        fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child may share it
+        os.close(descriptor)
+
+
+def _try_lock(descriptor: int, kind: int = fcntl.LOCK_EX) -> bool:
+    try:
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True

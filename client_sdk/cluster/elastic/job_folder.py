@@ -20,6 +20,7 @@ from ....core.logs import log_event
 from ....core.recency import mark_newest, sort_oldest_first
 from ....errors import StoreError
 from ....plan import ExamplePrivacy, LocalTraining
+from ...class_numbering import DeclaredNames
 from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
 from ...held_out.secret_splits import get_split_secret
@@ -67,8 +68,8 @@ class ClusterJob(Settings):
     """Job description sent to every machine. It names a task but never contains code.
 
     Attributes:
-        kind: Train for one round, evaluate, measure costs for the planner ("probe"), record traces ("profile") or move
-            the frozen base from one GPU to host memory ("offload").
+        kind: Train for one round, evaluate, rehearse DP-SGD, measure costs for the planner ("probe"), record traces
+            ("profile") or move the frozen base from one GPU to host memory ("offload").
         offload_slot: The index of that GPU on the client's machine.
         number: Position among the jobs of the same ranks, from 1.
         task: Task name.
@@ -81,12 +82,13 @@ class ClusterJob(Settings):
         unpadded: Evaluate without padding examples to each other's length, for a run with DP-SGD.
         correction: The algorithm's gradient correction, or None.
         device: The device type that the client has chosen for a task that names none.
+        labels, declared_names: The run's class names and the task's own, so that no rank builds the model to read them.
         has_checked_split: See ``TrainingJob``.
         split_secret: The secret of the site that creates the job, in hex, with which every rank splits the data alike.
         training, seed, run, round, rounds, site: See ``TrainingJob``. Evaluation uses only ``training.parameters``.
     """
 
-    kind: Literal["train", "evaluate", "probe", "profile", "offload"]
+    kind: Literal["train", "evaluate", "rehearse", "probe", "profile", "offload"]
     offload_slot: int = 0
     number: int = 0
     task: str
@@ -101,6 +103,8 @@ class ClusterJob(Settings):
     unpadded: bool = False
     correction: JobCorrection | None = None
     has_checked_split: bool = False
+    labels: tuple[str, ...] = ()
+    declared_names: DeclaredNames | None = None
     split_secret: str | None = Field(default_factory=_read_split_secret, repr=False)
     seed: int = 0
     run: str = ""
@@ -124,7 +128,10 @@ class LocalJob(Settings):
 
 
 class JobResult(Settings):
-    """Contents of ``result.json``: counts and metrics of a finished job. Metrics need not be finite."""
+    """Contents of ``result.json``: counts and metrics of a finished job. Metrics need not be finite.
+
+    ``example_works`` is the result of ``try_example`` after a round of DP-SGD.
+    """
 
     model_config = ConfigDict(allow_inf_nan=True, ser_json_inf_nan="constants")
 
@@ -133,6 +140,7 @@ class JobResult(Settings):
     planned_steps: int = 0
     metrics: dict[str, float]
     counts: str = ""
+    example_works: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ import torch
 import torch.distributed as dist
 
 from ....core import logs
+from ....core.class_names import use_labels
 from ....core.memory import trim_heap
 from ....core.parameters import use_parameters
 from ...source.importer import unload_tasks
@@ -148,6 +149,7 @@ def main() -> NoReturn:
 
 def dispatch_job(rank: RankContext) -> None:
     """Import and run the implementation of the job's kind."""
+    from ...tasks.torch_classes import use_declared_names
     from ..model.meta_init import MetaTensorsKept
 
     match rank.local.job.kind:
@@ -155,12 +157,15 @@ def dispatch_job(rank: RankContext) -> None:
             from .probe import run_probe_job as work
         case "profile":
             from .timeline import run_profile_job as work
+        case "rehearse":
+            from .rehearsal import run_rehearsal_job as work
         case "offload":
             return _offload_base(rank)
         case _:
             from .train import train_or_evaluate as work
-    training = rank.local.job.training
-    with use_parameters(training.parameters if training else {}):
+    job = rank.local.job
+    parameters = job.training.parameters if job.training else {}
+    with use_parameters(parameters), use_labels(job.labels), use_declared_names(job.declared_names):
         with suppress(MetaTensorsKept):
             return work(rank)
         unload_tasks()

@@ -6,10 +6,12 @@ from dataclasses import replace
 from functools import partial
 
 import torch
+from torch import nn
 from torch.utils.data import Subset
 
 from ....core.counts.predictions import CountedMetrics
 from ....errors import ConfigError
+from ....models.layout import Layout
 from ....models.modelfile import ModelFile
 from ....plan import LocalTraining
 from ...dpsgd.calibration import calibrate_dp_sgd, require_charged
@@ -131,6 +133,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
             return
         if tuning is not None and dpsgd is not None:
             write_extras(rank.folder, tuning.finish(dpsgd))
+        example_works = dpsgd.try_example() if dpsgd else None
         if progress.num_steps:
             write_trained(rank.folder.trained, shard_map, received)
         # Under DP-SGD, loss and throughput depend on which examples were sampled, so they are not reported.
@@ -142,6 +145,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
                 num_steps=progress.num_steps,
                 planned_steps=plan.num_steps if dpsgd is None else parameters.steps,
                 metrics={"loss": progress.loss_sum / progress.num_seen, **monitor.summary()} if has_metrics else {},
+                example_works=example_works,
             ),
         )
         checkpointer.discard()
@@ -183,13 +187,31 @@ def _load_model(
     received: ModelFile | None,
 ) -> tuple[ShardedModel, ShardMap]:
     """Parallelise the task's model and load the received weights, apart from the frozen ones that the ranks hold."""
-    mesh = rank.resident.mesh = rank.resident.mesh or make_mesh(rank.generation.layout, device.type)
     base = rank.resident.base
     base.select(run_on_rank_0(lambda: identify_base(received) if received else "", "reading the received model"))
     expected = run_on_rank_0(lambda: received.layout if received else None, "reading the received model")
-    is_sharded = mesh.layout.shard or mesh.layout.tp * mesh.layout.pp > 1
-    module = build_on_meta(task, expected) if is_sharded or base.is_loaded else task.fresh()
-    layout, sample = module_to_layout(module), load_sample_batch(task, examples, TRIAL_EXAMPLES)
+    module = build_module(rank, task, expected)
+    layout = module_to_layout(module)
+    model = parallelize(rank, task, device, module, examples)
+    if training is not UNTRAINED:
+        model = add_optimizers(model, task, training, private=rank.local.job.privacy is not None)
+    return model, load_weights(model, layout, received, base)
+
+
+def build_module(rank: RankContext, task: TorchTask, expected: Layout | None) -> nn.Module:
+    """Build the task's model, without the values of its parameters if this rank holds only some of them."""
+    parallel = rank.generation.layout
+    if parallel.shard or parallel.tp * parallel.pp > 1 or rank.resident.base.is_loaded:
+        return build_on_meta(task, expected)
+    return task.fresh()
+
+
+def parallelize(
+    rank: RankContext, task: TorchTask, device: torch.device, module: nn.Module, examples: Data
+) -> ShardedModel:
+    """Divide the model among the ranks, after trial passes on the first examples. Collective."""
+    mesh = rank.resident.mesh = rank.resident.mesh or make_mesh(rank.generation.layout, device.type)
+    sample = load_sample_batch(task, examples, TRIAL_EXAMPLES)
 
     def find_tp(blocks: tuple[str, ...] | None) -> TensorParallelConfig:
         try:
@@ -205,13 +227,8 @@ def _load_model(
     def plan_tp(blocks: tuple[str, ...] | None) -> TensorParallelConfig:
         return cached_tp_config(rank.local, mesh.layout.tp, module, partial(find_tp, blocks))
 
-    settings = rank.local.job.settings
-    model = parallelize_model(
-        task, mesh, settings, None, device, sample, model=module, plan_tp=plan_tp, frozen=base.tensors
-    )
-    if training is not UNTRAINED:
-        model = add_optimizers(model, task, training, private=rank.local.job.privacy is not None)
-    return model, load_weights(model, layout, received, base)
+    settings, frozen = rank.local.job.settings, rank.resident.base.tensors
+    return parallelize_model(task, mesh, settings, None, device, sample, model=module, plan_tp=plan_tp, frozen=frozen)
 
 
 def _commit(rank: RankContext, result: JobResult) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -66,7 +66,7 @@ def _find_other_dtypes(unit: nn.Module, users: Mapping[nn.Parameter, int]) -> li
     Raises:
         ConfigError: Parameters of two dtypes cannot be separated.
     """
-    sharded = {part for inner in _list_sharded([unit]) for part in inner.modules()}
+    sharded = {part for inner in _list_sharded([unit]) for part in cast("nn.Module", inner).modules()}
     trainable = {
         part: [parameter for parameter in part.parameters(recurse=False) if parameter.requires_grad]
         for part in unit.modules()

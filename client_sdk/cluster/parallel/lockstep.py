@@ -62,9 +62,10 @@ class Lockstep:
 
     def _meet(self, position: int) -> None:
         if not self._is_abandoned:  # the task's code may have caught the exception and carried on
-            extremes = torch.tensor([position, -position])
-            dist.all_reduce(extremes, dist.ReduceOp.MAX, group=self._replicas)
-            self._is_abandoned = bool(extremes.sum())
+            with torch._C._DisableTorchDispatch():  # the rehearsal would take this for a branch of the task
+                extremes = torch.tensor([position, -position])
+                dist.all_reduce(extremes, dist.ReduceOp.MAX, group=self._replicas)
+                self._is_abandoned = bool(extremes.sum())
 
 
 class _CheckedAllGather:

@@ -26,6 +26,7 @@ from ...dpsgd.failures import FailureLog
 from ...dpsgd.losses import Losses
 from ...dpsgd.mechanism import DpSgdMechanism, GaussianNoise
 from ...dpsgd.precision import ScaledClipper
+from ...dpsgd.rehearsal import try_example
 from ...dpsgd.sampling import MicroBatch, PoissonSampler, list_loads
 from ...dpsgd.tuning.step import RoundTuning
 from ...dpsgd.units import EMPTY_GROUP, UnitClipper
@@ -39,7 +40,6 @@ from ...training.loading import Load, Prefetcher
 from ...training.schedule import Indices, step_seed
 from ...training.trainer import Batches, closing_steps, module_mode
 from ..collective_errors import run_on_rank_0
-from ..mesh import Mesh
 from ..model.meta_init import build_on_meta
 from ..model.randomness import seed_process
 from ..monitor.observe import Advice
@@ -85,11 +85,9 @@ class ClusterDPSGD:
         people: People | None = None,
         tuning: RoundTuning | None = None,
     ) -> None:
-        if not isinstance(model.engine, SingleStageEngine):
-            raise AssertionError("DP-SGD with a pipeline should have been rejected earlier")
         self._mesh, self._data, self._seed = model.mesh, data, seed
         self._module = model.parts[0]
-        self._runner = _RankRunner(model.engine, self._module, self._mesh)
+        self._runner = RankRunner(model)
         self._losses = infer_example_losses(Losses(task.loss, task.example_losses), partial(build_on_meta, task))
         if self._mesh.layout.shard and model.loss_scale and clamps_in_float16(self._module.modules()):
             at_once = 1  # FSDP computes in float16, whatever dtype the task has loaded
@@ -157,6 +155,10 @@ class ClusterDPSGD:
         if self._mesh.layout.dp > 1:
             _all_reduce(sums.values(), self._mesh.dp_group)
         return sums
+
+    def try_example(self) -> bool | None:
+        """Differentiate a synthetic example with the current weights. See ``rehearsal.try_example``."""
+        return try_example(self._runner, self._losses, self._clipper, self._data, writes_frozen=self._writes_frozen)
 
     def clip_norm(self) -> float:
         """Return the clipping norm for the next step."""
@@ -273,13 +275,15 @@ class ClusterDPSGD:
             return self._units.add(part, forward, bound)
 
 
-class _RankRunner(Runner):
+class RankRunner(Runner):
     """Runs this rank's part of the model. All calls are collective."""
 
-    def __init__(self, engine: SingleStageEngine, model: nn.Module, mesh: Mesh) -> None:
-        super().__init__(model)
-        self._engine, self._mesh = engine, mesh
-        self.is_sharded = mesh.layout.tp > 1 or mesh.layout.shard
+    def __init__(self, model: ShardedModel) -> None:
+        if not isinstance(model.engine, SingleStageEngine):
+            raise AssertionError("DP-SGD with a pipeline should have been rejected earlier")
+        super().__init__(model.parts[0])
+        self._engine, self._mesh = model.engine, model.mesh
+        self.is_sharded = model.mesh.layout.tp > 1 or model.mesh.layout.shard
 
     def build_clipper(self, model: nn.Module) -> Clipper:
         return ShardedClipper(model, self._mesh) if self.is_sharded else super().build_clipper(model)
@@ -307,6 +311,10 @@ class _RankRunner(Runner):
 
     def any(self, flag: bool) -> bool:
         return any_rank(flag, CPU)
+
+    def sum(self, values: Tensor) -> Tensor:
+        dist.all_reduce(values)
+        return values
 
 
 def _all_reduce(sums: Iterable[Tensor], replicas: dist.ProcessGroup) -> None:

@@ -66,6 +66,10 @@ class Runner:
         """Return whether the flag is set in any process. Machines may round differently, but must take one path."""
         return flag
 
+    def sum(self, values: Tensor) -> Tensor:
+        """Return the sum of a host tensor over all processes."""
+        return values
+
 
 @contextmanager
 def open_probe(runner: Runner, data: Batches, losses: Losses, limit: int | None) -> Iterator[Probe]:
@@ -84,7 +88,7 @@ def open_probe(runner: Runner, data: Batches, losses: Losses, limit: int | None)
                 local_values(parameter).copy_(saved[name])
 
         try:
-            _randomize(parameters, data.device)
+            randomize(parameters, data.device)
             probe = Probe(runner, data, losses, limit)
             if not probe.is_usable:  # some parameters have a domain, as a standard deviation does
                 restore()
@@ -95,7 +99,8 @@ def open_probe(runner: Runner, data: Batches, losses: Losses, limit: int | None)
             restore()
 
 
-def _randomize(parameters: Mapping[str, Tensor], device: torch.device) -> None:
+def randomize(parameters: Mapping[str, Tensor], device: torch.device) -> None:
+    """Give the parameters seeded random values of a usual size."""
     for number, (name, parameter) in enumerate(parameters.items()):
         seed_torch(number, device)  # shards differ in size, but replicas must get equal values
         if parameter.dim() > 1:
@@ -207,6 +212,7 @@ class Probe:
     def _clip_each(self, singles: Sequence[Any]) -> Iterator[tuple[Any, ClippedSums]]:
         """Yield the examples that do not raise, with their gradients. If none is left, raise their ConfigError."""
         refusals: list[ConfigError] = []
+        has_clipped = False
         for single in singles:
             clipped = None
             with _IgnoreErrors():
@@ -215,8 +221,9 @@ class Probe:
                 except ConfigError as error:
                     refusals.append(error)
             if not self._runner.any(clipped is None) and clipped is not None:
+                has_clipped = True
                 yield single, clipped
-        if len(refusals) == len(singles):
+        if refusals and not has_clipped:
             raise refusals[0]
 
     def _clip(self, singles: Sequence[Any], *, first_only: bool = False) -> ClippedSums:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
 
@@ -12,12 +13,51 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ...training.batch_types import batch_leaves, batch_structure, map_batch
+from ...training.loading import Collate, collate_copies
+from ..sampling import concatenate, group_by_shape
 
 # No single distribution suits probabilities, flags, lengths, class indices and tokens, so the checks try each of these.
 Fill = Literal["unit", "binary", "ones", "wide"]
 FILLS: tuple[Fill, ...] = ("unit", "binary", "ones", "wide")
 
 _WORDS = ("the", "of", "and", "one", "two", "red", "blue", "left")
+
+
+@dataclass(frozen=True, slots=True)
+class Source:
+    """An example or a batch of one to imitate, and the function that merges such imitations into a batch."""
+
+    original: Any
+    merge: Collate
+
+    def make_batch(self, fill: Fill, seeds: Sequence[int]) -> Any:
+        """Return a batch with one synthetic example for each seed."""
+        return self.merge([synthesize(self.original, fill, seed) for seed in seeds])
+
+
+@dataclass(frozen=True, slots=True)
+class Template:
+    """A real example, its batch of one, and the task's collate function."""
+
+    example: Any
+    single: Any
+    collate: Collate
+
+    def list_sources(self) -> list[Source]:
+        """Return the ways to imitate the example. There are none if it holds objects of unknown types."""
+        # Collated values have the real shapes. Values before the collate function give valid masks and tokens.
+        sources = Source(self.single, stack_singles), Source(self.example, partial(collate_copies, self.collate))
+        return [source for source in sources if can_synthesize(source.original)]
+
+    def list_singles(self) -> list[Callable[[], Any]]:
+        """Return a function for each source and fill, which makes a synthetic batch of one."""
+        return [partial(source.make_batch, fill, [0]) for source in self.list_sources() for fill in FILLS]
+
+
+def stack_singles(singles: list[Any]) -> Any:
+    """Concatenate batches of one. Several of them must hold only tensors with one row."""
+    (group,) = group_by_shape(singles)
+    return concatenate(group)
 
 
 def can_synthesize(template: Any) -> bool:

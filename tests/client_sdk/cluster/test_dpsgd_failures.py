@@ -1,6 +1,4 @@
-"""On a cluster, DP-SGD passes over examples that raise, evaluates without padding and refuses what cannot learn."""
-
-from dataclasses import replace
+"""On a cluster, DP-SGD passes over examples that raise, and evaluates without padding."""
 
 import numpy as np
 import pytest
@@ -9,7 +7,6 @@ from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.loading import load_tasks
 from foedus.client_sdk.rounds.evaluation import evaluate_task
-from foedus.errors import CannotLearn
 from raising_task import FAULTS, NUM_SOUND, sum_by_hand, sum_by_step
 
 pytestmark = pytest.mark.slow
@@ -51,12 +48,3 @@ def test_ranks_evaluate_a_run_with_dp_sgd_without_padding(tmp_path):
     alone = np.mean([metrics["loss"] for metrics in task.task.evaluate_examples(model)])
     assert evaluate_task(task, model, None, 1, dp_sgd=True).metrics["loss"] == pytest.approx(alone, rel=1e-5)
     assert task.task.evaluate(model).metrics["loss"] != pytest.approx(alone, rel=1e-3)
-
-
-@pytest.mark.sample
-def test_a_task_that_cannot_learn_is_refused_before_ranks_start(tmp_path):
-    task = on_cluster(tmp_path, "shard", batched=False, faults=[])
-    cox = replace(task.task, loss=lambda model, batch: -model(batch[0])[:, 0].log_softmax(0)[0])
-    with pytest.raises(CannotLearn):
-        sum_by_step(replace(task, task=cox), 0.5, NUM_SOUND)
-    assert not (task.folder / "jobs").exists()

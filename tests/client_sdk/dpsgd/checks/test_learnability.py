@@ -178,7 +178,6 @@ ORDINARY = {
     ),
     "one-malformed-record": make(entropy, train_data=lambda: [(X[0, :5], 0), *zip(X, LABELS, strict=True)]),
     "needs-autocast": make(entropy, X.bfloat16(), LABELS, precision="bf16"),
-    "on-a-gpu": make(lambda m, b: entropy(m, [part.cuda() for part in b]), X, LABELS, device="cuda"),
 }
 
 

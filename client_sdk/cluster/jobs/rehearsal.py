@@ -1,0 +1,68 @@
+"""The rehearsal of DP-SGD, as run by each rank."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import torch
+
+from ....errors import ConfigError
+from ...dpsgd.checks.probe import randomize
+from ...dpsgd.encoder_cache.encoders import disable_frozen_dropout
+from ...dpsgd.losses import Losses
+from ...dpsgd.rehearsal import rehearse
+from ...dpsgd.tuning.step import RoundTuning
+from ...people.identifiers import People
+from ...task import DpSgdParameters, TrainingJob, no_check
+from ...training.checkpoint import Progress
+from ...training.conversion import module_to_layout
+from ...training.loading import Batches
+from ...training.trainer import closing_steps
+from ..collective_errors import run_on_rank_0
+from ..elastic.job_folder import JobResult
+from ..elastic.rank import RankContext
+from ..model.micro_batches import micro_batch_size
+from ..parallel.dp_tuning import ShardedCentredLayer
+from ..training.dpsgd import ClusterDPSGD, RankRunner
+from .isolation import reload_task
+from .train import build_module, parallelize
+
+
+def run_rehearsal_job(rank: RankContext) -> None:
+    """Take a step on synthetic values, and write the result on rank 0: one step, or none if no values suit. Collective.
+
+    No model file is read. Parameters that the ranks build without values get random ones.
+    """
+    (task, device), spec = reload_task(rank), rank.local.job
+    if spec.training is None or spec.privacy is None:
+        raise ConfigError("job.json describes a rehearsal but has no settings for DP-SGD")
+    job = TrainingJob(run=spec.run, round=1, site=spec.site, training=spec.training, seed=0, privacy=spec.privacy)
+    data = replace(task.training_batches(job, device, private=True), check=no_check)
+    rank.resident.base.select("")  # two bases may not fit
+    module = build_module(rank, task, None)
+    layout, lacks_values = module_to_layout(module), any(parameter.is_meta for parameter in module.parameters())
+    model = parallelize(rank, task, device, module, data)
+    if lacks_values:
+        with torch.no_grad():
+            randomize({name: one for name, one in module.named_parameters() if one.is_floating_point()}, device)
+    size = micro_batch_size(spec.settings, spec.layout, spec.training.batch_size)
+
+    def take_step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
+        if terms.measurement is not None:
+            disable_frozen_dropout(module)
+        method = ClusterDPSGD(model, task, synthetic, job.seed, terms, size, people)
+        steps = method.steps(Progress(), 1)
+        with closing_steps(steps):
+            method.differentiate(*next(steps), 1.0)
+        yield
+        if terms.measurement is not None:
+            tuning = RoundTuning(terms, layout, job)
+            tuning.centre(module, ShardedCentredLayer)
+            tuning.finish(method)
+            yield
+
+    losses, replicas = Losses(task.loss, task.example_losses), model.mesh.layout.dp
+    has_stepped = rehearse(RankRunner(model), losses, data, job, task.privacy_unit, take_step, replicas)
+    result = JobResult(num_examples=0, num_steps=int(has_stepped), metrics={})
+    run_on_rank_0(lambda: rank.folder.commit(result), "writing the result")

@@ -1,0 +1,84 @@
+"""The rehearsals of a torch task in one process: a step of DP-SGD, and the private evaluation of an example."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from operator import itemgetter
+from typing import Any
+
+import torch
+from torch import nn
+
+from ...core.logs import log_event
+from ...errors import CannotLearn, ConfigError
+from ...models.layout import Layout
+from ..devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
+from ..dpsgd.checks.faults import MACHINE_FAULT, is_machine_error
+from ..dpsgd.checks.index_bounds import check_indices
+from ..dpsgd.checks.passes import SEE_TRACEBACK, read_templates
+from ..dpsgd.step import DpSgd
+from ..dpsgd.tuning.step import TunedDpSgd
+from ..task import TrainingJob
+from ..training.checkpoint import Progress
+from ..training.datasets import distinct_examples
+from ..training.loading import Batches
+from ..training.rng import isolated_randomness
+from ..training.trainer import closing_steps, module_mode
+from .torch_evaluation import Evaluator
+
+log = logging.getLogger(__name__)
+
+
+def take_step(method: DpSgd, layout: Layout, job: TrainingJob) -> Iterator[None]:
+    """Compute a tuned run's statistics, and a noisy gradient. See ``TakeStep``."""
+    if method.terms.measurement is not None:
+        TunedDpSgd(method, layout, job).finish()
+        yield
+    _, steps = method.begin(Progress())
+    with closing_steps(steps):
+        method.differentiate(*next(steps))
+    method.module.zero_grad()
+    yield
+
+
+def rehearse_evaluation(evaluator: Evaluator, module: nn.Module, data: Batches) -> None:
+    """Evaluate a synthetic example on the device of ``data``. Private evaluation passes over examples that raise.
+
+    Raises:
+        ConfigError: examples of every schema fail for a reason that lies in the device or the installation.
+    """
+    faults = []
+    with isolated_randomness(0, data.device), module_mode(module.to(data.device), training=False), torch.no_grad():
+        try:
+            templates = list(read_templates(replace(data, examples=distinct_examples(data))))
+        except CannotLearn:
+            return
+        for template in templates:
+            fault = _find_fault(evaluator, module, data.device, template.list_singles())
+            if fault is None:
+                return
+            faults.append(fault)
+    refusal = ConfigError(f"private evaluation: {MACHINE_FAULT} with {type(faults[0]).__name__}", hint=SEE_TRACEBACK)
+    if is_device_mismatch(faults[0]):
+        refusal = ConfigError(MISMATCH, hint=MISMATCH_FIX)
+    if log.hasHandlers():  # a script that calls simulate() gets the error itself
+        log_event(log, "task_failed", logging.ERROR, faults[0], hint=refusal.hint)
+    raise refusal from faults[0]
+
+
+def _find_fault(
+    evaluator: Evaluator, module: nn.Module, device: torch.device, loads: list[Callable[[], Any]]
+) -> Exception | None:
+    fault = None
+    for load in loads:
+        try:
+            with check_indices(device):
+                evaluator.evaluate(module, Batches([load()], 1, itemgetter(0), device))
+        except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+            if is_machine_error(error):
+                fault = fault or error
+        else:
+            return None
+    return fault

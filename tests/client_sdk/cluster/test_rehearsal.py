@@ -1,0 +1,70 @@
+"""A cluster rehearses DP-SGD on its ranks, before the charge and after a round that casts doubt on them."""
+
+import threading
+
+import breaking_task
+import pytest
+from breaking_task import JOB
+from foedus.client_sdk.cluster.elastic.idle import take_turn
+from foedus.client_sdk.cluster_settings import ClusterSettings
+from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.loading import load_tasks
+from foedus.errors import CannotLearn, TaskFailed
+
+SHARD = {"dp": 2, "shard": True}
+
+
+def on_cluster(home, layout, **parameters):
+    parameters["switch"] = str(home / "switch")
+    entry = TaskEntry(entry=f"{breaking_task.__file__}:task", parameters=parameters, layout=layout)
+    return load_tasks({"breaking": entry}, home, ClusterSettings(max_restarts=0))["breaking"].task
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("layout", "fault", "cause"),
+    [
+        (SHARD, "cox", "compares the examples"),
+        (SHARD, "typo", "raises AttributeError"),
+        (SHARD, "backward on rank 1", "fails on this machine"),
+    ],
+)
+def test_ranks_refuse_before_the_charge(tmp_path, layout, fault, cause):
+    (tmp_path / "switch").write_text(fault)
+    with pytest.raises(CannotLearn, match=cause):
+        on_cluster(tmp_path, layout).private_terms(JOB)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", [SHARD, {"dp": 2}])
+def test_a_rank_that_breaks_in_mid_run_fails_the_round(tmp_path, layout):
+    task = on_cluster(tmp_path, layout, person=True)
+    task.private_terms(JOB)
+    (tmp_path / "switch").write_text("obscure on rank 1")
+    with pytest.raises(TaskFailed, match="can no longer train"):
+        task.train_privately(task.initial(0), JOB)
+
+
+@pytest.mark.slow
+def test_a_sharded_model_with_two_trainable_dtypes_trains_as_in_one_process(tmp_path):
+    task = on_cluster(tmp_path, SHARD, mixed=True)
+    start = task.initial(0)
+    found, expected = (
+        one.train_privately(start, JOB).model.trainable_D - start.trainable_D for one in (task, task.task)
+    )
+    assert abs(expected).max() > 0.01
+    assert found == pytest.approx(expected, abs=0.01)
+
+
+def test_a_rehearsal_waits_for_the_sites_other_jobs(tmp_path):
+    waiting, started = threading.Event(), threading.Event()
+
+    def rehearse():
+        with take_turn(tmp_path, waiting.set, alone=True):
+            started.set()
+
+    with take_turn(tmp_path, pytest.fail, alone=False), take_turn(tmp_path, pytest.fail, alone=False):
+        threading.Thread(target=rehearse).start()
+        assert waiting.wait(10)
+        assert not started.is_set()
+    assert started.wait(10)
