@@ -26,6 +26,7 @@ class InstalledTask:
     task: Task
     code_sha256: str
     labels: tuple[str, ...] = ()
+    base_state: str = ""  # the fingerprints of the run's frozen base
 
 
 def make_tabular_entry(home: Path) -> TaskEntry:

@@ -192,7 +192,8 @@ async def _export_personal(home: SiteHome, run: str, path: Path) -> SiteModel:
 
 
 def _add_labels(home: SiteHome, run: str, model: Model) -> Model:
-    return model.with_labels(LabelStore(home).read(run))
+    store = LabelStore(home)
+    return model.with_labels(store.read(run)).with_base_state(store.read_base_state(run))
 
 
 def _locate_download(path: Path) -> Path:

@@ -403,8 +403,9 @@ class SiteWorker(BaseWorker):
         if assignment.task not in self._tasks:
             raise Refused(NotFound.__name__, f"there is no task {assignment.task!r} at this site")
         # Only reviewed names apply. Whether a job fails under others would reveal the site's classes.
-        labels = LabelStore(self._home).read(assignment.work.run)
-        return replace(refresh_task(self._tasks[assignment.task]), labels=labels)
+        store, run = LabelStore(self._home), assignment.work.run
+        task = refresh_task(self._tasks[assignment.task])
+        return replace(task, labels=store.read(run), base_state=store.read_base_state(run))
 
     def _make_trainer(self, job: Job, turn: Turn) -> SiteTrainer:
         executor = self._make_executor(job, self._require_installed(job.assignment))

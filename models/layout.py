@@ -65,6 +65,7 @@ class Layout:
     Attributes:
         tensors: The tensors.
         labels: The class names in the order of the model's outputs, if known. Equality and the digest ignore them.
+        base_state: The JSON of the model's ``BaseState``, if it has one. They ignore it too.
 
     Raises:
         ConfigError: a name is repeated, a dimension is negative, or a dtype is invalid for its role.
@@ -72,6 +73,7 @@ class Layout:
 
     tensors: tuple[TensorSpec, ...]
     labels: tuple[str, ...] = field(default=(), compare=False)
+    base_state: str = field(default="", compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "tensors", tuple(sorted(self.tensors, key=_role_order)))

@@ -9,8 +9,8 @@ of a file differ in the frozen tensors that follow:
 - A *round* file holds none, and its header has a constant size: it names a manifest in a store (see ``frozen_base``).
   Servers and sites keep and exchange this form if the base is large.
 
-The header of a whole or partial file may list class names. A server keeps them beside the run, and its files have none,
-so sites of all releases compute the same sizes and digests.
+The header of a whole or partial file may list class names, and fingerprints of the base (see ``base_state``). A server
+keeps both beside the run, and its files have none, so sites of all releases compute the same sizes and digests.
 
 Shape suffixes: D trainable values, B floating-point buffer values, C counters (integer buffers).
 """
@@ -34,6 +34,7 @@ import numpy.typing as npt
 from ..core.class_names import Names, format_names, parse_names, validate_names
 from ..core.files import atomic_write, sha256_file, storage_errors
 from ..errors import ConfigError, Corrupt, LayoutMismatch
+from .base_state import BaseState
 from .frozen_base import FrozenBase, Manifest, Raw, hash_tensor, is_digest
 from .layout import Layout, Role, TensorSpec, first_not_finite
 from .layout import stored_bytes as stored_bytes
@@ -42,6 +43,7 @@ from .layout import stored_dtype as stored_dtype
 MAX_HEADER_BYTES = 64 << 20
 LAYOUT_KEY = "foedus.layout"
 LABELS_KEY = "foedus.labels"
+BASE_STATE_KEY = "foedus.base_state"
 DIGESTS_KEY = "foedus.frozen"  # in a partial file
 BASE_KEY, MANIFEST_BYTES_KEY = "foedus.base", "foedus.manifest_bytes"  # in a round file
 ENCRYPTED_KEY = "foedus.encrypted"  # in a model of a homomorphic run, which is not a model file
@@ -65,18 +67,20 @@ _CODES = {  # safetensors dtype codes
 
 def header(layout: Layout) -> bytes:
     """Build the safetensors header of a whole file, padded so that the data is aligned to 8 bytes."""
-    return _build_whole_header(layout, layout.labels)
+    return _build_whole_header(layout, layout.labels, layout.base_state)
 
 
 @lru_cache(maxsize=4)  # all models of a run share one layout
-def _build_whole_header(layout: Layout, labels: Names) -> bytes:
-    return _encode_header({LAYOUT_KEY: layout.to_json(), LABELS_KEY: format_names(labels)}, layout.tensors)
+def _build_whole_header(layout: Layout, labels: Names, base_state: str) -> bytes:
+    metadata = {LAYOUT_KEY: layout.to_json(), LABELS_KEY: format_names(labels), BASE_STATE_KEY: base_state}
+    return _encode_header(metadata, layout.tensors)
 
 
 def partial_header(manifest: Manifest, omitted: Collection[str]) -> bytes:
     """Build the header of a partial file without the frozen tensors in ``omitted``."""
     metadata = {LAYOUT_KEY: manifest.layout.to_json(), DIGESTS_KEY: manifest.digests_json}
     metadata[LABELS_KEY] = format_names(manifest.layout.labels)
+    metadata[BASE_STATE_KEY] = manifest.layout.base_state
     return _encode_header(metadata, (tensor for tensor in manifest.layout.tensors if tensor.name not in omitted))
 
 
@@ -106,8 +110,8 @@ def has_large_base(layout: Layout) -> bool:
 
 
 def _stored_bytes(layout: Layout) -> int:
-    """Return the size of a whole file at a server, which has no class names."""
-    return len(_build_whole_header(layout, ())) + sum(stored_bytes(tensor) for tensor in layout.tensors)
+    """Return the size of a whole file at a server, which has no class names or fingerprints."""
+    return len(_build_whole_header(layout, (), "")) + sum(stored_bytes(tensor) for tensor in layout.tensors)
 
 
 def round_bytes(layout: Layout) -> int:
@@ -170,6 +174,12 @@ class Model:
             return self
         return replace(self, layout=replace(self.layout, labels=names))
 
+    def with_base_state(self, base_state: str) -> Model:
+        """Return the model with this JSON of a ``BaseState``. The tensors are shared."""
+        if base_state == self.layout.base_state:
+            return self
+        return replace(self, layout=replace(self.layout, base_state=base_state))
+
     def arrays(self) -> dict[str, npt.NDArray[Any]]:
         """Return views of all tensors except the frozen ones, by name."""
         return {
@@ -226,9 +236,9 @@ class ModelFile:
         manifest = self.base.manifest
         return round_header(manifest) if self.is_round_file else partial_header(manifest, self.omitted)
 
-    def blocks_with_labels(self, labels: Names) -> Iterator[bytes]:
-        """Yield this whole or partial file with other class names."""
-        layout = replace(self.layout, labels=labels)
+    def blocks_with_labels(self, labels: Names, base_state: str = "") -> Iterator[bytes]:
+        """Yield this whole or partial file with other class names and fingerprints."""
+        layout = replace(self.layout, labels=labels, base_state=base_state)
         if self.base is None:
             yield header(layout)
         else:
@@ -352,10 +362,10 @@ def write_model(path: Path, model: Model, *, durable: bool = True, omit: Collect
     return ModelFile.open(path) if omitted else ModelFile(path, model.layout, len(head))
 
 
-def write_with_labels(file: ModelFile, labels: Names, path: Path) -> Path:
-    """Copy a whole or partial file to ``path``, which may be its own, with other class names."""
+def write_with_labels(file: ModelFile, labels: Names, path: Path, base_state: str = "") -> Path:
+    """Copy a whole or partial file to ``path``, which may be its own, with other class names and fingerprints."""
     with atomic_write(path) as target:
-        target.writelines(file.blocks_with_labels(labels))
+        target.writelines(file.blocks_with_labels(labels, base_state))
     return path
 
 
@@ -562,6 +572,8 @@ def _parse_base_name(metadata: object, path: Path) -> tuple[str, int] | None:
 def _parse_layout(table: dict[str, Any], metadata: object, path: Path) -> Layout:
     if isinstance(metadata, dict) and LAYOUT_KEY in metadata:
         layout = Layout.from_json(str(metadata[LAYOUT_KEY]))
+        if BASE_STATE_KEY in metadata:
+            layout = replace(layout, base_state=BaseState.from_json(str(metadata[BASE_STATE_KEY])).to_json())
         if LABELS_KEY in metadata:
             return replace(layout, labels=parse_names(str(metadata[LABELS_KEY])))
         return layout

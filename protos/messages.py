@@ -592,6 +592,7 @@ class StudyProposal:
     calibrated_rounds: int = 0  # over which a target ε is spread; an extension does not change them
     labels_json: str = field(default="", repr=False)  # the run's class names
     best_numbering: str = ""  # among the reviews so far
+    base_state: str = field(default="", repr=False)  # the fingerprints of the frozen base
 
     @property
     def sha256(self) -> str:

@@ -505,7 +505,7 @@ def _hello_from_pb(message: session_pb2.Hello) -> Hello:
 
 
 def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
-    for text in (message.request_json, message.tabular_json, message.labels_json):
+    for text in (message.request_json, message.tabular_json, message.labels_json, message.base_state):
         require_size(text.encode(), MAX_PROPOSAL_BYTES, "the description of a study")
     return StudyProposal(
         require_identifier(message.run, "run"),
@@ -520,6 +520,7 @@ def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
         min(message.calibrated_rounds, MAX_ROUND),
         labels_json=message.labels_json,
         best_numbering=message.best_numbering,
+        base_state=message.base_state,
     )
 
 

@@ -14,11 +14,13 @@ from ..algorithms.personalised import personalise_all
 from ..client_sdk.frozen import with_own_base
 from ..client_sdk.task import Task
 from ..client_sdk.tasks.interchange.importing import import_model
+from ..client_sdk.tasks.interchange.modules import find_torch_task
 from ..core import configuration
 from ..core.class_names import use_labels
 from ..core.notice import Notice
 from ..core.parameters import use_parameters
 from ..errors import RoundFailed
+from ..models.base_state import raise_difference
 from ..models.modelfile import Model
 from ..plan import AggregatorPlan, LocalTraining, Plan, SplitLearning
 from ..planning.check.traffic import estimate_round_traffic
@@ -165,11 +167,15 @@ def run(
     log_warnings(spec.notices)
     with use_parameters(plan.training.parameters):  # they may select the data
         labels, label_notices = agree_on_labels(admitted, initial.layout.labels)
+        for task in filter(None, map(find_torch_task, admitted.values())) if initial.layout.base_state else ():
+            raise_difference(task.compare_base(initial.layout.base_state))
     if runtime is Runtime.LOCAL_FEDERATION:
         history = _run_in_local_federation(plan, admitted, initial.with_labels(labels))
     else:
+        plain = initial.with_labels(()).with_base_state("")  # as a server stores it
         with use_labels(labels):
-            history = _run_in_process(plan, admitted, initial.with_labels(()), runtime, fleet, vectorised)
+            history = _run_in_process(plan, admitted, plain, runtime, fleet, vectorised)
+        history = replace(history, model=history.model.with_base_state(initial.layout.base_state))
     history = add_labels(history, labels)
     notices = list(history.notices)
     if runtime is not Runtime.LOCAL_FEDERATION:

@@ -32,6 +32,7 @@ class Control:
         should_stop: Returns True after a cancellation.
         hang_seconds: A worker that is idle and uses none of these callbacks for this long counts as hung.
         labels: The class names of the run, which a worker receives with the call.
+        base_state: Likewise, the fingerprints of the run's frozen base.
     """
 
     report: Callable[[int], None] = no_report
@@ -39,6 +40,7 @@ class Control:
     should_stop: Callable[[], bool] = never_stop
     hang_seconds: float = DEFAULT_HANG_SECONDS
     labels: tuple[str, ...] = ()
+    base_state: str = ""
 
 
 class Call(ABC, Generic[R]):

@@ -18,6 +18,7 @@ from typing import Any, cast
 
 from ...core.class_names import use_labels
 from ...errors import FoedusError, TaskFailed
+from ...models.base_state import use_base_state
 from ...protos.bounds import MAX_EXAMPLES
 from ..supervision.stacks import dump_stacks_on_signal
 from ..task import Task
@@ -71,7 +72,7 @@ class Host:
             call = decode_call(message)
             if isinstance(call, LoadTask):
                 self._task = call.load()
-            with use_labels(tuple(message["labels"])):
+            with use_labels(tuple(message["labels"])), use_base_state(message["base_state"]):
                 return {"result": encode_result(call, call.perform(self._task, self._control))}
         except Interrupted:
             return {"terminated": False}

@@ -18,6 +18,7 @@ from ...core.class_names import use_labels
 from ...core.logs import log_event
 from ...core.parameters import to_json
 from ...errors import ConfigError, TaskFailed
+from ...models.base_state import use_base_state
 from ...models.layout import Layout
 from ...plan import LocalTraining
 from ...planning.ported_training import PortedTraining, describe_ported
@@ -53,7 +54,7 @@ MAX_CACHED_LAYOUTS = 8
 
 @dataclass(frozen=True, slots=True)
 class IsolatedTask:
-    """One version of a task's code, and the workers that run it. ``labels`` are as in ``InstalledTask``."""
+    """One version of a task's code, and the workers that run it. The run's values are as in ``InstalledTask``."""
 
     load: LoadTask
     entry: str
@@ -61,6 +62,7 @@ class IsolatedTask:
     layouts: dict[str, Layout] = field(default_factory=dict)  # by code digest and parameters
     device: DeviceReport = field(default_factory=DeviceReport)  # when the site started
     labels: tuple[str, ...] = ()
+    base_state: str = ""
     ported: dict[str, PortedTraining | None] = field(default_factory=dict)  # by code digest
 
     @property
@@ -270,9 +272,9 @@ def refresh_task(task: SiteTask) -> SiteTask:
 def call_task(task: SiteTask, call: Call[R], control: Control) -> R:
     """Perform a call in the task's worker, or in this thread for a Python object."""
     if isinstance(task, IsolatedTask):
-        return task.pool.call(task.load, call, replace(control, labels=task.labels))
+        return task.pool.call(task.load, call, replace(control, labels=task.labels, base_state=task.base_state))
     try:
-        with use_labels(task.labels):
+        with use_labels(task.labels), use_base_state(task.base_state):
             return call.perform(task.task, control)
     finally:
         release_gpu_memory()

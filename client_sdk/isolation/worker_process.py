@@ -122,6 +122,7 @@ class WorkerProcess:
         log_level = logging.getLogger("foedus").getEffectiveLevel()
         with suppress(ConnectionError):  # the exit is noticed below
             context = {"environment": changes, "log_level": log_level, "labels": control.labels}
+            context["base_state"] = control.base_state
             self._channel.send(encode_call(call) | context)
         hangs = HangDetector(patience.limit(control.hang_seconds), time.monotonic())
         reply = self._await_reply(control, hangs, patience)

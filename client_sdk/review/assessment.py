@@ -34,10 +34,12 @@ from ..policy.review import review_plan
 from ..rounds.budget import PrivacyBudgets
 from ..rounds.code_report import describe_code
 from ..storage.outbox import Outbox
+from ..storage.run_labels import LabelStore
 from ..studies.cost import Cost, RunWork
 from ..studies.intake import check_proposal
 from ..studies.review import Review, RunRequest, TaskTraits, check_policy, conclude, outline_work, review_run
 from ..studies.review_notes import ReviewNotes, save_notes
+from .base_state import review_base
 from .class_names import review_classes
 from .task_facts import plan_noised_sums, plan_training, read_traits
 
@@ -93,7 +95,8 @@ class Assessor:
             self.budgets.studies.admit_code(run, task.code_sha256)
             task = replace(task, labels=parse_names(message.labels_json))
             numbering, conflicts = review_classes(self.budgets.home, task, request, message.best_numbering, control)
-            objections += conflicts
+            objections += conflicts + review_base(task, plan, message.base_state, control)
+            LabelStore(self.budgets.home).save_base_state(run, message.base_state)
         if any(one.scope == "study" for one in objections):
             review = self._estimate(policy, request, objections, traits)
         else:

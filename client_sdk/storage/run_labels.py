@@ -1,4 +1,4 @@
-"""The class names that a site has accepted for each run, and the lists of names that it has answered for."""
+"""The class names and base fingerprints that a site has accepted for each run, and the lists that it has answered."""
 
 from __future__ import annotations
 
@@ -32,6 +32,15 @@ class LabelStore:
         """Store the class names of a run that has none yet."""
         if labels and not self.read(run):
             self._write(self._locate("run", run), format_names(labels))
+
+    def read_base_state(self, run: str) -> str:
+        """Return the fingerprints of a run's frozen base, or ""."""
+        return _read_text(self._locate("base", run))
+
+    def save_base_state(self, run: str, base_state: str) -> None:
+        """Store the fingerprints of a run's frozen base, if it has any."""
+        if base_state and base_state != self.read_base_state(run):
+            self._write(self._locate("base", run), base_state)
 
     def read_answers(self, subject: str) -> list[tuple[list[str], str]]:
         """Return each list of names with which ``subject`` was compared, and the result."""

@@ -174,7 +174,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("Ready", "model_sha256", CONTROL),
     ("TaskSchema", "task schema_json", SETUP),
     ("TaskSchema", "refusal", REFUSAL),
-    ("ModelSchema", "layout_json rules pretrained ignored config adapter_config digests", SETUP),
+    ("ModelSchema", "layout_json rules pretrained ignored config adapter_config digests state_sha256", SETUP),
     ("TensorRule", "names adapter_names part optional fill converted", SETUP),
     # Uploads and downloads.
     ("InlineUpdate", "number", CONTROL),

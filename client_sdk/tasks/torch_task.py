@@ -19,6 +19,7 @@ with explain_imports():
 from ...core.counts.layout import CountLayout
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
+from ...models.base_state import BaseState
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
 from ...privacy.guarantee import Unit
@@ -52,6 +53,7 @@ from ..people.evaluation import order_by_person, regroup
 from ..people.identifiers import People, list_singly, select_people
 from ..people.shuffles import ShuffleCheck, require_enough_left, thin_sets
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
+from ..training.base_state import read_base_state, require_base_state
 from ..training.batch_types import map_batch
 from ..training.checkpoint import Checkpoint
 from ..training.class_numbers import RenumberingCollate
@@ -342,7 +344,24 @@ class TorchTask:
         """
         layout = self.layout()  # first, because the model function may draw a split and cache it
         labels = self.labels or choose_labels(self.describe_classes())
-        return module_to_model(self._build(seed), layout).with_labels(labels)
+        module, state = self._build(seed), self.base_state
+        model = module_to_model(module, layout)
+        if state.sha256 and read_base_state(module).sha256 != state.sha256:
+            # The base is random. Sites keep their own state, such as its scales, so it must be the one that they build.
+            model = replace(model, frozen={name: bytes(raw) for name, raw in self.frozen_tensors().items()})
+        return model.with_labels(labels).with_base_state(state.to_json())
+
+    @property
+    def base_state(self) -> BaseState:
+        """The fingerprints of the base's state that is not among the layout's tensors."""
+        return self._structure[2]
+
+    def compare_base(self, base_state: str) -> str:
+        """Return how the module differs from a model's ``Layout.base_state``, or ""."""
+        expected = BaseState.from_json(base_state)
+        if not expected.describe_difference(self.base_state):
+            return ""
+        return expected.describe_difference(read_base_state(self.fresh()))  # the checkpoint may have been replaced
 
     def fresh(self) -> nn.Module:
         """Build the module on the CPU with a fixed seed, without loading weights into it."""
@@ -704,9 +723,9 @@ class TorchTask:
         )
 
     @cached_property
-    def _structure(self) -> tuple[Layout, DeclaredNames]:
+    def _structure(self) -> tuple[Layout, DeclaredNames, BaseState]:
         module = self._build(BUILD_SEED)
-        return module_to_layout(module), describe_outputs(module)
+        return module_to_layout(module), describe_outputs(module), read_base_state(module)
 
     @cached_property
     def rehearsals(self) -> Rehearsals:
@@ -733,6 +752,7 @@ class TorchTask:
     def load_module(self, model: Model) -> nn.Module:
         model.layout.require(self.layout(), f"task {self.name!r}")
         module = self.fresh()
+        require_base_state(module, model.layout)
         load_model(module, model, device=self.checked_device)
         return module
 

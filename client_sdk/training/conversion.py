@@ -2,7 +2,7 @@
 
 Parameters are trainable if they require gradients, otherwise frozen. Floating-point buffers are averaged, and integer
 buffers such as ``num_batches_tracked`` are counters. Tied weights appear once, under their first name. Non-persistent
-buffers stay at the site.
+buffers stay at the site; see ``base_state`` for the check of those in a frozen base.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ with explain_imports():
 from ...errors import ConfigError, InvalidUpdate
 from ...models.layout import Layout, Role, TensorSpec, first_not_finite
 from ...models.modelfile import Model
+from .base_state import is_wrapper
 from .frozen import load_frozen, locate_parameters, view_bytes
 
 log = logging.getLogger(__name__)
@@ -162,8 +163,10 @@ def _federated_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor, Role]]:
                 f"parameter {name!r} is lazy and has no shape yet",
                 hint="run one batch through the model when building it",
             )
+        if is_wrapper(parameter) and not parameter.requires_grad:
+            continue  # it has no bytes of its own, so ``base_state`` covers it
         yield name, parameter, Role.TRAINABLE if parameter.requires_grad else Role.FROZEN
     persistent = module.state_dict().keys()
     for name, buffer in module.named_buffers():
-        if name in persistent:
+        if name in persistent and not is_wrapper(buffer):
             yield name, buffer, Role.BUFFER if buffer.is_floating_point() else Role.COUNTER

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from ...errors import ConfigError, LayoutMismatch
+from ..base_state import BaseState
 from ..frozen_base import FrozenBase, Manifest, hash_tensor
 from ..layout import FLOAT_DTYPES, Layout, Role, TensorSpec, first_not_finite
 from ..modelfile import Model
@@ -31,7 +32,8 @@ def assemble_model(schema: ModelSchema, match: Match, *, seed: int, initial: Mod
         ConfigError: a value is not finite in the task's dtype, or a tensor needs the task's code.
         LayoutMismatch: weights that the task ties differ in the checkpoint.
     """
-    layout = schema.layout
+    base_state = initial.layout.base_state if initial else BaseState(schema.state_sha256).to_json()
+    layout = replace(schema.layout, base_state=base_state)
     specs = {spec.name: spec for spec in layout.tensors}
     positions = {name: position for position, name in enumerate(specs)}
     own = initial.arrays() if initial else {}

@@ -47,6 +47,7 @@ class ModelSchema(BaseModel):
         config: Settings of the transformers model that change its function but no shape.
         adapter_config: The same for the peft adapter.
         digests: The SHA-256 of the frozen tensors of a transformers model as the task builds them, by name.
+        state_sha256: ``BaseState.sha256`` of such a model. Older releases send none.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -58,6 +59,7 @@ class ModelSchema(BaseModel):
     config: dict[str, JsonValue] = Field(default_factory=dict)
     adapter_config: dict[str, JsonValue] = Field(default_factory=dict)
     digests: dict[str, Annotated[str, Field(pattern="^[0-9a-f]{64}$")]] = Field(default_factory=dict)
+    state_sha256: Annotated[str, Field(pattern="^([0-9a-f]{64})?$")] = ""
 
     @property
     def layout(self) -> Layout:

@@ -15,7 +15,7 @@ class SubmitMessage(_message.Message):
     def __init__(self, header: _Optional[_Union[SubmitHeader, _Mapping]] = ..., chunk: _Optional[_Union[_common_pb2.Chunk, _Mapping]] = ...) -> None: ...
 
 class SubmitHeader(_message.Message):
-    __slots__ = ("plan_json", "model_bytes", "model_sha256", "stated_keys", "tabular_json", "signature", "labels_json")
+    __slots__ = ("plan_json", "model_bytes", "model_sha256", "stated_keys", "tabular_json", "signature", "labels_json", "base_state")
     PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
     MODEL_BYTES_FIELD_NUMBER: _ClassVar[int]
     MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
@@ -23,6 +23,7 @@ class SubmitHeader(_message.Message):
     TABULAR_JSON_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     LABELS_JSON_FIELD_NUMBER: _ClassVar[int]
+    BASE_STATE_FIELD_NUMBER: _ClassVar[int]
     plan_json: str
     model_bytes: int
     model_sha256: str
@@ -30,7 +31,8 @@ class SubmitHeader(_message.Message):
     tabular_json: str
     signature: bytes
     labels_json: str
-    def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ..., labels_json: _Optional[str] = ...) -> None: ...
+    base_state: str
+    def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ..., labels_json: _Optional[str] = ..., base_state: _Optional[str] = ...) -> None: ...
 
 class ReviewRunRequest(_message.Message):
     __slots__ = ("plan_json", "stated_keys", "layout_json", "model_sha256", "model_bytes")
@@ -117,7 +119,7 @@ class RunRequest(_message.Message):
     def __init__(self, run: _Optional[str] = ...) -> None: ...
 
 class Run(_message.Message):
-    __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports", "site_statuses", "lineage_json", "submitter", "best_value", "statement_sha256", "labels_json", "code_json")
+    __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports", "site_statuses", "lineage_json", "submitter", "best_value", "statement_sha256", "labels_json", "code_json", "base_state")
     class PrivacyReportsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -153,6 +155,7 @@ class Run(_message.Message):
     STATEMENT_SHA256_FIELD_NUMBER: _ClassVar[int]
     LABELS_JSON_FIELD_NUMBER: _ClassVar[int]
     CODE_JSON_FIELD_NUMBER: _ClassVar[int]
+    BASE_STATE_FIELD_NUMBER: _ClassVar[int]
     id: str
     name: str
     state: str
@@ -174,7 +177,8 @@ class Run(_message.Message):
     statement_sha256: str
     labels_json: str
     code_json: str
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., round: _Optional[int] = ..., initial_sha256: _Optional[str] = ..., last_sha256: _Optional[str] = ..., best_sha256: _Optional[str] = ..., rounds: _Optional[_Iterable[_Union[Round, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., calibrated_rounds: _Optional[int] = ..., privacy_reports: _Optional[_Mapping[str, _common_pb2.PrivacyReport]] = ..., site_statuses: _Optional[_Mapping[str, str]] = ..., lineage_json: _Optional[str] = ..., submitter: _Optional[str] = ..., best_value: _Optional[float] = ..., statement_sha256: _Optional[str] = ..., labels_json: _Optional[str] = ..., code_json: _Optional[str] = ...) -> None: ...
+    base_state: str
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., plan_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., round: _Optional[int] = ..., initial_sha256: _Optional[str] = ..., last_sha256: _Optional[str] = ..., best_sha256: _Optional[str] = ..., rounds: _Optional[_Iterable[_Union[Round, _Mapping]]] = ..., notices: _Optional[_Iterable[_Union[Notice, _Mapping]]] = ..., calibrated_rounds: _Optional[int] = ..., privacy_reports: _Optional[_Mapping[str, _common_pb2.PrivacyReport]] = ..., site_statuses: _Optional[_Mapping[str, str]] = ..., lineage_json: _Optional[str] = ..., submitter: _Optional[str] = ..., best_value: _Optional[float] = ..., statement_sha256: _Optional[str] = ..., labels_json: _Optional[str] = ..., code_json: _Optional[str] = ..., base_state: _Optional[str] = ...) -> None: ...
 
 class Notice(_message.Message):
     __slots__ = ("code", "text", "level", "round", "num_rounds")

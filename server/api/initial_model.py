@@ -74,13 +74,16 @@ def choose_schema(schemas: Mapping[str, ModelSchema], num_voters: int) -> tuple[
     """
     groups: dict[str, list[str]] = defaultdict(list)
     for site, schema in schemas.items():
-        groups[schema.model_copy(update={"digests": {}}).to_json()].append(site)
+        groups[schema.model_copy(update={"digests": {}, "state_sha256": ""}).to_json()].append(site)
     agreeing = max(groups.values(), key=len, default=[])
     if 2 * len(agreeing) <= num_voters:
         return None
     votes = Counter(pair for site in agreeing for pair in schemas[site].digests.items())
     digests = dict(pair for pair, count in votes.items() if 2 * count > num_voters)
-    return schemas[agreeing[0]].model_copy(update={"digests": digests}), sorted(schemas.keys() - agreeing)
+    # Older sites state none. A site with another one objects in its review.
+    states = Counter(filter(None, (schemas[site].state_sha256 for site in agreeing)))
+    update = {"digests": digests, "state_sha256": max(states, key=states.__getitem__, default="")}
+    return schemas[agreeing[0]].model_copy(update=update), sorted(schemas.keys() - agreeing)
 
 
 def _convert(

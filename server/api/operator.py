@@ -36,6 +36,7 @@ from ...errors import (
     VersionMismatch,
     error_classes,
 )
+from ...models.base_state import BaseState
 from ...models.modelfile import ModelFile, write_with_labels
 from ...plan import Plan
 from ...privacy.analytics.analyses.results import Results
@@ -464,7 +465,7 @@ async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, 
     """Download a run's "last", "best" or "initial" model to ``path`` atomically, and return the file's SHA-256.
 
     The file is whole if the server holds the frozen base. Otherwise it names the missing tensors by digest. The model
-    of a homomorphic run is decrypted with the key in the operator's folder. The run's class names are added last.
+    of a homomorphic run is decrypted with the key in the operator's folder. Names and fingerprints are added last.
 
     Raises:
         CorruptTransfer: The download does not match the digest recorded for the run.
@@ -473,9 +474,11 @@ async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, 
     """
     status = await stub.ShowRun(operations_pb2.RunRequest(run=run))
     sha256 = await _fetch_tensors(stub, status, which, path)
-    if not (labels := parse_names(status.labels_json)):
+    labels, base_state = parse_names(status.labels_json), BaseState.from_json(status.base_state).to_json()
+    if not labels and not base_state:
         return sha256
-    return await asyncio.to_thread(lambda: sha256_file(write_with_labels(ModelFile.open(path), labels, path)))
+    await asyncio.to_thread(lambda: write_with_labels(ModelFile.open(path), labels, path, base_state))
+    return await asyncio.to_thread(sha256_file, path)
 
 
 async def _fetch_tensors(

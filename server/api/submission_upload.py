@@ -59,7 +59,7 @@ async def upload_submission(
 ) -> operations_pb2.Run:
     """Submit a plan with the model file ``model``, and return the new run."""
     file = await asyncio.to_thread(ModelFile.open, model)
-    if not file.layout.labels:
+    if not file.layout.labels and not file.layout.base_state:
         return await _upload(stub, plan, model, file.layout, tabular_json)
     with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
         plain = await asyncio.to_thread(write_with_labels, file, (), Path(scratch, "initial.safetensors"))
@@ -83,6 +83,7 @@ async def _upload(
             signature=signature,
             tabular_json=tabular_json,
             labels_json=format_names(layout.labels),
+            base_state=layout.base_state,
         )
     )
     try:

@@ -115,6 +115,7 @@ class OperationsService(HistoryMethods):
             run.statement_sha256 = chain[-1].digest
         run.labels_json = format_names(self._fed.studies.find_labels(run.id))
         run.code_json = describe_code(self._fed, record)
+        run.base_state = self._fed.studies.find_base_state(run.id)
         run.lineage_json = load_lineage(self._fed.runs.store, run.id)
         run.MergeFrom(operations_pb2.Run(privacy_reports=load_reports(self._fed.runs.store, run.id)))
         return run

@@ -15,6 +15,7 @@ from ...core.class_names import parse_names
 from ...core.configuration import validate_json
 from ...core.files import storage_errors, sync_file
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
+from ...models.base_state import BaseState
 from ...models.layout import Layout
 from ...models.modelfile import ModelFile
 from ...plan import AGREEMENT, ROBUST, Plan
@@ -86,6 +87,7 @@ async def receive_submission(
         )
     validate_tabular(header.tabular_json)
     labels = parse_names(header.labels_json)
+    base_state = BaseState.from_json(header.base_state).to_json()
     submission = await check_submission(fed, submitted, header.stated_keys)  # before the model is uploaded
     sha256 = require_digest(header.model_sha256, "model_sha256")
     with scratch_files(fed.blobs, f"submitted-{secrets.token_hex(6)}") as scratch:
@@ -105,6 +107,7 @@ async def receive_submission(
             )
             fed.studies.save_tabular(run.id, header.tabular_json)
             fed.studies.save_labels(run.id, labels or layout.labels)  # an older client leaves them in the file
+            fed.studies.save_base_state(run.id, base_state or layout.base_state)
             record_signature(fed, run, signed)
     for notice in list_submission_notices(fed, spec, lineage):
         record_notice(fed, run.id, notice)

@@ -61,7 +61,7 @@ def hash_as_stored(file: ModelFile) -> str:
     """Return the digest of the model that ``split_model`` makes of a file, by which sites know it."""
     if not _stays_whole(file):
         return file.round_digest()
-    if file.layout.labels:  # the client uploads the file without them
+    if file.layout.labels or file.layout.base_state:  # the client uploads the file without them
         return hash_blocks(file.blocks_with_labels(()))
     return sha256_file(file.path)
 

@@ -38,6 +38,7 @@ _STATEMENTS = (
     "DELETE FROM run_sites WHERE run = ?1",
     "DELETE FROM study_decisions WHERE study = ?1",
     "DELETE FROM tabular_plans WHERE study = ?1",
+    "DELETE FROM base_states WHERE run = ?1",
     "DELETE FROM run_labels WHERE run = ?1",
     "DELETE FROM maximised_runs WHERE run = ?1",
     "DELETE FROM privacy_reports WHERE run = ?1",

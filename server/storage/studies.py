@@ -1,4 +1,4 @@
-"""Storage of the sites' decisions about runs and queries, of their tabular plans, and of class names."""
+"""Storage of the sites' decisions about runs and queries, and of tabular plans, class names and base fingerprints."""
 
 from __future__ import annotations
 
@@ -58,6 +58,17 @@ class StudyRecords:
         if not rows:
             return ()
         return parse_names(rows[0][0])
+
+    def save_base_state(self, run: str, base_state: str) -> None:
+        """Record the fingerprints of a new run's frozen base, if it has any."""
+        if base_state:
+            with self.store.transaction(f"recording the frozen base of {run}") as db:
+                db.execute("INSERT INTO base_states VALUES (?, ?)", (run, base_state))
+
+    def find_base_state(self, run: str) -> str:
+        """Return the fingerprints of a run's frozen base, or ""."""
+        rows = self.store.query("SELECT state_json FROM base_states WHERE run = ?", run)
+        return str(rows[0][0]) if rows else ""
 
     def find_tabular(self, id: str) -> str:
         """Return the tabular plan's JSON, or ""."""

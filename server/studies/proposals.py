@@ -148,6 +148,7 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
             rounds_done=rounds_done,
             calibrated_rounds=run.announced_rounds,
             labels_json=format_names(fed.studies.find_labels(run.id)),
+            base_state=fed.studies.find_base_state(run.id),
             best_numbering=_find_best_numbering(fed, run),
         )
 

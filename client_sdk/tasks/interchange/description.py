@@ -28,7 +28,10 @@ def describe_task(task: Task) -> ModelSchema:
     if torch_task is None:
         return ModelSchema(layout_json=task.layout().to_json())
     module = ModuleDescription(torch_task.fresh(), task.layout())
-    return module.build_schema().model_copy(update={"digests": module.hash_base()})
+    state_sha256 = ""
+    if module.is_all_pretrained:  # the state of other modules might be computed from data
+        state_sha256 = torch_task.base_state.sha256
+    return module.build_schema().model_copy(update={"digests": module.hash_base(), "state_sha256": state_sha256})
 
 
 class ModuleDescription:
@@ -48,6 +51,11 @@ class ModuleDescription:
         self._adapter = _find_adapter(module, prefix, self.pretrained)
         self._root = self._unwrap(prefix) or ""
         self._names = _find_keys(self.pretrained, filter(None, map(self._locate, self._tensors)))
+
+    @property
+    def is_all_pretrained(self) -> bool:
+        """Whether the module is a transformers model, with or without an adapter."""
+        return self.pretrained is not None and not self._root
 
     def build_schema(self) -> ModelSchema:
         """Return the module's schema, without digests."""

@@ -157,9 +157,11 @@ def _load_module(model: Model, task: Task, merge: bool, warn: Callable[[str], No
         raise ConfigError(f"task {task.name!r} has no adapter that peft can merge", hint="export it without merging")
     if module is None:
         return None
+    from ...training.base_state import require_base_state
     from ...training.conversion import load_model
     from ..torch_classes import name_outputs
 
+    require_base_state(module, model.layout)
     load_model(module, model)
     name_outputs(module, model.layout.labels, warn)
     module = getattr(module, "_orig_mod", module)

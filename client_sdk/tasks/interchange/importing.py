@@ -54,6 +54,8 @@ def import_model(
     schema, match = _match_task(open_checkpoint(path), task, patterns)
     model = assemble_model(schema, match, seed=seed, initial=task.initial(seed) if match.new or match.base else None)
     model = replace(model, frozen=dict(model.frozen)).with_labels(choose_labels(read_classes(task)))
+    if (torch_task := find_torch_task(task)) is not None:
+        model = model.with_base_state(torch_task.base_state.to_json())
     for warning in match.warnings:
         warn(warning)
     return model

@@ -438,4 +438,7 @@ MIGRATIONS: tuple[str, ...] = (
         PRIMARY KEY (run, site, first_round)
     ) STRICT;
     """,
+    """
+    CREATE TABLE base_states (run TEXT PRIMARY KEY, state_json TEXT NOT NULL) STRICT;
+    """,
 )
