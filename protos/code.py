@@ -1,11 +1,11 @@
-"""The code that a site runs for a task, and its conversion to and from protobuf."""
+"""Conversion of the code that a site runs for a task to and from protobuf."""
 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 
 from .bounds import require_digest
+from .messages import TaskCode
 from .v1 import session_pb2
 
 # Only these libraries are reported, because a list of everything installed would help an attacker.
@@ -22,14 +22,6 @@ LIBRARIES = (
     "flwr",
 )
 _VERSION = re.compile(r"[0-9][0-9A-Za-z.+!_-]{0,39}")
-
-
-@dataclass(frozen=True, slots=True)
-class TaskCode:
-    """The digest of a task's code, and the name and version of each of ``LIBRARIES`` that the site has, sorted."""
-
-    sha256: str
-    libraries: tuple[tuple[str, str], ...] = ()
 
 
 def code_to_pb(code: TaskCode | None) -> session_pb2.TaskCode | None:

@@ -25,7 +25,6 @@ from ..plan import (
     SplitLearning,
 )
 from ..plan import Evaluation as EvaluationPlan
-from .code import TaskCode
 
 COMMITTEE_VERSION: Final = 2  # version of the committee protocol
 SHARED_NOISE: Final = "shared-noise"  # the feature of a site that can add a share of DP-SGD's noise
@@ -261,6 +260,14 @@ class LedgerReceipt:
     """The confirmation that the ``LedgerState`` with this number is stored durably."""
 
     number: int
+
+
+@dataclass(frozen=True, slots=True)
+class TaskCode:
+    """The digest of a task's code, and the name and version of each of ``code.LIBRARIES`` that the site has, sorted."""
+
+    sha256: str
+    libraries: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from ... import __version__
 from ...errors import Objection, SiteVeto
-from ...protos.code import LIBRARIES, TaskCode
-from ...protos.messages import Assignment, CodeReport, Phase
+from ...protos.code import LIBRARIES
+from ...protos.messages import Assignment, CodeReport, Phase, TaskCode
 from .job import Refused
 
 MAX_REMEMBERED = 20

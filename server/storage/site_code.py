@@ -6,7 +6,7 @@ import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from ...protos.code import TaskCode
+from ...protos.messages import TaskCode
 from .database import Row, Store
 
 REQUIRED = ""  # in place of a site, for the code that a plan with ``cohort.same_code`` requires

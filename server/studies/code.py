@@ -8,8 +8,7 @@ from dataclasses import replace
 
 from ...core.notice import Notice
 from ...errors import PolicyRefused
-from ...protos.code import TaskCode
-from ...protos.messages import CodeReport, StudyReview
+from ...protos.messages import CodeReport, StudyReview, TaskCode
 from ..federation import Federation
 from ..monitoring.notice_sources.code import check_code, describe_differences
 from ..sessions import LiveSession

@@ -2,7 +2,8 @@
 
 import pytest
 from foedus.errors import ProtocolError
-from foedus.protos.code import TaskCode, code_from_pb
+from foedus.protos.code import code_from_pb
+from foedus.protos.messages import TaskCode
 from foedus.protos.v1 import session_pb2
 from foedus.server.monitoring.notice_sources.code import check_code
 from foedus.server.storage.site_code import CodePeriod
