@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -32,6 +33,7 @@ DEADLINE_SECONDS = 7 * 86_400.0
 PATIENCE_SECONDS = 120.0  # all sites are connected, so a run that waits for more would wait for ever
 RELEASE_SECONDS = 60.0  # longest wait for a site to hear that the run has ended
 POLL_SECONDS = 0.05
+PAUSE_CHECK_SECONDS = 10.0
 
 _SITE_NAME = re.compile(r"(?!server$)[a-z0-9][a-z0-9._-]{0,62}")
 
@@ -72,12 +74,12 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
 
 def _wait(client: Client, id: str) -> Run:
     """Wait until a run has finished. Stop it if it pauses to keep its budget, since nobody would resume it."""
-    while not (status := client.status(id)).ended:
-        if was_paused(notice.code for notice in status.notices):
+    while True:
+        with suppress(TimeoutError):
+            return client.wait(id, PAUSE_CHECK_SECONDS, warn=lambda _: None)  # the notices repeat its warning
+        if was_paused(notice.code for notice in client.status(id).notices):
             client.stop(id)
             return client.show(id)
-        time.sleep(POLL_SECONDS)
-    return client.wait(id, warn=lambda _: None)  # the notices repeat its warning
 
 
 def _name_members(sites: Collection[str]) -> dict[str, str]:

@@ -47,7 +47,7 @@ def test_pure_noise_pauses_a_run_until_it_is_resumed(tmp_path):
         run = client.submit(plan, tasks["anna"].initial(0))
         while client.status(run).state in ("queued", "running"):
             with pytest.raises(TimeoutError):
-                client.wait(run, 0.2)
+                client.wait(run, 5)
         paused = client.show(run)
         assert (paused.state, len(paused.rounds)) == ("paused", 1)
         assert "pure noise" in paused.reason
