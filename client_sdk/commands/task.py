@@ -98,6 +98,7 @@ def check(
 @skip_option
 @click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Seed for the initial weights.")
 @click.option("--without-base", is_flag=True, help="Name pretrained frozen weights by digest; sites must have them.")
+@click.option("--label", "labels", multiple=True, metavar="NAME", help="Name a class; repeat in the order of outputs.")
 @json_option
 def init(
     entry: str,
@@ -108,6 +109,7 @@ def init(
     seed: int,
     without_base: bool,
     as_json: bool,
+    labels: tuple[str, ...] = (),
 ) -> None:
     """Write a task's initial model for 'foedus run submit'.
 
@@ -122,8 +124,11 @@ def init(
 
     if skip and source is None:
         raise click.UsageError("--skip needs --model")
+    if len(set(labels)) < len(labels) or len(labels) == 1:
+        raise click.UsageError("give --label once for each class")
     found = load_task(entry, dict(map(parse_parameter, parameters)), Path.cwd())
     initial = import_model(source, found, seed=seed, skip=skip, warn=print_warning) if source else found.initial(seed)
+    initial = initial.with_labels(labels or initial.layout.labels)
     model = write_model(path, initial, omit=list_seed_independent(found, initial, seed) if without_base else ())
     data: dict[str, Any] = {
         "path": str(path),
@@ -134,6 +139,8 @@ def init(
     }
     layout = model.layout
     text = f"{path}: task {found.name}, {layout.num_trainable} trainable values, {layout.update_bytes} bytes per update"
+    if layout.labels:
+        text += f", {len(layout.labels)} class names"
     emit(data, text, as_json=as_json)
 
 

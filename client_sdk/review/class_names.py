@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 MAX_ANSWERS = 2  # the second is for the operator's correction
 
-_FIX = "list the classes of all sites as labels=[...] in the task, and submit a new initial model"
+_FIX = "name the classes of all sites with labels=[...] in the task or 'foedus task init --label', and submit again"
 # One text for every cause, because the cause depends on the data.
 _CONFLICT = Objection(
     "labels/conflict",

@@ -8,7 +8,7 @@ from ...core.notice import Notice
 
 MAX_NAMED = 10
 
-_FIX = "List the classes of all sites as labels=[...] in the task, and submit a new initial model."
+_FIX = "Name all classes with labels=[...] in the task or with --label, and submit the model of 'foedus task init'."
 
 
 def check_numbering(numberings: Mapping[str, str], *, has_names: bool) -> Iterator[Notice]:

@@ -9,11 +9,14 @@ import numpy as np
 import pytest
 import torch
 from class_folders import NAMES, Folders, build_task, task_for
+from click.testing import CliRunner
+from foedus.cli import root
 from foedus.client_sdk.class_numbering import compare_classes
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.class_numbers import find_stored_names, renumber_batch
 from foedus.core.class_names import use_labels
 from foedus.errors import ConfigError
+from foedus.models.modelfile import ModelFile
 from foedus.plan import ExamplePrivacy, LocalTraining
 from foedus.simulations.virtual.fleet import Fleet
 from torch import nn
@@ -185,3 +188,10 @@ def test_a_simulation_takes_the_names_from_any_site(options, tmp_path):
 def test_a_simulation_warns_if_no_site_names_every_output():
     history = foedus.simulate({"a": task_for("atypical,benign"), "b": task_for("atypical,benign", 1)}, rounds=1)
     assert "at a, b" in next(notice.text for notice in history.notices if notice.code == "labels_unverified")
+
+
+def test_an_operator_without_data_names_the_classes_on_the_command_line(tmp_path):
+    words = ["task", "init", "class_folders:task_for", str(tmp_path / "initial"), "--with", "classes=missing"]
+    assert CliRunner().invoke(root, [*words, "--label", "a", "--label", "a"]).exit_code == 2
+    assert "3 class names" in CliRunner().invoke(root, [*words, *(f"--label={name}" for name in NAMES)]).output
+    assert ModelFile.open(tmp_path / "initial").layout.labels == NAMES
