@@ -92,8 +92,8 @@ class ConfigError(FoedusError):
 class CannotLearn(ConfigError):
     """DP-SGD would train the task on noise alone. The site refused before it charged its privacy ledger.
 
-    Give the task a loss that has a gradient on one example. At the site, ``foedus task check`` names the cause and the
-    fix.
+    Give the task a loss that has a gradient on one example, or repair the machine. At the site, ``foedus site doctor``
+    and ``foedus task check`` name the cause and the fix.
     """
 
 

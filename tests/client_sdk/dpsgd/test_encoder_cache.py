@@ -11,10 +11,11 @@ import foedus
 import numpy as np
 import pytest
 import torch
-from foedus.client_sdk.algorithm.runner import train_model
+from foedus.client_sdk.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.client_sdk.dpsgd.encoder_cache.store import OutputStore, count_stored_bytes
 from foedus.client_sdk.dpsgd.mechanism import GaussianNoise
 from foedus.client_sdk.dpsgd.sampling import PoissonSampler
+from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.tasks.torch_task import TorchTask
 from foedus.client_sdk.training.conversion import module_to_model
@@ -37,8 +38,13 @@ def _count_steps_without_noise(monkeypatch):
         CONTEXT["phase"] = "steps"
         return draw(sampler)
 
+    def end_steps(method, try_example=DpSgd.try_example):
+        CONTEXT["phase"] = "trials"
+        return try_example(method)
+
     CONTEXT["phase"] = "trials"
     monkeypatch.setattr(PoissonSampler, "draw", begin_step)
+    monkeypatch.setattr(DpSgd, "try_example", end_steps)
     monkeypatch.setattr(GaussianNoise, "add", lambda _self, total, *_, **__: total)
 
 
@@ -91,6 +97,7 @@ def train(task, received=None, **settings):
     privacy = ExamplePrivacy(noise_multiplier=1.0, clip_norm=1.0)
     job = TrainingJob(run="r", round=1, site="s", seed=3, training=training, privacy=privacy)
     received = received or task.initial(1)
+    dp_sgd_parameters(task, job)  # the rehearsal takes a step of its own
     COMPUTED.clear()
     CONTEXT["phase"] = "trials"
     return train_model(task, received, job).model.trainable_D - received.trainable_D, COMPUTED["steps"]
