@@ -16,18 +16,22 @@ PRIVACY = {"tune": "auto", "target_epsilon": 8.0}
 EVALUATION = {"privacy": {"bounds": {"loss": (0, 5)}, "target_epsilon": 8.0}}
 
 
+def compute_losses(model, batch):
+    return batch[2] * cross_entropy(model(batch[0]), batch[1], reduction="none")
+
+
 def make_tasks(broken=()):
     def build(site, size):
         generator = torch.Generator().manual_seed(size)
         features = torch.randn(2 * size, 4, generator=generator)
         labels = (features[:, 0] + 2 * torch.randn(2 * size, generator=generator) > 0).long()
-        if site in broken:  # DP-SGD drops every such record
-            features[:size, 0] = float("nan")
-        records = list(zip(features, labels, strict=True))
+        weights = torch.full((2 * size,), float(site not in broken))  # a broken site has no loss and no gradient
+        records = list(zip(features, labels, weights, strict=True))
         return TorchTask(
             name="toy",
             model=lambda: nn.Linear(4, 2),
-            loss=lambda model, batch: cross_entropy(model(batch[0]), batch[1]),
+            loss=lambda model, batch: compute_losses(model, batch).mean(),
+            example_losses=compute_losses,
             train_data=lambda: records[:size],
             test_data=lambda: records[size:],
         )
