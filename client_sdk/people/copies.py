@@ -89,7 +89,7 @@ def _probe(examples: Any, check: Callable[[], None]) -> bytes:
         examples = raw
     probes = np.linspace(0, len(examples) - 1, min(_NUM_PROBES, len(examples))).astype(np.int64)
     first, second = (_hash_if_possible(examples, probes, check) for _ in range(2))
-    return first[first == second].tobytes()
+    return np.compress(first == second, first).tobytes()
 
 
 def _group(examples: Any, rows_N: Indices, check: Callable[[], None]) -> People | None:

@@ -974,6 +974,57 @@ MUTATIONS = {
         "_round_noise(extras[NOISE])",
         "extras[NOISE]",
     ),
+    "finetuning-not-frozen": Mutation(
+        "lightning_callbacks.select_finetuning", "test_finetuning_equals_fit", "'BaseFinetuning'", "'Other'"
+    ),
+    "training-changes-unreported": Mutation(
+        "review.list_training_notices",
+        "test_operator_and_approver_see_each_change_once",
+        "TrainingChanges(warnings, notes)",
+        "TrainingChanges()",
+    ),
+    "targets-not-renumbered": Mutation(
+        "torch_classes.renumber", "test_a_site_trains_and_evaluates_as_if_it_had_the_runs_numbers", "not table", "True"
+    ),
+    "unknown-class-accepted": Mutation(
+        "class_names.review_classes",
+        "test_an_objection_is_the_same_whichever_class_causes_it",
+        "numbering.status == CONFLICT",
+        "False",
+    ),
+    "class-lists-unlimited": Mutation(
+        "class_names._may_answer",
+        "test_a_series_of_lists_does_not_reveal_the_classes",
+        "len(answers) >= MAX_ANSWERS",
+        "False",
+    ),
+    "class-names-change-in-a-run": Mutation(
+        "class_names.review_classes", "test_the_names_of_a_run_cannot_change", "accepted != labels", "False"
+    ),
+    "model-file-replaces-reviewed-names": Mutation(
+        "class_names.choose_run_labels",
+        "test_a_model_file_cannot_replace_the_reviewed_names",
+        "outer is None",
+        "not outer",
+    ),
+    "site-with-fewer-classes-accepted": Mutation(
+        "objections.is_outranked", "test_without_names_a_site_objects_only_if_another_has_more_classes"
+    ),
+    "wrapped-dataset-renumbered": Mutation(
+        "class_numbering.compare_set",
+        "test_a_site_matches_only_what_is_unambiguous",
+        "result.table and (not stored.is_certain)",
+        "False",
+    ),
+    "export-keeps-the-tasks-names": Mutation(
+        "torch_classes.name_outputs", "test_a_class_label_column_names_the_model_and_its_export"
+    ),
+    "repeated-class-names-answered": Mutation(
+        "class_names._may_answer",
+        "test_repeated_names_in_a_wider_list_do_not_reveal_the_classes",
+        "len(set(asked)) < len(asked)",
+        "False",
+    ),
 }
 
 
