@@ -127,6 +127,7 @@ class Rehearsals:
             if had_stepped is None:
                 raise
             raise TaskFailed(f"the site can no longer train. {error}", hint=error.hint) from error.__cause__
+        gc.collect()  # the rehearsal's model must not stay beside the round's
         trim_heap()
         if had_stepped and not has_stepped:
             raise TaskFailed(

@@ -94,5 +94,5 @@ def check_cpu_only(folder):
     with pytest.raises(ConfigError, match="mixes tensors"):
         task.evaluate_examples(received)
     [failed] = [finding for finding in check_tasks(entries, home, devices="auto")[0] if not finding.ok]
-    assert (failed.name, 'devices = "cpu"' in failed.hint) == ("device of gpu", True)
+    assert (failed.name, 'devices = "cpu"' in failed.hint) == ("DP-SGD of gpu", True)
     assert train_model(load_tasks(entries, home, devices="cpu")["gpu"].task, received, PRIVATE).num_steps == 2
