@@ -59,7 +59,7 @@ class Condition:
 UNCONDITIONAL = {
     "": "name task model rounds seed coordinator protection retry_seconds max_failed_rounds purpose approval_reference",
     "cohort": "fraction count minimum quorum deadline_seconds round_seconds late patience_seconds sites exclude "
-    "reconnect_seconds",
+    "reconnect_seconds same_code",
     "buffer": "size algorithm staleness max_staleness max_lead",
     "gossip": "topology edges mixing",
     "training": "epochs steps batch_size optimizer learning_rate momentum weight_decay proximal_mu max_seconds "

@@ -35,6 +35,7 @@ from ...protos.messages import (
     COMMITTEE_VERSION,
     STUDIES,
     STUDY_APPROVAL,
+    CodeReport,
     Evaluation,
     Heartbeat,
     Hello,
@@ -61,6 +62,7 @@ from ..protection.interface import PreviewRound, PreviewUpdate, UploadPreview
 from ..protection.plain.preview import PlainPreview
 from ..protection.registry import begin_preview
 from ..rounds.budget import PrivacyBudgets, open_ledger
+from ..rounds.code_report import describe_code
 from ..rounds.encoding import encode_upload
 from ..rounds.evaluation import evaluate_task
 from ..rounds.validation import validate_result
@@ -175,6 +177,7 @@ def preview(
         | {"committee_keys": [key.hex() for key in hello.committee_keys]},
         # Sent only when an operator converts a checkpoint.
         "task_schema": asdict(TaskSchema(task)) | {"schema_json": describe_task(installed).to_json()},
+        "code_report": asdict(CodeReport(work, describe_code(tasks[task].code_sha256))),
         "heartbeat": asdict(Heartbeat(work, progress=1)),
         "upload": asdict(upload) | {"masked": upload.masked.hex()} if upload else None,
         "peers": peers,

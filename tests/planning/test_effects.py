@@ -183,6 +183,7 @@ ELSEWHERE = {
     "model": "server/commands/test_plan_command.py",
     "coordinator": "simulations/virtual/test_run_sites.py",
     "protection": "server/protection/committee/test_auto_protection.py",
+    "cohort.same_code": "end_to_end/site/test_site_code.py",
     "split.cut": "client_sdk/split_learning/test_split_site.py",
     "split.head": "client_sdk/split_learning/test_split_site.py",
     "split.worker": "server/split_learning/test_split_relay.py",

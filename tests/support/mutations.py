@@ -719,7 +719,7 @@ MUTATIONS = {
         "TorchTask._group", "test_dp_sgd_clips_a_record_with_its_copies", "self._find_copies(examples, check)", "None"
     ),
     "copies-evaluated-again": Mutation(
-        "TorchTask.evaluate_examples", "test_private_evaluation_reads_a_record_once", "records is not None", "False"
+        "TorchTask._evaluate_examples", "test_private_evaluation_reads_a_record_once", "records is not None", "False"
     ),
     "copied-contents-missed": Mutation(
         "find_equal_by_copying", "test_every_way_to_oversample", "not len(repeated)", "True"
@@ -1024,6 +1024,60 @@ MUTATIONS = {
         "test_repeated_names_in_a_wider_list_do_not_reveal_the_classes",
         "len(set(asked)) < len(asked)",
         "False",
+    ),
+    "noise-passes-for-signal": Mutation("statistics.lacks_signal", "test_pure_noise_raises_an_alarm"),
+    "stated-noise-is-trusted": Mutation(
+        "statistics.lacks_signal",
+        "test_pure_noise_raises_an_alarm",
+        "math.sqrt(np.mean(np.square([*histograms.values()])))",
+        "0.0",
+    ),
+    "byzantine-site-hides-the-signal": Mutation(
+        "statistics.lacks_signal", "test_a_byzantine_site_cannot_hide_the_signal_from_a_median", "_ROBUST_HEIGHT", "1.0"
+    ),
+    "byzantine-site-fakes-divergence": Mutation(
+        "divergence._combine", "test_one_site_cannot_fake_divergence_under_a_robust_rule", "[num_byzantine:]", ""
+    ),
+    "masked-sum-pauses-a-robust-run": Mutation(
+        "pausing.find_cause", "test_a_masked_sum_cannot_pause_a_robust_run", "uses_median(plan)", "False"
+    ),
+    "futile-run-goes-on": Mutation("pausing.pause_if_futile", "test_pure_noise_pauses_a_run_until_it_is_resumed"),
+    "other-code-trains": Mutation(
+        "CodeReporter.report",
+        "test_same_code_stops_a_site_before_it_trains",
+        "assignment.code_sha256 not in ('', code_sha256)",
+        "False",
+    ),
+    "version-text-unchecked": Mutation(
+        "code.code_from_pb",
+        "test_only_versions_of_known_libraries_are_decoded",
+        "_VERSION.fullmatch(version)",
+        "version",
+    ),
+    "base-state-unchecked": Mutation("base_state.require_base_state", "test_a_base_with_other_state_is_refused"),
+    "base-state-not-reviewed": Mutation(
+        "base_state.review_base", "test_a_site_with_other_scales_objects_before_round_1", "not difference", "True"
+    ),
+    "rehearsal-without-the-real-step": Mutation(
+        "rehearsal.rehearse", "test_the_rehearsal_takes_the_path_of_training", "runner.any(has_failed)", "False"
+    ),
+    "machine-errors-blamed-on-values": Mutation(
+        "_find_evident_fault", "test_a_broken_machine_is_refused_before_the_charge"
+    ),
+    "no-check-after-a-round": Mutation(
+        "Rehearsals.note_example", "test_a_machine_that_breaks_in_a_round_sends_nothing_and_is_not_charged_again"
+    ),
+    "unsuitable-values-refuse": Mutation(
+        "_find_traced_fault",
+        "test_a_task_that_synthetic_values_may_not_suit_still_trains",
+        "outcome.reads.branched",
+        "False",
+    ),
+    "no-bounds-check": Mutation(
+        "BoundsCheck.__torch_dispatch__", "test_values_are_rejected_as_on_a_cpu", "_list_bounds(name, args)", "()"
+    ),
+    "outer-products-need-a-compiler": Mutation(
+        "multiply_batched", "test_dp_sgd_needs_no_compiler_for_a_head_with_one_output", "left.shape[-1] == 1", "False"
     ),
 }
 

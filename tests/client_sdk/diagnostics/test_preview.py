@@ -15,6 +15,7 @@ from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model, write_model
 from foedus.privacy.secagg.crypto.signing import SignedMessage
 from foedus.protos.messages import (
+    CodeReport,
     CommitteeKeys,
     Delivery,
     Evaluation,
@@ -97,7 +98,7 @@ def test_all_kinds_of_messages_are_shown_and_could_be_sent(home, tmp_path):
     """A kind of message or a field that is added later is missed here."""
     shown = preview(home, "toy", tmp_path / "out", model=None, plan=None)
     kinds = {"hello": Hello, "heartbeat": Heartbeat, "refusal": Refusal, "evaluation": Evaluation}
-    kinds["task_schema"] = TaskSchema
+    kinds |= {"task_schema": TaskSchema, "code_report": CodeReport}
     under_other_plans = {SecureMessage, Ready, PrivacyReport, Delivery, ParcelTaken, StudyDecision, StudyReview}
     unreadable = {LedgerState, Ping}  # one is encrypted for the site itself, and the other is empty
     assert {*kinds.values(), *under_other_plans, *unreadable, InlineUpdate, CommitteeKeys} == set(SiteMessage.__args__)

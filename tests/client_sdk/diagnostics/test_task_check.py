@@ -24,7 +24,7 @@ LOSSES = {
     "cox": lambda model, batch: -model(batch[0])[:, 0].log_softmax(0)[0],
     "pairs": lambda model, batch: (model(batch[0])[0] - model(batch[0])[2]).square().sum(),
     "ignored": lambda model, batch: cross_entropy(model(batch[0]), batch[1], ignore_index=1),
-    "weighted": lambda model, batch: cross_entropy(model(batch[0]), batch[1], torch.tensor([1.0, 9.0])),
+    "mixed": lambda model, batch: cross_entropy(model(batch[0]), batch[1]) + model(batch[0]).mean().square(),
 }
 
 def make(fault=""):
@@ -122,7 +122,7 @@ def test_an_error_that_the_server_is_not_told_comes_with_its_traceback():
 
 
 def test_a_changed_objective_is_a_warning():
-    result = run("--with", "fault=weighted")
+    result = run("--with", "fault=mixed")
     assert result.exit_code == 0
     assert "warning: the loss depends on the whole batch" in result.stdout
 

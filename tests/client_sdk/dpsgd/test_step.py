@@ -147,7 +147,7 @@ def test_every_weight_that_trains_is_noised_and_no_other_moves() -> None:
 
 def test_sampling_is_the_plan_s_and_nothing_guesses_it() -> None:
     """Of 64 examples at batches of 40 each is drawn with 0.625, not 1 / len(loader) = 1 (opacus#813)."""
-    sized = task(train_data=lambda: [examples()[0]] * 64)
+    sized = task(train_data=lambda: [[*examples()[0]] for _ in range(64)])
     assert sized.private_terms(job(training=LocalTraining(epochs=1, batch_size=40))).sampling_probability == 0.625
     assert sized.private_terms(job(training=LocalTraining(steps=1, batch_size=400))).sampling_probability == 1.0
 
@@ -187,7 +187,7 @@ def test_a_resumed_round_draws_new_noise(tmp_path: Path) -> None:
         ends.append(
             moved(work, job({"noise_multiplier": 1.0}, order.training, checkpoints=tmp_path, report=steps.append))
         )
-        assert steps[0] > 1
+        assert min(filter(None, steps)) > 1  # 0 is reported while the data is read
     assert not np.array_equal(*ends)
 
 

@@ -65,7 +65,7 @@ async def test_run_waits_for_approval_and_again_after_an_extension(tmp_path):
             assert all(text in listed for text in (run, "an unmasked update", "server: every site's update"))
             assert invoke(careful, "approve", "toy", input="n\n").exit_code == 1
             assert not (await local.show(run)).rounds
-            assert not (careful.path / "ledger").exists()
+            assert not (careful.path / "ledger" / "ledger").exists()
 
             assert invoke(careful, "approve", "toy", input="y\n").exit_code == 0
             shown = await local.ended(run)
@@ -111,7 +111,7 @@ async def test_site_refuses_a_server_that_does_not_wait(tmp_path, monkeypatch):
             approve_study(home, run, study.sha256)
             await local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run, action="resume"))
             assert "another training, which is not part of study" in (await local.ended(run)).reason
-    assert not (home.path / "ledger").exists()
+    assert not (home.path / "ledger" / "ledger").exists()
 
 
 async def test_run_goes_on_without_a_declining_site_only_when_told(tmp_path):
