@@ -22,6 +22,7 @@ from ...models.layout import Layout
 
 MAX_DEPTH = 6  # of nested containers and objects
 _BLOCK = 1 << 20  # values
+_LIBRARIES = ("transformers.", "transformers_modules.", "timm.", "diffusers.", "torchtune.")
 
 
 def read_base_state(module: nn.Module) -> BaseState:
@@ -70,19 +71,25 @@ def _list_exact_state(module: nn.Module) -> Iterator[tuple[str, object]]:
 
 
 def _list_base_buffers(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """Yield the non-persistent buffers inside the submodules that have frozen parameters.
+    """Yield the non-persistent buffers of a library's layers, inside the submodules that have frozen parameters.
 
-    The others are the site's own, such as its class weights. They may depend on its records.
+    The others may be the site's own, such as its class weights. A comparison would test a guess of its records.
     """
     persistent, root = module.state_dict().keys(), getattr(module, "_orig_mod", module)
     parts = [child for child in root.children() if _has_frozen(child.parameters())]
-    owners = {owner for part in parts for owner in part.modules() if not isinstance(owner, _Loss)}
-    if _has_frozen(root.parameters(recurse=False)):
-        owners.add(root)
+    owners = {owner for part in parts for owner in part.modules() if _is_library_layer(owner)}
     for name, buffer in module.named_buffers():
         is_base = name not in persistent and module.get_submodule(name.rpartition(".")[0]) in owners
         if is_base and _is_plain(buffer) and buffer.numel():
             yield name, buffer
+
+
+def _is_library_layer(module: nn.Module) -> bool:
+    """Return whether a module is a layer of a model library. Users add buffers to whole models and torch's modules."""
+    kind = type(module)
+    if issubclass(kind, _Loss) or hasattr(kind, "from_pretrained") or hasattr(kind, "forward_features"):
+        return False
+    return kind.__module__.startswith(_LIBRARIES) and ".loss" not in kind.__module__
 
 
 def _has_frozen(parameters: Iterable[nn.Parameter]) -> bool:

@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 import torch
 from foedus import TorchTask, local_federation, simulate
+from foedus.client_sdk.training.base_state import read_base_state
 from foedus.errors import BaseUnavailable, ConfigError, RoundFailed
 from foedus.models.base_state import BaseState, use_base_state
 from foedus.models.modelfile import ModelFile, write_model
@@ -53,10 +54,14 @@ class Wrapper(Base):
         self.weight = nn.Parameter(TwoTensor(torch.eye(4), scale * torch.eye(4)), requires_grad=False)
 
 
+class Rotary(nn.Module):
+    __module__ = "transformers.models.toy"
+
+
 class Table(Base):
     def __init__(self, scale):
         super().__init__(scale)
-        self.rotary = nn.Module()
+        self.rotary = Rotary()
         self.rotary.register_buffer("frequencies", (1e4 * scale) ** -torch.linspace(0, 1, 32), persistent=False)
 
 
@@ -101,6 +106,29 @@ def test_a_buffer_outside_the_base_stays_the_sites_own():
 
     assert build(1.0).initial(0).layout.base_state == ""
     assert build(2.0).evaluate(build(1.0).initial(0)).num_examples == 4
+
+
+class Pretrained(Base):
+    __module__ = "transformers.models.toy"
+    from_pretrained = None
+
+
+@pytest.mark.parametrize("kind", [Base, Pretrained, lambda scale: nn.Sequential(Base(scale))])
+def test_class_weights_beside_frozen_parameters_are_not_compared(kind):
+    def build(count):
+        net = kind(1.0)
+        net.register_buffer("class_weights", torch.tensor([1.0, 300 / count]), persistent=False)
+        return make_task(lambda: net)
+
+    assert build(17).initial(0).layout.base_state == ""
+    assert build(17).evaluate(build(150).initial(0)).num_examples == 4
+
+
+def test_the_rotary_frequencies_of_transformers_are_compared():
+    llama = pytest.importorskip("transformers.models.llama.modeling_llama")
+    config = llama.LlamaConfig(vocab_size=8, hidden_size=8, num_hidden_layers=1, num_attention_heads=2)
+    state = read_base_state(llama.LlamaForCausalLM(config).requires_grad_(False))
+    assert "model.rotary_emb.inv_freq" in state.buffers
 
 
 def test_a_random_base_keeps_the_tensors_that_belong_to_its_state():
