@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from ..core.class_names import Names, are_indices, locate_names, validate_names
@@ -15,6 +15,12 @@ PARTIAL = "partial"  # the same, but it names fewer
 UNKNOWN = "unknown"  # the run has names, and nothing says how the site numbers its classes
 CONFLICT = "conflict"  # this one never leaves the site
 
+# The source of a dataset's names.
+STATED = "stated"  # the user has set ``targets_match_classes``
+MAPPING = "mapping"  # ``class_to_idx``
+COLUMN = "column"  # a ``ClassLabel``, which ``Dataset.map`` keeps even if it changes the numbers
+LIST = "list"  # ``classes``, whose order may mean nothing
+
 _WORST_FIRST = (CONFLICT, PARTIAL, UNKNOWN, FULL, MATCHED)
 
 
@@ -23,13 +29,21 @@ class StoredNames:
     """The class names of a dataset, by number. An unused number has the name "".
 
     Attributes:
-        is_certain: False if a wrapper around the dataset may change its targets.
+        is_certain: False if the user's code may return other numbers than the names imply.
         is_consistent: False if the parts of a concatenated dataset have different names.
+        is_refuted: True if the names are known not to describe all targets.
     """
 
     names: Names
     is_certain: bool = True
     is_consistent: bool = True
+    is_refuted: bool = False
+    source: str = MAPPING
+
+    @property
+    def has_order(self) -> bool:
+        """Whether the order of the names is evidence of the numbering."""
+        return self.is_certain or not (self.source == LIST or self.is_refuted)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,28 +100,64 @@ def choose_labels(classes: TaskClasses | None) -> Names:
     declared = classes.declared
     if declared.is_explicit:
         return declared.names
-    for stored in filter(None, classes.sets):
+    for stored in sorted(filter(None, classes.sets), key=lambda stored: not stored.is_certain):
         if declared.names and (_fits(stored.names, declared.names) or are_indices(stored.names)):
             continue
         if len(stored.names) == declared.num_classes and stored.is_consistent:
+            if not stored.is_certain:
+                return ()
             return _keep_valid(stored.names)
     return _keep_valid(declared.names)
+
+
+def check_against_model(stored: StoredNames | None, declared: DeclaredNames) -> StoredNames | None:
+    """Return a dataset's names, as uncertain ones if the task may have mapped its targets to the declared names.
+
+    Transformers' examples do that with ``Dataset.map``, which leaves the names as they were.
+    """
+    if stored is None or stored.source == STATED:
+        return stored
+    if not _fits(stored.names, declared.names) or not _match(stored.names, declared.names).table:
+        return stored
+    if declared.is_explicit:
+        return replace(stored, is_certain=stored.is_certain and stored.source != COLUMN)
+    if stored.source == COLUMN or len(stored.names) == len(declared.names):
+        return replace(stored, is_certain=False, source=LIST)
+    return stored
 
 
 def compare_classes(labels: Names, classes: TaskClasses | None) -> Numbering:
     """Return the worst result among a task's sets, with a table if any of them is renumbered."""
     if classes is None:
         return Numbering(UNKNOWN * bool(labels))
-    results = [compare_set(labels, classes.declared, stored) for stored in classes.sets]
-    table = max((result.table for result in results), default=())
+    results = [(stored, compare_set(labels, classes.declared, stored)) for stored in classes.sets]
+    table = max((result.table for _, result in results), default=())
     if table and not classes.can_renumber:
         return Numbering(CONFLICT)
-    statuses = {result.status for result in results}
-    if MATCHED in statuses and not table:  # a set without names is most likely numbered like the other one
-        statuses.discard(UNKNOWN)
-    if FULL in statuses and len({stored.names for stored in classes.sets if stored}) > 1:
-        statuses.add(PARTIAL)  # the two sets disagree, so they cannot both have the full list
+    for stored, result in results:
+        if table and not result.table and (stored is None or result.status == UNKNOWN):
+            return Numbering(CONFLICT)  # this set is probably numbered like the other one, but would stay as it is
+    statuses = {result.status for _, result in results}
+    if MATCHED in statuses:  # a set without names is most likely numbered like the other one
+        statuses = {result.status for stored, result in results if stored or result.status != UNKNOWN}
+    if FULL in statuses and not classes.declared.is_explicit:
+        statuses.discard(PARTIAL)
+        if not _agree([stored for stored in classes.sets if stored]):
+            statuses.add(PARTIAL)
     return Numbering(next((status for status in _WORST_FIRST if status in statuses), ""), table)
+
+
+def _agree(sets: Sequence[StoredNames]) -> bool:
+    """Return whether nothing shows that one set numbers a class differently from the longest list among them."""
+    longest = max((stored.names for stored in sets), key=len, default=())
+    for stored in sets:
+        if stored.is_refuted:
+            continue
+        if not stored.is_consistent or not _fits(stored.names, longest):
+            return False
+        if _differs(stored, _match(stored.names, longest).table):
+            return False
+    return True
 
 
 def compare_set(labels: Names, declared: DeclaredNames, stored: StoredNames | None) -> Numbering:
@@ -117,6 +167,17 @@ def compare_set(labels: Names, declared: DeclaredNames, stored: StoredNames | No
         if result.status == MATCHED:  # only with the task's own list
             return Numbering(FULL, result.table)
         return result
+    result = _compare_stored(labels, declared, stored)
+    if stored is None or not stored.is_refuted:
+        return result
+    if stored.is_certain and result.table:
+        return Numbering(CONFLICT)
+    if stored.is_certain or result.status not in (CONFLICT, PARTIAL) or _compare_declared(labels, declared).table:
+        return result
+    return Numbering(UNKNOWN * bool(labels))
+
+
+def _compare_stored(labels: Names, declared: DeclaredNames, stored: StoredNames | None) -> Numbering:
     if stored is None:
         return _compare_declared(labels, declared)
     if not stored.is_consistent:
@@ -124,10 +185,9 @@ def compare_set(labels: Names, declared: DeclaredNames, stored: StoredNames | No
     if not labels:
         return Numbering(_count_names(stored.names, declared))
     if _fits(stored.names, labels):
-        result = _match(stored.names, labels)
-        if result.table and not stored.is_certain:
-            return Numbering(CONFLICT)
-        return result
+        if stored.is_certain:
+            return _match(stored.names, labels)
+        return _compare_uncertain(labels, declared, stored)
     is_foreign = _is_foreign(stored.names, labels)
     if is_foreign and (are_indices(stored.names) or not stored.is_certain):  # the names say nothing about the targets
         return _compare_declared(labels, declared)
@@ -137,6 +197,28 @@ def compare_set(labels: Names, declared: DeclaredNames, stored: StoredNames | No
         # The run has this task's own declared names, and the dataset has other words, as under a pretrained head.
         return Numbering(_count_names(stored.names, declared) or UNKNOWN, _match(declared.names, labels).table)
     return Numbering(CONFLICT)
+
+
+def _compare_uncertain(labels: Names, declared: DeclaredNames, stored: StoredNames) -> Numbering:
+    """Compare names that are among the run's, but are no reason to renumber."""
+    by_task = _compare_declared(labels, declared)
+    if by_task.table:
+        if _fits(stored.names, declared.names) and not _match(stored.names, declared.names).table:
+            return by_task
+        return Numbering(CONFLICT)
+    table = _match(stored.names, labels).table
+    if not table:
+        return Numbering(MATCHED)
+    if _differs(stored, table):
+        return Numbering(CONFLICT)
+    return Numbering(UNKNOWN)
+
+
+def _differs(stored: StoredNames, table: tuple[int, ...]) -> bool:
+    """Return whether it is evidence of another numbering that a dataset's names would need this table."""
+    if stored.has_order:
+        return bool(table)
+    return any(number >= len(stored.names) for number in table[: len(stored.names)])  # it lacks an earlier class
 
 
 def _compare_declared(labels: Names, declared: DeclaredNames) -> Numbering:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from ..client_sdk.class_numbering import CONFLICT, choose_labels, compare_classes, read_classes
+from ..client_sdk.class_numbering import CONFLICT, TaskClasses, choose_labels, compare_classes, read_classes
 from ..client_sdk.task import Task
 from ..core.class_names import Names, use_labels
 from ..core.counts.labels import name_classes
 from ..core.notice import Notice
 from ..errors import ConfigError
-from ..planning.notices.class_names import check_numbering
+from ..planning.notices.class_names import check_numbering, report_reordering
 from ..protos.objections import find_best_numbering, is_outranked
 from .history import History
 
@@ -31,9 +31,17 @@ def agree_on_labels(tasks: Mapping[str, Task], labels: Names) -> tuple[Names, li
     if sites := [site for site, status in statuses.items() if status == CONFLICT or is_outranked(status, best)]:
         raise ConfigError(
             f"the class labels at {', '.join(sites[:10])} cannot be matched with the run's",
-            hint="list the classes of all sites as labels=[...] in the task; see docs/guides/class-names.md",
+            hint="list the classes of all sites as labels=[...] in the task, and set targets_match_classes on a "
+            "dataset class of your own; see docs/guides/class-names.md",
         )
-    return labels, list(check_numbering(statuses, has_names=bool(labels)))
+    reordered = [site for site, own in classes.items() if _is_reordered(labels, own)]
+    return labels, [*check_numbering(statuses, has_names=bool(labels)), *report_reordering(reordered)]
+
+
+def _is_reordered(labels: Names, classes: TaskClasses | None) -> bool:
+    if classes is None or not compare_classes(labels, classes).table:
+        return False
+    return all(stored is None or len(stored.names) == len(labels) for stored in classes.sets)
 
 
 def add_labels(history: History, labels: Names) -> History:

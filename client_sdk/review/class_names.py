@@ -9,6 +9,7 @@ from ...core.class_names import Names, locate_names, normalise_name
 from ...core.logs import log_event
 from ...errors import Objection
 from ...plan import LocalTraining
+from ...planning.notices.class_names import RENUMBERED
 from ...protos.objections import is_outranked
 from ..class_numbering import CONFLICT, MATCHED, UNKNOWN, TaskClasses, compare_classes
 from ..home import SiteHome
@@ -23,7 +24,10 @@ log = logging.getLogger(__name__)
 
 MAX_ANSWERS = 2  # the second is for the operator's correction
 
-_FIX = "name the classes of all sites with labels=[...] in the task or 'foedus task init --label', and submit again"
+_FIX = (
+    "name the classes of all sites with labels=[...] in the task or 'foedus task init --label', "
+    "set targets_match_classes on a dataset class of your own, and submit again"
+)
 # One text for every cause, because the cause depends on the data.
 _CONFLICT = Objection(
     "labels/conflict",
@@ -81,7 +85,7 @@ def review_classes(
             return "", [_OUTRANKED]
         status = UNKNOWN  # leaving now would not undo its updates
     if numbering.table:
-        log_event(log, "classes_renumbered", run=run)
+        log_event(log, "classes_renumbered", logging.WARNING, run=run, reason=RENUMBERED)
     store.save(run, labels)
     return status, []
 
@@ -133,6 +137,13 @@ def _explain(labels: Names, classes: TaskClasses | None) -> str:
         return f"the run has no class names, and a dataset does not name all {classes.declared.num_classes} classes"
     if unknown := [name for name, found in zip(own, locate_names(own, labels), strict=True) if found is None]:
         return f"the run has no class named {', '.join(map(repr, unknown[:10]))}"
+    if any(stored.is_refuted and stored.is_certain for stored in sets):
+        return "a dataset has targets beyond its class names; update the names, or set targets_match_classes = False"
     if not all(stored.is_certain for stored in sets):
-        return "a wrapper may change the dataset's targets; give it an attribute 'classes' with their names"
+        return (
+            "a dataset's class names have other numbers than the run's, but the task's code may change its targets; "
+            "set the dataset's targets_match_classes to True if they follow its names, and to False otherwise"
+        )
+    if sets and None in classes.sets:
+        return "one set needs other numbers, and the other has no names; give it classes and targets_match_classes"
     return "the numbers differ from the run's, and foedus cannot change the targets of this task's batches"

@@ -11,17 +11,18 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import ConcatDataset, DataLoader
 
 from ...core.class_names import Names, are_indices, are_placeholders, get_run_labels, locate_names, validate_names
 from ...errors import ConfigError
-from ..class_numbering import CONFLICT, DeclaredNames, StoredNames, compare_set
+from ..class_numbering import CONFLICT, DeclaredNames, StoredNames, check_against_model, compare_set
 from ..held_out.seed import SPLIT_SEED
-from ..training.class_numbers import RenumberingCollate, find_stored_names, renumber_batch
+from ..training.class_numbers import RenumberingCollate, find_stored_names, locate_targets, renumber_batch
 from ..training.loading import Batches
 from ..training.rng import isolated_randomness
 
 BATCHES_TRIED = 8  # so that one unreadable record does not decide
+TARGETS_CHECKED = 256
 
 _declared: ContextVar[DeclaredNames | None] = ContextVar("foedus_declared_names", default=None)
 
@@ -66,14 +67,56 @@ def name_outputs(module: Any, labels: Names, warn: Callable[[str], None]) -> Non
     config.label2id = {name: number for number, name in enumerate(labels)}
 
 
-def read_sets(*functions: Callable[[], Any]) -> list[tuple[Any, StoredNames | None]]:
+def read_sets(declared: DeclaredNames, *functions: Callable[[], Any]) -> list[tuple[Any, StoredNames | None]]:
     """Return the result of each data function that gives a set, with its names."""
     sets = []
     for function in functions:
         with suppress(Exception, SystemExit):  # an operator may have no data, and at a site the job reports the error
             if (data := function()) is not None:
-                sets.append((data, find_stored_names(data.dataset if isinstance(data, DataLoader) else data)))
+                sets.append((data, _read_names(data, declared)))
     return sets
+
+
+def _read_names(data: Any, declared: DeclaredNames) -> StoredNames | None:
+    if isinstance(data, DataLoader):
+        data = data.dataset
+    return check_against_model(find_stored_names(data), declared)
+
+
+def refute_names(
+    sets: list[tuple[Any, StoredNames | None]], open_set: Callable[[Any], Batches], num_classes: int
+) -> tuple[StoredNames | None, ...]:
+    """Return the names of the sets, as refuted ones where the targets show that they already have other numbers.
+
+    A small set may lack the class that shows it, so a finding also applies to the other set, unless that is certain.
+    """
+    found = [stored is not None and _has_unnamed_target(data, stored, open_set, num_classes) for data, stored in sets]
+    result: list[StoredNames | None] = []
+    for (_, stored), is_refuted in zip(sets, found, strict=True):
+        if stored and (is_refuted or (any(found) and not stored.is_certain)):
+            result.append(replace(stored, is_refuted=True))
+        else:
+            result.append(stored)
+    return tuple(result)
+
+
+def _has_unnamed_target(data: Any, stored: StoredNames, open_set: Callable[[Any], Batches], num_classes: int) -> bool:
+    """Return whether a sample of the examples has a class number beyond the dataset's names."""
+    if isinstance(data, ConcatDataset) and not stored.is_consistent:  # each part has its own names
+        parts = [(part, find_stored_names(part)) for part in data.datasets]
+        return any(_has_unnamed_target(part, own, open_set, num_classes) for part, own in parts if own)
+    if len(stored.names) >= num_classes:
+        return False
+    with isolated_randomness(SPLIT_SEED, torch.device("cpu")), suppress(Exception):
+        batches = open_set(data)
+        size = len(batches.examples)
+        for index in range(size - 1, -1, -1 - size // TARGETS_CHECKED):  # folders are sorted, so the last one counts
+            with suppress(Exception):
+                batch = batches.collate([batches.examples[index]])
+                targets = batch[locate_targets(batch)]
+                if ((targets >= len(stored.names)) & (targets < num_classes)).any():
+                    return True
+    return False
 
 
 def can_renumber(batches: Batches, num_classes: int) -> bool:
@@ -102,8 +145,11 @@ def use_declared_names(declared: DeclaredNames | None) -> Iterator[None]:
 
 def find_table(data: Any, declare: Callable[[], DeclaredNames]) -> tuple[int, ...]:
     """Return the run's number for each class of a task's data, or () if they agree. Raise ConfigError if unclear."""
-    stored = find_stored_names(data.dataset if isinstance(data, DataLoader) else data)
-    numbering = compare_set(get_run_labels(), _declared.get() or declare(), stored)
+    declared = _declared.get() or declare()
+    stored = _read_names(data, declared)
+    numbering = compare_set(get_run_labels(), declared, stored)
+    if stored and not stored.is_certain:  # the review decides, since it also reads targets
+        return numbering.table
     if numbering.status == CONFLICT:
         raise ConfigError(
             "the task's classes cannot be matched with the run's class names",

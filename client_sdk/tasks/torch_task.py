@@ -88,7 +88,15 @@ from ..training.workers import WorkerOptions
 from .continual.torch_set import TorchSet
 from .pooled_metrics import PooledMetrics
 from .recipe import Recipe, apply_schedule, apply_settings, require_separate_records
-from .torch_classes import can_renumber, describe_outputs, find_table, read_sets, renumber, validate_labels
+from .torch_classes import (
+    can_renumber,
+    describe_outputs,
+    find_table,
+    read_sets,
+    refute_names,
+    renumber,
+    validate_labels,
+)
 from .torch_evaluation import Evaluator
 from .torch_rehearsal import rehearse_evaluation, take_step
 from .torch_split import fingerprint_people, hash_sample, list_records
@@ -251,21 +259,30 @@ class TorchTask:
         return replace(declared, num_classes=self.metrics.layout.num_classes)  # the last layer may not be the head
 
     def describe_classes(self, *, probe: bool = False) -> TaskClasses | None:
-        """Return the class names of the task and its datasets. With ``probe``, look for the targets of a batch."""
+        """Return the class names of the task and its datasets. With ``probe``, also read some targets."""
         if self.labels == ():
             return None
         self.layout()  # first, because the model function may draw a split and cache it
-        declared, sets = self.declare_classes(), read_sets(self.train_data, self.test_data)
+        declared = self.declare_classes()
+        sets = read_sets(declared, self.train_data, self.test_data)
         classes = TaskClasses(declared, tuple(names for _, names in sets) or (None,))
+        if not probe or not sets:
+            return replace(classes, can_renumber=probe and self.train_function is None)
+
+        def open_set(data: Data) -> Batches:
+            return self._open_batches(data, 1, torch.device("cpu"), BUILD_SEED)
+
         num_classes = len(get_run_labels() or self.labels or ())
-        if not probe or not num_classes or self.train_function is not None:
+        classes = replace(classes, sets=refute_names(sets, open_set, num_classes or declared.num_classes))
+        if not num_classes or self.train_function is not None:
             return classes
-        opened = (self._open_batches(data, 1, torch.device("cpu"), BUILD_SEED) for data, _ in sets)
-        return replace(classes, can_renumber=all(can_renumber(batches, num_classes) for batches in opened))
+        return replace(classes, can_renumber=all(can_renumber(open_set(data), num_classes) for data, _ in sets))
 
     def _open_batches(self, data: Data, batch_size: int, device: torch.device, seed: int) -> Batches:
         workers = WorkerOptions(self.num_workers, pin_memory=True, seed=seed)
         batches = open_batches(data, batch_size, self.collate, device, workers)
+        if isinstance(batches.collate, RenumberingCollate):  # it comes from batches that already hide the person
+            return batches
         return replace(batches, collate=hide_person(batches.collate, self.person))
 
     @property

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 from collections.abc import Mapping, MutableMapping, Sequence
 from dataclasses import dataclass, replace
 from numbers import Integral
@@ -12,54 +13,100 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import ConcatDataset, Subset
+from torch.utils.data import ConcatDataset, Dataset, Subset
 
 from ...core.class_names import Names, are_placeholders
 from ...errors import ConfigError
-from ..class_numbering import StoredNames
+from ..class_numbering import COLUMN, LIST, STATED, StoredNames
 from .loading import Collate
 
 TARGET_KEYS = ("labels", "label", "targets", "target", "y")
 MAX_DEPTH = 16  # of nested datasets
 MAX_CLASSES = 1 << 20
-FILES_CHECKED = 256
+
+# The datasets of these packages return the numbers that their names imply.
+_LIBRARIES = ("torchvision.", "datasets.", "foedus.client_sdk.")
+_ACCESSORS = ("__getitem__", "__getitems__", "__iter__")
 
 
-def find_stored_names(dataset: Any, depth: int = 0) -> StoredNames | None:
-    """Return the names by which a dataset numbers its targets, or None if it states none. No example is read."""
-    if dataset is None or depth > MAX_DEPTH:
+def find_stored_names(dataset: Any, outer: tuple[int, ...] = ()) -> StoredNames | None:
+    """Return the names by which a dataset numbers its targets, or None if it states none. No example is read.
+
+    ``outer`` has the IDs of the datasets that wrap this one.
+    """
+    if dataset is None or id(dataset) in outer or len(outer) > MAX_DEPTH:
         return None
-    if _has_own_numbers(dataset):
+    stated = inspect.getattr_static(dataset, "targets_match_classes", None)  # not that of a dataset that it wraps
+    if stated is False or _has_own_numbers(dataset):
         return None
-    names = _read_attributes(dataset) or _read_features(dataset)
-    if not are_placeholders(names):
-        return StoredNames(names)
-    inner = [getattr(dataset, name, None) for name in ("dataset", "subset", "own")]
-    if isinstance(dataset, ConcatDataset):
-        inner = list(dataset.datasets)
-    found = list(dict.fromkeys(filter(None, (find_stored_names(one, depth + 1) for one in inner))))
+    stored = _read_own_names(dataset) or _read_inner_names(dataset, (*outer, id(dataset)))
+    if stored and stored.is_consistent and stated is True:
+        return StoredNames(stored.names, source=STATED)
+    return stored
+
+
+def _read_own_names(dataset: Any) -> StoredNames | None:
+    stored = StoredNames(_read_attributes(dataset))
+    if not stored.names:
+        stored = StoredNames(_read_features(dataset), source=COLUMN)
+    elif not isinstance(getattr(dataset, "class_to_idx", None), Mapping):
+        stored = replace(stored, source=LIST)
+    if are_placeholders(stored.names):
+        return None
+    return replace(stored, is_certain=_is_from_library(dataset) and getattr(dataset, "target_transform", None) is None)
+
+
+def _is_from_library(dataset: Any) -> bool:
+    """Return whether a known library's code produces the dataset's examples, and none of the user's."""
+    modules = [kind.__module__ for kind in type(dataset).__mro__ if not vars(kind).keys().isdisjoint(_ACCESSORS)]
+    modules = [module for module in modules if not module.startswith("torch.")]
+    return bool(modules) and all(module.startswith(_LIBRARIES) for module in modules)
+
+
+def _read_inner_names(dataset: Any, outer: tuple[int, ...]) -> StoredNames | None:
+    found = [stored for one in _list_inner(dataset) if (stored := find_stored_names(one, outer))]
     if not found:
         return None
-    if len(found) > 1:
-        return StoredNames(found[0].names, is_certain=False, is_consistent=False)
-    if getattr(type(dataset), "__getitem__", None) in (Subset.__getitem__, ConcatDataset.__getitem__):
-        return found[0]
-    if getattr(dataset, "keeps_targets", False):
-        return found[0]
-    return replace(found[0], is_certain=False)
+    keeps_targets = getattr(type(dataset), "__getitem__", None) in (Subset.__getitem__, ConcatDataset.__getitem__)
+    keeps_targets = keeps_targets or getattr(dataset, "keeps_targets", False)
+    first = min(found, key=lambda stored: (stored.is_consistent, stored.is_certain, -len(stored.names)))
+    if len({stored.names for stored in found}) > 1:
+        has_other_classes = len({frozenset(stored.names) for stored in found}) > 1
+        if keeps_targets and (has_other_classes or all(stored.has_order for stored in found)):
+            return replace(first, is_certain=False, is_consistent=False)
+        return replace(first, is_certain=False, is_refuted=True)
+    if isinstance(dataset, ConcatDataset) and len(found) < len(dataset.datasets):  # a part has no names
+        return replace(first, is_certain=False)
+    if keeps_targets:
+        return first
+    return replace(first, is_certain=False)
+
+
+def _list_inner(dataset: Any) -> list[Any]:
+    """Return the datasets that this one may wrap."""
+    if isinstance(dataset, ConcatDataset):
+        return list(dataset.datasets)
+    inner = [getattr(dataset, name, None) for name in ("dataset", "subset", "own")]
+    if _is_from_library(dataset):
+        return inner
+    for value in getattr(dataset, "__dict__", {}).values():
+        has_names = any(hasattr(value, name) for name in ("class_to_idx", "classes", "features"))
+        if isinstance(value, Dataset) or (has_names and hasattr(value, "__getitem__")):
+            inner.append(value)
+    return list({id(one): one for one in inner}.values())
 
 
 def _has_own_numbers(dataset: Any) -> bool:
-    """Return whether the user has renumbered the targets of a dataset like ``ImageFolder``, and left its names."""
-    if getattr(dataset, "target_transform", None) is not None:
-        return True
+    """Return whether the user has renumbered the samples of a dataset like ``ImageFolder``, and left its names."""
     samples, numbers = getattr(dataset, "samples", None), getattr(dataset, "class_to_idx", None)
     if not isinstance(samples, list) or not isinstance(numbers, Mapping):
         return False
-    for sample in samples[:: 1 + len(samples) // FILES_CHECKED]:
-        if isinstance(sample, tuple) and len(sample) == 2 and isinstance(sample[0], str | PurePath):
-            folders = [numbers[part] for part in PurePath(sample[0]).parts if part in numbers]
-            if folders and isinstance(sample[1], Integral) and sample[1] not in folders:
+    pairs = (sample for sample in samples if isinstance(sample, tuple) and len(sample) == 2)
+    paths = {target: path for path, target in pairs if isinstance(target, int | np.integer)}  # one file per class
+    for target, path in paths.items():
+        if isinstance(path, str | PurePath):
+            folders = [numbers[part] for part in PurePath(path).parts if part in numbers]
+            if folders and target not in folders:
                 return True
     return False
 
@@ -107,19 +154,26 @@ class RenumberingCollate:
 
 def renumber_batch(batch: Any, table: Sequence[int]) -> Any:
     """Return a copy of a batch with renumbered targets. Raise ConfigError unless it is clear which they are."""
+    key = locate_targets(batch)
+    if isinstance(batch, MutableMapping):
+        result = copy.copy(batch)
+        has_tokens = getattr(batch.get("input_ids"), "shape", None) == batch[key].shape
+        result[key] = _renumber(batch[key], table, has_tokens=has_tokens)
+        return result
+    parts = list(batch)
+    parts[key] = _renumber(parts[key], table, has_tokens=False)
+    return getattr(batch, "_make", type(batch))(parts)
+
+
+def locate_targets(batch: Any) -> Any:
+    """Return the key or position of a batch's targets. Raise ConfigError unless it is clear which they are."""
+    keys: Sequence[str | int] = ()
     if isinstance(batch, MutableMapping):
         keys = [key for key in TARGET_KEYS if isinstance(batch.get(key), Tensor)]
-        if len(keys) == 1:
-            targets, result = batch[keys[0]], copy.copy(batch)
-            has_tokens = getattr(batch.get("input_ids"), "shape", None) == targets.shape
-            result[keys[0]] = _renumber(targets, table, has_tokens=has_tokens)
-            return result
-    if isinstance(batch, list | tuple):
-        positions = [index for index, part in enumerate(batch) if index and isinstance(part, Tensor)]
-        if len(positions) == 1:
-            parts = list(batch)
-            parts[positions[0]] = _renumber(parts[positions[0]], table, has_tokens=False)
-            return getattr(batch, "_make", type(batch))(parts)
+    elif isinstance(batch, list | tuple):
+        keys = [index for index, part in enumerate(batch) if index and isinstance(part, Tensor)]
+    if len(keys) == 1:
+        return keys[0]
     raise _unclear_targets()
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from ...core.notice import Notice
 
 MAX_NAMED = 10
+RENUMBERED = "The loss sees the run's class numbers. List class weights in the run's order, not in the dataset's."
 
 _FIX = "Name all classes with labels=[...] in the task or with --label, and submit the model of 'foedus task init'."
 
@@ -21,14 +22,20 @@ def check_numbering(numberings: Mapping[str, str], *, has_names: bool) -> Iterat
             yield Notice(
                 "labels_unverified",
                 f"The class labels at {_list(sites)} cannot be compared with the model's, so their numbers are used as "
-                f"they are. If they mean other classes, the model and its metrics are wrong. {_FIX} Upgrade any site "
-                "of release 0.3.0 or earlier.",
+                f"they are. If they mean other classes, the model and its metrics are wrong. {_FIX} Set "
+                "targets_match_classes on a dataset class of your own. Upgrade any site of release 0.3.0 or earlier.",
             )
     elif len(numberings) > 1 and any(numberings.values()):
         text = "The initial model has no class labels, so the sites' numbering of their classes cannot be compared."
         if partial := [site for site, numbering in numberings.items() if numbering in ("partial", "unknown")]:
             text += f" The data at {_list(partial)} does not name every output, so its numbers may be shifted."
         yield Notice("labels_unverified", f"{text} {_FIX}")
+
+
+def report_reordering(sites: list[str]) -> Iterator[Notice]:
+    """Yield a warning if these sites have all of the run's classes, but in another order."""
+    if sites:
+        yield Notice("labels_reordered", f"The data at {_list(sites)} lists the classes in another order. {RENUMBERED}")
 
 
 def _list(sites: list[str]) -> str:

@@ -17,6 +17,7 @@ from foedus.client_sdk.losses import ClassificationLoss
 
 class Rows(list):
     classes = ["low", "high"]
+    targets_match_classes = True
 
 def task_for(index):
     features = torch.randn(100, 2, generator=torch.Generator().manual_seed(index))

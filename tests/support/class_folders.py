@@ -10,6 +10,8 @@ NAMES = ("atypical", "benign", "malignant")
 class Folders(torch.utils.data.Dataset):
     """Examples of the classes ``held``, numbered by ``classes``. The largest feature gives the class in ``NAMES``."""
 
+    targets_match_classes = True
+
     def __init__(self, classes, held=None, size=20, seed=0):
         self.classes = list(classes)
         self.class_to_idx = {name: index for index, name in enumerate(classes)}

@@ -1011,10 +1011,31 @@ MUTATIONS = {
         "objections.is_outranked", "test_without_names_a_site_objects_only_if_another_has_more_classes"
     ),
     "wrapped-dataset-renumbered": Mutation(
-        "class_numbering.compare_set",
-        "test_a_site_matches_only_what_is_unambiguous",
-        "result.table and (not stored.is_certain)",
+        "class_numbering._compare_stored", "test_a_site_matches_only_what_is_unambiguous", "stored.is_certain:", "True:"
+    ),
+    "own-dataset-class-trusted": Mutation(
+        "class_numbers._read_own_names",
+        "test_a_program_that_numbers_its_classes_itself_trains_as_without_names",
+        "_is_from_library(dataset)",
+        "True",
+    ),
+    "mapped-column-renumbered": Mutation(
+        "class_numbering.check_against_model",
+        "test_a_column_that_was_mapped_to_the_models_numbers_keeps_them",
+        "stored.source == STATED",
+        "True",
+    ),
+    "one-set-renumbered": Mutation(
+        "class_numbering.compare_classes",
+        "test_a_site_objects_to_evidence_of_other_numbers",
+        "stored is None or result.status == UNKNOWN",
         "False",
+    ),
+    "class-weights-compared": Mutation(
+        "base_state._list_base_buffers",
+        "test_class_weights_beside_frozen_parameters_are_not_compared",
+        "_is_library_layer(owner)",
+        "True",
     ),
     "export-keeps-the-tasks-names": Mutation(
         "torch_classes.name_outputs", "test_a_class_label_column_names_the_model_and_its_export"

@@ -146,7 +146,8 @@ def test_the_names_of_a_dataset_that_the_user_has_renumbered_are_ignored():
     folders = {"class_to_idx": {"a": 0, "c": 1}, "classes": ["a", "c"]}
     assert find_stored_names(SimpleNamespace(**folders, samples=[("x/c/1.png", 1)])).names == ("a", "c")
     assert find_stored_names(SimpleNamespace(**folders, samples=[("x/c/1.png", 2)])) is None
-    assert find_stored_names(SimpleNamespace(**folders, target_transform=lambda y: 2 * y)) is None
+    rare = [("x/a/1.png", 0)] * 1001 + [("x/c/1.png", 2)]
+    assert find_stored_names(SimpleNamespace(**folders, samples=rare)) is None
 
 
 def test_tokens_and_label_columns_are_renumbered():
