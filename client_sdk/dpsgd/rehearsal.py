@@ -137,7 +137,7 @@ class Rehearsals:
         if had_stepped is None and not has_stepped:
             reason = "no synthetic values suit the task, so the site cannot prove that DP-SGD works on this machine"
             hint = "'foedus task check' tries the real examples"
-            log_event(log, "dp_sgd_not_rehearsed", logging.INFO, reason=reason, hint=hint)
+            log_event(log, "dp_sgd_check_skipped", logging.WARNING, reason=reason, hint=hint)
         self._has_stepped[key] = has_stepped
         self._doubted.discard(key)
 

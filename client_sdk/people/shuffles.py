@@ -86,7 +86,7 @@ def _overlap_partly(first: Digests, second: Digests) -> bool:
 def require_enough_left(num_training: int, num_held_out: int) -> None:
     """Raise ConfigError if thinning would cost the training set so many records that the model suffers."""
     total = num_training + num_held_out
-    if total * _find_rate(num_training, total) < _MIN_KEPT * num_training:
+    if total * find_rate(num_training, total) < _MIN_KEPT * num_training:
         raise ConfigError(
             "the task splits its records by its own shuffle, and the site has too few to make that private", hint=_HINT
         )
@@ -98,8 +98,8 @@ def thin_sets(num_training: int, num_held_out: int) -> tuple[Indices, Indices]:
     draws = np.frombuffer(hashlib.shake_256(b"thinning" + secret).digest(16 * total), "<u8") / 2.0**64
     choices, ranks = draws[:total], draws[total:]
     counts = (
-        np.count_nonzero(choices < _find_rate(num_training, total)),
-        np.count_nonzero(1 - choices < _find_rate(num_held_out, total)),
+        np.count_nonzero(choices < find_rate(num_training, total)),
+        np.count_nonzero(1 - choices < find_rate(num_held_out, total)),
     )
     training, held_out = (
         np.sort(np.argsort(own)[:count]) for own, count in zip(np.split(ranks, [num_training]), counts, strict=True)
@@ -107,7 +107,7 @@ def thin_sets(num_training: int, num_held_out: int) -> tuple[Indices, Indices]:
     return training, held_out
 
 
-def _find_rate(size: int, total: int) -> float:
+def find_rate(size: int, total: int) -> float:
     """Return the largest rate at which a binomial count exceeds ``size`` with probability ``MAX_OVERFLOW``."""
     from scipy.special import betaincinv
 

@@ -180,7 +180,7 @@ class Client:
     ) -> RunReview:
         """Ask the sites what they would do with a plan, without submitting it. The arguments are those of ``submit``.
 
-        This dry run stores nothing, does not upload the model, and costs no privacy budget. ::
+        This dry run creates no run, does not upload the model, and costs no privacy budget. ::
 
             for site in client.review("plan.toml", task).sites:
                 print(site.site, [str(objection) for objection in site.objections])

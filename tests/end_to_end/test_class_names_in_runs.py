@@ -6,7 +6,7 @@ import pytest
 from class_folders import NAMES, task_for
 from foedus.client_sdk.results import fetch_site_model
 from foedus.models.modelfile import ModelFile
-from foedus.server.commands.run_format import _format_pooling
+from foedus.server.commands.run_format import format_run
 
 SITES = {"anna": "atypical,malignant", "bert": "malignant,Benign,atypical", "carl": ",".join(NAMES)}
 PLAN = {"name": "p", "task": "toy", "rounds": 3, "training": {"epochs": 2, "learning_rate": 0.5}}
@@ -36,7 +36,7 @@ def test_sites_use_the_numbers_of_the_initial_model(tmp_path):
     assert model.layout.labels == ModelFile.open(own.path).layout.labels == NAMES
     assert model.arrays()["weight"].argmax(axis=0).tolist() == [0, 1, 2]
     assert run.rounds[-1].pooled["confusion_matrix"] == [[60, 0, 0], [0, 40, 0], [0, 0, 60]]
-    assert "2 malignant" in "".join(_format_pooling(run.rounds[-1]))
+    assert "2 malignant" in format_run(run)
     assert not list_warnings(run)
 
 

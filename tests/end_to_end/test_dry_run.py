@@ -5,6 +5,7 @@ import json
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
+from foedus.client_sdk.studies.overview import list_studies
 from foedus.errors import ConfigError
 from foedus.models.modelfile import ModelFile, write_model
 from foedus.server.storage.bases import hash_as_stored, split_model
@@ -20,11 +21,12 @@ STRICT = 'protections = ["masks", "committee"]\n'
 
 
 def list_files(sites):
-    """Return the server's models and what the sites record of studies and budgets."""
+    """Return the server's models and the sites' budgets and studies. A site does record that it has answered."""
     folders = [sites.fed.blobs.folder]
-    folders += [home.path / name for home in sites.homes.values() for name in ("ledger", "studies")]
+    folders += [home.path / "ledger" for home in sites.homes.values()]
     paths = (path for folder in folders for path in (folder, *folder.rglob("*")))
-    return {path: path.read_bytes() for path in paths if path.is_file() and path.stat().st_size}
+    files = {path: path.read_bytes() for path in paths if path.is_file() and path.stat().st_size}
+    return files, [list_studies(home) for home in sites.homes.values()]
 
 
 @pytest.mark.sample

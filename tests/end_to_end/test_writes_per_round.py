@@ -11,7 +11,7 @@ from foedus.server.storage.database import Store
 from loopback import loopback, plan
 from real_sites import enrolled, serving
 
-NUM_ROUNDS = 10  # more than the additional transactions and syncs at the start and end of a run
+NUM_ROUNDS = 20  # more than the additional transactions and syncs at the start and end of a run
 # Per round with one site and evaluation. Five of the server's transactions normally change nothing.
 LIMITS = {"outbox transactions": 5, "site syncs": 8, "server transactions": 12, "server syncs": 3}
 

@@ -48,8 +48,13 @@ def find_states(steps):
     return {*steps, *(f"{step} #{number}" for step, number in Counter(steps).items() if number > 1)}
 
 
+def omit_reports(steps):
+    """Drop the sites' reports of their code and ledgers, whose number depends on timing."""
+    return [step for step in steps if not re.search("recording the (code|ledger state)", step)]
+
+
 def omit_plain(steps):
-    return [step for step in steps if step not in PLAIN_STEPS + FINAL_STEPS]
+    return [step for step in omit_reports(steps) if step not in PLAIN_STEPS + FINAL_STEPS]
 
 
 def omit_session(steps):

@@ -7,7 +7,7 @@ import pytest
 import torch
 from foedus import TorchTask, TrainingJob
 from foedus.client_sdk.held_out.secret_splits import use_split_secret
-from foedus.client_sdk.people.shuffles import MAX_OVERFLOW, _find_rate, thin_sets
+from foedus.client_sdk.people.shuffles import MAX_OVERFLOW, find_rate, thin_sets
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
 from scipy.stats import binom
@@ -73,7 +73,7 @@ def test_thinned_sizes_are_those_of_independent_draws():
     for number in range(400):
         with use_split_secret(b"%d" % number):
             sizes.append([len(part) for part in thin_sets(800, 200)])
-    rates = np.array([_find_rate(800, 1000), _find_rate(200, 1000)])
+    rates = np.array([find_rate(800, 1000), find_rate(200, 1000)])
     assert binom.sf([800, 200], 1000, rates) == pytest.approx(MAX_OVERFLOW, rel=1e-3)
     assert np.mean(sizes, axis=0) == pytest.approx(1000 * rates, abs=3)
     np.testing.assert_allclose(np.cov(np.transpose(sizes)), 1000 * (np.diag(rates) - np.outer(rates, rates)), rtol=0.25)

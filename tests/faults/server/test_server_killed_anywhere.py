@@ -9,6 +9,7 @@ from kill_sweep import (
     PLAIN_STEPS,
     find_states,
     make_model,
+    omit_reports,
 )
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
@@ -19,6 +20,7 @@ FIRST_ROUND = [
     *("writing an upload #2", "storing an upload #2", "recording the train response #2", "storing a blob #3"),
     *("emptying a folder #2", "recording the evaluate response #2"),
 ]
+REPORTS = ["recording the code", "recording the ledger state of a"]
 SECOND_ROUND = [
     *("opening round", "closing round", "storing a blob #3", "committing round", "deleting a blob #2"),
     *("evaluating round", *FINAL_STEPS),
@@ -52,16 +54,18 @@ def sweep(new_sweep):
 
 @pytest.mark.sample
 def test_cases_cover_all_states(sweep):
-    second = sweep.steps.index("round 2: opening round")
-    assert find_states(sweep.steps[:second]) == set(FIRST_ROUND)
-    assert find_states([step.removeprefix("round 2: ") for step in sweep.steps[second:]]) <= {
+    assert set(REPORTS) <= set(sweep.steps)
+    steps = omit_reports(sweep.steps)
+    second = steps.index("round 2: opening round")
+    assert find_states(steps[:second]) == set(FIRST_ROUND)
+    assert find_states([step.removeprefix("round 2: ") for step in steps[second:]]) <= {
         *FIRST_ROUND,
         *SECOND_ROUND,
     }
 
 
 @pytest.mark.sample("storing an upload", "round 2: storing a blob #3")
-@pytest.mark.parametrize("step", [*FIRST_ROUND, *(f"round 2: {step}" for step in SECOND_ROUND)])
+@pytest.mark.parametrize("step", [*FIRST_ROUND, *REPORTS, *(f"round 2: {step}" for step in SECOND_ROUND)])
 def test_killed_at_step(sweep, step):
     scored = sweep.trial.sites()["a"].rounds_judged
     assert summarise(sweep, sweep.run(make_plan(sweep), make_model(0), server=step)) == sweep.expected
