@@ -85,7 +85,7 @@ def test_sites_in_one_process_have_a_secret_each():
     tasks = {site: make_task(train_data=lambda s=site: load(s), test_data=lambda: None) for site in ("anna", "bert")}
     plan = {"rounds": 2, "training": {"steps": 1}, "privacy": {"unit": "example", "target_epsilon": 8}}
     with foedus.local_federation(tasks) as federation:
-        assert settle(federation.client, federation.client.submit(plan, tasks["anna"])).state == "finished"
+        assert settle(federation.client, federation.client.submit(plan, make_task())).state == "finished"
     public = torch.randperm(200, generator=torch.Generator().manual_seed(0))[:160]
     assert [len(one) for one in seen.values()] == [1, 1]
     assert len({tuple(public.tolist())} | seen["anna"] | seen["bert"]) == 3
