@@ -43,6 +43,7 @@ def list_codes(result):
     return {notice.code for notice in result.notices}
 
 
+@pytest.mark.sample
 def test_pure_noise_pauses_a_run_until_it_is_resumed(tmp_path):
     tasks = make_tasks(broken=SIZES)
     plan = {"name": "noise", "task": "toy", "rounds": 4, "privacy": PRIVACY, "cohort": {"minimum": 3}}

@@ -71,7 +71,10 @@ def render_table(cases):
 
 def main():
     cases = Cases()
-    if status := pytest.main(["--collect-only", "-qqq", str(ROOT / "tests" / "huggingface")], plugins=[cases]):
+    # A process from the fork server may have imported a plugin already, which pytest could then not rewrite.
+    if status := pytest.main(
+        ["--collect-only", "-qqq", "--assert=plain", str(ROOT / "tests" / "huggingface")], plugins=[cases]
+    ):
         sys.exit(status)
     page = PAGE.read_text()
     current = re.sub(r"(?<=<!-- matrix -->\n).*(?=<!-- /matrix -->)", render_table(cases), page, flags=re.DOTALL)

@@ -150,6 +150,7 @@ def test_malformed_fingerprints_are_refused(text):
 
 
 @pytest.mark.slow
+@pytest.mark.sample
 def test_a_site_with_other_scales_objects_before_round_1(tmp_path):
     scales = {"anna": 1.0, "bert": 2.0}
     tasks = {site: make_task(lambda site=site: ExtraEntry(scales[site])) for site in scales}

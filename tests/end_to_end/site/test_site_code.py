@@ -93,6 +93,7 @@ def test_a_fix_at_two_of_three_sites_is_recorded_and_named(study):
     assert not [notice for notice in again["notices"] if notice["code"].startswith(("code_", "libraries_"))]
 
 
+@pytest.mark.sample
 def test_same_code_stops_a_site_before_it_trains(study):
     study.install("carl", 2)
     run = study.submit(same_code=True)
