@@ -48,7 +48,7 @@ class StoredNames:
 
 @dataclass(frozen=True, slots=True)
 class DeclaredNames:
-    """What a task says about its classes without its data.
+    """The class names that a task declares without reading its data.
 
     Attributes:
         names: The task's ``labels``, or else its model's ``id2label``.

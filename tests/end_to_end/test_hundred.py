@@ -89,7 +89,7 @@ def test_masked_rounds_survive_dropouts_and_beat_a_site_alone(bert, tmp_path):
 
 def test_committee_withstands_attackers(bert, tmp_path):
     result = run_demo(bert, tmp_path / "kept", "--attackers", "2")
-    assert (result["protection"], result["aggregator"]) == ("committee", "trimmed-mean")
+    assert (result["protection"], result["aggregator"]) == ("committee", "agreement")
     assert not set(result["attackers"]) & {site for one in result["rounds"] for site in one["missing"]}
     assert result["accuracy"]["federated"] > 0.15
 

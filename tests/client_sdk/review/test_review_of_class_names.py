@@ -1,4 +1,4 @@
-"""What a site's answers about class names reveal, and which names its jobs then use."""
+"""The privacy of a site's answers about class names, and the names that its jobs then use."""
 
 from types import SimpleNamespace
 

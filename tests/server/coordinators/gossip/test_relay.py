@@ -84,6 +84,7 @@ async def test_what_lies_there_goes_with_its_round(tmp_path):
             relay = Relay(trial.local.fed)
             assert relay.find_file("berlin", path.name) == path
             trial.local.fed.inbox.forget_round(exchange.run, exchange.round)
+            await trial.local.fed.runs.store.flush()  # files go once earlier commits are durable
             assert relay.find_file("berlin", path.name) is None
             relay.acknowledge("berlin", ParcelTaken(path.name))  # it was fetched just before
             (tmp_path / "state").write_bytes(b"another model")
