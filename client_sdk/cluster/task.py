@@ -351,7 +351,9 @@ class ClusterTask:
         parallel, settings = self._resolve_layout(training, report, private=private)
         # Fix the micro-batch size, so that the result does not change if the job continues with fewer ranks.
         size = micro_batch_size(settings, parallel, training.batch_size)
-        if self.settings.micro_batch_size is None:
+        if private and self.task.examples_at_once:
+            size = min(size, self.task.examples_at_once)
+        elif self.settings.micro_batch_size is None:
             size = min(size, self.task.micro_batch_size or size)
         return parallel, settings.model_copy(update={"micro_batch_size": size})
 

@@ -3,43 +3,18 @@
 from __future__ import annotations
 
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
 from ...core.memory import is_out_of_memory
-from ..training.loading import Batches, Load
-from ..training.schedule import Indices
 from .clipping import ClipBound, ClippedSums
-from .failures import FailureLog
-from .hooks import UnbatchableError
 from .losses import Losses
 from .model_state import ModelState, frozen_statistics
 from .sampling import MicroBatch
 
 Retry = Callable[[MicroBatch, Exception], Iterable[MicroBatch]]
-
-
-def retry_in_parts(
-    list_loads: Callable[[Indices], Sequence[Load[list[MicroBatch]]]],
-    data: Batches,
-    failures: FailureLog,
-    part: MicroBatch,
-    error: Exception,
-) -> Iterator[MicroBatch]:
-    """Yield smaller micro-batches with the examples of one that raised. A single example is logged and dropped.
-
-    The examples are loaded again, because the failed pass may have changed its input.
-    """
-    if part.size == 1:
-        failures.add(part, error)
-        return
-    # Halving finds a faulty example in a few passes, whereas no batch size suits an unbatchable model.
-    pieces = np.array_split(np.array(part.members), part.size if isinstance(error, UnbatchableError) else 2)
-    for parts in failures.drop_unloaded(load(data) for piece in pieces for load in list_loads(piece)):
-        yield from parts
 
 
 def accumulate(

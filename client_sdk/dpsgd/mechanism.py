@@ -7,7 +7,7 @@ import itertools
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 
 import torch
@@ -129,33 +129,25 @@ class DpSgdMechanism:
             noise_multiplier = sum_multiplier(noise_multiplier, self.terms.batch_size)
         return deviation(noise_multiplier, self.clip_norm, num_coordinates)
 
-    def privatize(
-        self,
-        shards: Mapping[str, Tensor],
-        num_coordinates: int,
-        drawn: int,
-        clip: Callable[[], tuple[dict[str, Tensor], Tensor]],
-    ) -> dict[str, Tensor]:
-        """Return one step's noisy mean gradient, and adapt the clip norm.
+    @contextmanager
+    def prepare_noise(self, shards: Mapping[str, Tensor]) -> Iterator[Callable[[dict[str, Tensor], float], None]]:
+        """Yield ``add_noise(sums, deviation)``, which sums over the replicas and adds one step's noise, in place.
 
-        Args:
-            shards: This process's part of each trainable parameter.
-            num_coordinates: Number of trainable values in the whole model.
-            drawn: Size of the Poisson sample.
-            clip: Returns the clipped sums, shaped like ``shards``, and the number of gradients within the bound. On a
-                GPU, the key stream is generated in the meantime.
+        ``shards`` is this process's part of each trainable parameter, and gives the shapes of the sums. On a GPU, the
+        key stream is generated in the background while the caller clips. A second call raises ValueError.
         """
         step, buckets = self.noise.claim_step(), plan_buckets(shards, self.partition)
-        with self._prefetch(step, buckets, next(iter(shards.values())).device) as prefetched:
-            sums, within = clip()
-            sums = {name: sums.pop(name).contiguous() for name in shards}
-            deviation = self.deviation(num_coordinates)
+
+        def add_noise(sums: dict[str, Tensor], deviation: float) -> None:
+            for name in shards:
+                sums[name] = sums[name].contiguous()
             for bucket, words in zip(buckets, prefetched, strict=True):
                 part = self.partition.reduce_scatter(bucket.pack(sums))
                 part = self.noise.add(part, deviation, step=step, name=bucket.name, shard=bucket.shard, words=words)
-                bucket.unpack(self.partition.all_gather(part.div_(self.terms.batch_size)), sums)
-        self._adapt(step, within, drawn)
-        return sums
+                bucket.unpack(self.partition.all_gather(part), sums)
+
+        with self._prefetch(step, buckets, next(iter(shards.values())).device) as prefetched:
+            yield add_noise
 
     def _prefetch(
         self, step: int, buckets: list[Bucket], device: torch.device
@@ -165,13 +157,11 @@ class DpSgdMechanism:
         reads = [(self.noise.open_stream(step, bucket.name, bucket.shard), bucket.part_size) for bucket in buckets]
         return self._prefetcher.prefetch(reads, device)
 
-    def _adapt(self, step: int, within: int | Tensor, drawn: int) -> None:
+    def adapt(self, within: int, drawn: int) -> None:
         """Update an adaptive clip norm, given that ``within`` of the ``drawn`` examples were not clipped."""
-        privacy = self.terms.privacy
-        if privacy.clipping != "adaptive":
-            return
+        privacy, step = self.terms.privacy, self.noise.claim_step()
         # Each example contributes ±1/2, so the count has sensitivity 1/2.
-        count = torch.tensor([int(within) - drawn / 2], dtype=torch.float64)
+        count = torch.tensor([within - drawn / 2], dtype=torch.float64)
         noised = self.noise.add(count, count_deviation(self.terms.batch_size), step=step, name=COUNT_STREAM)
         fraction = 0.5 + float(noised) / self.terms.batch_size
         self.clip_norm = adapt_clip_norm(self.clip_norm, fraction, privacy.quantile, privacy.clip_learning_rate)

@@ -1,63 +1,64 @@
-"""DP-SGD gradient computation for the local training loop (Abadi et al. 2016, algorithm 1)."""
+"""The step of DP-SGD (Abadi et al. 2016, algorithm 1), in one process or on each rank of a cluster."""
 
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 
+import torch
 from torch import Tensor, nn
 
-from ..cluster_settings import Precision
 from ..people.identifiers import People
 from ..task import DpSgdParameters
 from ..training.batch_types import to_device
 from ..training.checkpoint import Progress
-from ..training.loading import Load, Prefetcher
-from ..training.precision import needs_loss_scale
-from ..training.rng import isolated_randomness, seed_everything
+from ..training.rng import isolated_randomness
 from ..training.schedule import Indices, step_seed
 from ..training.trainer import Batches, Loss, closing_steps, module_mode
-from .accumulator import accumulate, retry_in_parts
+from .accumulator import accumulate
 from .checks.probe import Runner
 from .clipper import Clipper, trainable_parameters
-from .clipping import ClipBound, ClipGroup, ClippedSums
-from .failures import FailureLog
+from .clipping import ClipBound, ClippedSums
+from .feed import Feed, Share
 from .losses import Losses
 from .mechanism import DpSgdMechanism, GaussianNoise
-from .precision import AutocastRunner, ScaledClipper
+from .precision import ScaledClipper
+from .ranks import Ranks
 from .rehearsal import try_example
-from .sampling import MicroBatch, PoissonSampler, list_loads
+from .sampling import MicroBatch
+from .tuning.step import RoundTuning
 from .units import UnitClipper
 
-CHECK_SECONDS = 5.0
+_Clip = Callable[[UnitClipper, MicroBatch, ClipBound], ClippedSums]
 
 
-@dataclass(slots=True)
+@dataclass
 class DpSgd:
     """A GradientMethod that samples a Poisson batch, clips per-sample gradients, adds noise and averages.
 
     Sampling and noise use fresh secrets in every round and after every resume; ``micro_batches`` seeds dropout and data
-    augmentation. The optimizer and the proximal term only post-process the noisy gradient.
+    augmentation. The optimizer and the proximal term only post-process the noisy gradient. On a cluster, the
+    constructor and the methods are collective. ``build_dp_sgd`` chooses the arguments for a task.
 
     Attributes:
         module: The model. Its initial state must be known to the server, hence free of private data.
-        data: The training set.
+        data: The training set, which is the same on all ranks.
         loss: Scalar loss of a batch.
         losses: One loss per example, used instead of ``loss``. Without it, examples are processed one at a time.
         terms: The DP-SGD parameters that were charged to the ledger.
         clipper: Computes sums of clipped gradients.
         at_once: Largest physical batch, or None for no limit.
-        noise: Secret noise source.
+        noise: Replaces the secret noise source, for audits.
         seed: The job's public seed.
         writes_frozen: Whether the forward pass may write frozen parameters, which then have to be restored.
-        precision: The autocast dtype.
         people: The people of the training set. If given, they are sampled and clipped instead of examples.
-        groups: The tensors that are clipped together, if not all or each.
-        scales_loss: Whether float16 passes scale the loss, which needs a clipper that sums gradients.
-        runner: Runs the forward passes. By default they run under autocast with ``precision``.
+        tuning: The settings of ``privacy.tune = "auto"``, which add hooks to the model.
+        scales_loss: Whether the passes run in float16, and so need a loss scale.
+        runner: Runs the forward passes. By default the module is called as it is.
+        cache: Replaces ``runner`` for the examples of the training set, and reuses the outputs of frozen encoders.
+        ranks: The processes that take the step together.
     """
 
     module: nn.Module
@@ -67,38 +68,38 @@ class DpSgd:
     terms: DpSgdParameters
     clipper: Clipper
     at_once: int | None = None
-    noise: GaussianNoise = field(default_factory=GaussianNoise)
+    noise: GaussianNoise | None = None
     seed: int = 0
     writes_frozen: bool = True
-    precision: Precision = "as-built"
+    _: KW_ONLY
     people: People | None = None
-    groups: tuple[ClipGroup, ...] = ()
-    scales_loss: bool = True
+    tuning: RoundTuning | None = None
+    scales_loss: bool = False
     runner: Runner | None = None
-    _mechanism: DpSgdMechanism = field(init=False)
-    _units: UnitClipper = field(init=False)
-    _limit: int = field(init=False)
-    _failures: FailureLog = field(init=False, default_factory=FailureLog)
-    _prefetcher: Prefetcher[list[MicroBatch]] = field(init=False)
+    cache: Runner | None = None
+    ranks: Ranks = field(default_factory=Ranks)
 
     def __post_init__(self) -> None:
-        self._mechanism = DpSgdMechanism(self.terms, self.noise)
-        # One person may have more examples than fit in memory.
-        self._limit = limit = (
-            1 if self.losses is None else self.at_once or (self.terms.batch_size if self.people else sys.maxsize)
-        )
-        is_scaled = self.scales_loss and needs_loss_scale(self.precision, self.module)
-        clipper = ScaledClipper(self.clipper) if is_scaled else self.clipper
-        self._units = UnitClipper(clipper, self.people, trainable_parameters(self.module), limit)
-        loads = partial(_list_loads, self._units, limit, self.noise.secret, self.seed, self.losses is not None)
-        self._prefetcher = Prefetcher(self.data, loads)
+        self._parameters = trainable_parameters(self.module)
+        self._losses, self._runner = Losses(self.loss, self.losses), self.runner or Runner(self.module)
+        noise = self.noise or GaussianNoise(self.ranks.draw_secret())
+        self._mechanism = DpSgdMechanism(self.terms, noise, self.ranks.partition)
+        clipper = self.clipper
+        if self.scales_loss:
+            clipper = ScaledClipper(clipper)
+        self._feed = self._open_feed(clipper, self._choose_limit())
+        if self.tuning is not None:
+            self.tuning.centre(self.module, self.ranks.centred_layer)
 
     def begin(self, progress: Progress) -> tuple[int, Iterator[tuple[int, Indices]]]:
+        """Return the number of steps, and the remaining steps with their Poisson samples."""
+        terms = self.terms
+        if not terms.trains:
+            return 0, iter(())
         if progress.clip_norm is not None:
             self._mechanism.clip_norm = progress.clip_norm
-        sampler = PoissonSampler(self.terms.num_examples, self.terms.sampling_probability)
-        steps = ((step, sampler.draw()) for step in range(progress.num_steps, self.terms.steps))
-        return self.terms.steps, self._prefetcher.follow(steps)
+        remaining = range(progress.num_steps, terms.steps)
+        return terms.steps, self._feed.draw_samples(terms.num_examples, terms.sampling_probability, remaining)
 
     def differentiate(self, step: int, indices: Indices) -> float:
         """Store the noisy gradient in ``grad``. Return 0 instead of the loss, which is not private.
@@ -106,70 +107,119 @@ class DpSgd:
         Raises:
             ConfigError: the model writes state that cannot be restored.
         """
-        parameters = trainable_parameters(self.module)
-        size = sum(parameter.numel() for parameter in parameters.values())
-        clip = partial(self._clipped_sums, step, indices, parameters)
-        gradients = self._mechanism.privatize(parameters, size, len(indices), clip)
-        for name, parameter in parameters.items():
-            parameter.grad = gradients.pop(name).to(parameter.dtype)
+        mechanism, shards = self._mechanism, self._get_shards()
+        num_values = sum(parameter.numel() for parameter in self._parameters.values())
+        with mechanism.prepare_noise(shards) as add_noise:
+            # Clip: each sampled unit adds a gradient whose norm is at most the clip norm.
+            sums, num_unclipped = self._sum_clipped(self._feed, self._clip, step, indices, shards)
+            # Noise: the replicas' sums are added up, and each value gets noise once.
+            add_noise(sums, mechanism.deviation(num_values))
+        # Scale: by the expected batch size, because the size of the sample is secret.
+        for name, parameter in self._parameters.items():
+            self.ranks.set_gradient(parameter, sums.pop(name).div_(self.terms.batch_size))
+        if self.tuning is not None:
+            self.tuning.rescale(self._parameters)
+        if self.terms.privacy.clipping == "adaptive":
+            mechanism.adapt(int(self.ranks.sum_over_replicas(num_unclipped)), len(indices))
         return 0.0
 
     def sum_first_step(self) -> dict[str, Tensor]:
-        """Return the clipped sums of one Poisson sample, without noise. Shared noise is added when they are masked."""
-        return self.sum_one_sample(self.terms.sampling_probability, trainable_parameters(self.module))
+        """Return one sample's whole clipped sums on the host, without noise. Shared noise is added as they are masked.
 
-    def sum_one_sample(self, rate: float, outputs: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the clipper's sums, shaped like ``outputs``, over a Poisson sample at ``rate``. They have no noise."""
-        steps = self._prefetcher.follow(iter([(0, PoissonSampler(self.terms.num_examples, rate).draw())]))
-        with module_mode(self.module, training=True), closing_steps(steps):
-            return self._clipped_sums(*next(steps), outputs)[0]
+        They are zero in a round that was charged only for a measurement.
+        """
+        if not self.terms.trains:
+            return {name: torch.zeros(parameter.shape) for name, parameter in self._parameters.items()}
+        sums = self._sum_one_sample(self._feed, self._clip, self.terms.sampling_probability, self._get_shards())
+        return {name: self.ranks.gather_sum(one, sums.pop(name)).cpu() for name, one in self._parameters.items()}
+
+    def sum_sample(
+        self, wrap: Callable[[Clipper], Clipper], limit: int, rate: float, outputs: Mapping[str, Tensor]
+    ) -> dict[str, Tensor]:
+        """Return the sums of other statistics than the gradient, over all replicas. See ``SampleSummer``."""
+        feed = self._open_feed(self.ranks.gather_gradients(wrap(self.clipper)), min(limit, self._choose_limit()))
+
+        def clip(units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
+            clipped = self._clip(units, part, bound)
+            if not part.size:  # the statistics of padding are not zero, although its gradient is
+                return replace(clipped, sums={})
+            return clipped
+
+        sums = self._sum_one_sample(feed, clip, rate, outputs)
+        return {name: self.ranks.sum_over_replicas(values) for name, values in sums.items()}
 
     def try_example(self) -> bool | None:
         """Differentiate a synthetic example with the current weights. See ``rehearsal.try_example``."""
-        runner = AutocastRunner(self.module, self.precision, self.data.device)  # a cache would skip the encoders
-        losses = Losses(self.loss, self.losses)
-        return try_example(runner, losses, self.clipper, self.data, writes_frozen=self.writes_frozen)
+        return try_example(self._runner, self._losses, self.clipper, self.data, writes_frozen=self.writes_frozen)
 
     def clip_norm(self) -> float:
+        """Return the clip norm of the next step."""
         return self._mechanism.clip_norm
 
-    def _clipped_sums(
-        self, step: int, indices: Indices, parameters: Mapping[str, Tensor]
+    @property
+    def data_seconds(self) -> float:
+        """The time that the latest step spent on loading."""
+        return self._feed.data_seconds
+
+    def _sum_clipped(
+        self, feed: Feed, clip: _Clip, step: int, sample: Indices, outputs: Mapping[str, Tensor]
     ) -> tuple[dict[str, Tensor], Tensor]:
-        losses, device = Losses(self.loss, self.losses), self.data.device
-        runner = self.runner or AutocastRunner(self.module, self.precision, device)
-
-        def clip(part: MicroBatch, bound: ClipBound) -> ClippedSums:
-            if part.batch is None:
-                return self._units.close(bound)
-            seed_everything(part.seed, device)
-            batch = to_device(part.batch, device)
-            return self._units.add(part, partial(runner.forward, losses, batch, part.size), bound)
-
-        seed, declared = step_seed(self.seed, step), self.losses is not None
-        reload = partial(list_loads, limit=self._limit, secret=self.noise.secret, seed=seed, secret_seeds=declared)
-        retry = partial(retry_in_parts, reload, self.data, self._failures)
-        with isolated_randomness(seed, device):
-            loaded = self._failures.drop_unloaded(self._prefetcher.take(step, indices))
-            parts = _check_regularly(self._units.feed(self._units.list_groups(indices), loaded), self.data.check)
-            bound = replace(self._mechanism.bound, groups=self.groups)
+        """Return the result of ``accumulate`` for this replica's share of the sample."""
+        bound = self._mechanism.bound
+        if self.tuning is not None:
+            self.tuning.refresh()
+            bound = replace(bound, groups=self.tuning.groups)
+        with isolated_randomness(step_seed(self.seed, step), self.data.device):
             return accumulate(
-                self.module, losses, parameters, parts, clip, bound, retry, writes_frozen=self.writes_frozen
+                self.module,
+                self._losses,
+                outputs,
+                feed.load(step, sample),
+                partial(clip, feed.units),
+                bound,
+                partial(feed.retry, step),
+                writes_frozen=self.writes_frozen,
             )
 
+    def _clip(self, units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
+        if not part.members:
+            return units.close(bound)
+        with self._runner.context(part.seed, self.data.device):
+            return units.add(part, partial(self._compute_losses, part), bound)
 
-def _check_regularly(parts: Iterator[MicroBatch], check: Callable[[], None]) -> Iterator[MicroBatch]:
-    """Yield the parts, and call ``check`` during a long step, so that it shows progress and can be cancelled."""
-    last = time.monotonic()
-    for part in parts:
-        if (now := time.monotonic()) - last >= CHECK_SECONDS:
-            check()
-            last = now
-        yield part
+    def _compute_losses(self, part: MicroBatch) -> Tensor:
+        if part.error:  # raised within the pass, so that replicas in lockstep abandon it together
+            raise ValueError(part.error)
+        runner = self.cache or self._runner
+        losses = runner.forward(self._losses, to_device(part.batch, self.data.device), max(1, part.size))
+        if not part.size:
+            return losses * 0
+        return losses
 
+    def _sum_one_sample(self, feed: Feed, clip: _Clip, rate: float, outputs: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        steps = feed.draw_samples(self.terms.num_examples, rate, range(1))
+        with module_mode(self.module, training=True), closing_steps(steps):
+            return self._sum_clipped(feed, clip, *next(steps), outputs)[0]
 
-def _list_loads(
-    units: UnitClipper, limit: int, secret: bytes, seed: int, declared: bool, step: int, indices: Indices
-) -> list[Load[list[MicroBatch]]]:
-    seed = step_seed(seed, step)
-    return units.list_loads(indices, lambda examples: list_loads(examples, limit, secret, seed, secret_seeds=declared))
+    def _open_feed(self, clipper: Clipper, limit: int) -> Feed:
+        share = Share(
+            UnitClipper(clipper, self.people, self._parameters, limit),
+            self.ranks,
+            self.ranks.draw_secret(),
+            self.seed,
+            secret_seeds=self.losses is not None,
+            is_fixed=self._runner.any(self.cache is not None),
+        )
+        return Feed(self.data, share)
+
+    def _choose_limit(self) -> int:
+        if self.losses is None:
+            return 1
+        if self.at_once:
+            return self.at_once
+        if self.people:  # one person may have more examples than fit in memory
+            return self.terms.batch_size
+        return sys.maxsize
+
+    def _get_shards(self) -> dict[str, Tensor]:
+        return {name: self.ranks.get_shard(parameter) for name, parameter in self._parameters.items()}

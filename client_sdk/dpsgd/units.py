@@ -63,7 +63,7 @@ class UnitClipper:
     """
 
     def __init__(self, clipper: Clipper, people: People | None, parameters: Mapping[str, Tensor], limit: int) -> None:
-        self._clipper, self._people, self._limit = clipper, people, limit
+        self._clipper, self._people, self.limit = clipper, people, limit
         first, self._sizes = next(iter(parameters.values())), {name: one.numel() for name, one in parameters.items()}
         self._device, self._dtype = first.device, torch.promote_types(first.dtype, torch.float32)
         self._group_size = 1 if limit == 1 else GROUP_VALUES // max(1, sum(self._sizes.values()))
@@ -109,7 +109,7 @@ class UnitClipper:
         """
         for group in groups:
             self._open(group)
-            yield from pad(chain.from_iterable(islice(loaded, len(split_batch(group.examples, self._limit)))))
+            yield from pad(chain.from_iterable(islice(loaded, len(split_batch(group.examples, self.limit)))))
             if group.people is not None:
                 yield MicroBatch(None, len(group.people), 0)
 

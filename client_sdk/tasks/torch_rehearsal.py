@@ -1,4 +1,4 @@
-"""The rehearsals of a torch task in one process: a step of DP-SGD, and the private evaluation of an example."""
+"""The rehearsals of a torch task: a step of DP-SGD, and the private evaluation of an example."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from dataclasses import replace
 from operator import itemgetter
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -19,13 +20,12 @@ from ..dpsgd.checks.faults import MACHINE_FAULT, is_machine_error
 from ..dpsgd.checks.index_bounds import check_indices
 from ..dpsgd.checks.passes import SEE_TRACEBACK, read_templates
 from ..dpsgd.step import DpSgd
-from ..dpsgd.tuning.step import TunedDpSgd
+from ..dpsgd.tuning.step import RoundTuning
 from ..task import TrainingJob
-from ..training.checkpoint import Progress
 from ..training.datasets import distinct_examples
 from ..training.loading import Batches
 from ..training.rng import isolated_randomness
-from ..training.trainer import closing_steps, module_mode
+from ..training.trainer import module_mode
 from .torch_evaluation import Evaluator
 
 log = logging.getLogger(__name__)
@@ -34,11 +34,11 @@ log = logging.getLogger(__name__)
 def take_step(method: DpSgd, layout: Layout, job: TrainingJob) -> Iterator[None]:
     """Compute a tuned run's statistics, and a noisy gradient. See ``TakeStep``."""
     if method.terms.measurement is not None:
-        TunedDpSgd(method, layout, job).finish()
+        tuning = RoundTuning(method.terms, layout, job)
+        tuning.centre(method.module, method.ranks.centred_layer)
+        tuning.finish(method)
         yield
-    _, steps = method.begin(Progress())
-    with closing_steps(steps):
-        method.differentiate(*next(steps))
+    method.differentiate(0, np.arange(method.terms.num_examples))
     method.module.zero_grad()
     yield
 

@@ -30,18 +30,18 @@ from ..algorithm.shared_noise import build_clipped_sum
 from ..class_numbering import DeclaredNames, TaskClasses, choose_labels
 from ..cluster_settings import Precision
 from ..devices.choice import UNSET, parse_device
+from ..dpsgd.build import build_dp_sgd
 from ..dpsgd.calibration import calibrate_dp_sgd, require_charged
-from ..dpsgd.checks.validation import choose_path, infer_example_losses
-from ..dpsgd.encoder_cache.encoders import disable_frozen_dropout
-from ..dpsgd.encoder_cache.runner import cache_encoders
+from ..dpsgd.checks.validation import infer_example_losses
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.losses import Losses
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.precision import AutocastRunner
+from ..dpsgd.ranks import Ranks
 from ..dpsgd.rehearsal import Rehearsals, rehearse
 from ..dpsgd.step import DpSgd
 from ..dpsgd.tuning.calibration import calibrate_tuned
-from ..dpsgd.tuning.step import TunedDpSgd
+from ..dpsgd.tuning.step import RoundTuning
 from ..dpsgd.units import plan_people
 from ..held_out.overlap import digest_set, sets_overlap
 from ..held_out.secret_splits import secret_splits
@@ -446,7 +446,7 @@ class TorchTask:
             TaskFailed: the machine has stopped working, so the result would be noise.
         """
         with use_labels(received.layout.labels):
-            result = self._train(received, job, partial(self._build_dp_sgd, self.private_terms(job), job))
+            result = self._train(received, job, self.private_terms(job))
             self.rehearsals.require(job, partial(self._rehearse, job))
         return result
 
@@ -460,13 +460,13 @@ class TorchTask:
         terms, module = self.private_terms(job), self.load_module(received)
         data = self.training_batches(job, self.checked_device, private=True)
         people = self.find_units(data.examples, data.check)
-        method = self._build_dp_sgd(terms, job, module, data, people)
-        if terms.privacy.tune == "auto":
-            sums, statistics_S = TunedDpSgd(method, self.layout(), job).sum_without_noise()
-        else:
-            sums, statistics_S = method.sum_first_step(), None
+        tuning = self._read_tuning(terms, job)
+        method, statistics_S = self._build_dp_sgd(terms, job, module, data, people, tuning), None
+        if tuning is not None:
+            statistics_S = tuning.sum_statistics(method)
+        sums = method.sum_first_step()
         self.rehearsals.note_example(job, method.try_example())
-        parts = [sums[tensor.name].flatten().float().cpu() for tensor in received.layout.of(Role.TRAINABLE)]
+        parts = [sums[tensor.name].flatten().float() for tensor in received.layout.of(Role.TRAINABLE)]
         return build_clipped_sum(terms, torch.cat(parts).numpy(), statistics_S)
 
     def _rehearse(self, job: TrainingJob, data: Batches | None = None) -> bool:
@@ -478,8 +478,8 @@ class TorchTask:
         runner, losses = AutocastRunner(module, self.precision, data.device), Losses(self.loss, self.example_losses)
 
         def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
-            store = OutputStore(self.encoder_cache_bytes)
-            method = self._build_dp_sgd(terms, replace(job, charged_rate=None), module, synthetic, people, store)
+            uncharged, store = replace(job, charged_rate=None), OutputStore(self.encoder_cache_bytes)
+            method = self._build_dp_sgd(terms, uncharged, module, synthetic, people, store=store)
             return take_step(method, layout, job)
 
         state = ModelState(module, parameters=False)  # the model function may return the same module every time
@@ -488,6 +488,11 @@ class TorchTask:
         finally:
             state.restore()
 
+    def _read_tuning(self, terms: DpSgdParameters, job: TrainingJob) -> RoundTuning | None:
+        if terms.privacy.tune != "auto":
+            return None
+        return RoundTuning(terms, self.layout(), job)
+
     def _build_dp_sgd(
         self,
         terms: DpSgdParameters,
@@ -495,29 +500,23 @@ class TorchTask:
         module: nn.Module,
         data: Batches,
         people: People | None,
+        tuning: RoundTuning | None = None,
         store: OutputStore | None = None,
     ) -> DpSgd:
-        if store is None:
-            store = self._encoder_outputs
         require_charged(terms, job, len(data.examples if people is None else people))
-        losses = infer_example_losses(Losses(self.loss, self.example_losses), lambda: module)
-        if job.privacy is not None and job.privacy.tune == "auto":
-            disable_frozen_dropout(module)
-        runner = AutocastRunner(module, self.precision, data.device)
-        path = choose_path(module, data, losses, self.examples_at_once or self.micro_batch_size, runner)
-        return DpSgd(
-            module,
+        return build_dp_sgd(
+            AutocastRunner(module, self.precision, data.device),
+            Ranks(),
             data,
-            self.loss,
-            losses.example_losses,
+            infer_example_losses(Losses(self.loss, self.example_losses), lambda: module),
             terms,
-            path.build(module),
-            path.at_once,
             seed=job.seed,
-            writes_frozen=path.writes_frozen,
-            precision=self.precision,
+            at_once=self.examples_at_once or self.micro_batch_size,
+            scales_loss=needs_loss_scale(self.precision, module),
             people=people,
-            runner=cache_encoders(runner, data, losses, path, store, job.training.parameters),
+            tuning=tuning,
+            store=store or self._encoder_outputs,
+            settings=job.training.parameters,
         )
 
     def open_training_set(self, _received: Model, job: TrainingJob, check: Callable[[], None]) -> TorchSet:
@@ -646,13 +645,8 @@ class TorchTask:
     def _evaluator(self) -> Evaluator:
         return Evaluator.for_task(self)
 
-    def _train(
-        self,
-        received: Model,
-        job: TrainingJob,
-        dp_sgd: Callable[[nn.Module, Batches, People | None], DpSgd] | None,
-    ) -> LocalResult:
-        module, private, job = self.load_module(received), dp_sgd is not None, with_proximal_term(received, job)
+    def _train(self, received: Model, job: TrainingJob, terms: DpSgdParameters | None) -> LocalResult:
+        module, private, job = self.load_module(received), terms is not None, with_proximal_term(received, job)
         data = self.training_batches(job, self.checked_device, private=private)
         people = self.find_units(data.examples, data.check) if private else None
         plan = data.plan(job) if people is None else plan_people(job.training, people)
@@ -660,13 +654,14 @@ class TorchTask:
             return LocalResult(model=received, num_examples=0, num_steps=0)
         scale = LossScale() if needs_loss_scale(self.precision, module) and not private else None
         method: GradientMethod
-        tuned, optimizer, last_step = None, self.optimizer, plan.num_steps
-        if dp_sgd is not None:
-            method = clipping = dp_sgd(module, data, people)
-            privacy, last_step = method.terms.privacy, method.terms.steps
-            if privacy.tune == "auto":
-                method = tuned = TunedDpSgd(method, self.layout(), job)
-                job, optimizer = tuned.job, None if privacy.tunes("learning_rate") else optimizer  # chosen for SGD
+        tuning, optimizer, last_step = None, self.optimizer, plan.num_steps
+        if terms is not None:
+            tuning, last_step = self._read_tuning(terms, job), terms.steps
+            method = dp_sgd = self._build_dp_sgd(terms, job, module, data, people, tuning)
+            if tuning is not None:
+                job = tuning.job
+                if terms.privacy.tunes("learning_rate"):  # it is chosen for SGD
+                    optimizer = None
         job = apply_schedule(self.recipe, job, last_step, plan.num_examples)
         updater = Updater(
             module,
@@ -677,7 +672,7 @@ class TorchTask:
             loss_scale=scale,
             corrector=job.corrector,
         )
-        if dp_sgd is None:
+        if terms is None:
             method = MinibatchGradient(
                 module, data, self.loss, job, plan, updater, self.micro_batch_size, self.precision
             )
@@ -687,9 +682,9 @@ class TorchTask:
             kept.restore()  # a checkpoint of this round then replaces it
         checkpoint = Checkpoint.for_job(job, received, plan.num_examples, self._checkpoint_variant(job, updater))
         progress = train_module(module, job, method, data.device, checkpoint, self.checkpoint_seconds, updater)
-        extras = tuned.finish() if tuned else {}
-        if dp_sgd is not None:
-            self.rehearsals.note_example(job, clipping.try_example())
+        extras = tuning.finish(dp_sgd) if tuning else {}
+        if terms is not None:
+            self.rehearsals.note_example(job, dp_sgd.try_example())
         if kept and progress.num_steps:
             kept.save()
         updater.finish()
@@ -699,7 +694,7 @@ class TorchTask:
         return LocalResult(
             model=trained,
             extras=extras,
-            num_examples=plan.num_examples if progress.num_steps or tuned else 0,
+            num_examples=plan.num_examples if progress.num_steps or tuning else 0,
             num_steps=progress.num_steps,
             learning_rates=list_rates(job, progress.num_steps, last_step),
             metrics={"loss": progress.loss_sum / progress.num_seen}

@@ -15,7 +15,7 @@ from foedus.client_sdk.cluster.parallel import all_reduce
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.parallel.gradient_norm import to_local
 from foedus.client_sdk.cluster.state.shards import to_shard
-from foedus.client_sdk.cluster.training.dpsgd import ClusterDPSGD
+from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.dpsgd.mechanism import DpSgdMechanism, GaussianNoise
@@ -55,24 +55,30 @@ def prefetch_noise(device, num_buckets, room):
 
     def clip():
         assert all(has_room.acquire(timeout=60) for _ in range(room)), "the words are not read during clipping"
-        return {"w": zeros.clone()}, 0
 
     def fail():
         raise MemoryError
+
+    def draw(mechanism, clip):
+        sums = {"w": zeros.clone()}
+        with mechanism.prepare_noise(sums) as add_noise:
+            clip()
+            add_noise(sums, mechanism.deviation(len(zeros)))
+        return sums["w"].cpu() / TERMS.batch_size
 
     zeros = torch.zeros(num_buckets * (size - keystream.SPARE_WORDS), dtype=torch.float64, device=device)
     mechanism = DpSgdMechanism(TERMS, GaussianNoise())
     with patch.object(buckets, "BUCKET_VALUES", size), patch.object(keystream, "PREFETCH_BYTES", room * 8 * size):
         with patch.object(keystream, "read_words", watch):
             with patch.object(torch.cuda, "Event", Event):
-                first = mechanism.privatize({"w": zeros}, len(zeros), 0, clip)["w"].cpu()
+                first = draw(mechanism, clip)
             facts["first_waits"] = facts["waits"]
             with suppress(MemoryError):
-                mechanism.privatize({"w": zeros}, len(zeros), 0, fail)
+                draw(mechanism, fail)
             facts["threads"] = [thread.name for thread in threading.enumerate() if "foedus-noise" in thread.name]
-            second = mechanism.privatize({"w": zeros}, len(zeros), 0, clip)["w"].cpu()
+            second = draw(mechanism, clip)
         on_cpu, zeros = DpSgdMechanism(TERMS, GaussianNoise(mechanism.noise.secret)), zeros.cpu()
-        expected = on_cpu.privatize({"w": zeros}, len(zeros), 0, lambda: ({"w": zeros}, 0))["w"]
+        expected = draw(on_cpu, lambda: None)
     noise = TERMS.batch_size * torch.cat([first, second])
     return facts | {
         "held_after": len(live),
@@ -94,12 +100,13 @@ def divide_noise(device, layout):
     """Return this rank's counters for a DP-SGD step without examples, and the noise of its shards in 10 such steps."""
     task = cluster_models.task("tied", TERMS.num_examples)
     model, data = _parallelize(task, device, ParallelLayout(**layout))
-    method, parameters = ClusterDPSGD(model, task, data, 3, TERMS, MICRO_BATCH), dict(model.parts[0].named_parameters())
+    method = build_rank_dp_sgd(model, task, data, 3, TERMS, MICRO_BATCH)
+    parameters = dict(model.parts[0].named_parameters())
     noise = {f"{name}@{to_shard(name, value).region.offsets}": [] for name, value in parameters.items()}
     for step in range(10):
         read_counters()
         with patch.object(buckets, "BUCKET_VALUES", 2000):
-            method.differentiate(step, np.array([], dtype=np.int64), 1.0)
+            method.differentiate(step, np.array([], dtype=np.int64))
         counters = read_counters()
         for values, parameter in zip(noise.values(), parameters.values(), strict=True):
             values += (TERMS.batch_size * to_local(parameter.grad)).flatten().tolist()

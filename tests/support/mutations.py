@@ -335,7 +335,7 @@ MUTATIONS = {
         "update_D",
     ),
     "no-dpsgd-noise": Mutation(
-        "DpSgdMechanism.privatize",
+        "DpSgdMechanism.prepare_noise",
         "test_noise_has_its_deviation_over_the_public_batch_and_is_new_each_time",
         "self.noise.add(",
         "(lambda sums, *_, **__: sums)(",
@@ -357,10 +357,10 @@ MUTATIONS = {
         "partition_noise", "test_no_rank_bucket_step_or_resume_repeats_noise", "mesh.rank('tp')", "0"
     ),
     "same-noise-after-a-resume": Mutation(
-        "ClusterDPSGD._start_sampling",
+        "MeshRanks.draw_secret",
         "test_no_rank_bucket_step_or_resume_repeats_noise",
-        "GaussianNoise(noise)",
-        "GaussianNoise(bytes(32))",
+        "fresh_secret",
+        "lambda: bytes(32)",
     ),
     "no-learnability-check": Mutation("require_learnable", "test_a_task_without_a_gradient_on_one_example_is_refused"),
     "learnability-check-on-records": Mutation(

@@ -9,22 +9,18 @@ import torch
 
 from ....errors import ConfigError
 from ...dpsgd.checks.probe import randomize
-from ...dpsgd.encoder_cache.encoders import disable_frozen_dropout
 from ...dpsgd.losses import Losses
 from ...dpsgd.rehearsal import rehearse
-from ...dpsgd.tuning.step import RoundTuning
 from ...people.identifiers import People
 from ...task import DpSgdParameters, TrainingJob, no_check
-from ...training.checkpoint import Progress
+from ...tasks.torch_rehearsal import take_step
 from ...training.conversion import module_to_layout
 from ...training.loading import Batches
-from ...training.trainer import closing_steps
 from ..collective_errors import run_on_rank_0
 from ..elastic.job_folder import JobResult
 from ..elastic.rank import RankContext
 from ..model.micro_batches import micro_batch_size
-from ..parallel.dp_tuning import ShardedCentredLayer
-from ..training.dpsgd import ClusterDPSGD, RankRunner
+from ..training.dpsgd import RankRunner, build_rank_dp_sgd
 from .isolation import reload_task
 from .train import build_module, parallelize
 
@@ -48,21 +44,10 @@ def run_rehearsal_job(rank: RankContext) -> None:
             randomize({name: one for name, one in module.named_parameters() if one.is_floating_point()}, device)
     size = micro_batch_size(spec.settings, spec.layout, spec.training.batch_size)
 
-    def take_step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
-        if terms.measurement is not None:
-            disable_frozen_dropout(module)
-        method = ClusterDPSGD(model, task, synthetic, job.seed, terms, size, people)
-        steps = method.steps(Progress(), 1)
-        with closing_steps(steps):
-            method.differentiate(*next(steps), 1.0)
-        yield
-        if terms.measurement is not None:
-            tuning = RoundTuning(terms, layout, job)
-            tuning.centre(module, ShardedCentredLayer)
-            tuning.finish(method)
-            yield
+    def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
+        return take_step(build_rank_dp_sgd(model, task, synthetic, job.seed, terms, size, people), layout, job)
 
     losses, replicas = Losses(task.loss, task.example_losses), model.mesh.layout.dp
-    has_stepped = rehearse(RankRunner(model), losses, data, job, task.privacy_unit, take_step, replicas)
+    has_stepped = rehearse(RankRunner(model), losses, data, job, task.privacy_unit, step, replicas)
     result = JobResult(num_examples=0, num_steps=int(has_stepped), metrics={})
     run_on_rank_0(lambda: rank.folder.commit(result), "writing the result")

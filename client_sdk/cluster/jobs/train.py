@@ -15,7 +15,6 @@ from ....models.layout import Layout
 from ....models.modelfile import ModelFile
 from ....plan import LocalTraining
 from ...dpsgd.calibration import calibrate_dp_sgd, require_charged
-from ...dpsgd.encoder_cache.encoders import disable_frozen_dropout
 from ...dpsgd.units import plan_people
 from ...task import TrainingJob, no_check, unpadded_evaluation
 from ...tasks.recipe import apply_schedule
@@ -37,7 +36,7 @@ from ..parallel.tensor_check import TensorParallelConfig, find_tp_config
 from ..state.model_io import write_trained
 from ..state.resident_base import identify_base
 from ..state.shard_map import ShardMap
-from ..training.dpsgd import ClusterDPSGD
+from ..training.dpsgd import build_rank_dp_sgd
 from ..training.evaluation import evaluate
 from ..training.step import any_rank
 from ..training.trainer import train
@@ -107,9 +106,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     if job.privacy is not None:
         if tuning is None:
             parameters = calibrate_dp_sgd(job.privacy, job.training, plan.num_examples, rounds=1)
-        else:
-            disable_frozen_dropout(model.parts[0])
-        dpsgd = ClusterDPSGD(model, task, data, job.seed, parameters, size, people, tuning)
+        dpsgd = build_rank_dp_sgd(model, task, data, job.seed, parameters, size, people, tuning)
     monitoring = monitor_job(rank, task, model, sample, min(size, plan.num_examples), size)
     with open_checkpointer(rank, model, plan.num_examples) as checkpointer, monitoring as monitor:
         start = checkpointer.restore() or Progress()

@@ -39,8 +39,12 @@ class BlockRandomness:
         self._first, self._device = first, device
         self._seed: int | None = None
         self._next = first
-        for block in blocks:
-            block.register_forward_pre_hook(self._enter)
+        self._hooks = [block.register_forward_pre_hook(self._enter) for block in blocks]
+
+    def remove_hooks(self) -> None:
+        """Stop reseeding before each block, so that a micro-batch draws from one stream."""
+        for hook in self._hooks:
+            hook.remove()
 
     def begin(self, seed: int | None) -> None:
         """Start a micro-batch. A seed of None disables seeding."""

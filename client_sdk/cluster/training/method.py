@@ -30,26 +30,21 @@ from ..parallel.sharded import LoadedMicroBatch, ShardedModel
 class ClusterMethod(Protocol):
     """Strategy for sampling batches and computing gradients. All ranks call its methods in lockstep."""
 
-    data_seconds: float  # data loading time of the latest step
-
-    def steps(self, start: Progress, last: int) -> Steps:
-        """Yield (step, example indices) from ``start`` up to but excluding step ``last``."""
+    @property
+    def data_seconds(self) -> float:
+        """Data loading time of the latest step."""
         ...
 
-    def differentiate(self, step: int, indices: Draw, scale: float) -> Tensor:
-        """Write the gradient of ``scale`` times the loss to the parameters' cleared ``grad``.
+    def begin(self, progress: Progress) -> tuple[int, Steps]:
+        """Return the total number of steps, and the remaining steps with their examples."""
+        ...
 
-        Returns:
-            This rank's additive contribution to the unscaled mean loss, as a float64 scalar.
-        """
+    def differentiate(self, step: int, indices: Draw) -> Tensor | float:
+        """Write the gradient to the parameters' cleared ``grad``, and return this rank's term of the mean loss."""
         ...
 
     def clip_norm(self) -> float | None:
         """Return the per-sample clipping norm for the next step, or None without DP-SGD."""
-        ...
-
-    def apply_advice(self, advice: Advice) -> None:
-        """Use the advised division of work and communication from the next step on."""
         ...
 
 
@@ -66,12 +61,15 @@ class ClusterDescent:
         self._kept: tuple[int, list[LoadedBatch]] = (-1, [])  # a step that float16 training may have to repeat
         self.data_seconds = 0.0
 
-    def steps(self, start: Progress, _last: int) -> Steps:
-        """Yield the plan's remaining steps."""
-        return self._prefetcher.follow(self._plan.steps(start.num_steps))
+    def begin(self, progress: Progress) -> tuple[int, Steps]:
+        """Return the plan's number of steps, and the remaining ones."""
+        return self._plan.num_steps, self._prefetcher.follow(self._plan.steps(progress.num_steps))
 
-    def differentiate(self, step: int, indices: Draw, scale: float) -> Tensor:
-        """Compute the gradient and synchronise the buffers."""
+    def differentiate(self, step: int, indices: Draw) -> Tensor:
+        """Compute the gradient, multiplied by the model's loss scale, and synchronise the buffers."""
+        scale = 1.0
+        if self._model.loss_scale:
+            scale = self._model.loss_scale.scale
         if not self._order_checked:
             _require_same_draw(indices)
             self._order_checked = True
@@ -85,6 +83,7 @@ class ClusterDescent:
         """Return None, since there is no per-sample clipping."""
 
     def apply_advice(self, advice: Advice) -> None:
+        """Use the advised division of work and communication from the next step on."""
         if tuple(advice.speeds) != tuple(self._speeds):
             self._prefetcher.discard()
         self._speeds, self._communication = advice.speeds, advice.communication

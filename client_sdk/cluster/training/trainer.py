@@ -9,6 +9,8 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Protocol
 
+import torch
+
 from ....algorithms.interface.correction import Term
 from ....errors import InvalidUpdate
 from ...task import TrainingJob
@@ -76,12 +78,9 @@ def train(
         InvalidUpdate: On every rank, if a step's mean loss is not finite.
         ConfigError: If the loss is not a scalar.
     """
-    plan = plan or data.plan(job)
-    last = plan.num_steps
     started = job.clock.monotonic() - start.elapsed_seconds
-    method = method or ClusterDescent(model, data, plan, job.seed, micro_batch_size)
-    if advice is not None:
-        method.apply_advice(advice)
+    method = method or ClusterDescent(model, data, plan or data.plan(job), job.seed, micro_batch_size)
+    _apply_advice(method, advice)
     if method.clip_norm() is not None:  # under DP-SGD, a scale that adapts to the gradients would reveal them
         model = replace(model, loss_scale=None)
     updater = WeightUpdater(model, job.training, terms)
@@ -92,7 +91,7 @@ def train(
             modes.enter_context(module_mode(part, training=True))
         if any_rank(must_stop(job, start.elapsed_seconds), model.device):
             return progress
-        steps = method.steps(start, last)
+        last, steps = method.begin(start)
         modes.enter_context(closing_steps(steps))
         for step, indices in steps:
             began = time.perf_counter()
@@ -102,7 +101,7 @@ def train(
                 restore_buffers = snapshot_buffers(model.parts if model.loss_scale else ())
                 while True:
                     updater.clear()
-                    loss = method.differentiate(step, indices, updater.scale)
+                    loss = torch.as_tensor(method.differentiate(step, indices), dtype=torch.float64)
                     now = job.clock.monotonic()
                     result = updater.step(loss, rate, [must_stop(job, now - started), saving.due()])
                     if not result.overflowed:
@@ -125,11 +124,17 @@ def train(
                     data_seconds=method.data_seconds,
                 )
             )
-            if advice is not None:
-                method.apply_advice(advice)
+            _apply_advice(method, advice)
             if stops:
                 break
     return progress
+
+
+def _apply_advice(method: ClusterMethod, advice: Advice | None) -> None:
+    if advice is None:
+        return
+    if isinstance(method, ClusterDescent):  # under DP-SGD, compressed sums could exceed their sensitivity
+        method.apply_advice(advice)
 
 
 def _advance(

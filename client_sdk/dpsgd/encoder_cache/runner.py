@@ -40,11 +40,11 @@ _TRIAL_EXAMPLES = 3  # tried in turn, since the task may raise on some
 
 def cache_encoders(
     runner: Runner, data: Batches, losses: Losses, path: ClippingPath, store: OutputStore, settings: object = None
-) -> Runner:
-    """Return a runner that caches the outputs of the model's frozen encoders, or ``runner`` if none qualifies.
+) -> Runner | None:
+    """Return a runner that caches the outputs of the model's frozen encoders, or None if none qualifies.
 
     Args:
-        runner: Runs the model in one process.
+        runner: Runs the model.
         data: The training examples.
         losses: The task's losses.
         path: The result of ``choose_path``.
@@ -52,6 +52,8 @@ def cache_encoders(
         settings: Whatever else the task's code can read that differs between jobs.
     """
     model, batched = runner.model, path.at_once != 1
+    if runner.is_sharded:  # a rank that skipped an encoder would leave the others waiting in its collectives
+        return None
     # From a GPU, copying and hashing the inputs would take about as long as the encoder does.
     if (
         not store.max_bytes
@@ -59,9 +61,9 @@ def cache_encoders(
         or path.writes_frozen
         or any(map(_is_compiled, model.modules()))
     ):
-        return runner
+        return None
     if not (candidates := list_candidates(model)):
-        return runner
+        return None
     selected: dict[nn.Module, Signatures] = {}
     with module_mode(model, training=True), frozen_statistics(model):
         state = ModelState(model, losses.loss, losses.example_losses, writes_frozen=False)
@@ -88,7 +90,7 @@ def cache_encoders(
     names = {module: name for name, module in model.named_modules() if module in selected}
     log_event(log, "dp_sgd_encoders_cached", logging.INFO, None, modules=", ".join(names.values()) or "none")
     if not selected:
-        return runner
+        return None
     store.begin_job()
     encoders = [
         _Encoder(module, selected[module], store, repr((name, batched, settings))) for module, name in names.items()

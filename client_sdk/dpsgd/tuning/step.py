@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 
 from ....algorithms.interface import Tensors
@@ -18,12 +17,7 @@ from ....algorithms.tuning.statistics import Floats, count_statistics
 from ....models.layout import Layout
 from ....models.structure import Layer, Structure, find_structure
 from ...task import DpSgdParameters, TrainingJob
-from ...training.checkpoint import Progress
-from ...training.schedule import Indices
-from ..clipper import Clipper, trainable_parameters
 from ..clipping import ClipGroup
-from ..mechanism import GaussianNoise
-from ..step import DpSgd
 from .centring import CentredLayer, centre_layers
 from .measurement import SampleSummer, measure, sum_statistics
 
@@ -86,48 +80,6 @@ class RoundTuning:
         statistics = measure(summer, terms, self._structure, self._centred)
         measurement_noise = event.noise_multiplier / (event.sampling_probability * terms.num_examples)
         return {STATISTICS: statistics, NOISE: np.array([measurement_noise, training_noise])}
-
-
-class TunedDpSgd:
-    """A GradientMethod for one round of a tuned run. It adds hooks to the model. See ``RoundTuning`` for ``job``."""
-
-    def __init__(self, method: DpSgd, layout: Layout, job: TrainingJob) -> None:
-        self._tuning = RoundTuning(method.terms, layout, job)
-        self._tuning.centre(method.module)
-        self.terms, self.job = method.terms, self._tuning.job
-        self._method = replace(method, groups=self._tuning.groups)
-
-    def begin(self, progress: Progress) -> tuple[int, Iterator[tuple[int, Indices]]]:
-        return self._method.begin(progress) if self.terms.trains else (0, iter(()))
-
-    def differentiate(self, step: int, indices: Indices) -> float:
-        """Store the noisy gradient in ``grad``, scaled so that plain SGD takes the chosen step."""
-        self._tuning.refresh()
-        self._method.differentiate(step, indices)
-        self._tuning.rescale(trainable_parameters(self._method.module))
-        return 0.0
-
-    def clip_norm(self) -> None:
-        """Return None: the clip norms come from the server, so a checkpoint needs none."""
-
-    def finish(self) -> Tensors:
-        """Return the algorithm's extras. See ``RoundTuning.finish``."""
-        return self._tuning.finish(self)
-
-    def sum_without_noise(self) -> tuple[dict[str, Tensor], Floats]:
-        """Return one step's clipped sums, which are zero in round 1, and the sum of the statistics."""
-        statistics_S, parameters = self._tuning.sum_statistics(self), trainable_parameters(self._method.module)
-        if self.terms.trains:
-            return self._method.sum_first_step(), statistics_S
-        return {name: torch.zeros_like(one) for name, one in parameters.items()}, statistics_S
-
-    def sum_sample(
-        self, wrap: Callable[[Clipper], Clipper], limit: int, rate: float, outputs: Mapping[str, Tensor]
-    ) -> dict[str, Tensor]:
-        """See ``SampleSummer``."""
-        method, limit = self._method, min(limit, self._method.at_once or limit)
-        method = replace(method, clipper=wrap(method.clipper), at_once=limit, noise=GaussianNoise(), scales_loss=False)
-        return method.sum_one_sample(rate, outputs)
 
 
 def _no_tuning(structure: Structure) -> Tuning:

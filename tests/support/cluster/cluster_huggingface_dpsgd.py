@@ -10,7 +10,7 @@ import torch
 import transformers
 from cluster_cases import CPU
 from cluster_tensor_cases import load, make_task
-from foedus.client_sdk.cluster.training.dpsgd import ClusterDPSGD
+from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.training.conversion import load_model
 from foedus.client_sdk.training.trainer import Batches
@@ -108,14 +108,14 @@ def compare(name, layout, declared=True, settings=None):
     model = load(task, layout, received, micro_batch_size=AT_ONCE, **settings or {})
     privacy = ExamplePrivacy(noise_multiplier=NEGLIGIBLE, clip_norm=clip_norm)
     data = Batches(task.train_data(), COUNT, task.collate, CPU)
-    method = ClusterDPSGD(model, task, data, 3, DpSgdParameters(privacy, COUNT, COUNT, 1, NEGLIGIBLE), AT_ONCE)
+    method = build_rank_dp_sgd(model, task, data, 3, DpSgdParameters(privacy, COUNT, COUNT, 1, NEGLIGIBLE), AT_ONCE)
     model.parts[0].train()
-    method.differentiate(0, np.arange(COUNT), 1.0)
+    method.differentiate(0, np.arange(COUNT))
     grads = {key: model.parts[0].get_parameter(key).grad for key in expected}
     found = {
         key: COUNT * (g.full_tensor() if isinstance(g, DTensor) else g).double().numpy() for key, g in grads.items()
     }
-    return relative_error(found, expected), method._at_once
+    return relative_error(found, expected), method.at_once
 
 
 def compare_all(cases):

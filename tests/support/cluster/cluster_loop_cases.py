@@ -16,7 +16,7 @@ from foedus.client_sdk.cluster.parallel.optimizers import add_optimizers, load_w
 from foedus.client_sdk.cluster.state.model_io import write_trained
 from foedus.client_sdk.cluster.state.result_file import read_trained
 from foedus.client_sdk.cluster.state.train_state import TrainState
-from foedus.client_sdk.cluster.training.dpsgd import ClusterDPSGD
+from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.cluster.training.step import copy_weights
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
@@ -75,7 +75,7 @@ def run(task, received, job, layout, folder, observer=NullObserver()):  # noqa: 
     file = write_model(folder / "received", received) if dist.get_rank() == 0 else None
     shards = load_weights(model, received.layout, file)
     terms = [Term(job.training.proximal_mu, weight, None) for weight in copy_weights(model)]
-    method = ClusterDPSGD(model, task, data, job.seed, task.private_terms(job), 4) if private else None
+    method = build_rank_dp_sgd(model, task, data, job.seed, task.private_terms(job), 4) if private else None
     shared = {"loss_scale": model.loss_scale} if model.loss_scale else {}
     state = TrainState(parts=model.parts, optimizers=model.optimizers, masters=model.masters, shared=shared)
     checkpoints = opened(str(folder))

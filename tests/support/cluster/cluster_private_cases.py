@@ -19,12 +19,13 @@ from foedus.client_sdk.cluster.parallel.gradient_norm import to_local
 from foedus.client_sdk.cluster.parallel.sharded import ShardedModel
 from foedus.client_sdk.cluster.state.shards import to_shard
 from foedus.client_sdk.cluster.training import dpsgd as private
-from foedus.client_sdk.cluster.training.dpsgd import ClusterDPSGD
+from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.dpsgd import units
 from foedus.client_sdk.dpsgd.clipper import trainable_parameters
 from foedus.client_sdk.dpsgd.noise import buckets
+from foedus.client_sdk.dpsgd.step import DpSgd
 from foedus.client_sdk.people.identifiers import People, group_by_person
 from foedus.client_sdk.task import DpSgdParameters
 from foedus.client_sdk.tasks.torch_task import TorchTask
@@ -95,11 +96,11 @@ class Group:
         model = parallelize_model(work, mesh, settings, TRAINING, CPU, data.batch(range(2)))
         return Group(work, model, data, group_by_person(PERSON_IDS) if case.per_person else None)
 
-    def dp_sgd(self, noise_multiplier: float, clipping: Clipping, expected: int = EXPECTED) -> ClusterDPSGD:
+    def dp_sgd(self, noise_multiplier: float, clipping: Clipping, expected: int = EXPECTED) -> DpSgd:
         privacy = ExamplePrivacy(noise_multiplier=noise_multiplier, clip_norm=CLIP_NORM, clipping=clipping)
         terms = DpSgdParameters(privacy, len(self.data.examples), expected, 10, noise_multiplier)
         with patch.object(units, "GROUP_VALUES", 2 * sum(p.numel() for p in self.parameters.values())):
-            return ClusterDPSGD(self.model, self.work, self.data, 3, terms, AT_ONCE, self.people)
+            return build_rank_dp_sgd(self.model, self.work, self.data, 3, terms, AT_ONCE, self.people)
 
     @property
     def parameters(self) -> dict[str, torch.nn.Parameter]:
@@ -127,7 +128,7 @@ def _found(case: Case) -> Found:
         for step in range(1 if case.mistake else NOISY_STEPS):
             if step == NOISY_STEPS // 2:
                 much = group.dp_sgd(MUCH, case.clipping)
-            much.differentiate(step % (NOISY_STEPS // 2), np.array([], dtype=np.int64), 1.0)
+            much.differentiate(step % (NOISY_STEPS // 2), np.array([], dtype=np.int64))
             steps.append({_place(name, p): to_local(p.grad).flatten() for name, p in group.parameters.items()})
     noise = {place: EXPECTED * torch.stack([step[place] for step in steps]).numpy() for place in steps[0]}
     return Found(case, sums, noise)
@@ -177,8 +178,8 @@ def one_at_a_time(name: ModelName, clipping: Clipping, per_person: bool) -> list
     return sums
 
 
-def _sums(group: Group, method: ClusterDPSGD, step: int, sample: list[int]) -> dict[str, np.ndarray]:
-    method.differentiate(step, np.array(sample, dtype=np.int64), 1.0)
+def _sums(group: Group, method: DpSgd, step: int, sample: list[int]) -> dict[str, np.ndarray]:
+    method.differentiate(step, np.array(sample, dtype=np.int64))
     return {name: EXPECTED * _whole(p.grad) for name, p in group.parameters.items()}
 
 

@@ -10,7 +10,7 @@ import torch
 from cluster_cases import BY_SEQUENCE, CPU, whole_state
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
-from foedus.client_sdk.cluster.training.dpsgd import ClusterDPSGD
+from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
 from foedus.client_sdk.cluster.training.trainer import train
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.dpsgd.tuning.step import RoundTuning
@@ -88,7 +88,7 @@ def train_and_measure(cases, all_terms):
         module.load_state_dict({k: torch.tensor(v) for k, v in task.initial(1).arrays().items()}, strict=False)
         mesh, settings = make_mesh(case.layout, "cpu"), ClusterSettings(micro_batch_size=AT_ONCE)
         model = parallelize_model(task, mesh, settings, job.training, CPU, data.batch(range(2)), model=module)
-        method = ClusterDPSGD(model, task, data, job.seed, terms, AT_ONCE, task.find_people(data.examples), tuning)
+        method = build_rank_dp_sgd(model, task, data, job.seed, terms, AT_ONCE, task.find_people(data.examples), tuning)
         train(model, data, job, AT_ONCE, method=method)
         results.append((whole_state(model.parts), tuning.finish(method)))
     return results

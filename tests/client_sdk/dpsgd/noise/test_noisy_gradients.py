@@ -19,15 +19,16 @@ def make_mechanism(noise_multiplier=1.0, clipping="flat", noise=None):
     return DpSgdMechanism(DpSgdParameters(privacy, 6400, BATCH, 10, noise_multiplier), noise or GaussianNoise())
 
 
-def noisy_sums(mechanism, sums, within=0):
+def noisy_sums(mechanism, sums):
     size = sum(value.numel() for value in sums.values())
     copies = {name: value.clone() for name, value in sums.items()}
-    gradients = mechanism.privatize(sums, size, BATCH, lambda: (copies, torch.tensor(within)))
-    return {name: BATCH * value for name, value in gradients.items()}
+    with mechanism.prepare_noise(sums) as add_noise:
+        add_noise(copies, mechanism.deviation(size))
+    return copies
 
 
-def draw(mechanism, size=20_000, within=0):
-    return noisy_sums(mechanism, {"w": torch.zeros(size, dtype=torch.float64)}, within)["w"]
+def draw(mechanism, size=20_000):
+    return noisy_sums(mechanism, {"w": torch.zeros(size, dtype=torch.float64)})["w"]
 
 
 def count_repeats(*noises):
@@ -58,17 +59,21 @@ def test_every_bucket_has_noise_of_its_own(monkeypatch):
 
 
 def test_a_step_that_is_repeated_gets_new_noise():
-    def fail():
-        raise MemoryError
-
     mechanism = make_mechanism()
     twin = make_mechanism(noise=GaussianNoise(mechanism.noise.secret))
     first, lost = draw(twin), draw(twin)
     assert torch.equal(draw(mechanism), first)
-    with pytest.raises(MemoryError):
-        mechanism.privatize({"w": first}, len(first), BATCH, fail)
+    with pytest.raises(MemoryError), mechanism.prepare_noise({"w": first}):
+        raise MemoryError
     sharing = make_mechanism(noise=mechanism.noise)
     assert count_repeats(first, lost, draw(mechanism), draw(sharing)) < 10
+
+
+def test_the_noise_of_a_step_cannot_be_added_twice():
+    with make_mechanism().prepare_noise({"w": torch.zeros(3)}) as add_noise:
+        add_noise({"w": torch.zeros(3)}, 1.0)
+        with pytest.raises(ValueError, match="shorter"):
+            add_noise({"w": torch.zeros(3)}, 1.0)
 
 
 def test_a_forked_process_cannot_continue_the_noise():
@@ -78,7 +83,7 @@ def test_a_forked_process_cannot_continue_the_noise():
     if not child:
         status = 1
         try:
-            mechanism.privatize({"w": torch.zeros(1)}, 1, 0, lambda: ({"w": torch.zeros(1)}, 0))
+            draw(mechanism, 1)
         except RuntimeError as error:
             status = 0 if "forked process" in str(error) else 2
         finally:
@@ -91,19 +96,15 @@ def test_noise_follows_the_adaptive_clip_norm():
     mechanism, ratios = make_mechanism(clipping="adaptive"), []
     for _ in range(8):
         clip_norm = mechanism.clip_norm
-        ratios.append(float(draw(mechanism, within=BATCH).std()) / clip_norm)
+        ratios.append(float(draw(mechanism).std()) / clip_norm)
+        mechanism.adapt(BATCH, BATCH)
     assert mechanism.clip_norm < 0.6
     # Andrew et al. 2021, theorem 1, with a count deviation of a twentieth of the batch size.
     assert ratios == pytest.approx([(1 - (2 * BATCH / 20) ** -2) ** -0.5] * 8, rel=0.025)
 
 
 def test_a_cpu_step_starts_no_thread():
-    names = []
-
-    def clip():
-        names.extend(thread.name for thread in threading.enumerate())
-        return {"w": torch.zeros(100)}, 0
-
-    make_mechanism().privatize({"w": torch.zeros(100)}, 100, 0, clip)
+    with make_mechanism().prepare_noise({"w": torch.zeros(100)}):
+        names = [thread.name for thread in threading.enumerate()]
     assert names
     assert not [name for name in names if name.startswith("foedus-noise")]

@@ -169,7 +169,7 @@ def test_the_run_warns_of_drowned_gradients_and_of_a_learning_rate_from_plain_tr
 
 
 def test_a_long_step_reports_while_it_runs(monkeypatch):
-    monkeypatch.setattr("foedus.client_sdk.dpsgd.step.CHECK_SECONDS", 0.0)
+    monkeypatch.setattr("foedus.client_sdk.dpsgd.feed.CHECK_SECONDS", 0.0)
     labels, reports = torch.arange(40) % 2, []
     task = make_task(lambda: nn.Linear(2, 2), ClassificationLoss(), torch.randn(40, 2), labels, examples_at_once=4)
     task.private_terms(make_job(1))

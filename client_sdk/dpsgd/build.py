@@ -1,0 +1,59 @@
+"""Prepare a model for DP-SGD: choose its clipper, its physical batch size and the encoders to cache."""
+
+from __future__ import annotations
+
+from ..people.identifiers import People
+from ..task import DpSgdParameters
+from ..training.loading import Batches
+from .checks.probe import Runner
+from .checks.validation import choose_path
+from .encoder_cache.encoders import disable_frozen_dropout
+from .encoder_cache.runner import cache_encoders
+from .encoder_cache.store import OutputStore
+from .losses import Losses
+from .ranks import Ranks
+from .step import DpSgd
+from .tuning.step import RoundTuning
+
+
+def build_dp_sgd(
+    runner: Runner,
+    ranks: Ranks,
+    data: Batches,
+    losses: Losses,
+    terms: DpSgdParameters,
+    *,
+    seed: int,
+    at_once: int | None,
+    scales_loss: bool,
+    people: People | None,
+    tuning: RoundTuning | None,
+    store: OutputStore,
+    settings: object,
+) -> DpSgd:
+    """Return the step for the runner's model. See ``DpSgd`` and ``cache_encoders`` for the arguments.
+
+    Raises:
+        ConfigError: the model or the loss does not support DP-SGD.
+    """
+    module = runner.model
+    if terms.privacy.tune == "auto":
+        disable_frozen_dropout(module)
+    path = choose_path(module, data, losses, at_once, runner)
+    return DpSgd(
+        module,
+        data,
+        losses.loss,
+        losses.example_losses,
+        terms,
+        path.build(module),
+        path.at_once,
+        seed=seed,
+        writes_frozen=path.writes_frozen,
+        people=people,
+        tuning=tuning,
+        scales_loss=scales_loss,
+        runner=runner,
+        cache=cache_encoders(runner, data, losses, path, store, settings),
+        ranks=ranks,
+    )

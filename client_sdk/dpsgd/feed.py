@@ -1,0 +1,146 @@
+"""Supply one replica with the micro-batches of its share of a Poisson sample."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+import numpy as np
+
+from ..training.loading import Batches, Load, Prefetcher
+from ..training.schedule import Indices, step_seed
+from .failures import FailureLog
+from .hooks import UnbatchableError
+from .ranks import Ranks
+from .sampling import MicroBatch, PoissonSampler, list_loads
+from .units import EMPTY_GROUP, UnitClipper
+
+CHECK_SECONDS = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """The assignment of sampled units to this replica, and the seeds with which it loads their examples.
+
+    Attributes:
+        units: Groups the examples by privacy unit.
+        ranks: The processes that divide the sample.
+        secret: The secret from which the seeds derive.
+        seed: The job's public seed.
+        secret_seeds: See ``micro_batches``.
+        is_fixed: Whether a unit always goes to the same replica, whose cache then holds it. Otherwise the sample is
+            divided evenly. All ranks must agree, or a unit could count twice.
+    """
+
+    units: UnitClipper
+    ranks: Ranks
+    secret: bytes = field(repr=False)
+    seed: int
+    secret_seeds: bool
+    is_fixed: bool
+
+    def select(self, sample: Indices) -> Indices:
+        """Return this replica's units."""
+        if self.is_fixed:
+            return np.extract(sample % self.ranks.num_replicas == self.ranks.replica, sample)
+        return sample[self.ranks.replica :: self.ranks.num_replicas]
+
+    def list_own_loads(self, step: int, sample: Indices) -> list[Load[list[MicroBatch]]]:
+        """Return the loads of this replica's units."""
+        return self.units.list_loads(self.select(sample), partial(self.list_loads, step))
+
+    def list_loads(self, step: int, examples: Indices) -> list[Load[list[MicroBatch]]]:
+        """Return the loads of some examples, one per physical batch."""
+        seed = step_seed(self.seed, step)
+        return list_loads(examples, self.units.limit, self.secret, seed, secret_seeds=self.secret_seeds)
+
+
+class Feed:
+    """Draws Poisson samples, loads this replica's micro-batches, and divides those that raise.
+
+    Replicas in lockstep also get padding: a micro-batch of size 0, which is run but not counted.
+
+    Attributes:
+        units: Clips the micro-batches.
+        data_seconds: The time that the latest sample took to load.
+    """
+
+    def __init__(self, data: Batches, share: Share) -> None:
+        self._data, self._share, self._ranks, self.units = data, share, share.ranks, share.units
+        self._prefetcher = Prefetcher(data, share.list_own_loads)
+        self._failures, self._is_retrying = FailureLog(), False
+        self.data_seconds = 0.0
+
+    def draw_samples(self, num_units: int, rate: float, steps: range) -> Iterator[tuple[int, Indices]]:
+        """Yield each step with its Poisson sample, which is the same on all ranks. Closing this stops the workers."""
+        sampler = PoissonSampler(num_units, rate, self._ranks.draw_secret())
+        return self._prefetcher.follow((step, sampler.draw()) for step in steps)
+
+    def load(self, step: int, sample: Indices) -> Iterator[MicroBatch]:
+        """Yield this replica's micro-batches. A long step reports progress, and can be cancelled."""
+        self.data_seconds, checked = 0.0, time.monotonic()
+        groups = self.units.list_groups(self._share.select(sample))
+        groups += [EMPTY_GROUP] * (self._ranks.max_in_lockstep(len(groups)) - len(groups))
+        loaded = self._failures.drop_unloaded(self._prefetcher.take(step, sample))
+        for part in self.units.feed(groups, loaded, partial(self._pad, step, sample)):
+            if time.monotonic() - checked >= CHECK_SECONDS:
+                self._data.check()
+                checked = time.monotonic()
+            yield part
+
+    def retry(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
+        """Yield smaller micro-batches with the examples of one that raised. A single example is logged and dropped.
+
+        The examples are loaded again, because the failed pass may have changed its input.
+        """
+        if self._ranks.in_lockstep:
+            return self._retry_together(step, part, error)
+        return self._retry_alone(step, part, error)
+
+    def _retry_alone(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
+        if part.size == 1:
+            self._failures.add(part, error)
+            return
+        num_chunks = 2  # halving finds a faulty example in a few passes
+        if isinstance(error, UnbatchableError):
+            num_chunks = part.size
+        for chunk in np.array_split(np.array(part.members), num_chunks):
+            for parts in self._failures.drop_unloaded(load(self._data) for load in self._share.list_loads(step, chunk)):
+                yield from parts
+
+    def _retry_together(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
+        """Repeat a pass that the replicas abandoned, with each of its examples alone on all replicas.
+
+        Only an example's own replica counts it. An error in such a pass can have no other cause than that example.
+        """
+        if self._is_retrying:
+            if part.size or part.error:
+                self._failures.add(part, error)
+            return
+        self._is_retrying = True
+        for replica, members in enumerate(self._ranks.gather_indices(part.members[: part.size])):
+            for index in members:
+                single = self._load_single(step, index)
+                if replica != self._ranks.replica:
+                    single = replace(single, size=0)
+                yield single
+        self._is_retrying = False
+
+    def _pad(self, step: int, sample: Indices, parts: Iterator[MicroBatch]) -> Iterator[MicroBatch]:
+        while True:
+            began = time.perf_counter()
+            part = next(parts, None)
+            self.data_seconds += time.perf_counter() - began
+            if not self._ranks.max_in_lockstep(int(part is not None)):
+                return
+            yield part or self._load_padding(step, sample)
+
+    def _load_padding(self, step: int, sample: Indices) -> MicroBatch:
+        examples = np.concatenate([group.examples for group in self.units.list_groups(sample[:1])])
+        return replace(self._load_single(step, int(examples[0])), size=0)
+
+    def _load_single(self, step: int, index: int) -> MicroBatch:
+        (load,) = self._share.list_loads(step, np.array([index]))
+        return load(self._data)[0]
