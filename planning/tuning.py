@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterator
 
-from ..algorithms.tuning.algorithm import AutoTune, choose_units
+from ..algorithms.tuning.algorithm import AutoTune, choose_units, list_measured_rounds
 from ..core.conflict import Conflict
 from ..core.notice import Notice
 from ..core.parameters import STATISTICS
@@ -29,9 +29,18 @@ def add_tuning_algorithm(plan: Plan, *, compatible: bool = False) -> Plan:
     if not plan.is_tuned or plan.algorithm is not None:
         return plan
     table, units = {"name": AutoTune.name}, choose_units(plan)
+    if plan.gossip is not None:  # the sites exchange models, not steps
+        units = None
     if units and (plan.aggregator.name == AGREEMENT or not compatible):
         table["units"] = units
     return plan.model_copy(update={"algorithm": AlgorithmPlan.model_validate(table)})
+
+
+def is_measured_round(plan: Plan, number: int) -> bool:
+    """Return whether the sites of a fitted plan measure in a round. The settings change only after such a round."""
+    if not plan.is_tuned or plan.algorithm is None:
+        return False
+    return number in list_measured_rounds(int(plan.algorithm.options.get("rounds", plan.rounds)))
 
 
 def check_rule_coordinates(plan: Plan, outdated: Collection[str]) -> Iterator[Notice]:
@@ -39,7 +48,9 @@ def check_rule_coordinates(plan: Plan, outdated: Collection[str]) -> Iterator[No
     if plan.aggregator.name == "mean" or plan.algorithm is None or "units" in plan.algorithm.options:
         return
     fix = 'use a built-in rule with protection = "auto", and without weighting, clip_norm or reject_norm'
-    if choose_units(plan) and outdated:
+    if plan.gossip is not None:
+        fix = 'set coordinator = "synchronous"'
+    elif choose_units(plan) and outdated:
         fix = f"upgrade foedus at {format_sites(sorted(outdated))}, and submit again"
     elif choose_units(plan):
         fix = "submit the plan without [algorithm]"
@@ -68,10 +79,15 @@ def list_tuning_conflicts(plan: Plan) -> Iterator[Conflict]:
     algorithm = plan.algorithm.name if plan.algorithm else AutoTune.name
     checks = {
         "rounds": (plan.rounds < 2, "the first round only estimates statistics", "set rounds to 2 or more"),
-        "coordinator": (
-            plan.coordinator != "synchronous",
-            "all sites must use the same statistics in a round",
-            f'set coordinator = "synchronous", or {_BY_HAND}',
+        "fedasync": (
+            plan.buffer is not None and plan.buffer.algorithm == "fedasync",
+            "the steps are chosen for a mean of updates, which FedAsync does not take",
+            f'set buffer.algorithm = "fedbuff", or {_BY_HAND}',
+        ),
+        "cyclic": (
+            plan.gossip is not None and plan.gossip.topology == "cyclic",
+            'all sites must measure in the same round, but under topology "cyclic" only one has the model',
+            f'set gossip.topology = "full", or {_BY_HAND}',
         ),
         "algorithm": (
             algorithm != AutoTune.name,
@@ -102,6 +118,9 @@ def describe_tuning(plan: Plan) -> Iterator[Notice]:
     ]
     if privacy.tunes("steps") and not plan.shares_noise:
         sentences.append("A model whose hidden layers train from scratch takes more.")
+    if plan.buffer is not None:
+        measured = ", ".join(map(str, list_measured_rounds(plan.rounds)))
+        sentences.append(f"The rounds that measure ({measured}) wait for all sites.")
     if privacy.tunes("batch_size"):
         sentences.append("Each site derives its batch size from its number of records.")
     if privacy.tunes("learning_rate") and not plan.shares_noise:

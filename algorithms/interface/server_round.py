@@ -62,6 +62,7 @@ class ServerRound:
         num_updates: The number of updates, including those that the rule left out.
         is_robust: The aggregation rule tolerates Byzantine sites.
         pause: Shows the operator a warning, and pauses the run after this round. A run is paused only once for this.
+        is_buffered: The updates are those of the first sites to finish, in an asynchronous run.
     """
 
     number: int
@@ -80,3 +81,4 @@ class ServerRound:
     num_updates: int = 0
     is_robust: bool = False
     pause: Callable[[str], None] = lambda _text: None
+    is_buffered: bool = False

@@ -110,6 +110,8 @@ class AutoTune(Algorithm):
             raise ConfigError(f"algorithm {self.name!r} needs the model's layout")
         update_D = self._convert_update(state, round.layout, round.update_D)
         if state and round.number not in list_measured_rounds(self.rounds):
+            if round.is_buffered:
+                update_D = update_D * np.float32(self._scale_buffer(state, round))
             return update_D, state
         structure = find_structure(round.layout)
         measurement_noise, training_noise = _read_noise(round.extras)
@@ -146,7 +148,16 @@ class AutoTune(Algorithm):
             "share": np.array([scales.share], np.float32),
             "body": np.array([body.norm], np.float32),
             NOISE: np.array([training_noise], np.float32),
+            "sites": np.array([len(round.sites)], np.float32),
         }
+
+    def _scale_buffer(self, state: Tensors, round: ServerRound) -> float:
+        """Return the factor that leaves a mean of fewer or smaller sites with the planned noise."""
+        scale = math.sqrt(len(round.sites) / float(state["sites"][0]))
+        if self.units != "noise":  # in those units, all sites have the same noise
+            _, training_noise = _read_noise(round.extras)
+            scale *= float(state[NOISE][0]) / training_noise
+        return min(1.0, scale)
 
     def _convert_update(self, state: Tensors, layout: Layout, update_D: Vector) -> Vector:
         """Return the change of the weights for an aggregate of the sites' uploads."""

@@ -75,7 +75,8 @@ def test_other_plans_are_serialised_as_before():
     [
         ({"rounds": 1}, "set rounds to 2"),
         ({"algorithm": {"name": "fedprox", "mu": 0.1}}, "set training.proximal_mu"),
-        ({"coordinator": "asynchronous", "buffer": {"size": 3}}, "synchronous"),
+        ({"coordinator": "asynchronous", "buffer": {"size": 1, "algorithm": "fedasync"}}, "fedbuff"),
+        ({"coordinator": "gossip", "gossip": {"topology": "cyclic"}}, "only one has the model"),
         ({"training": {"optimizer": "adamw"}}, "or set training.learning_rate"),
         ({"privacy": {"tune": "auto", "noise_multiplier": 1.0}}, "give target_epsilon"),
         ({"privacy": None, "training": {"steps": 1}, "algorithm": "auto-tune"}, "set privacy.tune"),
