@@ -26,6 +26,7 @@ from .per_sample_gradients import (
 
 # Patch values in memory at a time: few enough for a CPU's cache, and enough to occupy a GPU.
 _CPU_CHUNK, _GPU_CHUNK = 1 << 18, 1 << 26
+_MIN_INDEXED = 8  # examples; an index of the patches costs as much as unfolding a few
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +83,16 @@ class ConvGradient:
         kernel = self.layer.shape[1:].numel() * groups
         chunk = _CPU_CHUNK if self.grad_B.is_cpu else _GPU_CHUNK
         size = max(1, chunk // max(1, kernel * self.grad_B.shape[2:].numel()))
-        for start in range(0, len(self.grad_B), size):
-            grad_B = self.grad_B[start : start + size]
-            padded_B = _pad(self.layer, self.input_B[start : start + size])
-            yield _unfold(self.layer, padded_B), grad_B.reshape(len(grad_B), groups, -1, grad_B[0, 0].numel())
+        index_GTI = None
+        if self.grad_B.is_cpu and min(size, len(self.grad_B)) >= _MIN_INDEXED:
+            index_GTI = _index_patches(self.layer, self.input_B)
+        for input_B, grad_B in zip(self.input_B.split(size), self.grad_B.split(size), strict=True):
+            padded_B = _pad(self.layer, input_B)
+            if index_GTI is None:
+                patches_BGIT = _unfold(self.layer, padded_B)
+            else:
+                patches_BGIT = padded_B.flatten(1).index_select(1, index_GTI.flatten()).view(-1, *index_GTI.shape).mT
+            yield patches_BGIT, grad_B.reshape(len(grad_B), groups, -1, grad_B.shape[2:].numel())
 
 
 def kernel_gradient(layer: Convolution, input_B: Tensor, grad_B: Tensor) -> PerSampleGradient:
@@ -105,7 +112,7 @@ def _squared_norms(patches_BGIT: Tensor, grad_BGOT: Tensor) -> Tensor:
 
 
 def _pad(layer: Convolution, input_B: Tensor) -> Tensor:
-    if layer.padding == "valid":
+    if layer.padding == "valid" or not any(layer.padding):
         return input_B
     spans = [d * (k - 1) for d, k in zip(layer.dilation, layer.shape[2:], strict=True)]
     sides = (
@@ -125,3 +132,13 @@ def _unfold(layer: Convolution, padded_B: Tensor) -> Tensor:
     # views is [B, groups, inputs, *positions, *kernel]. Move positions last, so that whole rows are copied.
     order = (0, 1, 2, *range(3 + dims, 3 + 2 * dims), *range(3, 3 + dims))
     return views.permute(order).flatten(3 + dims).flatten(2, 2 + dims)
+
+
+def _index_patches(layer: Convolution, input_B: Tensor) -> Tensor:
+    """Return the place of each patch value in a padded example, [G, T, I].
+
+    The rows of a small feature map are so short that a CPU gathers their values faster than it copies them.
+    """
+    shape = _pad(layer, input_B[:1]).shape
+    places = torch.arange(shape.numel(), device=input_B.device).view(shape)
+    return _unfold(layer, places)[0].mT.contiguous()

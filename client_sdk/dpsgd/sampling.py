@@ -10,7 +10,7 @@ contents. Loading and batched forward passes use secret seeds, which make the dr
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -19,18 +19,16 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.utils.data import TensorDataset, default_collate
 
 from ...core.memory import is_out_of_memory
 from ...errors import ConfigError
 from ...privacy.mechanisms.poisson import PoissonSampler as PoissonSampler
-from ..people.columns import CollateWithoutPerson
 from ..training.batch_types import batch_leaves, batch_structure, map_batch
-from ..training.examples import read_examples
-from ..training.loading import Collate, Load
+from ..training.loading import Load
 from ..training.rng import seed_everything
 from ..training.schedule import Indices
 from ..training.trainer import Batches
+from .stacking import gather_batch, is_stacking, stack_examples
 
 
 def split_batch(indices: NDArray[np.int64], most: int) -> list[NDArray[np.int64]]:
@@ -38,9 +36,6 @@ def split_batch(indices: NDArray[np.int64], most: int) -> list[NDArray[np.int64]
     if most < 1:
         raise ConfigError(f"a physical batch needs at least one example, got {most}")
     return [indices[start : start + most] for start in range(0, len(indices), most)]
-
-
-_STACKING = (default_collate, torch.tensor, torch.stack)  # collate functions known to keep examples separate
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,9 +87,12 @@ def micro_batches(
 
     for part in split_batch(indices, limit):
         members = part.tolist()
-        if len(members) > 1 and _is_stacking(data.collate):
-            seed_everything(derive("data", members[0]), data.device)
-            if (batch := _stack_examples(host, members)) is not None:
+        if len(members) > 1 and is_stacking(data.collate):
+            batch = gather_batch(host, part)
+            if batch is None:
+                seed_everything(derive("data", members[0]), data.device)
+                batch = stack_examples(host, members)
+            if batch is not None:
                 yield MicroBatch(batch, len(members), derive("model", members[0]), members)
                 continue
         loaded = [load(index) for index in members]
@@ -104,32 +102,6 @@ def micro_batches(
             group = [singles[place] for place in places]
             batch, own = concatenate([one.batch for one in group]), [one.members[0] for one in group]
             yield MicroBatch(batch, len(own), group[0].seed, own)
-
-
-def _stack_examples(data: Batches, indices: Sequence[int]) -> Any:
-    """Collate examples in one call. Return None if one of them raises, or would change the dtype of the others."""
-    try:
-        if type(data.examples) is TensorDataset and data.collate is default_collate:
-            return list(data.examples[torch.tensor(indices)])  # the same batch, without a call per example
-        examples = read_examples(data.examples, indices, "never")
-        if type(data.examples) is not TensorDataset and len(set(map(_list_types, examples))) > 1:
-            return None
-        return data.collate(examples)
-    except Exception:  # noqa: BLE001  (loading the examples one at a time finds the cause)
-        return None
-
-
-def _list_types(example: Any) -> Hashable:
-    if isinstance(example, (tuple, list)):
-        return tuple(map(_list_types, example))
-    if isinstance(example, Mapping):
-        return tuple((key, _list_types(value)) for key, value in example.items())
-    kind: object = getattr(example, "dtype", type(example))
-    return kind
-
-
-def _is_stacking(collate: Collate) -> bool:
-    return (collate.collate if isinstance(collate, CollateWithoutPerson) else collate) in _STACKING
 
 
 def list_loads(
