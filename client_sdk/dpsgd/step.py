@@ -31,6 +31,8 @@ from .sampling import MicroBatch
 from .tuning.step import RoundTuning
 from .units import UnitClipper
 
+CPU_BATCH_SIZE = 512  # a larger physical batch loses more time to page faults than it saves in calls
+
 _Clip = Callable[[UnitClipper, MicroBatch, ClipBound], ClippedSums]
 
 
@@ -49,7 +51,7 @@ class DpSgd:
         losses: One loss per example, used instead of ``loss``. Without it, examples are processed one at a time.
         terms: The DP-SGD parameters that were charged to the ledger.
         clipper: Computes sums of clipped gradients.
-        at_once: Largest physical batch, or None for no limit.
+        at_once: Largest physical batch. By default it is ``CPU_BATCH_SIZE`` on a CPU, and unlimited on a GPU.
         noise: Replaces the secret noise source, for audits.
         seed: The job's public seed.
         writes_frozen: Whether the forward pass may write frozen parameters, which then have to be restored.
@@ -217,9 +219,12 @@ class DpSgd:
             return 1
         if self.at_once:
             return self.at_once
+        limit = sys.maxsize
+        if self.data.device.type == "cpu":
+            limit = CPU_BATCH_SIZE
         if self.people:  # one person may have more examples than fit in memory
-            return self.terms.batch_size
-        return sys.maxsize
+            return min(limit, self.terms.batch_size)
+        return limit
 
     def _get_shards(self) -> dict[str, Tensor]:
         return {name: self.ranks.get_shard(parameter) for name, parameter in self._parameters.items()}
