@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Annotated, Literal
 
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
 from pydantic import Field, PositiveInt, SecretStr, field_validator, model_validator
 
 from ..core.configuration import Settings, load
@@ -17,6 +16,7 @@ from ..core.files import lock_folder
 from ..errors import AttestationFailed, ConfigError
 from ..plan import Decay, Name
 from ..privacy.attestation.chain import parse_certificate
+from ..privacy.attestation.encoding import split_certificates
 from ..privacy.attestation.evidence import Reference
 from ..protos.address import MAX_ADDRESSES, split_address
 
@@ -101,9 +101,8 @@ class AttestationSettings(Settings):
     def parse_roots(self) -> list[x509.Certificate]:
         """Return the trusted certificates, or raise ValueError."""
         try:
-            roots = x509.load_pem_x509_certificates(self.roots.encode())
-            return [parse_certificate(root.public_bytes(Encoding.DER)) for root in roots]
-        except (ValueError, x509.InvalidVersion, AttestationFailed):
+            return [parse_certificate(root) for root in split_certificates(self.roots.encode())]
+        except (ValueError, AttestationFailed):
             raise ValueError('roots must hold valid PEM certificates; paste their text between """ and """') from None
 
 

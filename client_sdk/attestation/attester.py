@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Final
 
 import grpc
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from ...core.files import storage_errors
 from ...core.inputs import read_bytes
 from ...core.logs import log_event
 from ...errors import AccessDenied, AttestationFailed, ConfigError, ProtocolError, VersionMismatch
 from ...planning.tabular import TASK_NAME
+from ...privacy.attestation.chain import parse_certificate
+from ...privacy.attestation.encoding import split_certificates
 from ...privacy.attestation.evidence import LAST_BOOT_PCR, TOKEN_KEY, CodeDigests, compute_qualifying_data
 from ...privacy.pki.certificates import fingerprint, key_sha256
 from ...protos.bounds import require_digest, require_size
@@ -128,14 +128,13 @@ class Prover:
     def _read_file(self, name: str) -> list[bytes]:
         path = self._home.path / name
         try:
-            data = read_bytes(path)
-            found = (
-                x509.load_pem_x509_certificates(data) if b"-----" in data else [x509.load_der_x509_certificate(data)]
-            )
-        except (ConfigError, ValueError, x509.InvalidVersion) as error:
+            found = split_certificates(read_bytes(path))
+            for certificate in found:
+                parse_certificate(certificate)
+        except (ConfigError, ValueError, AttestationFailed) as error:
             problem = str(error) if isinstance(error, ConfigError) else f"{path} holds no PEM or DER certificate"
             raise AttestationFailed(problem, hint="correct the path under [attestation] in site.toml") from None
-        return [certificate.public_bytes(Encoding.DER) for certificate in found]
+        return found
 
 
 def measure_code(home: SiteHome, config: SiteConfig) -> CodeDigests:

@@ -6,15 +6,17 @@ The path validator of ``cryptography`` 42 enforces the rules for TLS servers, wh
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final, TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 
 from ...errors import AttestationFailed
+from .encoding import read_signed_bytes, repair_certificate
 from .structures import PublicKey
 
 E = TypeVar("E", bound=x509.ExtensionType)
@@ -24,9 +26,12 @@ MAX_CERTIFICATE_BYTES: Final = 8192
 ENDORSEMENT_USAGE: Final = x509.ObjectIdentifier("2.23.133.8.1")  # tcg-kp-EKCertificate
 ATTESTATION_USAGE: Final = x509.ObjectIdentifier("2.23.133.8.3")  # tcg-kp-AIKCertificate
 TPM_MANUFACTURER: Final = x509.ObjectIdentifier("2.23.133.2.1")  # tcg-at-tpmManufacturer
+GOOGLE_INSTANCE: Final = x509.ObjectIdentifier("1.3.6.1.4.1.11129.2.1.21")  # the virtual machine of a Google vTPM
 
 _UNREADABLE = (
     ValueError,
+    KeyError,
+    TypeError,
     UnsupportedAlgorithm,
     x509.InvalidVersion,
     x509.DuplicateExtension,
@@ -45,9 +50,10 @@ def verify_chain(chain: Sequence[bytes], roots: Sequence[x509.Certificate], now:
     if not 1 <= len(chain) <= MAX_CERTIFICATES:
         raise AttestationFailed(f"the site sent {len(chain)} TPM certificates, expected 1 to {MAX_CERTIFICATES}")
     leaf, *intermediates = map(parse_certificate, chain)
+    originals = dict(zip([leaf, *intermediates], chain, strict=True))
     moment, current, depth = datetime.fromtimestamp(now, UTC), leaf, 0
     while True:
-        signers = [one for one in (*roots, *intermediates) if _has_issued(one, current)]
+        signers = [one for one in (*roots, *intermediates) if _has_issued(one, current, originals[current])]
         if not signers:
             raise AttestationFailed(
                 f"the TPM's certificate does not lead to a trusted root: the issuer {_name(current.issuer)} is unknown",
@@ -76,15 +82,22 @@ def verify_chain(chain: Sequence[bytes], roots: Sequence[x509.Certificate], now:
 
 
 def parse_certificate(der: bytes) -> x509.Certificate:
-    """Parse a certificate, including the fields that ``cryptography`` reads lazily, or raise AttestationFailed."""
+    """Parse a certificate, or a repaired copy if it is not strict DER. Otherwise raise AttestationFailed."""
     if len(der) > MAX_CERTIFICATE_BYTES:
         raise AttestationFailed(f"a TPM certificate has {len(der)} bytes, expected at most {MAX_CERTIFICATE_BYTES}")
+    with suppress(*_UNREADABLE):
+        return _parse_strictly(der)
     try:
-        certificate = x509.load_der_x509_certificate(der)
-        _ = certificate.subject, certificate.issuer, certificate.extensions, certificate.public_key()
-        _ = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    except (*_UNREADABLE, KeyError, TypeError) as error:
+        return _parse_strictly(repair_certificate(der))
+    except _UNREADABLE as error:
         raise AttestationFailed(f"a TPM certificate is malformed: {error!s:.200}") from None
+
+
+def _parse_strictly(der: bytes) -> x509.Certificate:
+    """Parse a certificate, including the fields that ``cryptography`` reads lazily."""
+    certificate = x509.load_der_x509_certificate(der)
+    _ = certificate.subject, certificate.issuer, certificate.extensions, certificate.public_key()
+    _ = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     return certificate
 
 
@@ -124,12 +137,32 @@ def read_endorsement_key(certificate: x509.Certificate) -> rsa.RSAPublicKey:
     return key
 
 
-def _has_issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
+def _has_issued(issuer: x509.Certificate, certificate: x509.Certificate, original: bytes) -> bool:
     try:
-        certificate.verify_directly_issued_by(issuer)
+        signed = read_signed_bytes(original)
+        if signed == certificate.tbs_certificate_bytes:
+            certificate.verify_directly_issued_by(issuer)
+        else:
+            _verify_repaired(issuer, certificate, signed)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
     return True
+
+
+def _verify_repaired(issuer: x509.Certificate, certificate: x509.Certificate, signed: bytes) -> None:
+    """Make the checks of ``verify_directly_issued_by`` on the bytes that the issuer signed."""
+    if certificate.issuer != issuer.subject:
+        raise ValueError("the certificate names another issuer")
+    key, scheme = issuer.public_key(), certificate.signature_algorithm_parameters
+    digest = certificate.signature_hash_algorithm
+    if digest is None:
+        raise UnsupportedAlgorithm("the signature is neither RSA nor ECDSA")
+    if isinstance(key, rsa.RSAPublicKey) and isinstance(scheme, padding.PKCS1v15 | padding.PSS):
+        key.verify(certificate.signature, signed, scheme, digest)
+    elif isinstance(key, ec.EllipticCurvePublicKey) and isinstance(scheme, ec.ECDSA):
+        key.verify(certificate.signature, signed, scheme)
+    else:
+        raise UnsupportedAlgorithm("the signature algorithm does not match the issuer's key")
 
 
 def _find_flaw(issuer: x509.Certificate, certificate: x509.Certificate, num_intermediates: int) -> str:
@@ -148,6 +181,8 @@ def _find_flaw(issuer: x509.Certificate, certificate: x509.Certificate, num_inte
 
 
 def _names_tpm(certificate: x509.Certificate) -> bool:
+    if any(extension.oid == GOOGLE_INSTANCE for extension in certificate.extensions):
+        return True
     alternatives = _find(certificate, x509.SubjectAlternativeName)
     names = alternatives.get_values_for_type(x509.DirectoryName) if alternatives else []
     return any(name.get_attributes_for_oid(TPM_MANUFACTURER) for name in names)

@@ -78,6 +78,13 @@ def test_the_site_outlives_a_worker_that_runs_out_of_memory() -> None:
     assert unit("foedus-site")["Service"]["OOMPolicy"] == ["continue"]
 
 
+def test_the_site_sees_the_tpm_and_starts_without_one() -> None:
+    service = unit("foedus-site")["Service"]
+    assert service["BindPaths"] == ["-/dev/tpmrm0"]
+    assert service["DeviceAllow"] == ["/dev/tpmrm0 rw"]
+    assert "SupplementaryGroups" not in service, "a unit does not start if the group is missing"
+
+
 def with_a_command_that_exists(name: str, folder: Path) -> Path:
     path = folder / f"{name}.service"
     path.write_text(re.sub(r"^ExecStart=\S+", "ExecStart=/bin/true", (DEPLOY / path.name).read_text(), flags=re.M))
