@@ -39,7 +39,7 @@ class ClippingPath:
 
     Attributes:
         build: makes the clipper for a model.
-        at_once: the largest number of examples in one forward pass; None for no limit.
+        at_once: the largest number of examples in one forward pass; None for the default of ``DpSgd``.
         writes_frozen: whether the forward pass writes frozen parameters.
     """
 
