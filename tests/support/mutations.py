@@ -57,6 +57,15 @@ MUTATIONS = {
         "certificate.verify_directly_issued_by(issuer)",
         "pass",
     ),
+    "unsigned-repaired-certificate": Mutation(
+        "chain._verify_repaired", "test_every_byte_of_a_repaired_certificate_is_authenticated"
+    ),
+    "gather-ignores-custom-access": Mutation(
+        "stacking._gather_columns",
+        "test_custom_code_and_unequal_examples_do_not_affect_other_examples",
+        "_reads_like(",
+        "isinstance(",
+    ),
     "endorsement-key-outside-a-tpm": Mutation(
         "chain.read_endorsement_key",
         "test_without_an_extended_usage_an_endorsement_certificate_must_name_a_tpm",
