@@ -50,6 +50,10 @@ def test_attestation_is_measured() -> None:
     assert measured["endorsement key"]["bytes"] > measured["attestation key"]["bytes"] > 1000
 
 
+def test_large_batches_are_measured() -> None:
+    assert list(rows("large_batches", "--sizes", "16", "--repeats", "1")) == ["linear, 16", "CNN, 16"]
+
+
 def test_pooled_auc_is_measured() -> None:
     made = ran("pooled_metrics", "--draws", "2", "--classes", "2")
     assert made.returncode == 0, made.stderr
