@@ -9,14 +9,14 @@ from functools import partial
 from typing import Protocol, runtime_checkable
 
 from ..core.digest_cache import DigestCache
-from ..models.frozen_base import FrozenBase, Raw, hash_tensor
+from ..models.frozen_base import FrozenBase, Raw, hash_tensors
 from ..models.modelfile import Model
 from .task import Task
 
 
 @runtime_checkable
 class FrozenTask(Protocol):
-    """A task that can expose its frozen tensors without the copy that ``initial`` makes."""
+    """A task that can expose its frozen tensors without the cost of ``initial``."""
 
     def frozen_tensors(self) -> Mapping[str, Raw]:
         """Build the model as a job does, and return the bytes of its frozen tensors by name."""
@@ -62,7 +62,5 @@ def list_seed_independent(task: Task, model: Model, seed: int) -> list[str]:
 
     These are the pretrained weights. Random ones are not reproducible across machines and PyTorch versions.
     """
-    other = task.initial(seed + 1).frozen
-    if model.base is not None:
-        return [name for name, digest in model.base.digests.items() if hash_tensor(other[name]) == digest]
-    return [name for name in model.frozen if model.frozen[name] == other[name]]
+    other = hash_tensors(task.initial(seed + 1).frozen)
+    return [name for name, digest in hash_tensors(model.frozen).items() if other[name] == digest]

@@ -16,11 +16,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 
 from ..core.digest_cache import DigestCache, FileRange, locate_file, locate_mapped
+from ..core.file_views import read_blocks, release_pages
 from ..core.files import read_exactly, sha256_file, storage_errors, write
 from ..errors import BaseUnavailable, ConfigError, Corrupt, StoreError
 from .layout import Layout, Role, stored_bytes
@@ -28,6 +29,7 @@ from .layout import Layout, Role, stored_bytes
 Raw: TypeAlias = bytes | memoryview  # the little-endian, row-major bytes of a tensor
 
 NAMES_SHOWN = 3
+MAX_COPIED_BYTES = 16 << 20  # of a whole base
 _DIGEST = re.compile("[0-9a-f]{64}")
 
 
@@ -83,6 +85,13 @@ class Manifest:
         return {tensor.name: stored_bytes(tensor) for tensor in self.layout.of(Role.FROZEN)}
 
 
+class TensorViews(dict[str, Raw]):
+    """Views of tensors by name. Pickling or copying the mapping copies their bytes."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, ({name: bytes(raw) for name, raw in self.items()},)
+
+
 @dataclass(frozen=True, eq=False)
 class FrozenBase(Mapping[str, bytes]):
     """The ``frozen`` mapping of a model that names its base. Reading a tensor may raise ``BaseUnavailable``.
@@ -90,7 +99,7 @@ class FrozenBase(Mapping[str, bytes]):
     Attributes:
         manifest: The layout and the tensors' digests.
         store: The folder that may hold tensors, or None.
-        included: The tensors that came in the model's own file.
+        included: The tensors that came with the model. They may be views of a file or of a module's parameters.
         build: Returns the frozen tensors that the local task builds. They are used where their digests match.
         rechecks: If set, the code that loads the base appends checks for the caller to run once it has a result.
         verified: The file ranges that need not be hashed again.
@@ -98,7 +107,7 @@ class FrozenBase(Mapping[str, bytes]):
 
     manifest: Manifest
     store: Path | None = None
-    included: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    included: Mapping[str, Raw] = field(default_factory=dict, repr=False)
     build: Callable[[], Mapping[str, Raw]] | None = None
     rechecks: list[Callable[[], None]] | None = None
     verified: DigestCache = field(default_factory=DigestCache, repr=False)
@@ -134,13 +143,14 @@ class FrozenBase(Mapping[str, bytes]):
         source = None
         if name in self.included:
             target[:] = self.included[name]
+            release_pages(self.included[name])
         elif (path := self.find(name)) is not None:
             with suppress(StoreError):  # reported below
                 before = locate_file(path, len(target))
                 read_exactly(path, 0, target)
                 source = before
         if not self.verify(name, source, lambda: target):
-            raise BaseUnavailable(f"the stored copy of frozen tensor {name!r} is damaged")
+            raise self._damage_error(name)
 
     def verify(self, name: str, source: FileRange | None, read: Callable[[], Raw]) -> bool:
         """Return whether the bytes that ``read`` returns are the base's tensor.
@@ -196,6 +206,8 @@ class FrozenBase(Mapping[str, bytes]):
         for raw in self._list_candidates(name):
             if len(raw) == self.manifest.sizes[name] and hash_tensor(raw) == digest:
                 return raw
+        if name in self.included:
+            raise self._damage_error(name)
         raise self.mismatch_error([name])
 
     def __contains__(self, name: object) -> bool:
@@ -207,17 +219,25 @@ class FrozenBase(Mapping[str, bytes]):
     def __len__(self) -> int:
         return len(self.digests)
 
+    def _damage_error(self, name: str) -> BaseUnavailable:
+        if name not in self.included:
+            return BaseUnavailable(f"the stored copy of frozen tensor {name!r} is damaged")
+        return BaseUnavailable(
+            f"the frozen tensor {name!r} is damaged, or has changed since the model was loaded",
+            hint="load the model again, and do not overwrite its file or its checkpoint while it is in use",
+        )
+
     def _stamp_files(self) -> dict[str, tuple[int, int]]:
         return {path.name: _stamp(path) for path in filter(None, map(self.find, self))}
 
     def _list_candidates(self, name: str) -> Iterator[bytes]:
         if name in self.included:
-            yield self.included[name]
+            yield _copy_tensor(self.included[name])
         if (path := self.find(name)) is not None:
             with suppress(OSError):
                 yield path.read_bytes()
         if name in self._built:
-            yield bytes(self._built[name])
+            yield _copy_tensor(self._built[name])
 
     @cached_property
     def _built(self) -> Mapping[str, Raw]:
@@ -225,8 +245,29 @@ class FrozenBase(Mapping[str, bytes]):
 
 
 def hash_tensor(raw: Raw) -> str:
-    """Return the hex SHA-256 of a tensor's bytes."""
-    return hashlib.sha256(raw).hexdigest()
+    """Return the hex SHA-256 of a tensor's bytes. Those of a mapped file do not stay resident."""
+    blocks = read_blocks(raw)
+    digest = hashlib.sha256(next(blocks, b""))
+    for block in blocks:
+        digest.update(block)
+    return digest.hexdigest()
+
+
+def hash_tensors(tensors: Mapping[str, Raw]) -> Mapping[str, str]:
+    """Return the hex SHA-256 of each tensor by name. A ``FrozenBase`` is not read."""
+    if isinstance(tensors, FrozenBase):
+        return tensors.digests
+    return {name: hash_tensor(raw) for name, raw in tensors.items()}
+
+
+def view_base(layout: Layout, tensors: Mapping[str, Raw]) -> Mapping[str, bytes]:
+    """Return a model's ``frozen`` mapping, which copies the tensors only if they are small.
+
+    Otherwise it keeps the views with their digests, so a later change causes an error and never another model.
+    """
+    if sum(map(len, tensors.values())) <= MAX_COPIED_BYTES:
+        return {name: bytes(raw) for name, raw in tensors.items()}
+    return FrozenBase(Manifest(layout, hash_tensors(tensors)), included=TensorViews(tensors))
 
 
 def locate_tensors(tensors: Mapping[str, Raw]) -> dict[str, FileRange]:
@@ -245,6 +286,12 @@ def describe_tensors(names: Iterable[str]) -> str:
     listed = [repr(name) for name in names]
     more = f" and {len(listed) - NAMES_SHOWN} more" if len(listed) > NAMES_SHOWN else ""
     return f"tensor{'s' * (len(listed) > 1)} {', '.join(listed[:NAMES_SHOWN])}{more}"
+
+
+def _copy_tensor(raw: Raw) -> bytes:
+    copied = bytes(raw)
+    release_pages(raw)
+    return copied
 
 
 def _stamp(path: Path) -> tuple[int, int]:

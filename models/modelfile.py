@@ -32,10 +32,11 @@ import numpy as np
 import numpy.typing as npt
 
 from ..core.class_names import Names, format_names, parse_names, validate_names
+from ..core.file_views import map_file
 from ..core.files import atomic_write, sha256_file, storage_errors
 from ..errors import ConfigError, Corrupt, LayoutMismatch
 from .base_state import BaseState
-from .frozen_base import FrozenBase, Manifest, Raw, hash_tensor, is_digest
+from .frozen_base import FrozenBase, Manifest, Raw, TensorViews, hash_tensor, is_digest, view_base
 from .layout import Layout, Role, TensorSpec, first_not_finite
 from .layout import stored_bytes as stored_bytes
 from .layout import stored_dtype as stored_dtype
@@ -131,7 +132,7 @@ class Model:
         buffers_B: Floating-point buffers, float32.
         counters_C: Integer counters, int64.
         frozen: Raw little-endian bytes of each frozen tensor in its original dtype, by name. If the model only names
-            its base, this is a ``FrozenBase``, which reads and verifies a tensor on access.
+            its base, or has views of it, this is a ``FrozenBase``, which reads and verifies a tensor on access.
     """
 
     layout: Layout
@@ -142,7 +143,7 @@ class Model:
 
     @property
     def base(self) -> FrozenBase | None:
-        """The base that the model names by digest, or None if the model holds its frozen tensors."""
+        """The base that the model names by digest, or None if the model holds a copy of its frozen tensors."""
         return self.frozen if isinstance(self.frozen, FrozenBase) else None
 
     @staticmethod
@@ -330,6 +331,18 @@ class ModelFile:
                     held[tensor.name] = file.read(stored_bytes(tensor))
         frozen = held if self.base is None else FrozenBase(self.base.manifest, self.base.store, held)
         return replace(self.read_values(), frozen=frozen)
+
+    def view(self) -> Model:
+        """Like ``read``, but map the frozen tensors. The file may then be replaced or deleted, but not overwritten."""
+        with storage_errors(f"mapping {self.path}"):
+            content = map_file(self.path)
+        held, offsets = TensorViews(), self.offsets()
+        for tensor in self.layout.of(Role.FROZEN):
+            if tensor.name not in self.omitted:
+                held[tensor.name] = content[offsets[tensor.name] :][: stored_bytes(tensor)]
+        if self.base is None:
+            return replace(self.read_values(), frozen=view_base(self.layout, held))
+        return replace(self.read_values(), frozen=FrozenBase(self.base.manifest, self.base.store, held))
 
     def require_finite(self) -> None:
         """Raise ConfigError, naming the tensor, if a trainable value or buffer is NaN or infinite."""

@@ -20,6 +20,7 @@ from ...core.counts.layout import CountLayout
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
 from ...models.base_state import BaseState
+from ...models.frozen_base import view_base
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
 from ...privacy.guarantee import Unit
@@ -57,7 +58,7 @@ from ..training.base_state import read_base_state, require_base_state
 from ..training.batch_types import map_batch
 from ..training.checkpoint import Checkpoint
 from ..training.class_numbers import RenumberingCollate
-from ..training.conversion import frozen_parameters, load_model, module_to_layout, module_to_model
+from ..training.conversion import load_model, module_to_layout, module_to_model, view_frozen, view_module
 from ..training.datasets import (
     Data,
     distinct_examples,
@@ -66,11 +67,11 @@ from ..training.datasets import (
     open_batches,
     own_batch_size,
 )
-from ..training.frozen import view_bytes
 from ..training.loss_scale import LossScale
 from ..training.optimizer import OptimizerFactory
 from ..training.order import length_of
 from ..training.precision import needs_loss_scale
+from ..training.quantisation import disable_repacking
 from ..training.rng import isolated_randomness
 from ..training.schedule import list_rates, track_steps
 from ..training.trainer import (
@@ -362,10 +363,10 @@ class TorchTask:
         layout = self.layout()  # first, because the model function may draw a split and cache it
         labels = self.labels or choose_labels(self.describe_classes())
         module, state = self._build(seed), self.base_state
-        model = module_to_model(module, layout)
+        model = view_module(module, layout)
         if state.sha256 and read_base_state(module).sha256 != state.sha256:
             # The base is random. Sites keep their own state, such as its scales, so it must be the one that they build.
-            model = replace(model, frozen={name: bytes(raw) for name, raw in self.frozen_tensors().items()})
+            model = replace(model, frozen=view_base(layout, self.frozen_tensors()))
         return model.with_labels(labels).with_base_state(state.to_json())
 
     @property
@@ -386,7 +387,7 @@ class TorchTask:
 
     def frozen_tensors(self) -> Mapping[str, memoryview]:
         """Build the module, and return views of the bytes of its frozen parameters by name."""
-        return {name: view_bytes(tensor) for name, tensor in frozen_parameters(self.fresh()).items()}
+        return view_frozen(self.fresh())
 
     def run_on_zeros(self, module: nn.Module) -> None:
         """Call ``loss`` on the CPU with a training batch whose tensors are zeroed, to observe the order of layers."""
@@ -759,7 +760,9 @@ class TorchTask:
 
     def _build(self, seed: int) -> nn.Module:
         with isolated_randomness(seed, torch.device("cpu")), secret_splits():
-            return self.model()
+            module = self.model()
+        disable_repacking(module)
+        return module
 
     def load_module(self, model: Model) -> nn.Module:
         model.layout.require(self.layout(), f"task {self.name!r}")

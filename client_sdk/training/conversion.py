@@ -8,7 +8,7 @@ buffers stay at the site; see ``base_state`` for the check of those in a frozen 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cache
@@ -26,6 +26,7 @@ with explain_imports():
     from torch.nn.parameter import is_lazy
 
 from ...errors import ConfigError, InvalidUpdate
+from ...models.frozen_base import view_base
 from ...models.layout import Layout, Role, TensorSpec, first_not_finite
 from ...models.modelfile import Model
 from .base_state import is_wrapper
@@ -123,20 +124,33 @@ def module_to_model(module: nn.Module, layout: Layout, received: Model | None = 
     Raises:
         InvalidUpdate: a trainable value or a buffer is not finite.
     """
-    before = received.arrays() if received is not None else {}
+    if received is not None:
+        return Model.of(layout, _export_arrays(module, received.arrays()), received.frozen)
+    frozen = {name: bytes(raw) for name, raw in view_frozen(module).items()}
+    return Model.of(layout, _export_arrays(module, {}), frozen)
+
+
+def view_module(module: nn.Module, layout: Layout) -> Model:
+    """Like ``module_to_model``, but share a large frozen base with the module, which must leave it unchanged."""
+    return Model.of(layout, _export_arrays(module, {}), view_base(layout, view_frozen(module)))
+
+
+def view_frozen(module: nn.Module) -> dict[str, memoryview]:
+    """Return views of the bytes of the module's frozen parameters by name."""
+    return {name: view_bytes(tensor) for name, tensor in frozen_parameters(module).items()}
+
+
+def _export_arrays(module: nn.Module, before: Mapping[str, npt.NDArray[Any]]) -> dict[str, npt.NDArray[Any]]:
     arrays: dict[str, npt.NDArray[Any]] = {}
-    frozen: dict[str, bytes] = {}
     for name, tensor, role in _federated_tensors(module):
         if role is Role.FROZEN:
-            if received is None:
-                frozen[name] = bytes(view_bytes(tensor))
             continue
         value = tensor.detach().cpu()
         if role is Role.COUNTER:
             arrays[name] = value.to(torch.int64).numpy()
         else:
             arrays[name] = export_values(name, value, before.get(name) if role is Role.TRAINABLE else None)
-    return Model.of(layout, arrays, frozen if received is None else received.frozen)
+    return arrays
 
 
 def export_values(name: str, trained: Tensor, before: npt.NDArray[np.float32] | None) -> npt.NDArray[np.float32]:

@@ -50,9 +50,13 @@ def load_frozen(
     """
     base = frozen if isinstance(frozen, FrozenBase) else None
     mapped = [name for name, parameter in parameters.items() if _may_be_mapped(parameter)]  # before any NumPy view
+    intact: set[str] = set()  # writing equal values would turn a mapped file into a copy
+    if base is not None:
+        included = {name: parameters[name] for name in mapped if name in base.included}
+        intact = included.keys() - _list_different(included, base, sources)
     kept = {}
     for name, parameter in parameters.items():
-        if not parameter.numel():
+        if name in intact or not parameter.numel():
             continue
         if base is not None and not base.holds(name):
             kept[name] = parameter

@@ -11,11 +11,15 @@ from typing import Any
 import peft
 import torch
 
+from ....models.frozen_base import hash_tensor
 from ....models.interchange.matching import format_names
+from ...training.base_state import is_wrapper
+from ...training.frozen import view_bytes
 from .modules import is_instance, list_new_tensors
 from .peft_names import AdapterNames
 
 BASE_FOLDER = "base"
+QUANTISATION = "quantization_config.json"
 
 
 def write_adapter(model: Any, folder: Path, final: Path, warn: Callable[[str], None]) -> tuple[Any, Path] | None:
@@ -34,6 +38,9 @@ def write_adapter(model: Any, folder: Path, final: Path, warn: Callable[[str], N
         nested.rmdir()
     base = model.get_base_model() if config.is_prompt_learning else model.unload()
     if not (reason := _compare_with_origin(base, config, in_adapter)):
+        if _is_quantised_on_loading(base):
+            base.config.quantization_config.to_json_file(folder / QUANTISATION)
+            warn(f"the adapter was trained on a quantised base, so load it with the settings in {final / QUANTISATION}")
         return None
     saved = peft.PeftConfig.from_pretrained(str(folder))
     saved.base_model_name_or_path, saved.revision = str(final / BASE_FOLDER), None
@@ -68,11 +75,11 @@ def _compare_with_origin(base: Any, config: Any, in_adapter: Collection[str | No
         with torch.random.fork_rng(devices=[]):
             loaded, report = type(base).from_pretrained(
                 origin,
-                config=copy.deepcopy(base.config),
                 revision=config.revision or "main",
                 dtype=base.dtype,
                 ignore_mismatched_sizes=True,
                 output_loading_info=True,
+                **_list_loading_options(base),
             )
     except (OSError, ValueError, RuntimeError):
         return f"the base {origin} cannot be loaded for comparison"
@@ -82,6 +89,30 @@ def _compare_with_origin(base: Any, config: Any, in_adapter: Collection[str | No
         name
         for name, tensor in base.state_dict().items()
         if name not in in_adapter
-        and (name in drawn or name not in theirs or not torch.equal(tensor.cpu(), theirs[name].to(tensor.dtype)))
+        and (name in drawn or name not in theirs or not _is_equal(tensor, theirs[name]))
     ]
     return f"the model differs from {origin} in {format_names(different)}" if different else ""
+
+
+def _is_quantised_on_loading(base: Any) -> bool:
+    quantiser = getattr(base, "hf_quantizer", None)
+    return quantiser is not None and not quantiser.pre_quantized
+
+
+def _list_loading_options(base: Any) -> dict[str, Any]:
+    """Return the arguments with which ``from_pretrained`` configures and quantises a checkpoint like ``base``."""
+    config = copy.deepcopy(base.config)
+    if _is_quantised_on_loading(base):  # in the config, the settings would mean that the checkpoint is quantised
+        return {"config": config, "quantization_config": vars(config).pop("quantization_config")}
+    if hasattr(getattr(config, "quantization_config", None), "to_dict"):
+        config.quantization_config = config.quantization_config.to_dict()
+    return {"config": config}
+
+
+def _is_equal(ours: torch.Tensor, theirs: torch.Tensor) -> bool:
+    """Compare tensors in the dtype of ``ours``. Unlike ``torch.equal``, this leaves no mapped file resident."""
+    if ours.shape != theirs.shape:
+        return False
+    if is_wrapper(ours) or is_wrapper(theirs):
+        return torch.equal(ours.cpu(), theirs.to("cpu", ours.dtype))
+    return hash_tensor(view_bytes(ours)) == hash_tensor(view_bytes(theirs.to(ours.dtype)))

@@ -166,6 +166,6 @@ def _choose_fill(name: str, tensor: Tensor, *, public: bool) -> Fill | None:
     if not public or not tensor.is_floating_point() or not tensor.numel():
         return None
     first = tensor.detach().flatten()[0].item()
-    if first in (0, 1) and bool((tensor == first).all()):
+    if first in (0, 1) and all(bool((block == first).all()) for block in tensor.flatten().chunk(64)):
         return "ones" if first else "zeros"
     return "uniform" if tensor.ndim > 1 else None

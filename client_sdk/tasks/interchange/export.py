@@ -74,7 +74,7 @@ def export_model(
     target = Path(folder).resolve()
     if target.exists() and (not target.is_dir() or any(target.iterdir())):
         raise ConfigError(f"{folder} already exists", hint="export to a new or empty folder")
-    trained = model if isinstance(model, Model) else ModelFile.open(Path(model)).read()
+    trained = model if isinstance(model, Model) else ModelFile.open(Path(model)).view()
     if (inputs or categories) and not onnx:
         raise ConfigError("inputs and categories apply only to ONNX", hint="add --onnx (onnx=True in Python)")
     if task is None:

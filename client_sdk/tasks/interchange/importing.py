@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from ....models.frozen_base import Manifest, TensorViews, hash_tensor
 from ....models.interchange.assembly import assemble_model
 from ....models.interchange.checkpoint import Checkpoint, is_foedus_model, open_checkpoint
 from ....models.interchange.matching import Match, match_checkpoint
@@ -50,15 +51,31 @@ def import_model(
         file = ModelFile.open(path)
         if file.base is not None or (file.layout.digest == task.layout().digest and not patterns):
             file.layout.require(task.layout(), f"task {task.name!r}")
-            return file.read()
+            return file.view()
     schema, match = _match_task(open_checkpoint(path), task, patterns)
-    model = assemble_model(schema, match, seed=seed, initial=task.initial(seed) if match.new or match.base else None)
-    model = replace(model, frozen=dict(model.frozen)).with_labels(choose_labels(read_classes(task)))
+    initial = None
+    if match.new or match.base:
+        initial = task.initial(seed)
+    model = assemble_model(schema, match, seed=seed, initial=initial)
+    model = replace(model, frozen=_read_base(model, match, initial)).with_labels(choose_labels(read_classes(task)))
     if (torch_task := find_torch_task(task)) is not None:
         model = model.with_base_state(torch_task.base_state.to_json())
     for warning in match.warnings:
         warn(warning)
     return model
+
+
+def _read_base(model: Model, match: Match, initial: Model | None) -> Mapping[str, bytes]:
+    """Read the frozen tensors from the checkpoint, but keep the initial model's views of those that it leaves as is."""
+    if initial is None or initial.base is None:
+        return dict(model.frozen)
+    tensors, digests = TensorViews(initial.base.included), dict(initial.base.digests)
+    for name in filter(match.sources.__contains__, model.frozen):
+        raw = model.frozen[name]
+        digest = hash_tensor(raw)
+        if digest != digests[name]:
+            tensors[name], digests[name] = raw, digest
+    return replace(initial.base, manifest=Manifest(model.layout, digests), included=tensors)
 
 
 def _match_task(checkpoint: Checkpoint, task: Task, skip: Collection[str]) -> tuple[ModelSchema, Match]:
