@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Sequence
 
 import numpy as np
@@ -39,6 +40,25 @@ def split_extras(declared: Sequence[Extra], values_E: Vector) -> Tensors:
     """Return views of concatenated vectors, by name."""
     ends = np.cumsum([extra.size for extra in declared], dtype=int)
     return {extra.name: values_E[end - extra.size : end] for extra, end in zip(declared, ends, strict=True)}
+
+
+def encode_extras(extras: Tensors) -> str:
+    """Return the result of ``validate_extras`` as text, for a report that has no update file."""
+    return base64.b64encode(b"".join(values.astype("<f4").tobytes() for values in extras.values())).decode()
+
+
+def decode_extras(declared: Sequence[Extra], text: str) -> Vector:
+    """Return the concatenated vectors of ``encode_extras``. Raise InvalidUpdate unless they are as declared."""
+    try:
+        values_E = np.frombuffer(base64.b64decode(text, validate=True), "<f4")
+    except ValueError:
+        raise InvalidUpdate("the extras are not float32 values in Base64") from None
+    size = sum(extra.size for extra in declared)
+    if values_E.size != size:
+        raise InvalidUpdate(f"the extras have {values_E.size} values, expected {size}")
+    if first_not_finite(values_E) is not None:
+        raise InvalidUpdate("the extras have a value that is not finite")
+    return values_E
 
 
 def validate_extras(algorithm: str, declared: Sequence[Extra], extras: Tensors) -> Tensors:

@@ -11,6 +11,7 @@ from ..plan import AlgorithmPlan, Plan
 from .extras import require_maskable
 from .interface import Algorithm, Feature
 from .registry import algorithm_for
+from .tuning.algorithm import AutoTune
 
 
 def fit_algorithm(plan: Plan) -> Plan:
@@ -75,9 +76,11 @@ def list_conflicts(algorithm: Algorithm) -> Iterator[tuple[Feature, str]]:
         yield Feature.DP_SGD, "it does not declare that it uses the data only through DP-SGD's noisy gradients"
     if algorithm.keeps_state:
         yield Feature.GOSSIP, "sites keep state only for updates that a server has counted"
-    if algorithm.has_server_half():
+    # Every coordinator carries the statistics and the settings of AutoTune.
+    if algorithm.has_server_half() and not isinstance(algorithm, AutoTune):
         yield Feature.GOSSIP, "it needs a server that aggregates the updates"
         yield Feature.ASYNCHRONOUS, "its server half needs rounds in which all sites start from the same model"
+    if algorithm.has_server_half():
         yield Feature.CENTRAL_DP, "the noise would not cover what its server half receives and stores"
     if algorithm.overrides("downloads"):
         yield Feature.LATE_UPDATES, "a late update was trained with the broadcast of an earlier round"

@@ -251,11 +251,10 @@ SETTINGS = (
     ),
     Setting(
         "protected-evaluation",
-        "private or masked evaluation",
-        lambda plan: plan.evaluation.protected,
+        "masked evaluation",
+        lambda plan: plan.evaluation.is_pooled,
         {Coordination.GLOBAL_MODEL},
-        "remove evaluation.privacy and evaluation.protection, and set evaluation.every = 0 if no exact metric may "
-        "leave a site",
+        "remove evaluation.protection, and set evaluation.privacy if no exact metric may leave a site",
     ),
     Setting(
         "split-learning",

@@ -76,6 +76,17 @@ class Fitting:
         self.plan = add_tuning_algorithm(self.plan, compatible=bool(self._outdated))
         if self.plan.is_tuned:
             self.notices += check_rule_coordinates(self.plan, self._outdated)
+            self._check_gossip_statistics()
+
+    def _check_gossip_statistics(self) -> None:
+        gossip = self.plan.gossip
+        if gossip is None or gossip.mixing != "clipped":
+            return
+        needed = 2 * gossip.liars + 1
+        if 0 < self._num_sites < needed and self.plan.cohort.minimum < needed:
+            text = f'privacy.tune = "auto" needs {needed} sites to outvote gossip.liars, not {self._num_sites}'
+            hint = f"choose another gossip.mixing, or set cohort.minimum = {needed} to wait for more sites"
+            self.conflicts.append(Conflict("tuning/too-few-sites", text, hint))
 
     def _select_protection(self) -> None:
         plan = self.plan

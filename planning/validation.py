@@ -8,6 +8,7 @@ from pathlib import Path
 from ..aggregators.registry import aggregator_for
 from ..algorithms.compression.uploads import shrink_layout
 from ..algorithms.compression.validation import list_compression_conflicts
+from ..algorithms.extras import list_uploads
 from ..algorithms.registry import algorithm_for
 from ..algorithms.validation import list_algorithm_conflicts, validate_algorithm_model
 from ..core.conflict import Conflict, raise_conflicts
@@ -22,6 +23,7 @@ from ..privacy.mechanisms.central_dp import list_central_dp_conflicts, validate_
 from ..privacy.secagg.parameters.descriptor import MAX_SITES
 from ..privacy.secagg.planning.fallback import make_fallback_plan
 from ..privacy.secagg.planning.validation import list_secagg_conflicts, min_rule_inputs, validate_secagg_model
+from ..protos.bounds import MAX_EXTRAS_BYTES
 from .capabilities import list_unsupported
 from .optimizer_state import list_optimizer_state_conflicts
 from .rule_choice import choose_rule, find_agreement_obstacle
@@ -96,6 +98,18 @@ def validate_layout(plan: Plan, layout: Layout, *, size_only: bool = False) -> N
         validate_secagg_model(plan, shrink_layout(layout, plan.upload_compression))
     validate_central_dp_model(plan, layout)
     validate_algorithm_model(plan, layout, size_only=size_only)
+    if plan.gossip is not None and not size_only:
+        _validate_gossip_extras(plan, layout)
+
+
+def _validate_gossip_extras(plan: Plan, layout: Layout) -> None:
+    size = sum(extra.size for extra in list_uploads(plan.algorithm, layout))
+    limit = MAX_EXTRAS_BYTES * 3 // 16  # float32 in Base64
+    if size > limit:
+        raise ConfigError(
+            f'privacy.tune = "auto" measures {size} statistics of this model, but gossip carries at most {limit}',
+            hint='set coordinator = "synchronous"',
+        )
 
 
 def validate_initial_model(plan: Plan, path: Path) -> None:

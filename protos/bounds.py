@@ -30,6 +30,7 @@ MAX_PROPOSED_SITES = 10_000  # sites for which a study is described to a site's 
 MAX_PEER_RECORD_BYTES = 512  # signed record that introduces a site to its peers in gossip (decentralised) training
 MAX_LABEL_BYTES = 2048  # header of a site-to-site gossip message
 MAX_GOSSIP_BYTES = 1 << 20  # JSON of a gossip round's settings and aggregation rule
+MAX_EXTRAS_BYTES = 3 << 20  # the encoded statistics of a gossip site (``Evaluation.extras``)
 MAX_SEAL_BYTES = 2 << 10  # signed head of a site's hash-chained log of gossip merges (``Evaluation.seal``)
 LEDGER_STATE_BYTES = 16 << 10  # encrypted summary of a privacy ledger, padded so that its length says nothing
 MAX_WATERMARKS = 64  # runs whose watermarks a site keeps and returns

@@ -11,6 +11,7 @@ AUTO_COMPRESSION = "auto-compression"  # the feature of a site that reports down
 COLLUDING_ALL_BUT = "colluding-all-but:"  # followed by that key's value in the site's policy
 HOMOMORPHIC = "homomorphic"  # the feature of a site that has TenSEAL
 OPTIMIZER_STATE = "optimizer-state"  # the feature of a site that follows training.keep_optimizer_state
+PRIVATE_COORDINATORS = "private-coordinators"  # see ``_needs_private_coordinator``
 SAME_CODE = "same-code"  # the feature of a site that checks Assignment.code_sha256
 STATED_DEFAULTS = "stated-defaults"  # the feature of a site whose digests cover training.stated_defaults
 
@@ -22,6 +23,8 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
         required[f"algorithm:{settings.algorithm.name}"] = f"the algorithm {settings.algorithm.name!r}"
         if settings.algorithm.name == "auto-tune" and "units" in settings.algorithm.options:
             required[AGREEMENT_RULE] = "support for robust rules in the coordinates of DP-SGD"
+    if _needs_private_coordinator(settings):
+        required[PRIVATE_COORDINATORS] = "support for privacy.tune and evaluation.privacy under this coordinator"
     if settings.protection == "homomorphic":
         required[HOMOMORPHIC] = "homomorphic encryption (the extra [homomorphic])"
     if settings.shares_noise:
@@ -36,6 +39,17 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
     if settings.compression is not None and settings.compression.name not in ("none", "auto"):
         required[f"compression:{settings.compression.name}"] = f"the codec {settings.compression.name!r}"
     return required
+
+
+def _needs_private_coordinator(settings: Plan | Assignment) -> bool:
+    """Return whether a run is tuned and not synchronous, or is a gossip run with private evaluation."""
+    is_tuned = settings.algorithm is not None and settings.algorithm.name == "auto-tune"
+    is_private = settings.evaluation is not None and settings.evaluation.privacy is not None
+    if isinstance(settings, Assignment):
+        return settings.peers is not None and (is_tuned or is_private)
+    if settings.gossip is not None:
+        return is_tuned or is_private
+    return is_tuned and settings.buffer is not None
 
 
 def find_colluding_all_but(hello: Hello) -> int | None:

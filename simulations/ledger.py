@@ -38,6 +38,11 @@ class SimulatedLedger:
         """Whether the site has trained or evaluated."""
         return bool(self._releases)
 
+    @property
+    def num_evaluations(self) -> int:
+        """The number of evaluations so far."""
+        return sum(count for (purpose, _), count in self._releases.items() if purpose == "evaluation")
+
     def charge_training(self, job: TrainingJob) -> None:
         """Record a training job, whether or not its update will count."""
         parameters = dp_sgd_parameters(self._task, job)

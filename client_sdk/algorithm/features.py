@@ -12,6 +12,7 @@ from ...protos.features import (
     COLLUDING_ALL_BUT,
     HOMOMORPHIC,
     OPTIMIZER_STATE,
+    PRIVATE_COORDINATORS,
     SAME_CODE,
     STATED_DEFAULTS,
 )
@@ -28,4 +29,5 @@ def list_features(colluding_all_but: int | None = None) -> frozenset[str]:
     limits = [f"{COLLUDING_ALL_BUT}{colluding_all_but}"] if colluding_all_but else []
     fixed = (ANALYSES, OPTIMIZER_STATE, STATED_DEFAULTS, SHARED_NOISE, SPLIT_LEARNING, BATCHES, INLINE_MODELS)
     extras = [HOMOMORPHIC] if cipher.is_installed() else []
-    return frozenset({*algorithms, *codecs, *limits, *fixed, AUTO_COMPRESSION, AGREEMENT_RULE, SAME_CODE, *extras})
+    extras += [AUTO_COMPRESSION, AGREEMENT_RULE, SAME_CODE, PRIVATE_COORDINATORS]
+    return frozenset({*algorithms, *codecs, *limits, *fixed, *extras})

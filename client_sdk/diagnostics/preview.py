@@ -378,7 +378,8 @@ def _evaluate(
     except PolicyRefused:
         return None
     is_allowed = policy.allows_counts(task.task.name, settings or EvaluationPlan(), num_sites)
-    sends_counts = result.counts and phase is Phase.EVALUATE and is_allowed
+    is_private = settings is not None and settings.privacy is not None
+    sends_counts = result.counts and (phase is Phase.EVALUATE or is_private) and is_allowed
     counts = {"counts": CountLayout.from_text(result.counts).describe() if sends_counts else ""}
     if settings is not None and settings.pooled_metrics:
         return (

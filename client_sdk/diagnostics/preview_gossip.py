@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...aggregators.gossip.mixing import create_gossip_method
 from ...aggregators.gossip.state import GossipState
+from ...algorithms.extras import encode_extras
 from ...core.clock import SystemClock
 from ...models.modelfile import model_sha256
 from ...plan import Gossip
@@ -63,7 +64,8 @@ def preview_exchange(
         "label": _to_json(asdict(sign_header(signer, label))),
         "trained": asdict(
             Evaluation(work, model_sha256(trained.model), trained.num_examples, dict(trained.metrics), attempt=1)
-        ),
+        )
+        | {"extras": encode_extras(trained.extras)},
         "delivery": asdict(Delivery(work, 1, others[0].site, config.name, sha256)),
         "parcel_taken": asdict(ParcelTaken(label.sealed_sha256.hex())),
     }

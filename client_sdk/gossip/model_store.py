@@ -96,6 +96,7 @@ class GossipStore:
         rounds_done: int,
         attempt: int = 0,
         before_save: Callable[[str], object] = str,
+        extras: str = "",
     ) -> LocalModel:
         """Replace the local model and its report with the result of ``work``.
 
@@ -106,6 +107,8 @@ class GossipStore:
         report = Evaluation(
             work, sha256, evaluation.num_examples, dict(evaluation.metrics), attempt, overlaps=evaluation.overlaps
         )
+        report = replace(report, counts=evaluation.counts, privacy_json=evaluation.privacy_json)
+        report = replace(report, omitted=dict(evaluation.omitted), extras=extras)
         metadata = {"said": json.dumps(asdict(report)), "rounds_done": str(rounds_done)}
         write_arrays(self._path(work.run, "own"), state.arrays() | {"counters": counters_C}, metadata)
         return LocalModel(state, counters_C, report, rounds_done)

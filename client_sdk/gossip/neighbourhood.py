@@ -35,6 +35,7 @@ class Neighbourhood:
         delivered: Confirmed deliveries between all members; empty until the exchange ends.
         leader: Site that combines all models in a global merge.
         aggregator: Rule of a global merge, or None for the mean.
+        typical_examples: The size of a site whose step is not scaled, or 0 if none is.
     """
 
     work: Work
@@ -50,6 +51,14 @@ class Neighbourhood:
     max_message_bytes: int
     leader: str
     aggregator: AggregatorPlan | None
+    typical_examples: int = 0
+
+    @property
+    def num_averaged(self) -> int:
+        """The number of models among which a round spreads this site's step."""
+        if self.settings.topology == "leader":
+            return len(self.members)
+        return 1 + len(self.receivers)
 
 
 def build_neighbourhood(assignment: Assignment, site: str) -> Neighbourhood:
@@ -74,6 +83,7 @@ def build_neighbourhood(assignment: Assignment, site: str) -> Neighbourhood:
         max_message_bytes=2 * assignment.model_bytes + SLACK_BYTES,
         leader=_leader(ready, assignment.seed, work.round, peers.attempt),
         aggregator=peers.aggregator,
+        typical_examples=peers.typical_examples,
     )
 
 

@@ -21,6 +21,8 @@ import numpy as np
 
 from ...aggregators.gossip.mixing import create_gossip_method, mix_if_finite
 from ...aggregators.gossip.state import JOINING, GossipState
+from ...aggregators.gossip.step_scaling import choose_step_scale, scale_step
+from ...algorithms.extras import encode_extras
 from ...core.logs import log_event
 from ...core.metrics import CONSENSUS_DISTANCE
 from ...errors import FoedusError, NotFound, StaleRound
@@ -286,13 +288,18 @@ class Peer:
                 await asyncio.to_thread(self.store.snapshot, view.work.run, "begun", view.work.round)
         else:
             state, counters_C = GossipState(flatten_model(initial)), initial.counters_C
-        result = await trainer.train(unflatten_model(initial, state, counters_C), rounds_done)
-        initial.layout.require(result.model.layout, "the trained model")
-        require_finite(result.model)
-        state = state.apply_training(flatten_model(result.model))
+        start = unflatten_model(initial, state, counters_C)
+        result = await trainer.train(start, rounds_done)
+        trained = result.model
+        initial.layout.require(trained.layout, "the trained model")
+        if view.typical_examples:
+            scale = choose_step_scale(result.num_examples, view.typical_examples, view.num_averaged)
+            trained = replace(trained, trainable_D=scale_step(start.trainable_D, trained.trainable_D, scale))
+        require_finite(trained)
+        state, extras = state.apply_training(flatten_model(trained)), encode_extras(result.extras)
         evaluation = Measurement(num_examples=result.num_examples, metrics=result.metrics)
         return await asyncio.to_thread(
-            self.store.save, view.work, initial, state, result.model.counters_C, evaluation, rounds_done + 1
+            self.store.save, view.work, initial, state, trained.counters_C, evaluation, rounds_done + 1, extras=extras
         )
 
     async def _mix(self, view: Neighbourhood, local: LocalModel, trainer: LocalTrainer) -> LocalModel:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ...core.logs import log_event
 from ...errors import FoedusError, TaskFailed
 from ...models.modelfile import Model
 from ..home import SiteHome
-from ..rounds.download import fetch_model
+from ..rounds.download import fetch_broadcast, fetch_model
 from ..rounds.executor import JobExecutor
 from ..rounds.job import Interrupted
 from ..rounds.policy_check import check_assignment
@@ -32,6 +32,7 @@ class SiteTrainer:
         connect: Returns the current channel to the server.
         on_bytes: Called with the size of each downloaded chunk.
         turn: Serialises evaluation in a background merge with the site's other jobs.
+        evaluate_privately: Returns a model's private metrics, or None if the plan and the budget allow exact ones.
     """
 
     executor: JobExecutor
@@ -39,6 +40,7 @@ class SiteTrainer:
     connect: Connect
     on_bytes: ProgressCallback
     turn: Callable[[], AbstractAsyncContextManager[object]] = nullcontext
+    evaluate_privately: Callable[[Model], Awaitable[Measurement | None]] | None = None
 
     async def initial(self) -> Model:
         stored = await fetch_model(self.executor.job, self.executor.task, self.home, self.connect, self.on_bytes)
@@ -47,7 +49,9 @@ class SiteTrainer:
     async def train(self, model: Model, rounds_done: int) -> LocalResult:
         """Check the policy, charge the privacy ledger and train."""
         self._require_permitted(rounds_done, trains=True)
-        return await self.executor.train(await self.executor.plan_use(), model)
+        use = await self.executor.plan_use()
+        broadcast = await fetch_broadcast(self.executor.job, self.home, self.connect, self.on_bytes, model.layout)
+        return await self.executor.train(use, model, broadcast)
 
     async def release(self, sha256: str) -> None:
         """Record the release in the privacy ledger, which rejects work that was not charged."""
@@ -65,7 +69,7 @@ class SiteTrainer:
             try:
                 async with self.turn():
                     self._require_permitted(0, trains=False)
-                    return await self.executor.evaluate(await self.executor.plan_use(), model)
+                    return await self._evaluate_once(model)
             except Interrupted:
                 raise
             except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
@@ -74,6 +78,14 @@ class SiteTrainer:
                     break
             await asyncio.sleep(RETRY_SECONDS)
         return Measurement(num_examples=0, metrics={})
+
+    async def _evaluate_once(self, model: Model) -> Measurement:
+        if self.evaluate_privately is not None:
+            private = await self.evaluate_privately(model)
+            if private is not None:
+                return private
+        exact = await self.executor.evaluate(await self.executor.plan_use(), model)
+        return replace(exact, counts="")  # gossip pools only noisy counts
 
     def _require_permitted(self, rounds_done: int, *, trains: bool) -> None:
         refusal = check_assignment(

@@ -105,13 +105,7 @@ async def fetch_model(
     await bases.complete(stored)
     if decrypt is not None:
         stored = await asyncio.to_thread(decrypt, stored)
-    if assignment.broadcast_sha256:
-        sha256, num_bytes = assignment.broadcast_sha256, assignment.broadcast_bytes
-        require_broadcast_size(num_bytes, assignment.algorithm, layout)
-        with storage_errors(f"creating {home.broadcasts}"):
-            home.broadcasts.mkdir(mode=0o700, exist_ok=True)
-        path = await download_for_job(job, connect, home.broadcasts, sha256, num_bytes, moved)
-        stored = replace(stored, broadcast=path)
+    stored = replace(stored, broadcast=await fetch_broadcast(job, home, connect, moved, layout))
     if assignment.algorithm is not None and find_personal(assignment.algorithm):
         record = PersonalRun(task=assignment.task, algorithm=assignment.algorithm)
         source = stored.path if stored.content is None else base64.b64decode(stored.content)
@@ -325,3 +319,16 @@ async def fetch_share(folder: Path, connect: Connect, sha256: str, num_bytes: in
             await asyncio.sleep(backoff.next_seconds())
     with storage_errors(f"saving {path}"):
         await asyncio.to_thread(sync_file, path)
+
+
+async def fetch_broadcast(
+    job: Job, home: SiteHome, connect: Connect, moved: ProgressCallback, layout: Layout
+) -> Path | None:
+    """Download the vectors that the algorithm's server half sends with the job, if there are any."""
+    sha256, num_bytes = job.assignment.broadcast_sha256, job.assignment.broadcast_bytes
+    if not sha256:
+        return None
+    require_broadcast_size(num_bytes, job.assignment.algorithm, layout)
+    with storage_errors(f"creating {home.broadcasts}"):
+        home.broadcasts.mkdir(mode=0o700, exist_ok=True)
+    return await download_for_job(job, connect, home.broadcasts, sha256, num_bytes, moved)

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from ...algorithms.extras import decode_extras, list_uploads, split_extras
 from ...core.configuration import load
 from ...core.logs import log_event
 from ...errors import BaseUnavailable
@@ -80,14 +81,20 @@ class JobExecutor:
             call = TrainUpdate(received, job, metric, output, buffers, state, staged, compressor, dither)
             return await self._train(use, call)
 
-    async def train(self, use: Use, received: Model) -> LocalResult:
+    async def train(self, use: Use, received: Model, broadcast: Path | None = None) -> LocalResult:
         """Train like ``train_update``, but from a model in memory, and return the trained model."""
         with self.accounts.home.open_scratch() as folder:
-            source, output = await _store(received, folder), folder / "trained"
+            source, output = replace(await _store(received, folder), broadcast=broadcast), folder / "trained"
             job, metric = JobSettings.from_job(self.training), self.job.assignment.metric
             done = await self._train(use, TrainModel(source, job, metric, output))
             model = await asyncio.to_thread(lambda: ModelFile.open(output).read())
-        return LocalResult(model=model, num_examples=done.num_examples, num_steps=done.num_steps, metrics=done.metrics)
+        result = LocalResult(
+            model=model, num_examples=done.num_examples, num_steps=done.num_steps, metrics=done.metrics
+        )
+        declared = list_uploads(self.training.algorithm, model.layout)
+        if not declared:
+            return result
+        return replace(result, extras=split_extras(declared, decode_extras(declared, done.extras)))
 
     async def run_step(self, use: Use, received: StoredModel, build_call: Callable[[JobSettings], Call[R]]) -> R:
         """Charge ``use``, and make a call that trains for a single step. Its progress counts seconds."""

@@ -24,8 +24,6 @@ RANGE_SHARE = 0.15  # of 1 / noise_multiplier², which adds up when Gaussian mec
 
 def find_default_obstacle(plan: Plan) -> str:
     """Return why default private metrics cannot serve a plan, with the fix, or ""."""
-    if plan.gossip is not None:
-        return "a gossip run has no private evaluation; set evaluation.every = 0, or use another coordinator"
     if plan.split is not None:
         return "split learning sends the activations of held-out examples without noise; set evaluation.every = 0"
     return ""

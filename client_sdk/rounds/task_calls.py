@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from ...algorithms.compression.uploads import UpdateCompressor
+from ...algorithms.extras import encode_extras
 from ...core.files import atomic_write, preallocate
 from ...core.parameters import use_parameters
 from ...models.frozen_base import FrozenBase, Manifest, locate_tensors
@@ -111,6 +112,7 @@ class Summary:
     overlaps: bool = False
     privacy_json: str = ""
     omitted: dict[str, str] = field(default_factory=dict)
+    extras: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,10 +158,11 @@ class TrainModel(Call[Summary]):
 
     def perform(self, task: Task, control: Control) -> Summary:
         received = self.model.read()
-        result = _train(task, received, self.job.to_job(control), self.metric)
+        broadcast = read_broadcast(self.model.broadcast, self.job.algorithm, received.layout)
+        result = _train(task, received, replace(self.job.to_job(control), broadcast=broadcast), self.metric)
         received.layout.require(result.model.layout, "the trained model")
         write_round_model(self.output, replace(result.model, frozen=received.frozen), durable=False)
-        return Summary(result.num_examples, dict(result.metrics), result.num_steps)
+        return Summary(result.num_examples, dict(result.metrics), result.num_steps, extras=encode_extras(result.extras))
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,6 +67,8 @@ def list_properties(terms: Terms, metrics: str = "") -> set[When]:
         found.add(When.ACCOUNTED)
     if not plan.trains:
         return found
+    if plan.is_tuned:
+        found.add(When.TUNED)
     route = _find_route(plan)
     found |= {route, When.SIZE_SENT if route in (When.PLAIN, When.GOSSIP, When.SPLIT) else When.SIZE_KEPT}
     if plan.example_privacy is None:

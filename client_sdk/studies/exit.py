@@ -113,7 +113,7 @@ def disclose_message(gate: StudyGate, message: Evaluation | SecureMessage) -> bo
     work, model_sha256 = message.work.pooled_evaluation or message.work, ""
     kind: DisclosureKind
     if isinstance(message, Evaluation):
-        if not (message.metrics or message.num_examples or message.overlaps):
+        if not (message.metrics or message.num_examples or message.overlaps or message.extras):
             return False
         kind, model_sha256 = "metrics", message.model_sha256
         content = site_message_to_pb(message).SerializeToString(deterministic=True)

@@ -33,6 +33,7 @@ ASSIGNMENT: Final = {
     "peers.ready": "says who takes part",
     "peers.delivered": "says who takes part",
     "peers.left": "says who takes part",
+    "peers.typical_examples": "scales a step after its noise, within limits",
     "committee.descriptor": "is compared with the plan on its own",
     "committee.roster": "is signed by the operator",
     "committee.committee_roster": "is signed by the operator",

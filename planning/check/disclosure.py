@@ -20,7 +20,7 @@ def describe_disclosure(outline: RoundOutline) -> dict[str, str]:
     if not plan.trains:
         return {"server": "the sites' metrics, but no update", "sites": "the model"}
     if plan.gossip is not None:
-        return _describe_gossip(plan.gossip)
+        return _describe_gossip(plan.gossip, is_tuned=plan.is_tuned)
     if session is not None:
         return _describe_session(plan.protection, session)
     if plan.split is not None:
@@ -63,9 +63,11 @@ def _describe_session(protection: str, session: SessionDescriptor) -> dict[str, 
     return learns
 
 
-def _describe_gossip(gossip: Gossip) -> dict[str, str]:
+def _describe_gossip(gossip: Gossip, *, is_tuned: bool) -> dict[str, str]:
     masked = gossip.mixing == "masked"
     learns = {"server": "who sends to whom, but no trained model"}
+    if is_tuned:
+        learns["server"] += "; each site's differentially private statistics of its gradients, without masks"
     if gossip.topology == "leader":
         return learns | {"leader": "every site's model in the rounds that it leads", "sites": _MODELS}
     learns["neighbours"] = "the mean of their group's models" if masked else "the site's model in every round"

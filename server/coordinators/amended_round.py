@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from ...plan import Plan
+from ...planning.tuning import is_measured_round
 from ...protos.messages import Phase, Work
 from ..federation import Federation
 from ..rounds.buffer import list_buffered, list_training, make_training_work
@@ -73,7 +74,10 @@ def _amend_open_round(
         quorum = min(amended.fewest_updates, fed.participations.num_asked(work))
         return RoundChange(round.number, (round.target, quorum)), set()
     if amended.buffer is not None and not (amended.mode.hides_updates and fed.participations.num_asked(work)):
-        return RoundChange(round.number, (amended.buffer.size, amended.fewest_updates)), involved
+        size = amended.buffer.size
+        if is_measured_round(amended, round.number):
+            size = max(size, round.target)
+        return RoundChange(round.number, (size, amended.fewest_updates)), involved
     return protection.amend(run, round, amended, involved)
 
 

@@ -3,6 +3,9 @@
 A round fills the buffer once. It is opened, committed and evaluated like a synchronous round, but only idle sites get
 assignments, and updates assigned in earlier rounds also count.
 
+With automatic DP-SGD settings, a round that measures starts all sites anew and waits for them. All updates in a buffer
+therefore have the same settings.
+
 A site's clock counts how often it has trained in the run (see ``bounded_staleness``).
 """
 
@@ -14,8 +17,9 @@ from functools import partial
 from itertools import groupby
 
 from ...errors import StaleRound
+from ...planning.tuning import is_measured_round
 from ...protos.messages import Outcome, Release, Work
-from ..collection import Collection, limit_stragglers
+from ..collection import Collection, count_half, limit_stragglers
 from ..federation import Federation
 from ..rounds.assignments import build_assignment
 from ..rounds.buffer import (
@@ -69,7 +73,7 @@ async def gather_updates(fed: Federation, run: Run, round: Round) -> Round:
     ends = now + (cohort.round_seconds or float("inf"))
     collection = Collection(round.target, 1, cohort.deadline_seconds, ends)  # sites joining later may reach the quorum
     collection.accepted.update(part.site for _, part in list_buffered(fed, run))
-    collection.limits = limit_stragglers(cohort, round.quorum, now)
+    collection.limits = limit_stragglers(cohort, _count_pacing(run, round), now)
     collection.ask([part.site for _, part in training], now)
     for number, parts in groupby(training, key=lambda each: each[0]):
         assignment = build_assignment(
@@ -114,6 +118,13 @@ async def evaluate_last(fed: Federation, run: Run, round: Round) -> Round:
     for earlier in fed.rounds.list_committed(run.id)[:-1]:
         await evaluate_model(fed, run, earlier)  # it may be the best
     return await evaluate_model(fed, run, round)
+
+
+def _count_pacing(run: Run, round: Round) -> int:
+    """Return the number of updates that start the straggler limit. The fastest site must not measure alone."""
+    if is_measured_round(run.plan, round.number):
+        return max(round.quorum, count_half(len(round.available)))
+    return round.quorum
 
 
 async def _wait_after_restart(fed: Federation, run: Run, round: Round) -> None:
@@ -170,6 +181,9 @@ def _assign_idle_sites(
 
 def cancel_outdated(fed: Federation, run: Run, number: int) -> None:
     """Cancel training whose update would be too stale for round ``number``, so that the site starts again."""
+    if is_measured_round(run.plan, number) or is_measured_round(run.plan, number - 1):
+        parts = (*list_training(fed, run), *list_buffered(fed, run))
+        cancel_training(fed, run, parts, "the automatic DP-SGD settings are being renewed")
     # Under secure aggregation, buffered updates are checked when the participants are chosen.
     kept = [] if run.plan.mode.hides_updates else list_buffered(fed, run)
     for origin, part in (*list_training(fed, run), *kept):

@@ -8,12 +8,14 @@ from dataclasses import dataclass, field, replace
 
 from ...plan import Cohort
 from ...planning.sampling import SampledCohort, sample_poisson, sample_uniform
+from ...planning.tuning import is_measured_round
 from ...privacy.mechanisms.central_dp import count_rest_rounds, sampling_probability
 from ..federation import Federation
 from ..monitoring.notice_sources.metrics import format_choices
 from ..protection.interface import Attempt
 from ..rounds.membership import describe_revoked, drop_backing_off, list_optional
 from ..rounds.peers import find_cyclic_holder
+from ..rounds.sampling import count_outvoting
 from ..rounds.shortfall import describe_attestation_refusals, describe_silence, format_reasons
 from ..rounds.site_sizes import fit_size
 from ..storage.records import Run
@@ -57,6 +59,8 @@ def find_pool(fed: Federation, run: Run, attempt: Attempt) -> Pool:
     eligible, obstacle, settings = request.eligible, request.obstacle, [plan.cohort]
     if plan.buffer is not None:
         settings = [plan.cohort.model_copy(update={"minimum": max(plan.cohort.minimum, plan.fewest_updates)})]
+    if plan.gossip is not None and plan.is_tuned and number == 1:
+        settings = _raise_minimum(settings, count_outvoting(plan))
     reference = plan.aggregator.reference or find_cyclic_holder(fed, run, number)
     size, too_few = fit_size(fed, run, number, eligible, request.needs, reference)
     eligible = [site for site in eligible if site not in size.left_out]
@@ -105,7 +109,10 @@ def sample_cohort(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -> Sa
         if selection is None:
             continue
         if plan.buffer is not None:
-            return SampledCohort((), plan.buffer.size, plan.fewest_updates)  # sites are assigned when idle
+            size = plan.buffer.size
+            if is_measured_round(plan, attempt.number):
+                size = max(size, selection.target)
+            return SampledCohort((), size, plan.fewest_updates)  # sites are assigned when idle
         if plan.gossip is not None:
             return replace(selection, quorum=plan.fewest_updates)
         if sampling_probability(plan) < 1:

@@ -27,7 +27,7 @@ async def run_model_step(
     Args:
         parts: The updates, each with the round in which it was assigned, sorted by site name.
     """
-    context = _load_context(fed, run, round)
+    context = load_step_context(fed, run, round)
     temporary = TemporaryRows(context.scratch)
     try:
         result = await fed.protection(round.protection).aggregate(ClosedRound(run, round, parts, context, temporary))
@@ -41,7 +41,8 @@ async def run_model_step(
     return result.scores, step
 
 
-def _load_context(fed: Federation, run: Run, round: Round) -> StepContext:
+def load_step_context(fed: Federation, run: Run, round: Round) -> StepContext:
+    """Return the state from which a round starts."""
     attempt = secrets.token_hex(4)  # an interrupted attempt's thread may still be writing
 
     def locate(sha256: str | None) -> Path | None:

@@ -17,6 +17,7 @@ from ...algorithms.registry import algorithm_for
 from ...errors import FoedusError, RoundFailed
 from ...models.layout import Role, first_not_finite
 from ...plan import Plan
+from ..rounds.sampling import uses_median
 from ..storage.blobs import hashed_file
 from ..storage.records import Notice
 from .aggregate import Aggregate, StepContext
@@ -69,8 +70,9 @@ class AlgorithmStep:
             inform=lambda text: notices.append(Notice("algorithm_statement", text, "info")),
             layout=model.layout,
             num_updates=len(self.aggregate.scores),
-            is_robust=aggregator_for(self.plan.aggregator).rule.f != 0,
+            is_robust=uses_median(self.plan),
             pause=lambda text: notices.append(Notice(ALGORITHM_ALARM, text)),
+            is_buffered=self.plan.buffer is not None,
         )
         return self._run(round, notices)
 

@@ -49,7 +49,7 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
     """Build the assignment for a phase, which is identical for all sites of the cohort."""
     model_sha256, plan = get_model(round, phase), with_protection(run, round.protection).plan
     assert model_sha256 is not None  # noqa: S101  (a committed round has a model)
-    state = find_algorithm_state(fed, run, round) if phase is Phase.TRAIN else None
+    state = find_algorithm_state(fed, run, round) if phase.trains else None
     # A secure aggregation session is bound to the digest of its assignment, which an amendment must not change.
     cohort = round.opened_with if round.opened_with is not None and phase is Phase.TRAIN else run.plan.cohort
     # A site that approves studies refuses any other deviation from the plan; see ``client_sdk.studies.server_values``.
@@ -109,7 +109,7 @@ def find_broadcast(fed: Federation, site: str, sha256: str) -> tuple[AlgorithmSt
     """Return the state whose broadcast has this digest, if one of the site's open assignments names it."""
     for run, round, work in _list_pending(fed, site, ALIVE):
         with suppress(FoedusError):  # a damaged state pauses its own run
-            state = find_algorithm_state(fed, run, round) if work.phase is Phase.TRAIN else None
+            state = find_algorithm_state(fed, run, round) if work.phase.trains else None
             if state is not None and state.broadcast_sha256 == sha256:
                 return state, work
     return None

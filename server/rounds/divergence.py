@@ -10,11 +10,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ...aggregators.registry import aggregator_for
 from ...core.notice import Notice
 from ...plan import EvaluationPrivacy, Plan
 from ...privacy.evaluation import calibrate, compute_total_noise
 from ..monitoring.notice_sources.metrics import Report
+from .sampling import count_byzantine
 
 LOSS_DIVERGED = "loss_diverged"  # the code of the notice
 GROWTH = 2.0  # a loss has diverged above this multiple of its first value
@@ -87,7 +87,7 @@ def check_divergence(plan: Plan, first: Readings, recent: Sequence[Readings]) ->
 def _count_byzantine(plan: Plan, num_sites: int) -> int:
     if plan.evaluation.is_pooled:  # there is only the sum
         return 0
-    tolerated = aggregator_for(plan.aggregator).rule.f
+    tolerated = count_byzantine(plan)
     if tolerated is None:  # a rule such as the median tolerates any minority
         return num_sites // 2
     return tolerated

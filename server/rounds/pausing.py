@@ -87,6 +87,9 @@ def _read(fed: Federation, run: Run, number: int) -> Readings:
     if run.plan.evaluation.is_pooled:
         return read_sum(round.evaluation_metrics, json.loads(round.pooled or "null"))
     parts = fed.participations.in_phase(run.id, number, Phase.EVALUATE)
+    if run.plan.gossip is not None:
+        merged = fed.participations.in_phase(run.id, number, Phase.UNITE)
+        parts = merged or fed.participations.in_phase(run.id, number, Phase.MIX)
     answers = [part for part in parts if part.verdict is Verdict.ACCEPTED]
     reports = [(part.site, part.num_examples, part.metrics) for part in answers]
     return read_reports(run.plan, reports, read_choices(run.plan, answers))

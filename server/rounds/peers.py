@@ -6,13 +6,16 @@ leader site combines all models into one.
 
 from __future__ import annotations
 
+import statistics
 from typing import Final
 
 from ...aggregators.gossip.topology import choose_cyclic_site
+from ...algorithms.tuning.algorithm import choose_units
 from ...errors import StaleRound
 from ...protos.messages import Delivery, Evaluation, Peers, Phase, Work
 from ..federation import Federation
-from ..storage.records import HANDED_ON, Round, Run, Verdict
+from ..storage.records import HANDED_ON, Round, RoundState, Run, Verdict
+from .sampling import count_outvoting, uses_median
 
 GOSSIP_PHASES: Final = (Phase.TRAIN, Phase.MIX, Phase.UNITE)  # of a round, in this order
 
@@ -40,7 +43,26 @@ def build_peers(fed: Federation, run: Run, round: Round, phase: Phase) -> Peers 
         evaluates=evaluates,
         delivered=fed.gossip.list_deliveries(run.id, round.number) if mixes else frozenset(),
         left=list_departed(fed, Work(run.id, round.number, phase)) if mixes else frozenset(),
+        typical_examples=_find_typical_examples(fed, run, round.number),
     )
+
+
+def _find_typical_examples(fed: Federation, run: Run, number: int) -> int:
+    """Return the mean size of the sites that last trained in a tuned run, or the median if some may be Byzantine."""
+    plan = run.plan
+    if plan.gossip is None or not plan.is_tuned:
+        return 0
+    if plan.gossip.topology == "leader" and choose_units(plan) != "noise":  # its rule weights or selects the updates
+        return 0
+    for earlier in reversed(range(1, number)):
+        parts = fed.participations.in_phase(run.id, earlier, Phase.TRAIN)
+        sizes = [min(part.num_examples, plan.aggregator.max_examples) for part in parts if part.num_examples]
+        if len(sizes) < count_outvoting(plan):
+            continue
+        if uses_median(plan):
+            return round(statistics.median(sizes))
+        return round(statistics.mean(sizes))
+    return 0
 
 
 def list_departed(fed: Federation, work: Work) -> frozenset[str]:
@@ -68,6 +90,8 @@ def list_leader_candidates(fed: Federation, run: Run, round: Round) -> frozenset
 
 def _list_model_holders(fed: Federation, run: Run, round: Round) -> frozenset[str]:
     """Return the sites that hold a model when the round starts. Empty if all start from the initial model."""
+    if run.plan.is_tuned and round.number == 2:  # round 1 only measures, whatever mixing has rounded
+        return frozenset()
     holders = fed.gossip.list_holders(run.id, round.number)
     if run.plan.gossip is None or run.plan.gossip.topology != "cyclic" or len(holders) == 1:
         return holders
@@ -118,12 +142,17 @@ def handle_member_report(fed: Federation, site: str, report: Evaluation | Delive
             fed.feed.publish(name, run=report.work.run, round=report.work.round, site=site, metrics=report.metrics)
     elif isinstance(report, Evaluation) and part.verdict is Verdict.ASKED:
         round = fed.rounds.find(report.work.run, report.work.round)
+        counts = report.counts
+        if round is None or round.state is RoundState.EVALUATED:  # nothing would pool and erase them
+            counts = ""
         fed.participations.settle(
             report.work,
             site,
             Verdict.ACCEPTED,
             num_examples=report.num_examples,
             metrics=report.metrics,
+            counts=counts,
+            privacy_json=report.privacy_json,
             seal=report.seal,  # signed head of the site's merge ledger
             sha256=None if round and report.model_sha256 == round.base_sha256 else report.model_sha256,
         )

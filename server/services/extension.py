@@ -11,6 +11,7 @@ import math
 from dataclasses import dataclass, replace
 
 from ...core.configuration import validate_json
+from ...core.metrics import CONSENSUS_DISTANCE
 from ...core.parameters import list_statistics
 from ...errors import ConfigError, Corrupt, RunStateError
 from ...plan import Plan
@@ -81,6 +82,11 @@ async def extend_run(fed: Federation, run: Run, extension: Extension, signature:
     assert last is not None  # noqa: S101  (a finished run has a round)
     evaluated = {number for number, _ in fed.participations.list_since(Work(run.id, 1, Phase.EVALUATE))}
     evaluated |= {round.number for round in fed.rounds.all(run.id) if round.state is RoundState.LOST}
+    if run.plan.gossip is not None:  # its sites evaluate as they mix, and at each end from which it was extended
+        evaluated |= {number for number in range(1, last.number + 1) if run.plan.evaluation.due(number, last.number)}
+        evaluated |= {
+            one.number for one in fed.rounds.all(run.id) if one.evaluation_metrics.keys() - {CONSENSUS_DISTANCE}
+        }
     history = RunHistory(last, tuple(load_accounts(fed.runs.store, run.id)), len(evaluated))
     extended, notice = await asyncio.to_thread(plan_extension, run, history, extension)
     with fed.blobs.pin() as pins:

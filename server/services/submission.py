@@ -14,6 +14,7 @@ from pathlib import Path
 from ...core.class_names import parse_names
 from ...core.configuration import validate_json
 from ...core.files import storage_errors, sync_file
+from ...core.site_names import format_sites
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
 from ...models.base_state import BaseState
 from ...models.layout import Layout
@@ -28,7 +29,7 @@ from ...privacy.lineage import Lineage
 from ...privacy.submitters.statements import RunRequest, SignedStatement
 from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView
-from ...protos.features import AGREEMENT_RULE, list_required_features
+from ...protos.features import AGREEMENT_RULE, PRIVATE_COORDINATORS, list_required_features
 from ...protos.incoming import Admit, receive_next
 from ...protos.messages import STUDY_APPROVAL, STUDY_REVIEW
 from ...protos.v1 import operations_pb2
@@ -153,6 +154,7 @@ async def fit_to_model(
     fed: Federation, submission: Submission, layout: Layout, signed: SignedStatement | None = None
 ) -> RunSpec:
     """Return what a run stores, or raise ConfigError. Only the notices and the tuned steps depend on the layout."""
+    _require_private_coordinator(fed, submission.plan)
     spec = await asyncio.to_thread(
         resolve,
         submission.submitted,
@@ -183,6 +185,20 @@ def require_model_size(fed: Federation, size: int) -> None:
         raise MessageTooLarge(
             f"the model has {size} bytes; the server's limits.max_model_bytes allows at most {limit}",
             hint="raise the limit, or leave pretrained weights at the sites with 'foedus task init --without-base'",
+        )
+
+
+def _require_private_coordinator(fed: Federation, plan: Plan) -> None:
+    """Refuse a run that would go on without its older sites, and spend the budgets of the others."""
+    needed = list_required_features(plan).get(PRIVATE_COORDINATORS)
+    if needed is None:
+        return
+    sites = filter(plan.cohort.admits, fed.available(plan.task, peers=plan.gossip is not None))
+    older = sorted(site for site in sites if fed.sessions.lacks(site, PRIVATE_COORDINATORS))
+    if older:
+        raise ConfigError(
+            f"the foedus at {format_sites(older)} lacks {needed}",
+            hint='upgrade it, list these sites in cohort.exclude, or set coordinator = "synchronous"',
         )
 
 

@@ -10,6 +10,7 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
+from typing import Any
 
 from ...aggregators.gossip.topology import Graph
 from ...core.clock import Clock
@@ -93,6 +94,7 @@ class GossipRecords:
         metrics: Mapping[str, float],
         absent: Mapping[str, str],
         merges: bool,
+        state_sha256: str | None = None,
     ) -> Round:
         """Fix the deliveries that count, before any site mixes, and assign mixing to the sites that trained and stay.
 
@@ -105,6 +107,7 @@ class GossipRecords:
             metrics: Training metrics over all sites.
             absent: Reason for each missing site.
             merges: Assign a global merge instead of mixing.
+            state_sha256: The algorithm's next state, if it has changed.
         """
         work = Work(run, number, Phase.TRAIN)
         with self.store.transaction(f"closing round {number} of run {run}") as db:
@@ -115,9 +118,9 @@ class GossipRecords:
                 [(run, number, *link, sha256) for link, sha256 in delivered.items()],
             )
             db.execute(
-                "UPDATE rounds SET state = 'closed', training_metrics = ? "
+                "UPDATE rounds SET state = 'closed', training_metrics = ?, aggregator_sha256 = ? "
                 "WHERE run = ? AND number = ? AND state = 'collecting'",
-                (json.dumps(dict(metrics)), run, number),
+                (json.dumps(dict(metrics)), state_sha256, run, number),
             )
             staying = {site for site, report in trained.items() if not report.leaves}
             if merges:
@@ -146,6 +149,7 @@ class GossipRecords:
         absent: Mapping[str, str] = MappingProxyType({}),
         reports: Mapping[str, Evaluation] = MappingProxyType({}),
         selection: str = "",
+        pooled: Mapping[str, Any] | None = None,
     ) -> Round:
         """End a round, recording the reports of its last phase and the reason for each absent site.
 
@@ -158,6 +162,13 @@ class GossipRecords:
                 "UPDATE rounds SET state = 'evaluated', evaluation_metrics = ?, finished = ? "
                 "WHERE run = ? AND number = ? AND state IN ('closed', 'committed')",
                 (json.dumps(dict(metrics)), self.clock.now(), run, number),
+            )
+            if pooled:
+                db.execute(
+                    "UPDATE rounds SET pooled = ? WHERE run = ? AND number = ?", (json.dumps(pooled), run, number)
+                )
+            db.execute(
+                "UPDATE participations SET counts = '' WHERE run = ? AND round = ? AND counts <> ''", (run, number)
             )
             if selection:
                 db.execute("UPDATE runs SET selection = ? WHERE id = ?", (selection, run))
@@ -172,7 +183,7 @@ class GossipRecords:
 def _accept(db: Connection, work: Work, reports: Mapping[str, Evaluation]) -> None:
     """Record the sites' model reports. A site without a model reports the initial digest, which is stored as NULL."""
     db.executemany(
-        "UPDATE participations SET verdict = 'accepted', num_examples = ?, metrics = ?, seal = ?, "
+        "UPDATE participations SET verdict = 'accepted', num_examples = ?, metrics = ?, seal = ?, privacy_json = ?, "
         "sha256 = nullif(?, (SELECT base_sha256 FROM rounds WHERE rounds.run = participations.run AND number = round)) "
         "WHERE run = ? AND round = ? AND phase = ? AND site = ?",
         [
@@ -180,6 +191,7 @@ def _accept(db: Connection, work: Work, reports: Mapping[str, Evaluation]) -> No
                 report.num_examples,
                 json.dumps(dict(report.metrics)),
                 report.seal,
+                report.privacy_json,
                 report.model_sha256,
                 work.run,
                 work.round,

@@ -148,7 +148,8 @@ class Round:
     def latest(self) -> tuple[str, str | None, str | None]:
         """Digests of the model, optimizer state and aggregator state: the new ones if committed, else the base ones."""
         if self.model_sha256 is None:
-            return self.base_sha256, self.base_optimizer_sha256, self.base_aggregator_sha256
+            state = self.aggregator_sha256 or self.base_aggregator_sha256  # gossip has a state without a model
+            return self.base_sha256, self.base_optimizer_sha256, state
         return self.model_sha256, self.optimizer_sha256, self.aggregator_sha256
 
 

@@ -188,6 +188,8 @@ class RunRecords:
             UNION SELECT base_blobs.sha256 FROM listed JOIN base_blobs ON run = id
             UNION SELECT base_sha256 FROM listed JOIN rounds ON run = id AND model_sha256 IS NULL
                 AND number = (SELECT max(number) FROM rounds WHERE run = id)
+            UNION SELECT coalesce(aggregator_sha256, base_aggregator_sha256) FROM listed JOIN rounds ON run = id
+                AND model_sha256 IS NULL AND number = (SELECT max(number) FROM rounds WHERE run = id)
             UNION SELECT patch_sha256 FROM model_patches
                 WHERE run IN (SELECT run FROM newest JOIN model_patches USING (run, model_sha256))
             UNION SELECT residual_sha256 FROM newest JOIN model_patches USING (run, model_sha256) WHERE round = number

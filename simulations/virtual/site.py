@@ -19,7 +19,8 @@ from ...client_sdk.algorithm.runner import train_model
 from ...client_sdk.base_worker import BaseWorker, Turn
 from ...client_sdk.gossip.merge_ledger import MergeLedger, open_merge_ledger
 from ...client_sdk.gossip.model_store import GossipStore
-from ...client_sdk.gossip.peer import Peer
+from ...client_sdk.gossip.peer import NOT_EVALUATED, Peer
+from ...client_sdk.gossip.private_evaluation import has_evaluation_left
 from ...client_sdk.held_out.overlap import SplitHistory
 from ...client_sdk.rounds.encoding import build_upload_header, encode_upload, find_compressor
 from ...client_sdk.rounds.evaluation import evaluate_task
@@ -349,7 +350,14 @@ class VirtualTrainer:
         site, assignment = self.site, self.job.assignment
         async with self.turn():
             settings, parameters = assignment.evaluation_settings, assignment.training.parameters
-            site.get_ledger(assignment.work.run).charge_evaluation(settings, assignment.rounds)
+            ledger = site.get_ledger(assignment.work.run)
+            is_limited = assignment.peers is not None and settings.privacy is not None
+            has_one_left = has_evaluation_left(
+                settings, assignment.work.round, assignment.rounds, ledger.num_evaluations
+            )
+            if is_limited and not has_one_left:
+                return NOT_EVALUATED
+            ledger.charge_evaluation(settings, assignment.rounds)
             personal = assignment.algorithm, self.open_state()
             evaluate = partial(
                 evaluate_task,

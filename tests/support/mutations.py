@@ -43,6 +43,12 @@ class Mutation:
 
 MUTATIONS = {
     "onnx-not-verified": Mutation("verification.verify_graph", "test_an_onnx_graph_with_other_outputs_leaves_no_file"),
+    "unlimited-gossip-evaluations": Mutation(
+        "has_evaluation_left",
+        "test_repeated_merges_add_no_evaluation_and_leave_one_for_the_final_model",
+        "num_charged <",
+        "0 <",
+    ),
     "unattested-calls": Mutation(
         "AccessControl.require_attestation", "test_an_unattested_site_may_only_enrol_and_attest", "gate is None", "True"
     ),

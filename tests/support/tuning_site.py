@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from foedus import TorchTask
+from foedus import PooledMetrics, TorchTask
 from foedus.simulations.attacks import Informed
 from torch.nn.functional import cross_entropy
 
@@ -52,6 +52,16 @@ def make_unequal(index=0, folder="", scale=1.0, attacks=False):
     data = torch.utils.data.TensorDataset(*draw_examples(index, (600, 300, 200, 100, 200)[index]))
     task = replace(make(index, folder), train_data=lambda: data)
     return Informed(task) if attacks else task
+
+
+def make_evaluating(index=0, folder="", scale=1.0):
+    """A site of ``make_unequal`` with held-out records."""
+    data = torch.utils.data.TensorDataset(*draw_examples(10 + index, 150))
+    return replace(
+        make_unequal(index, folder),
+        metrics=PooledMetrics("multiclass", num_classes=NUM_CLASSES),
+        test_data=lambda: data,
+    )
 
 
 def make(index=0, folder="", scale=1.0, byzantine=False):

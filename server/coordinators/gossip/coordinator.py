@@ -8,28 +8,30 @@ In a global merge (``Phase.UNITE``), an elected leader site combines all models 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Sequence
 from functools import partial
 
 from ....aggregators.gossip.topology import build_graph
 from ....protos.messages import Delivery, Outcome, Phase, Release, Work
 from ...collection import LENIENCE, CollectionState, count_half, limit_stragglers
 from ...federation import Federation
-from ...monitoring.notice_sources.metrics import Report
 from ...notices import record_notice
 from ...rounds.assignments import build_assignment
-from ...rounds.comparison import score_reports
-from ...rounds.metrics import combine_evaluation, combine_training
+from ...rounds.metrics import combine_training
 from ...rounds.model_selection import SelectionStep, has_reached_target
 from ...rounds.peers import list_assigned, list_departed, list_leader_candidates
+from ...rounds.pooling.outcome import EvaluationOutcome
 from ...rounds.responses import collect_responses, find_start
 from ...rounds.retries import fail_attempt, pause_run, retry_attempt, wait_to_retry
+from ...rounds.sampling import count_outvoting
 from ...rounds.selection_state import judge_evaluation, load_selection
 from ...rounds.shortfall import diagnose, list_training_parts
 from ...rounds.summaries import describe_absent, describe_timeout, format_list
-from ...storage.records import Round, Run, Verdict
+from ...storage.records import Participation, Round, Run, Verdict
+from .evaluation import combine_metrics, list_answers
 from .exchange import ExchangeCollection
 from .global_merge import MergeCollection
+from .tuning import choose_settings
 
 
 async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
@@ -57,23 +59,31 @@ async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
     decision = await fed.collector.collect(work, exchange)
     if decision.state is CollectionState.MISSED:
         reason = f"round {round.number}: {len(exchange.trained)} sites have trained, the quorum is {round.quorum}"
-        reason += describe_absent(fed, round)
-        fail_attempt(fed, round, reason)
-        shortfall = diagnose(fed, list_training_parts(fed, round), exchange.open_sites, spare=len(parts) - round.quorum)
-        return await retry_attempt(fed, run, round, reason, shortfall)
+        return await _retry_exchange(fed, run, round, exchange, reason, spare=len(parts) - round.quorum)
+    state = await choose_settings(fed, run, round, dict(exchange.trained))
+    if plan.is_tuned and state is None and round.base_aggregator_sha256 is None:
+        needed = count_outvoting(plan)
+        reason = f'round {round.number}: privacy.tune = "auto" needs valid statistics from {needed} sites'
+        return await _retry_exchange(fed, run, round, exchange, reason, spare=len(parts) - needed)
     ends = min([exchange.ends, *(limit.ends for limit in exchange.training_limits)])
     silent = describe_timeout(plan.cohort, overdue=fed.clock.monotonic() >= ends)
     absent = dict.fromkeys(sorted(exchange.open_sites), silent)
     trained = [(site, report.num_examples, report.metrics) for site, report in exchange.trained.items()]
-    round = fed.gossip.close(
-        run.id,
-        round.number,
-        trained=exchange.trained,
-        delivered=exchange.counted,
-        metrics=combine_training(fed, run, round.number, trained),
-        absent=absent,
-        merges=plan.gossip.topology == "leader",
-    )
+    with fed.blobs.pin() as pins:
+        state_sha256 = None
+        if state is not None:
+            await pins.add((state,))
+            state_sha256 = state.sha256
+        round = fed.gossip.close(
+            run.id,
+            round.number,
+            trained=exchange.trained,
+            delivered=exchange.counted,
+            metrics=combine_training(fed, run, round.number, trained),
+            absent=absent,
+            merges=plan.gossip.topology == "leader",
+            state_sha256=state_sha256,
+        )
     for site in absent:
         fed.metrics.count_absent(site)
         fed.sessions.send(site, Release(work, Outcome.LATE, f"round {round.number} has closed"))
@@ -86,6 +96,15 @@ async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
     return round
 
 
+async def _retry_exchange(
+    fed: Federation, run: Run, round: Round, exchange: ExchangeCollection, reason: str, *, spare: int
+) -> Round:
+    reason += describe_absent(fed, round)
+    fail_attempt(fed, round, reason)
+    shortfall = diagnose(fed, list_training_parts(fed, round), exchange.open_sites, spare=spare)
+    return await retry_attempt(fed, run, round, reason, shortfall)
+
+
 async def mix_models(fed: Federation, run: Run, round: Round) -> Round:
     """Have each site mix its model with those it received, then finish the round or open the global merge."""
     work = Work(run.id, round.number, Phase.MIX)
@@ -96,14 +115,14 @@ async def mix_models(fed: Federation, run: Run, round: Round) -> Round:
         for part in fed.participations.in_phase(run.id, round.number, Phase.MIX)
         if part.verdict is Verdict.ACCEPTED
     ]
-    answers = [(part.site, part.num_examples, part.metrics) for part in mixed]
-    metrics, gossip = _aggregate_reports(fed, run, round, answers), run.plan.gossip
+    outcome = combine_metrics(fed, run, round.number, mixed)
+    metrics, gossip = outcome.metrics, run.plan.gossip
     if gossip is not None and gossip.topology == "cyclic":
         # One site evaluates in each round. It can only call a global merge, after which all sites evaluate.
         value = metrics.get(run.plan.evaluation.metric)
         step, reached = None, value is not None and run.plan.evaluation.reached(value)
     else:
-        step = _judge(fed, run, round, Phase.MIX, metrics, answers)
+        step = _judge(fed, run, round, Phase.MIX, outcome, mixed)
         reached = step is not None and has_reached_target(run.plan, step.selection)
     # With masked mixing, sites reveal only averaged models, so a merge needs at least one completed mix.
     merges = gossip is not None and gossip.unites and (gossip.mixing != "masked" or fed.gossip.has_mixed(run.id))
@@ -116,7 +135,8 @@ async def mix_models(fed: Federation, run: Run, round: Round) -> Round:
             run.id, round.number, list_assigned(fed, run, round, Phase.MIX) - collection.open_sites
         )
     selection = _record_selection(fed, run, round, step)
-    round = fed.gossip.finish(run.id, round.number, Phase.MIX, metrics, selection=selection)  # unanswered work stays
+    # Unanswered work stays assigned.
+    round = fed.gossip.finish(run.id, round.number, Phase.MIX, metrics, selection=selection, pooled=outcome.pooled)
     summary = f"{len(mixed)} sites have {len({part.sha256 for part in mixed} - {None})} different models"
     _finish_round(
         fed,
@@ -168,14 +188,16 @@ async def merge_models(fed: Federation, run: Run, round: Round) -> Round:
         )
         round = fed.gossip.open_merge(run.id, round.number, remaining)
     agreed = merge.agreed
-    answers = [(site, report.num_examples, report.metrics) for site, report in agreed.items()]
+    answers = list_answers(fed, work, agreed)
     absent = dict.fromkeys(members - agreed.keys(), "no answer in time")
     absent |= dict.fromkeys(
         merge.adopted.keys() - agreed.keys(), "the site reported a different model after the global merge"
     )
-    metrics = _aggregate_reports(fed, run, round, answers)
-    selection = _record_selection(fed, run, round, _judge(fed, run, round, Phase.UNITE, metrics, answers))
-    round = fed.gossip.finish(run.id, round.number, Phase.UNITE, metrics, absent, agreed, selection)
+    outcome = combine_metrics(fed, run, round.number, answers)
+    selection = _record_selection(fed, run, round, _judge(fed, run, round, Phase.UNITE, outcome, answers))
+    round = fed.gossip.finish(
+        run.id, round.number, Phase.UNITE, outcome.metrics, absent, agreed, selection, outcome.pooled
+    )
     (sha256,) = {report.model_sha256 for report in agreed.values()}
     _finish_round(fed, run, round, f"{len(agreed)} sites have the same model {sha256[:12]}, merged by {merge.leader}")
     return round
@@ -200,21 +222,15 @@ def _request_resends(fed: Federation, run: Run, work: Work, merge: MergeCollecti
         fed.sessions.send(sender, Delivery(work, merge.attempt, sender, receiver))
 
 
-def _aggregate_reports(fed: Federation, run: Run, round: Round, answers: Iterable[Report]) -> dict[str, float]:
-    """Aggregate metrics, including sites that did not evaluate: they still report how far mixing moved their model."""
-    return combine_evaluation(fed, run, round.number, answers, least_weight=1)
-
-
 def _judge(
-    fed: Federation, run: Run, round: Round, phase: Phase, metrics: Mapping[str, float], answers: list[Report]
+    fed: Federation, run: Run, round: Round, phase: Phase, outcome: EvaluationOutcome, answers: Sequence[Participation]
 ) -> SelectionStep | None:
     """Return what the metrics of a phase mean for the target, or None if the sites did not evaluate."""
     plan = run.plan
-    if plan.evaluation.metric not in metrics and not plan.evaluation.due(round.number, plan.rounds):
+    if plan.evaluation.metric not in outcome.metrics and not plan.evaluation.due(round.number, plan.rounds):
         return None
-    score = score_reports(plan, round.number, metrics, [(site, count or 1, values) for site, count, values in answers])
     parts = fed.participations.in_phase(run.id, round.number, phase)
-    return judge_evaluation(fed, run, round, score, parts, answered={site for site, _, _ in answers})
+    return judge_evaluation(fed, run, round, outcome.score, parts, answered={part.site for part in answers})
 
 
 def _record_selection(fed: Federation, run: Run, round: Round, step: SelectionStep | None) -> str:

@@ -136,11 +136,9 @@ def test_a_task_describes_its_evaluation_without_reading_a_record(task, metric, 
     assert obstacle in found.obstacle
 
 
-def test_a_gossip_run_has_no_default_private_metrics():
+def test_a_gossip_run_has_default_private_metrics():
     assert not find_default_obstacle(Plan.model_validate(PLAN))
-    assert "evaluation.every = 0" in find_default_obstacle(
-        Plan.model_validate(PLAN | {"coordinator": "gossip", "gossip": {}})
-    )
+    assert not find_default_obstacle(Plan.model_validate(PLAN | {"coordinator": "gossip", "gossip": {}}))
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,81 @@
+"""Automatic DP-SGD settings in a gossip run: the server chooses them from the statistics in the training reports.
+
+Shape suffixes: N sites, D trainable values, E extras.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+import numpy as np
+
+from ....aggregators.decision import WeightedSum
+from ....algorithms.extras import decode_extras, list_uploads
+from ....algorithms.interface import Vector
+from ....core.notice import Notice
+from ....errors import InvalidUpdate
+from ....plan import Plan
+from ....planning.tuning import is_measured_round
+from ....protos.messages import Evaluation
+from ...federation import Federation
+from ...model_update.aggregate import Aggregate
+from ...model_update.algorithm_step import build_server_half
+from ...notices import record_notice
+from ...rounds.sampling import count_outvoting, uses_median
+from ...storage.blobs import WrittenFile
+from ...storage.records import Round, Run
+from ..model_step import load_step_context
+
+
+async def choose_settings(
+    fed: Federation, run: Run, round: Round, reports: Mapping[str, Evaluation]
+) -> WrittenFile | None:
+    """Write the algorithm's next state. Return None if the round does not measure, or too few sites have."""
+    plan = run.plan
+    if not is_measured_round(plan, round.number):
+        return None
+    extras = _read_extras(fed, run, round, reports)
+    if len(extras) < count_outvoting(plan):
+        return None
+    weights_N = np.array([_weigh(plan, reports[site]) for site in extras], np.float64)
+    extras_NE, mean = np.array(list(extras.values()), np.float64), WeightedSum(weights_N / weights_N.sum())
+    extras_E = mean.weights_N @ extras_NE
+    if uses_median(plan):
+        extras_E = np.median(extras_NE, axis=0)
+    aggregate = Aggregate(
+        rows=(),
+        combination=mean,
+        buffers=mean,
+        scores={},
+        sites=tuple(extras),
+        total_weight=int(weights_N.sum()),
+        norm_bound=None,
+    )
+    context = load_step_context(fed, run, round)
+    server_half = build_server_half(plan, context, aggregate)
+    assert server_half is not None  # noqa: S101  (a tuned plan has one)
+    update_D = np.zeros(context.model.layout.num_trainable, np.float32)  # the server has only the initial model
+    result = await asyncio.to_thread(server_half, update_D, extras_E.astype(np.float32))
+    for notice in result.notices:
+        record_notice(fed, run.id, notice, round.number)
+    return result.state
+
+
+def _read_extras(fed: Federation, run: Run, round: Round, reports: Mapping[str, Evaluation]) -> dict[str, Vector]:
+    declared, extras = list_uploads(run.plan.algorithm, fed.layout(round.base_sha256)), {}
+    for site, report in sorted(reports.items()):
+        if not report.num_examples:  # it is joining or leaving
+            continue
+        try:
+            extras[site] = decode_extras(declared, report.extras)
+        except InvalidUpdate as error:
+            text = f"The statistics of {site} were ignored: {error}. Run 'foedus site doctor' there."
+            record_notice(fed, run.id, Notice("statistics_invalid", text), round.number)
+    return extras
+
+
+def _weigh(plan: Plan, report: Evaluation) -> int:
+    if uses_median(plan) or plan.aggregator.weighting == "uniform":
+        return 1
+    return min(report.num_examples, plan.aggregator.max_examples)
