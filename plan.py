@@ -107,7 +107,8 @@ class Cohort(Settings):
             and at least this many times ``deadline_seconds``.
         late: With "keep", a late update counts in the next round at 1/√2 of its weight, unless its site sends a new
             one. With "drop", it is discarded.
-        patience_seconds: Longest wait for enough sites to connect. Unlimited if unset.
+        patience_seconds: Longest wait for enough sites to connect. Unlimited if unset. It also limits the wait for
+            sites that are queued on their clusters, which is otherwise 24 hours for each phase of a round.
         sites: Names of the only sites that may take part. By default, every site that offers the task may.
         exclude: Names of sites that must not take part.
         reconnect_seconds: Time for which the run waits for an offline site that it could do without, once per absence.

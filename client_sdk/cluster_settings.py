@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal
 
-from pydantic import Discriminator, Field, PositiveInt, Tag, model_validator
+from pydantic import AfterValidator, Discriminator, Field, PositiveInt, Tag, model_validator
 
 from ..core.configuration import Settings
 from ..errors import ConfigError
@@ -15,6 +16,24 @@ PipelineSchedule = Literal[
 ]
 Precision = Literal["as-built", "bf16", "fp16"]
 MULTI_STAGE_SCHEDULES = frozenset({"interleaved-1f1b", "interleaved-zero-bubble", "zbv-zero-bubble", "dualpipe-v"})
+LOCAL_ADDRESS = "localhost:0"
+RESERVED_SBATCH_OPTIONS = frozenset(
+    {"array", "chdir", "clusters", "job-name", "no-kill", "ntasks", "ntasks-per-node", "output", "requeue", "signal"}
+    | {"test-only", "wait", "wrap"}
+)
+
+
+def _validate_sbatch_option(option: str) -> str:
+    match = re.fullmatch(r"--([a-z-]+)(=[^\0\n]+)?", option)
+    if match is None:
+        raise ValueError(f'{option!r} is not a long option of sbatch: write it like "--partition=gpu"')
+    if " --" in option:
+        raise ValueError(f"{option!r} contains several options: make each one an item of the list")
+    if match[1] == "nodes":
+        raise ValueError(f"{option!r} is not allowed: set cluster.machines instead")
+    if match[1] in RESERVED_SBATCH_OPTIONS:
+        raise ValueError(f"{option!r} conflicts with how the site runs its Slurm jobs: remove it")
+    return option
 
 
 class ParallelLayout(Settings):
@@ -96,17 +115,20 @@ class ClusterSettings(Settings):
         checkpoint_seconds: Interval between checkpoints within a round.
         checkpoints: A folder shared by all machines, or an fsspec URL. Defaults to a folder in the site home.
         keep_checkpoints: Number of checkpoints to retain.
-        machines: Number of machines, including the client's.
-        min_machines: Minimum number of machines with which training starts or continues.
+        machines: Number of machines, including the client's. With ``sbatch``, the number of nodes to request.
+        min_machines: Minimum number of machines with which training starts or continues. With ``sbatch``, training
+            always waits for all of them.
         processes_per_machine: Ranks per machine. Defaults to an even share of the layout.
         address: ``host:port`` of the client's rendezvous store, to which other machines connect. Port 0 selects a free
-            port.
+            port. With ``sbatch``, the host defaults to this machine's name.
         max_restarts: Maximum number of restarts after rank failures in one round.
         collective_timeout_seconds: Timeout for collectives. When it expires, all ranks dump their stacks and restart.
         grace_seconds: Time that ranks have to checkpoint and exit after SIGTERM.
         idle_seconds: Time for which ranks wait for the next job, keeping the frozen base on their devices. With 0,
             every job starts new ranks. They also end with their worker, after ``worker_idle_seconds``.
         observe: Monitoring settings.
+        sbatch: Options for Slurm's sbatch, such as ``["--partition=gpu", "--gpus-per-node=4"]``. If set, the ranks run
+            in a Slurm job, which the site submits when work arrives and cancels when the ranks end.
     """
 
     micro_batch_size: PositiveInt | None = None
@@ -120,12 +142,18 @@ class ClusterSettings(Settings):
     machines: PositiveInt = 1
     min_machines: PositiveInt = 1
     processes_per_machine: PositiveInt | None = None
-    address: str = "localhost:0"
+    address: str = LOCAL_ADDRESS
     max_restarts: int = Field(default=3, ge=0)
     collective_timeout_seconds: Positive = 120.0
     grace_seconds: Positive = 25.0
     idle_seconds: float = Field(default=600.0, ge=0)
     observe: ObserveSettings = ObserveSettings()
+    sbatch: tuple[Annotated[str, AfterValidator(_validate_sbatch_option)], ...] | None = None
+
+    @property
+    def needs_other_machines(self) -> bool:
+        """True if ranks run on machines other than the client's."""
+        return self.machines > 1 or self.sbatch is not None
 
     @model_validator(mode="after")
     def _check_compression(self) -> ClusterSettings:

@@ -64,8 +64,10 @@ def load_tasks(
         place_task(task, devices)
         code = code_sha256(entry.entry, base_folder)
         if entry.layout is not None:
+            from .cluster.elastic.slurm_checks import validate_slurm_task
             from .cluster.task import make_cluster_task
 
             task = make_cluster_task(task, entry, code, base_folder, cluster)
+            validate_slurm_task(task.task, entry.layout, cluster)
         tasks[name] = InstalledTask(task, code)
     return tasks

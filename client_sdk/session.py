@@ -514,7 +514,9 @@ class ServerConnection:
         timelines.repeat()  # the last session may have lost some
         while True:
             download = find_estimate(self._channel).downloads.take()
-            self._send(Heartbeat(self.worker.current, self.worker.progress, timelines.take(), download))
+            self._send(
+                Heartbeat(self.worker.current, self.worker.progress, timelines.take(), download, self.worker.is_queued)
+            )
             pause = min(seconds, max(MIN_HEARTBEAT_SECONDS, self._cohort_size / EARLY_HEARTBEATS_PER_SECOND))
             await asyncio.sleep(pause)
             with suppress(TimeoutError):

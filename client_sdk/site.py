@@ -20,6 +20,7 @@ from ..core.memory import share_one_heap
 from ..errors import StoreError
 from ..protos.messages import ActivityKind
 from .approval import load_policy
+from .cluster.elastic.slurm_records import scan_records, watch_records
 from .config import SiteConfig
 from .held_out.secret_splits import use_split_secret
 from .home import SiteHome
@@ -102,6 +103,8 @@ class Site:
         finally:
             if self._workers is not None:
                 await asyncio.to_thread(self._workers.stop)
+            if self.config.cluster.sbatch is not None:  # a worker that had to be killed has left its Slurm job
+                await asyncio.to_thread(scan_records, self.home.cluster)
 
     async def _serve(self) -> None:
         home = SiteHome(self.home.path.absolute())  # task code may change the working directory
@@ -127,7 +130,9 @@ class Site:
             devices=tuple(devices.values()),
             attestation=self.config.attestation,
         )
-        reporter = asyncio.create_task(self._report(connection))
+        reporters = [asyncio.create_task(self._report(connection))]
+        if self.config.cluster.sbatch is not None:
+            reporters.append(asyncio.create_task(watch_records(home.cluster, connection.worker.set_queued)))
         try:
             async with serve_metrics(
                 self.config,
@@ -137,7 +142,8 @@ class Site:
                 serving = asyncio.create_task(connection.serve())
                 await serve_and_drain(serving, connection.leave, self.config.drain_seconds)
         finally:
-            reporter.cancel()
+            for reporter in reporters:
+                reporter.cancel()
             # A failed status write must not hide the error that stopped the site.
             with suppress(StoreError):
                 self._write_status(connection, running=False)

@@ -20,6 +20,7 @@ from ..core.counts.layout import CountLayout
 from ..core.logs import log_event
 from ..errors import FoedusError, NotFound, SiteVeto, StaleRound
 from ..models.layout import Layout
+from ..models.modelfile import Model, round_sha256
 from ..plan import Evaluation as EvaluationPlan
 from ..protos.config_digest import evaluation_sha256
 from ..protos.messages import (
@@ -37,6 +38,7 @@ from ..protos.messages import (
 from .base_worker import BaseWorker, Turn
 from .cluster.elastic.idle import end_idle_ranks
 from .gossip.peer import Peer
+from .gossip.private_evaluation import has_evaluation_left
 from .gossip.trainer import SiteTrainer
 from .home import SiteHome
 from .isolation.call import Interrupted
@@ -115,6 +117,7 @@ class SiteWorker(BaseWorker):
         self._describing: dict[str, threading.Event] = {}  # by task; set to cancel
         self._latest_run = ""  # the run whose job may have left idle ranks
         self.progress = 0
+        self.is_queued = False
         self.last_rejected = ""
 
     def assign(self, assignment: Assignment) -> None:
@@ -196,6 +199,12 @@ class SiteWorker(BaseWorker):
         """Count steps or bytes for the next heartbeat."""
         self.progress += amount
 
+    def set_queued(self, queued: bool) -> None:
+        """Record whether work waits for the cluster's scheduler. A change brings the next heartbeat forward."""
+        if queued != self.is_queued:
+            self.is_queued = queued
+            self.timelines.changed.set()
+
     async def _describe(self, name: str) -> None:
         try:
             async with self._turn:  # a second copy of the model might not fit in memory
@@ -252,10 +261,10 @@ class SiteWorker(BaseWorker):
         """End the ranks of another run, which hold its frozen base on the GPUs."""
         if job.work.run != self._latest_run:
             self._latest_run = job.work.run
-            await self._end_ranks()
+            await self._end_ranks(except_run=job.work.run)
 
-    async def _end_ranks(self) -> None:
-        await asyncio.to_thread(end_idle_ranks, self._home.cluster / "jobs")
+    async def _end_ranks(self, except_run: str | None = None) -> None:
+        await asyncio.to_thread(end_idle_ranks, self._home.cluster / "jobs", except_run)
 
     async def _gossip(self, job: Job) -> None:
         await self._enter_run(job)
@@ -302,15 +311,27 @@ class SiteWorker(BaseWorker):
             )
         log_event(log, "training_finished", work=str(work), steps=result.num_steps, metrics=result.metrics)
 
-    async def _evaluate(self, job: Job) -> Measurement:
-        """Return the metrics that may be sent unmasked. Protected results are stored, so a restart repeats them."""
+    async def _evaluate_own_model(self, job: Job, model: Model) -> Measurement | None:
+        """Return the private metrics of a gossip model, or None if the evaluation is not protected."""
+        default = await asyncio.to_thread(self._choose_default_evaluation, job.assignment)
+        if default is None and not job.assignment.evaluation_settings.protected:
+            return None
+        return await self._evaluate(job, model)
+
+    async def _evaluate(self, job: Job, own: Model | None = None) -> Measurement:
+        """Return the metrics that may be sent unmasked. Protected results are stored, so a restart repeats them.
+
+        In a gossip run, the site evaluates its ``own`` model instead of the server's.
+        """
         assignment = job.assignment
+        if own is not None:
+            assignment = replace(assignment, model_sha256=await asyncio.to_thread(round_sha256, own))
         task, pooled = self._require_allowed(assignment), assignment.evaluation_settings.pooled_metrics
         store, key = EvaluationStore(self._home), evaluation_sha256(assignment)
         stored = await asyncio.to_thread(store.find, key)
         if stored is None:
             default = await asyncio.to_thread(self._choose_default_evaluation, assignment)
-            result = await self._compute_metrics(job, task, default)
+            result = await self._compute_metrics(job, task, default, own)
             policy, applied = load(Policy, self._home.policy), default or assignment.evaluation_settings
             if not policy.allows_counts(assignment.task, applied, assignment.cohort_size):
                 result = replace(result, counts="")
@@ -356,7 +377,9 @@ class SiteWorker(BaseWorker):
         delta = policy.limits_of(policy.dataset_of(assignment.task)).delta
         return add_default_privacy(assignment.evaluation_settings, assignment.evaluation_every, epsilon, delta)
 
-    async def _compute_metrics(self, job: Job, task: SiteTask, default: EvaluationPlan | None) -> Measurement:
+    async def _compute_metrics(
+        self, job: Job, task: SiteTask, default: EvaluationPlan | None, own: Model | None
+    ) -> Measurement:
         await self._enter_run(job)
         assignment, executor = job.assignment, replace(self._make_executor(job, task), default_evaluation=default)
         if assignment.split is not None:
@@ -371,8 +394,13 @@ class SiteWorker(BaseWorker):
                 return Measurement(num_examples=0, metrics={})
             if support.obstacle:
                 raise SiteVeto(f"the site's privacy budget forbids exact metrics, and {support.obstacle}")
+        if own is not None:
+            charged = await asyncio.to_thread(self._budgets.list_evaluations, job.work.run)
+            settings = default or assignment.evaluation_settings
+            if not has_evaluation_left(settings, job.work.round, assignment.rounds, len(charged)):
+                raise SiteVeto("the site has made all the private evaluations that the plan allows so far")
         use = await executor.plan_use()
-        model = await self._get_protection(assignment).fetch_model(executor)
+        model = own or await self._get_protection(assignment).fetch_model(executor)
         try:
             return await executor.evaluate(use, model)
         except Exception as error:
@@ -410,7 +438,8 @@ class SiteWorker(BaseWorker):
     def _make_trainer(self, job: Job, turn: Turn) -> SiteTrainer:
         executor = self._make_executor(job, self._require_installed(job.assignment))
         self.code.report(job.assignment, executor.task.code_sha256)
-        return SiteTrainer(executor, self._home, self._connect, self.add_progress, turn)
+        evaluate = partial(self._evaluate_own_model, job)
+        return SiteTrainer(executor, self._home, self._connect, self.add_progress, turn, evaluate)
 
     def _make_executor(self, job: Job, task: SiteTask) -> JobExecutor:
         training = build_training_job(job, self._site, self._home.checkpoints, self.add_progress, SystemClock())

@@ -160,6 +160,7 @@ class Heartbeat:
     progress: int
     timelines: tuple[Timeline, ...] = ()
     download: TimedTransfer | None = None
+    queued: bool = False  # work waits for machines from the site's cluster scheduler
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +183,7 @@ class Evaluation:
     means that the site has trained on some of the records that it evaluated. ``privacy_json`` is the
     ``EvaluationPrivacy`` that the site has chosen, if its budget forbids the exact metrics that the plan asks for.
     ``omitted`` holds the private metrics that would have been wrong, each with the code of its reason.
+    ``extras`` holds the noisy statistics of a gossip run with automatic DP-SGD settings (see ``encode_extras``).
     """
 
     work: Work
@@ -195,6 +197,7 @@ class Evaluation:
     overlaps: bool = False
     privacy_json: str = ""
     omitted: Mapping[str, str] = field(default_factory=dict)
+    extras: str = field(default="", repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,6 +314,7 @@ class Peers:
         delivered: (sender, receiver) of all completed deliveries, so that every site mixes by the same graph.
         aggregator: The rule with which a leader merges updates, or None to average the models.
         left: The members that left after handing their state to their neighbours.
+        typical_examples: Unless 0, a site scales its step by its number of examples over this one.
     """
 
     settings: Gossip
@@ -321,6 +325,7 @@ class Peers:
     delivered: frozenset[tuple[str, str]] = frozenset()
     aggregator: AggregatorPlan | None = None
     left: frozenset[str] = frozenset()
+    typical_examples: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -136,7 +136,9 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
         case Heartbeat():
             work = work_to_pb(message.work) if message.work else None
             timelines, download = map(timeline_to_pb, message.timelines), transfer_to_pb(message.download)
-            beat = session_pb2.Heartbeat(work=work, progress=message.progress, timelines=timelines, download=download)
+            beat = session_pb2.Heartbeat(
+                work=work, progress=message.progress, timelines=timelines, download=download, queued=message.queued
+            )
             return session_pb2.SiteMessage(heartbeat=beat)
         case Refusal():
             refusal = session_pb2.Refusal(
@@ -206,7 +208,9 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
         case "heartbeat":
             beat = message.heartbeat
             work = work_from_pb(beat.work) if beat.HasField("work") else None
-            return Heartbeat(work, beat.progress, timelines_from_pb(beat.timelines), transfer_from_pb(beat.download))
+            return Heartbeat(
+                work, beat.progress, timelines_from_pb(beat.timelines), transfer_from_pb(beat.download), beat.queued
+            )
         case "refusal":
             refusal = message.refusal
             code = require_identifier(refusal.code, "refusal code")

@@ -16,6 +16,7 @@ from enum import Enum, auto
 from ..core.clock import Clock
 from ..plan import DEFAULT_STRAGGLER_FACTOR, Cohort, Plan
 from ..protos.messages import Delivery, Evaluation, Work
+from .cluster_queue import QueueTimer, choose_queue_seconds
 
 LENIENCE = 10  # multiplies the stragglers' time where the plan has not chosen to go on without them
 
@@ -126,6 +127,12 @@ class Collection:
         if site in self._last_active:
             record_activity(self._last_active, site, now)
 
+    def postpone(self, seconds: float, latest: float) -> None:
+        """Move the time limits that have started, but not ``ends`` beyond the time ``latest``."""
+        for limit in self.limits:
+            limit.ends += seconds
+        self.ends = max(self.ends, min(self.ends + seconds, latest))
+
     def settle(self, site: str, *, accepted: bool) -> None:
         """Stop waiting for a site, and count its response if it was accepted."""
         self._last_active.pop(site, None)
@@ -215,6 +222,9 @@ class GossipCollection(ABC):
         """Sites whose training is pending."""
         return frozenset()
 
+    def postpone(self, seconds: float, latest: float) -> None:  # noqa: B027  (only a phase that trains has any)
+        """Move the straggler limits of training, like ``Collection.postpone``."""
+
     @abstractmethod
     def decide(self, now: float) -> CollectionDecision: ...
 
@@ -226,6 +236,33 @@ class GossipCollection(ABC):
 
     @abstractmethod
     def record_report(self, site: str, report: Evaluation | Delivery, now: float) -> bool: ...
+
+
+@dataclass(slots=True)
+class QueueWait:
+    """A collection's wait for sites that are queued on their clusters.
+
+    Attributes:
+        delays_run: False if the collection may close while such a site continues, as in an asynchronous run.
+        is_over: The sites have used up their time.
+        announced: The sites whose wait has been published.
+    """
+
+    collection: Collection | GossipCollection
+    timer: QueueTimer
+    delays_run: bool
+    is_over: bool = False
+    announced: set[str] = field(default_factory=set)
+
+    def extend(self, site: str, now: float, cohort: Cohort) -> None:
+        """Keep a site's time in the queue from counting against its deadlines, for as long as the plan allows."""
+        limit = choose_queue_seconds(cohort)
+        seconds = self.timer.add(now, cohort.deadline_seconds, limit)
+        if self.delays_run:
+            self.collection.postpone(seconds, self.timer.started + (cohort.round_seconds or float("inf")))
+        self.is_over = self.timer.seconds >= limit
+        if not self.is_over:
+            self.collection.keep_alive(site, now)
 
 
 def _noop() -> None: ...
@@ -245,6 +282,7 @@ class Collector:
         self._open: dict[Work, Collection | GossipCollection] = {}
         self._wakeups: dict[Work, asyncio.Event] = {}
         self._progress: dict[str, int] = {}
+        self.queue_waits: dict[Work, QueueWait] = {}
 
     async def collect(
         self,
@@ -254,15 +292,19 @@ class Collector:
         turn: Callable[[], None] = _noop,
         *,
         delays_run: bool = True,
+        waits_for_queue: bool = True,
     ) -> CollectionDecision:
         """Wait until the collection closes. Responses to ``earlier`` work also count towards it.
 
         ``turn`` is called before each decision and may add sites to the collection. Without ``delays_run``, the run
-        does not wait for slow sites, so they are not timed as stragglers.
+        does not wait for slow sites, so they are not timed as stragglers. ``waits_for_queue`` is False for work that
+        never needs a site's cluster.
         """
         works, wakeup = {work, *earlier}, asyncio.Event()
         self._open |= dict.fromkeys(works, collection)
         self._wakeups |= dict.fromkeys(works, wakeup)
+        if waits_for_queue:
+            self.queue_waits[work] = QueueWait(collection, QueueTimer(self._clock.monotonic()), delays_run)
         if delays_run:
             num_responded = len(collection.accepted) if isinstance(collection, Collection) else 0
             self._timers[work] = StragglerTimer({*collection.open_sites}, num_responded)
@@ -278,6 +320,7 @@ class Collector:
                     async with asyncio.timeout(max(0.0, decision.wait_until - self._clock.monotonic())):
                         await wakeup.wait()
         finally:
+            self.queue_waits.pop(work, None)
             for each in works:
                 del self._open[each], self._wakeups[each]
             if timer := self._timers.pop(work, None):
@@ -305,12 +348,19 @@ class Collector:
         if work in self._open:
             self._wakeups[work].set()
 
-    def record_progress(self, site: str, progress: int) -> None:
-        """Restart a site's timeouts if its progress counter grew. The counter resets when the site restarts."""
+    def record_progress(self, site: str, progress: int, *, queued: bool = False) -> None:
+        """Restart a site's timeouts if its progress counter grew. The counter resets when the site restarts.
+
+        Some jobs count seconds as progress, so that of a ``queued`` site is ignored where its time in the queue is up.
+        """
         grown = progress > self._progress.get(site, -1)
         self._progress[site] = progress
-        if grown:
-            self.keep_alive(site)
+        if not grown:
+            return
+        expired = {id(wait.collection) for wait in self.queue_waits.values() if queued and wait.is_over}
+        for collection in self._open.values():
+            if id(collection) not in expired:
+                collection.keep_alive(site, self._clock.monotonic())
 
     def keep_alive(self, site: str) -> None:
         """Restart a site's timeout in every collection, because a site executes its assignments one at a time."""

@@ -12,6 +12,7 @@ from .federation import Federation
 from .monitoring.activity.queries import parse_activities
 from .rounds.assignments import list_open_work
 from .rounds.buffer import list_training, make_training_work
+from .rounds.queued_sites import select_queued
 from .storage.database import Row
 from .storage.records import EXCLUDED, Round, RoundState, Run, RunState, Verdict
 
@@ -99,6 +100,8 @@ def _describe_site(fed: Federation, run: Run, row: Row, awaited: bool) -> pb.Sit
         site.state = Verdict.ABSENT
     elif fed.sessions.get(site.site) is None:
         site.state = "offline"
+    elif select_queued(fed, [site.site]):
+        site.state = "queued"
     elif not activities:
         site.state = "working"
     elif activities[-1].ended_unix_seconds:

@@ -45,6 +45,7 @@ class LiveSession:
     reviews: dict[str, AskedReview] = field(default_factory=dict)  # by open run or dry run
     answered: asyncio.Event = field(default_factory=asyncio.Event)  # set by the reply to a Ping, and at the end
     last_copy: tuple[str, float] | None = None  # the address and time of the last copy of the site that was turned away
+    is_queued: bool = False  # on its cluster, according to the latest heartbeat
 
     def find_copy(self, now: float) -> str:
         """Return the address of a second copy of the site that seems to be running, or ""."""

@@ -44,6 +44,7 @@ def plan(task: str, batch_size: int, optimizer: str, processes: int | None, home
     task with layout = "auto" selects its layout in the same way.
     """
     from ...plan import LocalTraining
+    from ..cluster.elastic.slurm_checks import validate_slurm_layout
     from ..cluster.jobs.auto_layout import choose_layout
     from ..cluster.planner.explain import (
         accumulation_steps,
@@ -55,6 +56,8 @@ def plan(task: str, batch_size: int, optimizer: str, processes: int | None, home
     )
 
     site_task = _load_site_task(home, task, processes)
+    if site_task.settings.sbatch is not None:
+        validate_slurm_layout(task, "auto", site_task.settings)
     training = LocalTraining.model_validate({"steps": 1, "batch_size": batch_size, "optimizer": optimizer})
     chosen = choose_layout(site_task, training, fresh=True)
     best = chosen.plan.chosen.candidate

@@ -57,7 +57,7 @@ def check_rehearsal(name: str, task: Task) -> list[Finding]:
     from ..dpsgd.checks.faults import MACHINE_FAULT
 
     label = f"DP-SGD of {name}"
-    if isinstance(task, ClusterTask) and task.settings.machines > 1:
+    if isinstance(task, ClusterTask) and task.settings.needs_other_machines:
         return [Finding(label, True, "not tried, since it needs other machines; the review of a run rehearses it")]
     privacy = ExamplePrivacy(noise_multiplier=1.0)
     job = TrainingJob(run="doctor", round=1, site="doctor", training=LocalTraining(steps=1), seed=0, privacy=privacy)

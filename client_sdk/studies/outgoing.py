@@ -30,6 +30,7 @@ class When(Enum):
     SHARED = "the committee or secret sharing"
     ENCRYPTED = "homomorphic encryption"
     GOSSIP = "gossip"
+    TUNED = "automatic DP-SGD settings"
     SPLIT = "split learning"
     SIZE_SENT = "training without secure aggregation"
     SIZE_KEPT = "secure aggregation"
@@ -97,6 +98,7 @@ ENCRYPTED_UPDATE = _trained(
 )
 UPDATE = (*PLAIN_UPDATE, *MASKED_UPDATE, *SHARED_UPDATE, *ENCRYPTED_UPDATE)
 MODEL = _trained("the site's model, to other sites", When.GOSSIP)
+STATISTICS = _charged("noisy statistics of the gradients, to the server", When.GOSSIP, When.TUNED)
 ACTIVATIONS = _exact("the site's layers and every step of split learning", When.SPLIT, detail="split")
 METRICS = (
     *_charged("noisy metrics on held-out data", When.NOISY_METRICS, detail="evaluation"),
@@ -146,7 +148,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("Hello", "unix_seconds watermarks", CONTROL),
     ("TaskOffer", "name code_sha256", SETUP),
     ("TaskCode", "sha256 libraries", SETUP),
-    ("Heartbeat", "progress", TIMING),
+    ("Heartbeat", "progress queued", TIMING),
     ("TimedActivity", "kind started_seconds_ago ended_seconds_ago", TIMING),
     ("TimedTransfer", "num_bytes seconds", TIMING),
     ("Refusal", "code", REFUSAL),
@@ -166,6 +168,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("Evaluation", "overlaps", OVERLAP),
     ("Evaluation", "attempt leaves", CONTROL),
     ("Evaluation", "seal", MODEL),
+    ("Evaluation", "extras", (*STATISTICS, *SIZE)),
     ("PrivacyReport", "run round", CONTROL),
     ("PrivacyReport", "delta unit colluders", POLICY),
     ("PrivacyReport", "training_epsilon held_out_epsilon unmasked_epsilon", EPSILON),

@@ -193,16 +193,18 @@ class TaskOffer(_message.Message):
     def __init__(self, name: _Optional[str] = ..., code_sha256: _Optional[str] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("work", "progress", "timelines", "download")
+    __slots__ = ("work", "progress", "timelines", "download", "queued")
     WORK_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     TIMELINES_FIELD_NUMBER: _ClassVar[int]
     DOWNLOAD_FIELD_NUMBER: _ClassVar[int]
+    QUEUED_FIELD_NUMBER: _ClassVar[int]
     work: _common_pb2.Work
     progress: int
     timelines: _containers.RepeatedCompositeFieldContainer[Timeline]
     download: TimedTransfer
-    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., progress: _Optional[int] = ..., timelines: _Optional[_Iterable[_Union[Timeline, _Mapping]]] = ..., download: _Optional[_Union[TimedTransfer, _Mapping]] = ...) -> None: ...
+    queued: bool
+    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., progress: _Optional[int] = ..., timelines: _Optional[_Iterable[_Union[Timeline, _Mapping]]] = ..., download: _Optional[_Union[TimedTransfer, _Mapping]] = ..., queued: bool = ...) -> None: ...
 
 class TimedTransfer(_message.Message):
     __slots__ = ("num_bytes", "seconds")

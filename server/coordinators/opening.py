@@ -38,7 +38,7 @@ _SITE_EVENTS = (
     "attestation_refused",
     "roster_published",
 )
-_RUN_EVENTS = ("run_amended", "retry_requested", *DECISION_EVENTS)
+_RUN_EVENTS = ("run_amended", "retry_requested", "site_queued", "site_left_queue", *DECISION_EVENTS)
 
 
 async def open_round(fed: Federation, run: Run, previous: Round | None) -> Round:

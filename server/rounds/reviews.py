@@ -6,9 +6,10 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from ...core.notice import Notice
-from ...errors import PolicyRefused
+from ...errors import PolicyRefused, TooFewSites
 from ...planning.notices.class_names import check_numbering
 from ...protos.objections import AWAITS_APPROVAL
+from ..cluster_queue import QUEUED, choose_queue_seconds
 from ..federation import Federation
 from ..notices import record_notice
 from ..storage.records import Run
@@ -17,6 +18,7 @@ from ..studies.proposals import update_review_sizes
 from ..studies.review import describe_exposure, list_not_evaluating, list_reviewing, list_reviews, list_training_notices
 from ..studies.verdict import expects_all, format_objections, judge_reviews
 from .membership import is_starting, list_sites
+from .queued_sites import select_queued
 from .retries import FIRST_DELAY_SECONDS
 from .shortfall import format_reasons
 
@@ -30,16 +32,21 @@ class ReviewWait:
     Attributes:
         asked_since: When the wait for outstanding reviews began, if it is under way.
         objected_since: The same for the wait for objections to end.
+        queued_at: The time of the last call, if the run then waited for a queued site. A review rehearses DP-SGD.
+        queued_seconds: The total wait for such sites.
     """
 
     asked_since: float | None = None
     objected_since: float | None = None
+    queued_at: float | None = None
+    queued_seconds: float = 0.0
 
     def find(self, fed: Federation, run: Run) -> tuple[str, float] | None:
         """Return what the run waits for and for how many seconds, or None if it need not. The text may be empty.
 
         Raises:
             PolicyRefused: The sites' objections rule out the run, or have lasted longer than it waits.
+            TooFewSites: The run cannot start without the review of a site that has been queued for too long.
         """
         starting, now = is_starting(fed, run), fed.clock.monotonic()
         update_review_sizes(fed, run, is_starting=starting)
@@ -51,6 +58,9 @@ class ReviewWait:
             site for site, one in reviews.items() if any(each.rule == AWAITS_APPROVAL for each in one.objections)
         }
         pending -= unapproved.keys()
+        queue_wait = self._find_queue_wait(run, select_queued(fed, pending & sites), now, starting=starting)
+        if queue_wait is not None:
+            return queue_wait
         if pending:
             self.asked_since = self.asked_since or now
             patience = _choose_review_seconds(run, starting=starting, is_latecomer=pending.isdisjoint(sites))
@@ -77,6 +87,28 @@ class ReviewWait:
         if seconds <= 0:
             raise PolicyRefused(_explain(run, f"the run has given up {verdict.reason}", starting=starting))
         return verdict.reason, seconds
+
+    def _find_queue_wait(self, run: Run, queued: set[str], now: float, *, starting: bool) -> tuple[str, float] | None:
+        """Wait for the reviews of queued sites. This time does not count against the limit for reviews."""
+        if self.queued_at is not None:
+            self.queued_seconds += now - self.queued_at
+            if self.asked_since is not None:
+                self.asked_since += now - self.queued_at
+        self.queued_at = None
+        if not queued:
+            return None
+        if run.plan.buffer is not None and not starting:  # an asynchronous run does not wait for single sites
+            return None
+        names, limit = format_reasons(dict.fromkeys(queued, QUEUED)), choose_queue_seconds(run.plan.cohort)
+        if self.queued_seconds < limit:
+            self.queued_at = now
+            return f"waiting for {names} to review the study", limit - self.queued_seconds
+        if starting and expects_all(run.plan.cohort):
+            raise TooFewSites(
+                f"no review from {names} within {limit:g} s (cohort.patience_seconds). No site has trained or been "
+                f"charged. Use 'foedus run resume {run.id}' to wait again, or submit a plan with cohort.exclude"
+            )
+        return None
 
 
 def confirm_start(fed: Federation, run: Run, connected: Collection[str]) -> None:

@@ -51,6 +51,7 @@ from ..rounds.assignments import list_outstanding, list_releases
 from ..rounds.metrics import limit_report
 from ..rounds.objections import describe_refusal
 from ..rounds.peers import handle_member_report
+from ..rounds.queued_sites import record_queue_state
 from ..rounds.site_sizes import record_size_needed
 from ..sessions import LiveSession
 from ..storage.privacy_reports import load_ledger_state, save_ledger_state, save_report
@@ -147,7 +148,9 @@ class SessionHandler:
                 for timeline in timelines:
                     fed.activity.record_timeline(site, timeline)
                 fed.links.record_heartbeat(site, message)
-                fed.collector.record_progress(site, progress)  # even without work: gossip runs in the background
+                record_queue_state(fed, session, queued=message.queued)
+                # Progress counts even without work, because gossip runs in the background.
+                fed.collector.record_progress(site, progress, queued=message.queued)
             case PrivacyReport():
                 self._record_report(site, message)
             case CodeReport():
@@ -168,7 +171,7 @@ class SessionHandler:
             case Evaluation() | Delivery() if message.work.phase is not Phase.EVALUATE:
                 handle_member_report(fed, site, message)
                 if isinstance(message, Evaluation):
-                    self._record_overlap(site, message)
+                    self._record_warnings(site, message)
             case Evaluation():
                 self._handle_evaluation(site, message)
             case SecureMessage():
@@ -264,9 +267,7 @@ class SessionHandler:
             return
         if message.model_sha256 != round.model_sha256:
             raise StaleRound(f"{site} evaluated the wrong model for {work}")
-        self._record_overlap(site, message)
-        for notice in warn_of_omitted(site, message.omitted):
-            record_notice(fed, work.run, notice, work.round)
+        self._record_warnings(site, message)
         fed.participations.settle(
             work,
             site,
@@ -278,8 +279,10 @@ class SessionHandler:
         )
         fed.collector.settle(site, work, accepted=True)
 
-    def _record_overlap(self, site: str, message: Evaluation) -> None:
+    def _record_warnings(self, site: str, message: Evaluation) -> None:
         fed, work = self.fed, message.work
+        for notice in warn_of_omitted(site, message.omitted):
+            record_notice(fed, work.run, notice, work.round)
         for notice in warn_of_overlap(fed.runs.find(work.run).plan, site) if message.overlaps else ():
             record_notice(fed, work.run, notice, work.round)
 

@@ -17,6 +17,7 @@ from ..federation import Federation
 from ..monitoring.activity.shares import find_counting_round
 from ..monitoring.events import RunEvent
 from ..notices import list_notices
+from ..rounds.queued_sites import describe_queued
 from ..storage.members import Member
 from ..storage.queries import AskedSite, StoredQuery
 from ..storage.records import Participation, Round, Run, RunState
@@ -42,7 +43,7 @@ def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
         id=record.id,
         name=record.name,
         state=RunState.PAUSED if record.id in fed.held else record.state,
-        reason=fed.held.get(record.id, outage or record.reason),
+        reason=fed.held.get(record.id, outage or describe_queued(fed, record.id) or record.reason),
         plan_json=record.plan.model_dump_json(),
         created_unix_seconds=record.created,
         round=number,

@@ -7,6 +7,7 @@ gets the lock once they are gone.
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -46,13 +47,18 @@ class IdleLock:
         os.close(self._descriptor)
 
 
-def end_idle_ranks(jobs: Path) -> None:
-    """End the idle ranks that have a job folder in ``jobs``, and wait for that. Busy ranks end after their job."""
+def end_idle_ranks(jobs: Path, except_run: str | None = None) -> None:
+    """End the idle ranks that have a job folder in ``jobs``, and wait for that. Busy ranks end after their job.
+
+    Ranks whose latest job names ``except_run`` stay, so that a run's first round can use those of its rehearsal.
+    """
     until = time.monotonic() + END_SECONDS
     for path in jobs.glob(f"*/{FILE_NAME}"):
         with suppress(OSError), path.open("r+b", buffering=0) as file:  # the owner may have just removed it
+            if _works_for(path.parent, except_run):
+                continue
             file.truncate(1)  # unlike a write, this works on a full disk
-            while not _try_lock(file.fileno()) and time.monotonic() < until:
+            while not try_lock(file.fileno()) and time.monotonic() < until:
                 time.sleep(POLL_SECONDS)
 
 
@@ -65,7 +71,7 @@ def take_turn(folder: Path, check: Callable[[], None], *, alone: bool) -> Iterat
     with storage_errors(f"creating a file in {folder}"):
         descriptor = os.open(private_folder(folder) / "turn", os.O_RDWR | os.O_CREAT, 0o600)
     try:
-        while not _try_lock(descriptor, fcntl.LOCK_EX if alone else fcntl.LOCK_SH):
+        while not try_lock(descriptor, fcntl.LOCK_EX if alone else fcntl.LOCK_SH):
             check()
             time.sleep(POLL_SECONDS)
         yield
@@ -74,9 +80,17 @@ def take_turn(folder: Path, check: Callable[[], None], *, alone: bool) -> Iterat
         os.close(descriptor)
 
 
-def _try_lock(descriptor: int, kind: int = fcntl.LOCK_EX) -> bool:
+def try_lock(descriptor: int, kind: int = fcntl.LOCK_EX) -> bool:
+    """Lock a file without waiting. Return False if another owner holds the lock."""
     try:
         fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     return True
+
+
+def _works_for(folder: Path, run: str | None) -> bool:
+    try:
+        return bool(json.loads((folder / "job.json").read_text())["job"]["run"] == run)
+    except FileNotFoundError:
+        return False

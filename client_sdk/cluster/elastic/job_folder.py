@@ -118,6 +118,7 @@ class LocalJob(Settings):
     """Contents of ``job.json``: the current job and the local task entry.
 
     Only the client's machine has ``checkpoint_key`` and ``files``, the folder with the job's input model and result.
+    The nodes of a Slurm job that the site has submitted share its home, and have them too.
     """
 
     job: ClusterJob
@@ -186,6 +187,10 @@ class JobFolder:
         """Return the path of a rank's Flight Recorder dump, which lists its recent gloo or NCCL collectives."""
         return self.path / f"rank-{rank}{'.nccl' if nccl else ''}.collectives.json"
 
+    def refresh(self) -> None:
+        """Read the folder, so that an NFS client notices the files that another machine has just put there."""
+        list(self.path.iterdir())
+
     def write_job(self, local: LocalJob) -> None:
         """Write ``job.json``."""
         write_private(self.description, local.model_dump_json())
@@ -201,6 +206,7 @@ class JobFolder:
     def result(self) -> JobResult | None:
         """Return the committed result, if any."""
         try:
+            self.refresh()
             return validate_json(JobResult, (self.path / "result.json").read_text(), "result.json")
         except FileNotFoundError:
             return None

@@ -11,20 +11,28 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from ....core.logs import log_event
-from ...cluster_settings import ClusterSettings, ParallelLayout
+from ...cluster_settings import LOCAL_ADDRESS, ClusterSettings, ParallelLayout
 from .agent import run_machine_agent
 from .control import ControlStore
 from .idle import IdleLock, end_idle_ranks
 from .job_folder import DumpArchiver, JobFolder, JobResult, LocalJob, job_folder
 from .membership import Machine
 from .processes import RANK_COMMAND
+from .slurm_request import SlurmRequest
 from .store import host_store
 from .supervisor import Supervisor
 
 log = logging.getLogger(__name__)
 
 # The settings that apply when ranks start. Each job brings the others.
-STARTUP_SETTINGS = {"address", "machines", "min_machines", "processes_per_machine", "collective_timeout_seconds"}
+STARTUP_SETTINGS = {
+    "address",
+    "machines",
+    "min_machines",
+    "processes_per_machine",
+    "collective_timeout_seconds",
+    "sbatch",
+}
 
 
 def describe_local_machine(layout: ParallelLayout, settings: ClusterSettings) -> Machine:
@@ -35,6 +43,8 @@ def describe_local_machine(layout: ParallelLayout, settings: ClusterSettings) ->
 
 class ClusterSession:
     """The control store, the local agent and the supervisor of ranks that run one task's jobs in one layout.
+
+    With ``cluster.sbatch``, the nodes of a Slurm job take the place of the local agent.
 
     Args:
         first: The first job.
@@ -57,33 +67,49 @@ class ClusterSession:
             self._folder = folder = resources.enter_context(job_folder(jobs))
             self.idle_lock = IdleLock(folder.path)
             resources.callback(self.idle_lock.close)
-            store, address = host_store(settings.address, should_stop)
+            store, address = host_store(_choose_address(settings), should_stop)
             self._control = control = ControlStore(store)
             del store  # only the connections may keep the store open
             resources.callback(control.disconnect)
-            agent_control = control.clone()
-            resources.callback(agent_control.disconnect)
-            machine = describe_local_machine(first.job.layout, settings)
-            control.join(machine)
-            archiver = DumpArchiver(folder, dumps, machine.id)
-
-            def run_agent() -> None:
-                try:
-                    run_machine_agent(agent_control, address, machine, folder, keep_dumps=archiver, command=command)
-                except OSError as error:
-                    log_event(log, "agent_failed", logging.ERROR, error)
-
-            agent = threading.Thread(target=run_agent, name="cluster-agent", daemon=True)
-            agent.start()
-            resources.callback(agent.join)
-            resources.callback(control.close)
-            self._supervisor = Supervisor(control, machine, settings.max_restarts, agent.is_alive)
+            self._request: SlurmRequest | None = None
+            if settings.sbatch is None:
+                self._supervisor = self._start_agent(resources, address, dumps, command)
+            else:
+                self._request = SlurmRequest(jobs.parent, folder.path, address, command)
+                resources.callback(self._request.release)
+                resources.callback(control.close)
+                self._supervisor = Supervisor(control, None, settings.max_restarts, request=self._request)
             self._resources = resources.pop_all()
+
+    def _start_agent(self, resources: ExitStack, address: str, dumps: Path, command: Sequence[str]) -> Supervisor:
+        """Let this machine run ranks, and return their supervisor."""
+        control, folder, settings = self._control, self._folder, self._first.job.settings
+        agent_control = control.clone()
+        resources.callback(agent_control.disconnect)
+        machine = describe_local_machine(self._first.job.layout, settings)
+        control.join(machine)
+        archiver = DumpArchiver(folder, dumps, machine.id)
+
+        def run_agent() -> None:
+            try:
+                run_machine_agent(agent_control, address, machine, folder, keep_dumps=archiver, command=command)
+            except OSError as error:
+                log_event(log, "agent_failed", logging.ERROR, error)
+
+        agent = threading.Thread(target=run_agent, name="cluster-agent", daemon=True)
+        agent.start()
+        resources.callback(agent.join)
+        resources.callback(control.close)
+        return Supervisor(control, machine, settings.max_restarts, agent.is_alive)
+
+    @property
+    def _is_queued(self) -> bool:
+        return self._request is not None and self._request.is_pending
 
     @property
     def is_reusable(self) -> bool:
-        """True if all ranks completed the last job, or stopped it in time when it was cancelled."""
-        return self._supervisor.has_idle_ranks
+        """True if all ranks completed the last job, or stopped it in time, or are still in Slurm's queue."""
+        return self._supervisor.has_idle_ranks or self._is_queued
 
     def run(
         self, local: LocalJob, folder: JobFolder, report: Callable[[int], None], should_stop: Callable[[], bool]
@@ -94,7 +120,10 @@ class ClusterSession:
 
         def publish() -> None:
             self._folder.write_job(local.model_copy(update={"job": job, "files": folder.path.absolute()}))
-            self._control.publish_job(job.model_dump_json())
+            if self._request is None:
+                self._control.publish_job(job.model_dump_json())
+            else:  # other users of the cluster can reach the store, and the nodes can read the file
+                self._control.publish_job("")
 
         return self._supervisor.run(job, folder, publish, report, should_stop)
 
@@ -107,6 +136,8 @@ class ClusterSession:
         """Return why the idle ranks should end, or "" if they can take another job."""
         if self.idle_lock.is_end_requested:
             return "their run is over, or another job needs their devices"
+        if self._is_queued:
+            return ""
         return "" if self._supervisor.is_intact() else "a rank or a machine has left"
 
     def close(self) -> None:
@@ -134,6 +165,14 @@ def launch(
         return session.run(local, folder, report, should_stop)
     finally:
         session.close()
+
+
+def _choose_address(settings: ClusterSettings) -> str:
+    if settings.sbatch is None:
+        return settings.address
+    if settings.address == LOCAL_ADDRESS:
+        return f"{socket.gethostname()}:0"
+    return settings.address
 
 
 def _list_startup_inputs(local: LocalJob) -> tuple[object, ...]:

@@ -36,7 +36,7 @@ class Generation(Settings):
     """A set of ranks that train together until one is lost or a machine joins.
 
     Ranks are numbered in the order of ``shares``. The client's machine comes first, so rank 0 can always return the
-    result through a local file.
+    result through a local file. With ``cluster.sbatch``, all machines share that file instead.
     """
 
     number: int

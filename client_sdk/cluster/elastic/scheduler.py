@@ -60,6 +60,8 @@ def detect_allocation(environment: Mapping[str, str]) -> Allocation | None:
 
 def apply_allocation(settings: ClusterSettings, found: Allocation | None) -> ClusterSettings:
     """Fill the settings that ``site.toml`` does not specify from the scheduler's allocation."""
+    if settings.sbatch is not None:  # the ranks get an allocation of their own
+        return settings
     if found is None or found.machines == 1:
         return settings
     detected = {

@@ -15,6 +15,7 @@ from .control import ControlStore, ExitCodes, RankFailure, StopMode
 from .job_folder import ClusterJob, JobFolder, JobResult
 from .membership import Generation, Machine, MachineRanks, fit_layout, min_replicas
 from .restarts import FailureCause, RestartBudget, StallDetector, find_root_cause
+from .slurm_request import SlurmRequest
 
 log = logging.getLogger(__name__)
 
@@ -30,11 +31,11 @@ class LivenessTracker:
     """Heartbeat-based tracker of live machines."""
 
     control: ControlStore
-    own: Machine
+    own: Machine | None
     _heartbeats: dict[str, tuple[Machine, int, float]] = field(default_factory=dict, init=False)
 
     def poll(self) -> list[Machine]:
-        """Return the live machines. The client's machine is always included and comes first."""
+        """Return the live machines. The client's machine, if it runs ranks, is always included and comes first."""
         now = time.monotonic()
         for machine in self.control.machines(after=len(self._heartbeats)):
             self._heartbeats[machine.id] = (machine, 0, now)
@@ -42,6 +43,8 @@ class LivenessTracker:
             if (latest := self.control.count_heartbeats(machine.id)) != beats:
                 self._heartbeats[machine.id] = (machine, latest, now)
         others = [machine for machine, _, since in self._heartbeats.values() if now - since < LOST_SECONDS]
+        if self.own is None:
+            return others
         return [self.own, *(machine for machine in others if machine.id != self.own.id)]
 
 
@@ -61,13 +64,21 @@ class Supervisor:
 
     Args:
         control: A store connection that no other thread uses at the same time.
-        own: The client's machine, already registered.
+        own: The client's machine, already registered. None if it runs no ranks.
         max_restarts: The restart budget of each job. Broken slots stay excluded in later jobs.
         agent_lives: Returns True while the local agent is running.
+        request: The source of all machines, if they come from Slurm on demand.
     """
 
-    def __init__(self, control: ControlStore, own: Machine, max_restarts: int, agent_lives: Callable[[], bool]) -> None:
-        self._control, self._own, self._agent_lives = control, own, agent_lives
+    def __init__(
+        self,
+        control: ControlStore,
+        own: Machine | None,
+        max_restarts: int,
+        agent_lives: Callable[[], bool] = lambda: True,
+        request: SlurmRequest | None = None,
+    ) -> None:
+        self._control, self._request, self._agent_lives = control, request, agent_lives
         self._liveness = LivenessTracker(control, own)
         self._restarts = RestartBudget(max_restarts)
         self._num_generations = 0
@@ -83,7 +94,7 @@ class Supervisor:
         generation = self._idle
         if generation is None or not self._agent_lives():
             return False
-        leaving = any(self._control.is_leaving(share.machine) for share in generation.shares)
+        leaving = self._is_draining(generation)
         return not (leaving or self._read_exits(generation) or self._find_lost_machines(generation))
 
     def run(
@@ -118,6 +129,8 @@ class Supervisor:
         try:
             return self._run_generations(generation)
         finally:
+            if self._request is not None:
+                self._request.stop_waiting()
             self._report, self._should_stop = no_report, never_stop  # they may hold on to the job's models
 
     def _run_generations(self, generation: Generation | None) -> JobResult | None:
@@ -127,6 +140,8 @@ class Supervisor:
                 self._keep_if_done(generation)
                 self._report(result.num_steps)
                 return result
+            if self._is_draining(generation):  # a scheduler signals the ranks too, so their exit is no failure
+                cause = None
             if cause is not None:
                 log_event(log, "ranks_lost", logging.WARNING, task=self._job.task, cause=cause.what, steps=self._steps)
                 self._restarts.charge(self._job.task, cause)
@@ -135,6 +150,10 @@ class Supervisor:
 
     def _start_generation(self) -> Generation | None:
         """Replace all ranks. Return None if the job is stopped first."""
+        if self._request is not None:
+            # A preempted node exits once a generation has started without it, and the next may be hours away.
+            self._num_generations += 1
+            self._control.announce(Generation(number=self._num_generations, layout=self._job.layout, shares=()))
         self._num_generations = number = self._num_generations + 1
         if generation := self._next_generation(number):
             self._control.announce(generation)
@@ -147,6 +166,8 @@ class Supervisor:
 
     def _next_generation(self, number: int) -> Generation | None:
         """Wait for enough machines and form a generation. Return None if the job is stopped first."""
+        if self._request is not None:
+            return self._wait_for_allocation(self._request, number)
         settings, started, warned = self._job.settings, time.monotonic(), False
         while True:
             present, fitted = self._fit_layout()
@@ -166,6 +187,17 @@ class Supervisor:
                 return None
             time.sleep(POLL_SECONDS)
 
+    def _wait_for_allocation(self, request: SlurmRequest, number: int) -> Generation | None:
+        while not self._poll_stop():
+            present, fitted = self._fit_layout()
+            if fitted and present >= self._job.settings.machines:
+                request.note_start()
+                return Generation(number=number, layout=fitted[0], shares=fitted[1])
+            self._restarts.renew()  # the request limits the number of lost allocations
+            request.poll(self._job, self._steps)
+            time.sleep(POLL_SECONDS)
+        return None
+
     def _watch(self, generation: Generation) -> FailureCause | None:
         """Wait for the generation to leave the job. Return the failure to charge to the restart budget, if any."""
         state = GenerationState(
@@ -176,6 +208,7 @@ class Supervisor:
             over, cause = self._check_generation(state, time.monotonic())
             if over:
                 return cause
+            self._end_queue_wait(state)
             self._require_agent()
             try:
                 stopped = self._poll_stop()
@@ -216,6 +249,13 @@ class Supervisor:
         if cause is not None:
             self._diagnose(generation, cause, failures)
         return cause is not None, cause
+
+    def _end_queue_wait(self, state: GenerationState) -> None:
+        """Count as queued until the first step, since loading a model on new nodes can outlast the run's deadline."""
+        if self._request is None:
+            return
+        if state.stall.steps or self._job.kind not in ("train", "rehearse", "probe"):  # others report time as progress
+            self._request.stop_waiting()
 
     def _request_stop(self, state: GenerationState, mode: StopMode) -> None:
         self._control.request_stop(state.generation.number, self._job.number, mode)
@@ -267,16 +307,23 @@ class Supervisor:
         alive = {machine.id for machine in self._liveness.poll()}
         return [share.machine for share in generation.shares if share.machine not in alive]
 
+    def _is_draining(self, generation: Generation) -> bool:
+        return any(self._control.is_leaving(share.machine) for share in generation.shares)
+
     def _detect_membership_change(self, generation: Generation) -> str:
         """Return the event name of a membership change that needs a new generation, or "" if there is none."""
-        if any(self._control.is_leaving(share.machine) for share in generation.shares):
+        if self._is_draining(generation):
             return "machines_leaving"
+        if self._request is not None:  # an allocation never grows
+            return ""
         _, fitted = self._fit_layout()
         return "machines_joined" if fitted and fitted[0].dp > generation.layout.dp else ""
 
     def _fit_layout(self) -> tuple[int, tuple[ParallelLayout, tuple[MachineRanks, ...]] | None]:
         """Return the number of available machines and their layout, avoiding broken slots if possible."""
         machines = [machine for machine in self._liveness.poll() if not self._control.is_leaving(machine.id)]
+        if self._request is not None:
+            machines = self._request.select(machines)
         unbroken = [self._restarts.exclude_broken_slots(machine) for machine in machines]
         return len(machines), fit_layout(self._job.layout, unbroken) or fit_layout(self._job.layout, machines)
 

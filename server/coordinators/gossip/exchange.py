@@ -62,6 +62,11 @@ class ExchangeCollection(GossipCollection):
         if site in self._last_activity:
             record_activity(self._last_activity, site, now)
 
+    def postpone(self, seconds: float, latest: float) -> None:  # noqa: ARG002  (``ends`` does not move)
+        """Move the straggler limits of training that have started."""
+        for limit in self.training_limits:
+            limit.ends += seconds
+
     def settle(self, site: str, *, accepted: bool) -> None:
         """Remove a site from the round unless ``accepted``."""
         if not accepted:

@@ -242,6 +242,7 @@ async def _wait_for_phase(
         enough=_count_sufficient_uploads(round, session) if trains else None,
         required=0 if run.plan.limits_attempts or is_past_upload(session) else required,
         limits=limit_stragglers(cohort, count, started, lenience),
+        waits_for_queue=trains or session.state.phase is SumPhase.KEYS,  # a site may rehearse before it joins
     )
     require_no_repeat_refused(fed, round)
     return decision

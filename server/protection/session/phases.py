@@ -61,6 +61,7 @@ async def collect_phase(
     enough: int | None = None,
     required: int = 0,
     limits: Iterable[StragglerLimit] = (),
+    waits_for_queue: bool = False,
 ) -> CollectionDecision:
     """Wait until all remaining participants have responded or the phase times out.
 
@@ -71,6 +72,7 @@ async def collect_phase(
         enough: The number of trained or masked updates that ends the phase early, or None to wait for all sites.
         required: The phase ends early, with its quorum missed, once this many responses can no longer arrive.
         limits: Straggler limits.
+        waits_for_queue: A site may need its cluster to respond.
     """
     now = fed.clock.monotonic()
     collection = Collection(enough or len(session.descriptor.participants), required, silence_seconds, now + seconds)
@@ -84,7 +86,7 @@ async def collect_phase(
 
     taking_part = {one.site for one in asked if one.verdict in (Verdict.ASKED, Verdict.ACCEPTED)}
     collection.ask(session.waiting & taking_part & fed.registry.active_sites(), now)
-    return await fed.collector.collect(work, collection, turn=count_responses)
+    return await fed.collector.collect(work, collection, turn=count_responses, waits_for_queue=waits_for_queue)
 
 
 def list_responders(session: SecAggSession) -> set[str]:

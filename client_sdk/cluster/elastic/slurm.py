@@ -1,0 +1,98 @@
+"""Submit, find and cancel Slurm jobs. They are known by name, since sbatch can time out after it has submitted one."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import shlex
+import subprocess
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from ....core.logs import log_event
+from ...cluster_settings import ClusterSettings
+from ...devices.visibility import VISIBLE
+from .processes import PRIVATE_ENV_PREFIXES
+
+log = logging.getLogger(__name__)
+
+COMMAND_SECONDS = 30.0
+SIGNAL_MARGIN_SECONDS = 30  # Slurm checks time limits at this interval
+TEMPORARY_ERRORS = ("unable to contact", "timed out", "temporarily", "maxsubmit", "zero bytes")
+
+# The shell must outlive SIGTERM, or Slurm would end the job before the ranks have saved their checkpoint.
+SCRIPT = """#!/bin/sh
+trap : TERM
+export TORCH_CPP_LOG_LEVEL="${{TORCH_CPP_LOG_LEVEL:-ERROR}}"
+if [ -n "$SLURM_CPUS_PER_TASK" ]; then export SRUN_CPUS_PER_TASK="$SLURM_CPUS_PER_TASK"; fi
+srun --kill-on-bad-exit=1 --wait=0 {command}
+"""
+
+
+class SlurmError(Exception):
+    """A Slurm command failed. The message may name accounts and hosts, so it stays at the site."""
+
+    @property
+    def is_temporary(self) -> bool:
+        """True if the same command may succeed later."""
+        return any(text in str(self).lower() for text in TEMPORARY_ERRORS)
+
+
+def submit_job(name: str, settings: ClusterSettings, command: Sequence[str], output: Path) -> str:
+    """Submit a job that runs ``command`` once on each machine, and return its ID. Raise ``SlurmError`` on failure."""
+    options = [
+        *(settings.sbatch or ()),
+        "--parsable",
+        f"--job-name={name}",
+        f"--nodes={settings.machines}",
+        "--ntasks-per-node=1",
+        "--no-requeue",  # the site submits another job, but only if it still has work
+        f"--signal=TERM@{math.ceil(settings.grace_seconds) + SIGNAL_MARGIN_SECONDS}",
+        f"--output={str(output).replace('%', '%%')}",
+    ]
+    return _run(["sbatch", *options], SCRIPT.format(command=shlex.join(command)))
+
+
+def describe_job(name: str) -> str:
+    """Return a job's state and its reason or nodes, or "" if it has ended. Raise ``SlurmError`` on failure."""
+    return _run(["squeue", "--all", "--noheader", "--format=%T %R", *_select(name)])
+
+
+def cancel_job(name: str) -> bool:
+    """Cancel a job unless it has ended. Return False if Slurm did not confirm that."""
+    try:
+        _run(["scancel", *_select(name)])
+    except SlurmError as error:
+        log_event(log, "allocation_not_released", logging.WARNING, job=name, reason=str(error))
+        return False
+    return True
+
+
+def filter_environment(environment: Mapping[str, str]) -> dict[str, str]:
+    """Remove the site's secrets, the user's job filters, and the variables of a job in which the site itself runs."""
+    removed = (*PRIVATE_ENV_PREFIXES, "SLURM_", "SQUEUE_", "SCANCEL_", VISIBLE)
+    kept = {name: value for name, value in environment.items() if not name.startswith(removed)}
+    return kept | {name: value for name, value in environment.items() if name.startswith("SLURM_CONF")}
+
+
+def _select(name: str) -> list[str]:
+    return [f"--user={os.getuid()}", f"--name={name}"]
+
+
+def _run(command: Sequence[str], script: str = "") -> str:
+    try:
+        done = subprocess.run(
+            command,
+            input=script,
+            env=filter_environment(os.environ),
+            capture_output=True,
+            errors="replace",
+            timeout=COMMAND_SECONDS,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise SlurmError(str(error)) from None
+    if done.returncode:
+        raise SlurmError(done.stderr.strip())
+    return done.stdout.strip()
