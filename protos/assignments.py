@@ -235,6 +235,7 @@ def _peers_to_pb(peers: Peers) -> session_pb2.Peers:
         delivered=[session_pb2.Link(sender=one, receiver=other) for one, other in sorted(peers.delivered)],
         aggregator_json=peers.aggregator.model_dump_json() if peers.aggregator else "",
         left=sorted(peers.left),
+        typical_examples=peers.typical_examples,
     )
 
 
@@ -260,6 +261,7 @@ def _peers_from_pb(message: session_pb2.Peers) -> Peers:
         ),
         aggregator,
         frozenset(require_identifier(site, "a member") for site in message.left),
+        message.typical_examples,
     )
 
 

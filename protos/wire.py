@@ -20,6 +20,7 @@ from .bounds import (
     MAX_COMMITTEE_BYTES,
     MAX_EXAMPLES,
     MAX_EXCHANGE_KEYS,
+    MAX_EXTRAS_BYTES,
     MAX_FEATURES,
     MAX_INLINE_BYTES,
     MAX_LABEL_BYTES,
@@ -161,6 +162,7 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
                 overlaps=message.overlaps,
                 privacy_json=message.privacy_json,
                 omitted=dict(message.omitted),
+                extras=message.extras,
             )
             return session_pb2.SiteMessage(evaluation=evaluation)
         case SecureMessage():
@@ -234,6 +236,7 @@ def site_message_from_pb(message: session_pb2.SiteMessage) -> SiteMessage:
                 evaluation.overlaps,
                 require_evaluation_privacy(evaluation.privacy_json),
                 filter_omitted(evaluation.omitted),
+                require_size(evaluation.extras.encode(), MAX_EXTRAS_BYTES, "the site's statistics").decode(),
             )
         case "secure":
             return _secure_from_pb(message.secure)

@@ -245,7 +245,7 @@ class Refusal(_message.Message):
     def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., code: _Optional[str] = ..., reason: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ...) -> None: ...
 
 class Evaluation(_message.Message):
-    __slots__ = ("work", "model_sha256", "num_examples", "metrics", "attempt", "seal", "leaves", "counts", "overlaps", "privacy_json", "omitted")
+    __slots__ = ("work", "model_sha256", "num_examples", "metrics", "attempt", "seal", "leaves", "counts", "overlaps", "privacy_json", "omitted", "extras")
     class MetricsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -271,6 +271,7 @@ class Evaluation(_message.Message):
     OVERLAPS_FIELD_NUMBER: _ClassVar[int]
     PRIVACY_JSON_FIELD_NUMBER: _ClassVar[int]
     OMITTED_FIELD_NUMBER: _ClassVar[int]
+    EXTRAS_FIELD_NUMBER: _ClassVar[int]
     work: _common_pb2.Work
     model_sha256: str
     num_examples: int
@@ -282,7 +283,8 @@ class Evaluation(_message.Message):
     overlaps: bool
     privacy_json: str
     omitted: _containers.ScalarMap[str, str]
-    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., model_sha256: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., attempt: _Optional[int] = ..., seal: _Optional[str] = ..., leaves: bool = ..., counts: _Optional[str] = ..., overlaps: bool = ..., privacy_json: _Optional[str] = ..., omitted: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    extras: str
+    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., model_sha256: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., attempt: _Optional[int] = ..., seal: _Optional[str] = ..., leaves: bool = ..., counts: _Optional[str] = ..., overlaps: bool = ..., privacy_json: _Optional[str] = ..., omitted: _Optional[_Mapping[str, str]] = ..., extras: _Optional[str] = ...) -> None: ...
 
 class ServerMessage(_message.Message):
     __slots__ = ("welcome", "assignment", "release", "secure", "question", "parcel_waits", "roster", "lost", "watermark", "committee_request", "committee_release", "keys_in_use", "schema_request", "split_request", "receipt", "study_proposal", "study_end", "review_request", "ledger_receipt", "ping", "following")
@@ -631,7 +633,7 @@ class CommitteeOffer(_message.Message):
     def __init__(self, round_descriptor: _Optional[bytes] = ..., roster: _Optional[bytes] = ..., committee_roster: _Optional[bytes] = ..., version: _Optional[int] = ...) -> None: ...
 
 class Peers(_message.Message):
-    __slots__ = ("settings_json", "attempt", "cards", "ready", "evaluates", "delivered", "aggregator_json", "left")
+    __slots__ = ("settings_json", "attempt", "cards", "ready", "evaluates", "delivered", "aggregator_json", "left", "typical_examples")
     SETTINGS_JSON_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     CARDS_FIELD_NUMBER: _ClassVar[int]
@@ -640,6 +642,7 @@ class Peers(_message.Message):
     DELIVERED_FIELD_NUMBER: _ClassVar[int]
     AGGREGATOR_JSON_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
+    TYPICAL_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     settings_json: str
     attempt: int
     cards: _containers.RepeatedScalarFieldContainer[bytes]
@@ -648,7 +651,8 @@ class Peers(_message.Message):
     delivered: _containers.RepeatedCompositeFieldContainer[Link]
     aggregator_json: str
     left: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, settings_json: _Optional[str] = ..., attempt: _Optional[int] = ..., cards: _Optional[_Iterable[bytes]] = ..., ready: _Optional[_Iterable[str]] = ..., evaluates: bool = ..., delivered: _Optional[_Iterable[_Union[Link, _Mapping]]] = ..., aggregator_json: _Optional[str] = ..., left: _Optional[_Iterable[str]] = ...) -> None: ...
+    typical_examples: int
+    def __init__(self, settings_json: _Optional[str] = ..., attempt: _Optional[int] = ..., cards: _Optional[_Iterable[bytes]] = ..., ready: _Optional[_Iterable[str]] = ..., evaluates: bool = ..., delivered: _Optional[_Iterable[_Union[Link, _Mapping]]] = ..., aggregator_json: _Optional[str] = ..., left: _Optional[_Iterable[str]] = ..., typical_examples: _Optional[int] = ...) -> None: ...
 
 class Link(_message.Message):
     __slots__ = ("sender", "receiver")

@@ -77,7 +77,7 @@ def check_result(world, run, model):
     ("policy", "keys"),
     [
         ("", {}),
-        (STRICT + "min_sites = 4\n", PROTECTED | {"cohort": {"quorum": 4}}),
+        (STRICT + "min_sites = 4\nmin_survivors = 4\n", PROTECTED | {"cohort": {"quorum": 4}}),
         (STRICT, PROTECTED | {"aggregator": {"name": "robust"}}),
     ],
     ids=["plain", "masks", "committee"],
