@@ -59,7 +59,7 @@ def require_shared_noise(task: Task, job: TrainingJob) -> SharedNoiseTask:
     if not isinstance(task, SharedNoiseTask):
         raise ConfigError(
             f"task {task.name!r} does not support shared noise",
-            hint=f"use a TorchTask without a cluster, or {USE_LOCAL_NOISE}",
+            hint=f"use a TorchTask, or {USE_LOCAL_NOISE}",
         )
     is_tuned = job.privacy is not None and job.privacy.tunes("learning_rate")  # then no run uses the task's optimizer
     if callable(getattr(task, "optimizer", None)) and not is_tuned:

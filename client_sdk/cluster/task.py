@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from ...algorithms.interface.training_set import TrainingSet
 from ...core.class_names import choose_run_labels, get_run_labels
@@ -23,8 +24,10 @@ from ...models.layout import Layout
 from ...models.modelfile import Model, write_round_model
 from ...plan import LocalTraining
 from ...privacy.guarantee import Unit
+from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ..algorithm.examples import open_wrapped_set
 from ..algorithm.runner import with_proximal_term
+from ..algorithm.shared_noise import build_clipped_sum
 from ..cluster_settings import ClusterSettings, ParallelLayout, adapt_for_dpsgd, validate_dpsgd_layout
 from ..config import TaskEntry
 from ..dpsgd.calibration import require_charged, resolve_privacy
@@ -43,18 +46,20 @@ from ..task import (
     no_check,
     no_report,
 )
-from ..tasks.recipe import apply_settings
+from ..tasks.recipe import apply_settings, require_separate_records
 from ..tasks.torch_task import TorchTask
 from ..training.datasets import Data
 from ..training.loading import CPU
+from ..training.optimizer import OptimizerFactory
 from ..training.schedule import list_rates
 from .collective_errors import JobCancelled
 from .elastic.idle import take_turn
-from .elastic.job_folder import ClusterJob, JobFolder, JobResult, LocalJob, job_folder
+from .elastic.job_folder import ClusterJob, JobFolder, JobKind, JobResult, LocalJob, job_folder
 from .elastic.pool import RankPool
 from .elastic.scheduler import apply_allocation, detect_allocation
 from .jobs.auto_layout import choose_layout
 from .jobs.correction import write_correction
+from .jobs.exact_results import read_metrics, read_sums
 from .jobs.site_task import SiteTask, apply_task_precision, read_device_type
 from .jobs.tuning import read_extras, write_tuning
 from .model.micro_batches import micro_batch_size
@@ -84,6 +89,7 @@ class ClusterTask:
     settings: ClusterSettings
     folder: Path
     ranks: RankPool = field(default_factory=RankPool, compare=False, repr=False)
+    _ranks_evaluate: dict[str, bool] = field(default_factory=dict, init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         if self.parallel != "auto" and self.task.train_function is not None and self.parallel.num_ranks > 1:
@@ -101,6 +107,11 @@ class ClusterTask:
     def train_data(self) -> Callable[[], Data]:
         """Training data of the wrapped task, exposed for counting examples."""
         return self.task.train_data
+
+    @property
+    def optimizer(self) -> OptimizerFactory | None:
+        """The wrapped task's own optimizer, which shared noise would not use."""
+        return self.task.optimizer
 
     def layout(self) -> Layout:
         """Return the model's tensor layout, without starting ranks."""
@@ -145,25 +156,10 @@ class ClusterTask:
 
         with take_turn(self.folder, partial(report, 0), alone=True), job_folder(self.folder / "jobs") as folder:
             parallel, settings = self._resolve_training_layout(job.training, report, private=True)
-            cluster_job = ClusterJob(
-                kind="rehearse",
-                labels=get_run_labels(),
-                declared_names=self.task.declare_classes(),
-                task=self.name,
-                code_sha256=self.code_sha256,
-                received_sha256="",
-                layout=parallel,
-                settings=settings,
-                training=job.training,
-                privacy=job.privacy,
-                run=job.run,
-                site=job.site,
-                device=read_device_type(self.task),
+            cluster_job = self._describe_job(
+                "rehearse", parallel, settings, training=job.training, privacy=job.privacy, run=job.run, site=job.site
             )
-            result = self._launch(cluster_job, folder, report, never_stop)
-        if result is None:
-            raise AssertionError("the rehearsal ended without a result although it was not stopped")
-        return result.num_steps > 0
+            return self._complete(cluster_job, folder, report).num_steps > 0
 
     def _refuse_kept_optimizer(self, job: TrainingJob) -> None:
         if job.training.keep_optimizer_state:
@@ -182,6 +178,25 @@ class ClusterTask:
         self.task.rehearsals.require(job, partial(self._rehearse, job))
         return result
 
+    def sum_clipped_gradients(self, received: Model, job: TrainingJob) -> ClippedSum:
+        """Take this site's part in a step with shared noise on the cluster; see ``SharedNoiseTask``."""
+
+        def report(_steps: int) -> None:
+            job.report(0)
+
+        received.layout.require(self.layout(), f"task {self.name!r}")
+        terms = self.private_terms(job)
+        require_charged(terms, job, terms.num_examples)
+        parallel, settings = self._resolve_training_layout(job.training, report, private=True)
+        with job_folder(self.folder / "jobs") as folder:
+            inputs = self._write_model(folder, received) | _write_round(folder, job, terms)
+            result = self._complete(self._describe_job("sum", parallel, settings, **inputs), folder, report)
+            sums = read_sums(folder)
+        require_charged(terms, job, result.num_examples)  # the ranks have read the data themselves
+        self.task.rehearsals.note_example(job, result.example_works)
+        self.task.rehearsals.require(job, partial(self._rehearse, job))
+        return build_clipped_sum(terms, *sums)
+
     def open_training_set(self, received: Model, job: TrainingJob, check: Callable[[], None]) -> TrainingSet:
         """Return the training examples, on which EWC runs the model in this process."""
         self._offload_base(received)
@@ -196,9 +211,8 @@ class ClusterTask:
         return self.task.outline_evaluation()
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
-        """Yield per-example metrics, without starting ranks."""
-        self._offload_base(model)
-        return self.task.evaluate_examples(model)
+        """Yield the metrics of each example, in the order of ``evaluate_units``."""
+        return chain.from_iterable(self.evaluate_units(model, no_check))
 
     @property
     def privacy_unit(self) -> Unit:
@@ -206,9 +220,49 @@ class ClusterTask:
         return self.task.privacy_unit
 
     def evaluate_people(self, model: Model) -> Iterator[Sequence[Mapping[str, float]]]:
-        """Yield the metrics of each person's examples, without starting ranks."""
+        """Yield the metrics of each person's examples."""
+        if self.task.person is None:
+            raise ConfigError(f"task {self.name!r} names no person")
+        return self.evaluate_units(model, no_check)
+
+    def evaluate_units(self, model: Model, check: Callable[[], None]) -> Iterator[Sequence[Mapping[str, float]]]:
+        """Evaluate each held-out example alone, and yield the metrics by privacy unit. ``check`` raises to cancel."""
+
+        def report(_steps: int) -> None:
+            check()
+
+        require_separate_records(self.task.recipe)
+        model.layout.require(self.layout(), f"task {self.name!r}")
+        if self.task.train_function is not None:
+            return self._evaluate_here(model)
+        job = self._describe_evaluation("evaluate-units", model, report)
+        if not self._rehearse_evaluation(job, report):
+            return self._evaluate_here(model)
+        with job_folder(self.folder / "jobs") as folder:
+            self._complete(job.model_copy(update=self._write_model(folder, model)), folder, report)
+            return read_metrics(folder)
+
+    def _rehearse_evaluation(self, job: ClusterJob, report: Callable[[int], None]) -> bool:
+        """Return whether the ranks can evaluate single examples. They would count every one that raises as missing."""
+        if job.layout.pp > 1:
+            return False
+        is_whole = job.layout.tp == 1 and not job.layout.shard
+        if is_whole and job.device == "cpu":
+            return True
+        key = repr((job.layout, job.training))
+        if key not in self._ranks_evaluate:
+            with job_folder(self.folder / "jobs") as folder:
+                result = self._complete(job.model_copy(update={"kind": "rehearse-evaluation"}), folder, report)
+            if result.example_works is None:  # there is no held-out set yet
+                return True
+            self._ranks_evaluate[key] = result.example_works
+        return self._ranks_evaluate[key]
+
+    def _evaluate_here(self, model: Model) -> Iterator[Sequence[Mapping[str, float]]]:
         self._offload_base(model)
-        return self.task.evaluate_people(model)
+        if self.task.person is not None:
+            return self.task.evaluate_people(model)
+        return ([metrics] for metrics in self.task.evaluate_examples(model))
 
     def fingerprint_split(self, check: Callable[[], None]) -> str:
         """Delegate to ``TorchTask.fingerprint_split``, without starting ranks."""
@@ -243,28 +297,10 @@ class ClusterTask:
             return LocalResult(model=received, num_examples=0, num_steps=0)
         checkpoints = self.settings.checkpoints or (str(job.checkpoints) if job.checkpoints else None)
         with job_folder(self.folder / "jobs") as folder:
-            cluster_job = ClusterJob(
-                kind="train",
-                labels=choose_run_labels(received.layout.labels),
-                declared_names=self.task.declare_classes(),
-                task=self.name,
-                code_sha256=self.code_sha256,
-                received_sha256=self._write_received(folder, received),
-                layout=parallel,
-                settings=settings,
-                checkpoints=checkpoints,
-                training=job.training,
-                privacy=tuned.privacy if tuned else resolve_privacy(dpsgd) if dpsgd else None,
-                tuning=write_tuning(folder, tuned, job.broadcast) if tuned else None,
-                correction=write_correction(folder, corrector, received) if corrector else None,
-                has_checked_split=job.has_checked_split,
-                seed=job.seed,
-                run=job.run,
-                round=job.round,
-                rounds=job.rounds,
-                site=job.site,
-                device=read_device_type(self.task),
-            )
+            inputs = self._write_model(folder, received) | _write_round(folder, job, dpsgd)
+            if corrector:
+                inputs["correction"] = write_correction(folder, corrector, received)
+            cluster_job = self._describe_job("train", parallel, settings, checkpoints=checkpoints, **inputs)
             result = self._launch(cluster_job, folder, lambda steps: job.report(probed + steps), job.should_stop)
             if result is None or not result.num_examples:
                 return LocalResult(model=received, num_examples=0, num_steps=0)
@@ -292,39 +328,54 @@ class ClusterTask:
         if self.task.train_function is not None:
             return self.task.evaluate_interruptibly(model, check)
         model.layout.require(self.layout(), f"task {self.name!r}")
-        training = LocalTraining(steps=1, batch_size=self.task.evaluation_batch_size, parameters=current_parameters())
-        if self.parallel == "auto" and (last := self.ranks.last):  # another layout would need new ranks
-            parallel, settings = last.job.layout, last.job.settings
-        else:
-            parallel, settings = self._resolve_layout(training, report)
-        settings = settings.model_copy(update={"compression": "none"})
+        job = self._describe_evaluation("evaluate", model, report)
         with job_folder(self.folder / "jobs") as folder:
-            cluster_job = ClusterJob(
-                kind="evaluate",
-                labels=choose_run_labels(model.layout.labels),
-                declared_names=self.task.declare_classes(),
-                task=self.name,
-                code_sha256=self.code_sha256,
-                received_sha256=self._write_received(folder, model),
-                layout=parallel,
-                settings=settings,
-                training=training,
-                unpadded=evaluates_unpadded(),
-                device=read_device_type(self.task),
-            )
-            result = self._launch(cluster_job, folder, report, never_stop)
-        if result is None:
-            raise AssertionError("the evaluation job ended without a result although it was not stopped")
+            result = self._complete(job.model_copy(update=self._write_model(folder, model)), folder, report)
         counts = Counts.from_text(result.counts) if result.counts else None
         metrics = CountedMetrics(result.metrics, counts.layout, [counts]) if counts else result.metrics
         return Measurement(num_examples=result.num_examples, metrics=metrics)
 
-    def _write_received(self, folder: JobFolder, model: Model) -> str:
-        """Give the ranks a model file with every tensor at hand, and return its digest. A base is stored only once."""
+    def _describe_evaluation(self, kind: JobKind, model: Model, report: Callable[[int], None]) -> ClusterJob:
+        training = LocalTraining(steps=1, batch_size=self.task.evaluation_batch_size, parameters=current_parameters())
+        last = self.ranks.last
+        if self.parallel == "auto" and last:  # another layout would need new ranks
+            parallel, settings = last.job.layout, last.job.settings
+        else:
+            parallel, settings = self._resolve_layout(training, report, private=kind == "evaluate-units")
+        settings, labels = settings.model_copy(update={"compression": "none"}), choose_run_labels(model.layout.labels)
+        return self._describe_job(
+            kind, parallel, settings, labels=labels, training=training, unpadded=evaluates_unpadded()
+        )
+
+    def _describe_job(
+        self, kind: JobKind, parallel: ParallelLayout, settings: ClusterSettings, **fields: Any
+    ) -> ClusterJob:
+        fields = {"labels": get_run_labels(), "received_sha256": ""} | fields
+        return ClusterJob(
+            kind=kind,
+            task=self.name,
+            code_sha256=self.code_sha256,
+            declared_names=self.task.declare_classes(),
+            device=read_device_type(self.task),
+            layout=parallel,
+            settings=settings,
+            **fields,
+        )
+
+    def _write_model(self, folder: JobFolder, model: Model) -> dict[str, Any]:
+        """Give the ranks a model file with every tensor, and return its fields of the job. A base is stored once."""
         model = with_own_base(model, self)
         if model.base is not None and model.base.store is not None:
             model.base.fill_store()
-        return write_round_model(folder.received, model).digest()
+        digest = write_round_model(folder.received, model).digest()
+        return {"received_sha256": digest, "labels": choose_run_labels(model.layout.labels)}
+
+    def _complete(self, job: ClusterJob, folder: JobFolder, report: Callable[[int], None]) -> JobResult:
+        """Run a job that has no partial result. ``report`` raises to cancel it."""
+        result = self._launch(job, folder, report, never_stop)
+        if result is None:
+            raise AssertionError(f"the {job.kind!r} job ended without a result although it was not stopped")
+        return result
 
     def _launch(
         self, job: ClusterJob, folder: JobFolder, report: Callable[[int], None], should_stop: Callable[[], bool]
@@ -365,6 +416,9 @@ class ClusterTask:
         settings = apply_task_precision(settings, self.task)
         if self.parallel != "auto":
             return self.parallel, settings
+        limit = self.task.micro_batch_size
+        if private:
+            limit = self.task.examples_at_once or limit
         chosen = choose_layout(
             SiteTask(
                 name=self.name,
@@ -373,7 +427,7 @@ class ClusterTask:
                 base_folder=self.base_folder,
                 folder=self.folder,
                 settings=settings,
-                max_micro_batch_size=self.task.micro_batch_size,
+                max_micro_batch_size=limit,
                 device=read_device_type(self.task),
             ),
             training,
@@ -389,6 +443,24 @@ class ClusterTask:
             if not path.exists():
                 write_private(path, secrets.token_hex(KEY_BYTES))
             return path.read_text()
+
+
+def _write_round(folder: JobFolder, job: TrainingJob, terms: DpSgdParameters | None) -> dict[str, Any]:
+    """Return the fields of a ``ClusterJob`` that describe a round, and write any automatic settings."""
+    fields = {
+        "training": job.training,
+        "has_checked_split": job.has_checked_split,
+        "seed": job.seed,
+        "run": job.run,
+        "round": job.round,
+        "rounds": job.rounds,
+        "site": job.site,
+    }
+    if terms is None:
+        return fields
+    if terms.privacy.tune != "auto":
+        return fields | {"privacy": resolve_privacy(terms)}
+    return fields | {"privacy": terms.privacy, "tuning": write_tuning(folder, terms, job.broadcast)}
 
 
 def make_cluster_task(

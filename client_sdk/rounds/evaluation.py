@@ -75,6 +75,15 @@ class PerPersonTask(Protocol):
 
 
 @runtime_checkable
+class InterruptibleUnitsTask(Protocol):
+    """A task that evaluates all privacy units before it returns the first, and can be cancelled meanwhile."""
+
+    def evaluate_units(self, model: Model, check: Callable[[], None]) -> Iterable[Sequence[Mapping[str, float]]]:
+        """Return the metrics of each unit's examples. Call ``check`` regularly."""
+        ...
+
+
+@runtime_checkable
 class SplitTask(Protocol):
     """A task that can show that it evaluates on other records than it trains on."""
 
@@ -142,9 +151,13 @@ def find_private_obstacle(task: Task, evaluation: Evaluation) -> str:
     return ""
 
 
-def evaluate_units(task: Task, model: Model) -> Iterable[Sequence[Mapping[str, float]]]:
+def evaluate_units(
+    task: Task, model: Model, check: Callable[[], None] = no_check
+) -> Iterable[Sequence[Mapping[str, float]]]:
     """Return the metrics of the held-out examples, with those of each privacy unit in one sequence."""
     per_example = require_per_example(task)
+    if isinstance(task, InterruptibleUnitsTask):
+        return task.evaluate_units(model, check)
     if get_privacy_unit(task) == "person" and isinstance(task, PerPersonTask):
         return task.evaluate_people(model)
     return ([example] for example in per_example.evaluate_examples(model))
@@ -185,7 +198,7 @@ def evaluate_task(
     evaluation, models = evaluation or Evaluation(), EvaluatedModels.select(model, algorithm, state)
 
     def units(one: Model) -> Iterator[Sequence[Mapping[str, float]]]:
-        for examples in evaluate_units(task, one):
+        for examples in evaluate_units(task, one, check):
             check()
             yield list(map(flatten_metrics, examples))
 

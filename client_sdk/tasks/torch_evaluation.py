@@ -31,6 +31,7 @@ from .torch_pass import SEED, DivisionFailed, EvaluationPass, Metrics, PassResul
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+OnError = Callable[[str, Exception], None]  # receives the name of a log event, and its error
 
 _HINT = "give the task an evaluation_loss that accepts held-out batches"
 
@@ -103,41 +104,11 @@ class Evaluator:
 
         An example that raises yields no metrics, since a failed evaluation would reveal it. The first error is logged.
         """
-        state, examples = ModelState(module, self.loss, self.metrics), distinct_examples(batches)
-        logged: set[str] = set()
-
-        def log_once(event: str, error: Exception) -> None:
-            if event not in logged:
-                logged.add(event)
-                log_event(log, event, logging.WARNING, error)
-
-        def run_copies(evaluator: Evaluator, index: int, copies: int) -> Mapping[str, float]:
-            subset: Any = Subset(examples, [index] * copies)  # type: ignore[arg-type]
-            try:
-                with module_mode(module, training=False), torch.no_grad():
-                    single = Batches(subset, copies, batches.collate, batches.device)
-                    return evaluator._measure_separately(module, single).metrics
-            finally:
-                state.restore()
-
-        def run(index: int, evaluator: Evaluator) -> Mapping[str, float]:
-            try:
-                return run_copies(evaluator, index, 1)
-            except (ValueError, IndexError, RuntimeError, TypeError) as error:
-                if NEEDS_BATCH in str(error):  # BatchNorm would normalize two copies to zero
-                    raise
-                # A bare squeeze() drops a batch dimension of 1. Two copies still depend on this example alone.
-                return run_copies(evaluator, index, 2)
+        evaluation = SeparateEvaluation(self, module, batches, log_first_errors())
 
         def evaluate_each() -> Iterator[Mapping[str, float]]:
-            for index in range(len(examples)):
-                try:
-                    metrics = self._drop_failing_loss(partial(run, index), partial(log_once, "loss_not_evaluated"))
-                except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
-                    log_once("example_not_evaluated", error)
-                    metrics = {}
-                yield metrics
-            state.verify()
+            yield from map(evaluation.evaluate, range(len(evaluation.examples)))
+            evaluation.verify()
 
         return evaluate_each()
 
@@ -195,6 +166,63 @@ class Evaluator:
         return Measurement(
             num_examples=count, metrics=custom if self.loss is None else {"loss": total / count} | custom
         )
+
+
+class SeparateEvaluation:
+    """Evaluates single examples, each from the same state of the module."""
+
+    def __init__(self, evaluator: Evaluator, module: nn.Module, batches: Batches, on_error: OnError) -> None:
+        self.evaluator, self.examples = evaluator, distinct_examples(batches)
+        self._module, self._batches, self._on_error = module, batches, on_error
+        self._state = ModelState(module, evaluator.loss, evaluator.metrics)
+
+    def evaluate(self, index: int) -> Mapping[str, float]:
+        """Return the metrics of an example, or none if it raises."""
+        run, warn = partial(self._attempt_twice, index), partial(self._on_error, "loss_not_evaluated")
+        try:
+            return self.evaluator._drop_failing_loss(run, warn)
+        except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+            self._on_error("example_not_evaluated", error)
+            return {}
+
+    def attempt(self, index: int, evaluator: Evaluator, copies: int = 1) -> Mapping[str, float]:
+        """Return the metrics of a batch with copies of one example, or raise what the task raises."""
+        subset: Any = Subset(self.examples, [index] * copies)  # type: ignore[arg-type]
+        single = Batches(subset, copies, self._batches.collate, self._batches.device)
+        try:
+            with module_mode(self._module, training=False), torch.no_grad():
+                return self.call(lambda module: evaluator._measure_separately(module, single)).metrics
+        finally:
+            self._state.restore()
+
+    def call(self, measure: Callable[[nn.Module], Measurement]) -> Measurement:
+        """Return ``measure(module)``. A cluster overrides this to run the module through its engine."""
+        return measure(self._module)
+
+    def verify(self) -> None:
+        """Raise ConfigError if the module has written state that was not restored. Call this before any release."""
+        self._state.verify()
+
+    def _attempt_twice(self, index: int, evaluator: Evaluator) -> Mapping[str, float]:
+        try:
+            return self.attempt(index, evaluator)
+        except (ValueError, IndexError, RuntimeError, TypeError) as error:
+            if NEEDS_BATCH in str(error):  # BatchNorm would normalize two copies to zero
+                raise
+            # A bare squeeze() drops a batch dimension of 1. Two copies still depend on this example alone.
+            return self.attempt(index, evaluator, copies=2)
+
+
+def log_first_errors() -> OnError:
+    """Return a function that logs the first error of each event."""
+    logged: set[str] = set()
+
+    def log_once(event: str, error: Exception) -> None:
+        if event not in logged:
+            logged.add(event)
+            log_event(log, event, logging.WARNING, error)
+
+    return log_once
 
 
 def _warn_of_loss(error: Exception) -> None:

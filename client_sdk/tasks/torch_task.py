@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from itertools import chain
 from typing import Any, Literal, cast, get_args
 
 from ...core.class_names import get_run_labels, use_labels
@@ -566,9 +567,7 @@ class TorchTask:
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield ``loss`` and ``metrics`` of each held-out record alone and once, for private evaluation."""
-        require_separate_records(self.recipe)
-        self.rehearse_evaluation()
-        return self._evaluate_examples(model)
+        return chain.from_iterable(self._evaluate_units(model, slice(None), by_person=False))
 
     def rehearse_evaluation(self) -> None:
         """Raise ConfigError if the evaluation of a synthetic example fails on the task's GPU. It is tried once."""
@@ -580,30 +579,38 @@ class TorchTask:
             rehearse_evaluation(self._evaluator, self.fresh(), self.test_batches(examples, self.checked_device))
         self.rehearsals.has_evaluated = True
 
-    def _evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
-        module, examples, device = self.load_module(model), self.test_data(), self.checked_device
-        with use_labels(model.layout.labels):
-            data = self.test_batches(() if examples is None else examples, device)
-        data = replace(data, examples=distinct_examples(data), order=None)
-        records = self.find_units(data.examples, held_out=True) if self.person is None else None
-        if records is not None:
-            data = replace(data, examples=Subset(data.examples, [int(own[0]) for own in records.examples]))  # type: ignore[arg-type]
-        return self._evaluator.evaluate_separately(module, data)
-
     def evaluate_people(self, model: Model, share: slice = slice(None)) -> Iterator[Sequence[Mapping[str, float]]]:
         """Yield the results of ``evaluate_examples`` for each held-out person, or for a ``share`` of the people."""
-        held_out = self.test_data()
-        data = self.test_batches(() if held_out is None else held_out, torch.device("cpu"))
-        examples: Any = distinct_examples(data)
         if self.person is None:
             raise ConfigError(f"task {self.name!r} names no person")
-        people = cast("People", self.find_units(examples, held_out=True))
-        groups = order_by_person(people)[share]
-        ordered = Subset(examples, [index for own in groups for index in own])
-        task = replace(self, test_data=lambda: ordered, collate=data.collate)
+        return self._evaluate_units(model, share, by_person=True)
+
+    def _evaluate_units(
+        self, model: Model, share: slice, *, by_person: bool
+    ) -> Iterator[Sequence[Mapping[str, float]]]:
         require_separate_records(self.recipe)
         self.rehearse_evaluation()
-        return regroup(task._evaluate_examples(model), groups)
+        module = self.load_module(model)
+        with use_labels(model.layout.labels):
+            data, units = self.open_held_out_units(self.checked_device, share, by_person=by_person)
+        return regroup(self._evaluator.evaluate_separately(module, data), units)
+
+    def open_held_out_units(
+        self, device: torch.device, share: slice = slice(None), *, by_person: bool = True
+    ) -> tuple[Batches, list[list[int]]]:
+        """Return the examples that private evaluation reads, ordered by privacy unit, and the indices of each unit."""
+        held_out = self.test_data()
+        data = self.test_batches(() if held_out is None else held_out, device)
+        examples: Any = distinct_examples(data)
+        units = [[index] for index in range(len(examples))]
+        if self.person is None:
+            records = self.find_units(examples, held_out=True)
+            if records is not None:
+                units = [[int(copies[0])] for copies in records.examples]
+        elif by_person:
+            units = order_by_person(cast("People", self.find_units(examples, held_out=True)))
+        ordered = Subset(examples, list(chain.from_iterable(units[share])))
+        return replace(data, examples=ordered, order=None), units[share]
 
     def fingerprint_split(self, check: Callable[[], None]) -> str:
         """Return a digest of the held-out examples, or "" if one of them, or its person, is also trained on."""

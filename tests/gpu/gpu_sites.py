@@ -96,3 +96,14 @@ def check_cpu_only(folder):
     [failed] = [finding for finding in check_tasks(entries, home, devices="auto")[0] if not finding.ok]
     assert (failed.name, 'devices = "cpu"' in failed.hint) == ("DP-SGD of gpu", True)
     assert train_model(load_tasks(entries, home, devices="cpu")["gpu"].task, received, PRIVATE).num_steps == 2
+
+
+def check_private_cluster(folder, layout):
+    home, reference = Path(folder), make_task("plain", "cpu")
+    task = load_tasks(write_entry(home, layout, kind="plain", expected="cuda"), home, devices="auto")["gpu"].task
+    received, job = task.initial(0), replace(PRIVATE, training=LocalTraining(steps=1, batch_size=22))
+    found, expected = (one.sum_clipped_gradients(received, job).sum_D for one in (task, reference))
+    np.testing.assert_allclose(found, expected, atol=1e-5)
+    found, expected = ([metrics["loss"] for metrics in one.evaluate_examples(received)] for one in (task, reference))
+    assert task.ranks.last.job.kind == "evaluate-units"
+    np.testing.assert_allclose(found, expected, atol=1e-5)

@@ -93,17 +93,17 @@ def count_private_step(model, variant, clipping):
 
     task = make_task(model, DEVICE, variant)
     received, totals = task.initial(0), []
-    for steps in (1, 3):
+    for steps in (1, 1, 3):  # the first job also rehearses
         training = ADAMW.model_copy(update={"steps": steps, "proximal_mu": 0.1})
         privacy = ExamplePrivacy(noise_multiplier=0.5, clipping=clipping)
         read_counters()
         train_model(task, received, TrainingJob(run="r", round=1, site="s", training=training, seed=1, privacy=privacy))
         totals.append(read_counters())
-    return {name: (totals[1][name] - totals[0][name]) / 2 for name in totals[0]}
+    return {name: (totals[2][name] - totals[1][name]) / 2 for name in totals[0]}
 
 
 def count_resident_bytes(folder, layout):
-    """Run three equal rounds, with an evaluation in this process before the last. Return each rank's notes."""
+    """Run three equal rounds, and open the training set for EWC before the last. Return each rank's notes."""
     home = Path(folder)
     (home / "shift").write_text("0")
     parameters = {"notes": folder, "device": DEVICE}
@@ -112,7 +112,7 @@ def count_resident_bytes(folder, layout):
     task = load_tasks({"resident": entry}, home, cluster)["resident"].task
     received, job = task.initial(1), TrainingJob(run="r", round=1, site="s", training=ADAMW, seed=1)
     first, second = (task.train(received, job).model for _ in range(2))
-    assert next(task.evaluate_examples(received))["loss"] > 0
+    task.open_training_set(received, job, lambda: None)
     for trained in (second, task.train(received, job).model):
         np.testing.assert_array_equal(trained.trainable_D, first.trainable_D)
     return received.layout.update_bytes, [cluster_resident_task.read_notes(home, rank) for rank in range(2)]

@@ -30,6 +30,12 @@ def test_dp_sgd_and_the_doctor_accept_a_portable_task(worker, tmp_path, kind):
     worker.call("check_site", name="check_private", folder=str(tmp_path), kind=kind)
 
 
+@pytest.mark.parametrize("layout", [{"dp": 2}, {"dp": 2, "shard": True}], ids=["dp", "shard"])
+def test_ranks_sum_and_evaluate_privately_like_the_cpu(worker, tmp_path, layout):
+    worker.require_emulator()
+    worker.call("check_site", name="check_private_cluster", folder=str(tmp_path), layout=layout)
+
+
 def test_code_for_cpus_is_refused_where_its_failure_would_be_silent(worker, tmp_path):
     worker.require_emulator()
     worker.call("check_site", name="check_cpu_only", folder=str(tmp_path))

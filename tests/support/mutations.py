@@ -349,6 +349,12 @@ MUTATIONS = {
         "update_D + noise_D",
         "update_D",
     ),
+    "step-skips-its-noise": Mutation(
+        "DpSgd.differentiate",
+        "test_noise_has_its_deviation_over_the_public_batch_and_is_new_each_time",
+        "add_noise(sums, mechanism.deviation(num_values))",
+        "pass",
+    ),
     "no-dpsgd-noise": Mutation(
         "DpSgdMechanism.prepare_noise",
         "test_noise_has_its_deviation_over_the_public_batch_and_is_new_each_time",
@@ -734,7 +740,7 @@ MUTATIONS = {
         "TorchTask._group", "test_dp_sgd_clips_a_record_with_its_copies", "self._find_copies(examples, check)", "None"
     ),
     "copies-evaluated-again": Mutation(
-        "TorchTask._evaluate_examples", "test_private_evaluation_reads_a_record_once", "records is not None", "False"
+        "TorchTask.open_held_out_units", "test_private_evaluation_reads_a_record_once", "records is not None", "False"
     ),
     "copied-contents-missed": Mutation(
         "find_equal_by_copying", "test_every_way_to_oversample", "not len(repeated)", "True"

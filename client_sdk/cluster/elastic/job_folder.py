@@ -30,6 +30,10 @@ log = logging.getLogger(__name__)
 
 KEPT_DUMPS = 8
 
+JobKind = Literal[
+    "train", "evaluate", "sum", "evaluate-units", "rehearse", "rehearse-evaluation", "probe", "profile", "offload"
+]
+
 
 class JobCorrection(Settings):
     """The description of an algorithm's gradient correction.
@@ -69,7 +73,8 @@ class ClusterJob(Settings):
 
     Attributes:
         kind: Train for one round, evaluate, rehearse DP-SGD, measure costs for the planner ("probe"), record traces
-            ("profile") or move the frozen base from one GPU to host memory ("offload").
+            ("profile") or move the frozen base from one GPU to host memory ("offload"). "sum" adds up clipped
+            gradients for shared noise, and "evaluate-units" is private evaluation, which has its own rehearsal.
         offload_slot: The index of that GPU on the client's machine.
         number: Position among the jobs of the same ranks, from 1.
         task: Task name.
@@ -88,7 +93,7 @@ class ClusterJob(Settings):
         training, seed, run, round, rounds, site: See ``TrainingJob``. Evaluation uses only ``training.parameters``.
     """
 
-    kind: Literal["train", "evaluate", "rehearse", "probe", "profile", "offload"]
+    kind: JobKind
     offload_slot: int = 0
     number: int = 0
     task: str
@@ -112,6 +117,11 @@ class ClusterJob(Settings):
     rounds: int = 1
     site: str = ""
     device: Literal["cpu", "cuda"] = "cpu"
+
+    @property
+    def is_private(self) -> bool:
+        """Whether the job serves a differentially private release."""
+        return self.privacy is not None or self.kind in ("evaluate-units", "rehearse-evaluation")
 
 
 class LocalJob(Settings):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from ...dpsgd.encoder_cache.store import OutputStore
 from ..mesh import Mesh
 from ..monitor.history import MonitorHistory
 from ..state.resident_base import ResidentBase
@@ -26,6 +27,7 @@ class ResidentState:
         num_global_hooks: Number of global module and optimizer hooks after the first job had loaded its task.
         mesh: The mesh, whose process groups are costly to create.
         base: The frozen tensors.
+        encoder_outputs: The outputs of frozen encoders that DP-SGD has cached.
         history: The training monitor's state.
         history_key: The settings of the jobs for which ``history`` is valid.
     """
@@ -34,6 +36,7 @@ class ResidentState:
     num_global_hooks: int = 0
     mesh: Mesh | None = None
     base: ResidentBase = field(default_factory=ResidentBase)
+    encoder_outputs: OutputStore | None = None
     history: MonitorHistory = field(default_factory=MonitorHistory)
     history_key: object = None
 

@@ -159,6 +159,12 @@ def dispatch_job(rank: RankContext) -> None:
             from .timeline import run_profile_job as work
         case "rehearse":
             from .rehearsal import run_rehearsal_job as work
+        case "sum":
+            from .clipped_sum import run_clipped_sum_job as work
+        case "evaluate-units":
+            from .private_evaluation import run_private_evaluation_job as work
+        case "rehearse-evaluation":
+            from .private_evaluation import run_evaluation_rehearsal_job as work
         case "offload":
             return _offload_base(rank)
         case _:

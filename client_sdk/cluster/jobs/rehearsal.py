@@ -8,40 +8,33 @@ from dataclasses import replace
 import torch
 
 from ....errors import ConfigError
+from ....models.layout import Layout
 from ...dpsgd.checks.probe import randomize
 from ...dpsgd.losses import Losses
 from ...dpsgd.rehearsal import rehearse
 from ...people.identifiers import People
 from ...task import DpSgdParameters, TrainingJob, no_check
 from ...tasks.torch_rehearsal import take_step
+from ...tasks.torch_task import TorchTask
 from ...training.conversion import module_to_layout
 from ...training.loading import Batches
-from ..collective_errors import run_on_rank_0
 from ..elastic.job_folder import JobResult
 from ..elastic.rank import RankContext
 from ..model.micro_batches import micro_batch_size
+from ..parallel.sharded import ShardedModel
 from ..training.dpsgd import RankRunner, build_rank_dp_sgd
 from .isolation import reload_task
-from .train import build_module, parallelize
+from .train import build_module, commit_result, parallelize
 
 
 def run_rehearsal_job(rank: RankContext) -> None:
-    """Take a step on synthetic values, and write the result on rank 0: one step, or none if no values suit. Collective.
-
-    No model file is read. Parameters that the ranks build without values get random ones.
-    """
+    """Take a step on synthetic values, and write the result: one step, or none if no values suit. Collective."""
     (task, device), spec = reload_task(rank), rank.local.job
     if spec.training is None or spec.privacy is None:
         raise ConfigError("job.json describes a rehearsal but has no settings for DP-SGD")
     job = TrainingJob(run=spec.run, round=1, site=spec.site, training=spec.training, seed=0, privacy=spec.privacy)
     data = replace(task.training_batches(job, device, private=True), check=no_check)
-    rank.resident.base.select("")  # two bases may not fit
-    module = build_module(rank, task, None)
-    layout, lacks_values = module_to_layout(module), any(parameter.is_meta for parameter in module.parameters())
-    model = parallelize(rank, task, device, module, data)
-    if lacks_values:
-        with torch.no_grad():
-            randomize({name: one for name, one in module.named_parameters() if one.is_floating_point()}, device)
+    model, layout = build_unloaded(rank, task, device, data)
     size = micro_batch_size(spec.settings, spec.layout, spec.training.batch_size)
 
     def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
@@ -49,5 +42,18 @@ def run_rehearsal_job(rank: RankContext) -> None:
 
     losses, replicas = Losses(task.loss, task.example_losses), model.mesh.layout.dp
     has_stepped = rehearse(RankRunner(model), losses, data, job, task.privacy_unit, step, replicas)
-    result = JobResult(num_examples=0, num_steps=int(has_stepped), metrics={})
-    run_on_rank_0(lambda: rank.folder.commit(result), "writing the result")
+    commit_result(rank, JobResult(num_examples=0, num_steps=int(has_stepped), metrics={}))
+
+
+def build_unloaded(
+    rank: RankContext, task: TorchTask, device: torch.device, data: Batches
+) -> tuple[ShardedModel, Layout]:
+    """Parallelise the model without reading a model file. Parameters that are built without values get random ones."""
+    rank.resident.base.select("")  # two bases may not fit
+    module = build_module(rank, task, None)
+    layout, lacks_values = module_to_layout(module), any(parameter.is_meta for parameter in module.parameters())
+    model = parallelize(rank, task, device, module, data)
+    if lacks_values:
+        with torch.no_grad():
+            randomize({name: one for name, one in module.named_parameters() if one.is_floating_point()}, device)
+    return model, layout

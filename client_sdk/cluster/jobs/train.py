@@ -15,8 +15,10 @@ from ....models.layout import Layout
 from ....models.modelfile import ModelFile
 from ....plan import LocalTraining
 from ...dpsgd.calibration import calibrate_dp_sgd, require_charged
+from ...dpsgd.encoder_cache.store import OutputStore
+from ...dpsgd.tuning.step import RoundTuning
 from ...dpsgd.units import plan_people
-from ...task import TrainingJob, no_check, unpadded_evaluation
+from ...task import DpSgdParameters, TrainingJob, no_check, unpadded_evaluation
 from ...tasks.recipe import apply_schedule
 from ...tasks.torch_task import TorchTask
 from ...training.checkpoint import Progress
@@ -67,11 +69,12 @@ def train_or_evaluate(rank: RankContext) -> None:
         _evaluate(rank, task, device)
 
 
-def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
-    job, settings = rank.local.job, rank.local.job.settings
+def read_training_job(rank: RankContext) -> TrainingJob:
+    """Return the job's settings for the training loop."""
+    job = rank.local.job
     if job.training is None:
         raise ConfigError("job.json describes a training job but has no training settings")
-    training_job = TrainingJob(
+    return TrainingJob(
         run=job.run,
         round=job.round,
         rounds=job.rounds,
@@ -82,31 +85,57 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
         report=rank.heartbeat.report,
         should_stop=rank.heartbeat.should_stop,
     )
+
+
+def read_privacy(rank: RankContext, job: TrainingJob, num_units: int) -> tuple[DpSgdParameters, RoundTuning | None]:
+    """Return the DP-SGD parameters for the units that the ranks have read, and any automatic settings. Collective."""
+    spec = rank.local.job
+    if spec.privacy is None:
+        raise ConfigError("job.json describes a job with DP-SGD but has no privacy settings")
+    if spec.tuning is None:
+        return calibrate_dp_sgd(spec.privacy, job.training, num_units, rounds=1), None
+    require_charged(spec.tuning.terms, job, num_units)
+    return spec.tuning.terms, load_tuning(rank.folder, spec.tuning.terms, job)
+
+
+def open_received(rank: RankContext) -> ModelFile | None:
+    """Open the input model on rank 0, which alone has the file."""
+    if rank.env.rank != 0:
+        return None
+    return ModelFile.open(rank.folder.received)
+
+
+def open_cache(rank: RankContext, task: TorchTask) -> OutputStore:
+    """Return the encoder outputs that this rank keeps from one job to the next."""
+    if rank.resident.encoder_outputs is None:
+        rank.resident.encoder_outputs = OutputStore(task.encoder_cache_bytes)
+    return rank.resident.encoder_outputs
+
+
+def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
+    job, settings, training_job = rank.local.job, rank.local.job.settings, read_training_job(rank)
     data = replace(task.training_batches(training_job, device, private=job.privacy is not None), check=no_check)
     people = task.find_units(data.examples) if job.privacy else None
-    plan = data.plan(training_job) if people is None else plan_people(job.training, people)
+    plan = data.plan(training_job) if people is None else plan_people(training_job.training, people)
     if not plan.num_steps:
-        _commit(rank, JobResult(num_examples=0, metrics={}))
+        commit_result(rank, JobResult(num_examples=0, metrics={}))
         return
     tuning = None
-    if job.tuning is not None:
-        parameters = job.tuning.terms
-        require_charged(parameters, training_job, plan.num_examples)
-        tuning = load_tuning(rank.folder, parameters, training_job)
+    if job.privacy is not None:
+        parameters, tuning = read_privacy(rank, training_job, plan.num_examples)
+    if tuning is not None:
         training_job, plan = tuning.job, replace(plan, num_steps=parameters.steps if parameters.trains else 0)
         if parameters.privacy.tunes("learning_rate"):  # it is chosen for SGD
             task = replace(task, optimizer=None)
     training_job = apply_schedule(task.recipe, training_job, plan.num_steps, plan.num_examples)
-    size = micro_batch_size(settings, job.layout, job.training.batch_size)
+    size = micro_batch_size(settings, job.layout, training_job.training.batch_size)
     sample = load_sample_batch(task, data, size)
-    received = ModelFile.open(rank.folder.received) if rank.env.rank == 0 else None
-    model, shard_map = _load_model(rank, task, device, training_job.training, data, received)
+    received = open_received(rank)
+    model, shard_map = load_model(rank, task, device, training_job.training, data, received)
     terms = load_correction(rank.folder, job.correction, model, shard_map) if job.correction else []
     dpsgd = None
     if job.privacy is not None:
-        if tuning is None:
-            parameters = calibrate_dp_sgd(job.privacy, job.training, plan.num_examples, rounds=1)
-        dpsgd = build_rank_dp_sgd(model, task, data, job.seed, parameters, size, people, tuning)
+        dpsgd = build_rank_dp_sgd(model, task, data, job.seed, parameters, size, people, tuning, open_cache(rank, task))
     monitoring = monitor_job(rank, task, model, sample, min(size, plan.num_examples), size)
     with open_checkpointer(rank, model, plan.num_examples) as checkpointer, monitoring as monitor:
         start = checkpointer.restore() or Progress()
@@ -135,7 +164,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
             write_trained(rank.folder.trained, shard_map, received)
         # Under DP-SGD, loss and throughput depend on which examples were sampled, so they are not reported.
         has_metrics = progress.num_seen and dpsgd is None
-        _commit(
+        commit_result(
             rank,
             JobResult(
                 num_examples=plan.num_examples if progress.num_steps or tuning else 0,
@@ -151,10 +180,10 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
 def _evaluate(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     examples = task.test_data()
     if examples is None or load_sample_batch(task, examples, 1) is None:
-        _commit(rank, JobResult(num_examples=0, metrics={}))
+        commit_result(rank, JobResult(num_examples=0, metrics={}))
         return
-    received = ModelFile.open(rank.folder.received) if rank.env.rank == 0 else None
-    model, _ = _load_model(rank, task, device, UNTRAINED, _choose_trial_data(rank, task, examples), received)
+    received = open_received(rank)
+    model, _ = load_model(rank, task, device, UNTRAINED, _choose_trial_data(rank, task, examples), received)
     try:
         with unpadded_evaluation(enabled=rank.local.job.unpadded):
             evaluation = evaluate(model, task, examples, rank.heartbeat.should_stop)
@@ -162,7 +191,7 @@ def _evaluate(rank: RankContext, task: TorchTask, device: torch.device) -> None:
         return
     metrics = evaluation.metrics
     counts = metrics.encode(metrics.layout) if isinstance(metrics, CountedMetrics) else ""
-    _commit(rank, JobResult(num_examples=evaluation.num_examples, metrics=dict(metrics), counts=counts))
+    commit_result(rank, JobResult(num_examples=evaluation.num_examples, metrics=dict(metrics), counts=counts))
 
 
 def _choose_trial_data(rank: RankContext, task: TorchTask, held_out: Data) -> Data:
@@ -175,7 +204,7 @@ def _choose_trial_data(rank: RankContext, task: TorchTask, held_out: Data) -> Da
     return held_out if load_sample_batch(task, training, 1) is None else training
 
 
-def _load_model(
+def load_model(
     rank: RankContext,
     task: TorchTask,
     device: torch.device,
@@ -214,9 +243,9 @@ def parallelize(
         try:
             return find_tp_config(task, blocks, sample, mesh.axis("tp"))
         except Exception:
-            if rank.local.job.privacy is None or not isinstance(examples, Batches):
+            if not rank.local.job.is_private or not isinstance(examples, Batches) or examples.is_stream:
                 raise
-        # Under DP-SGD one faulty record must not fail the job, so the last examples get a trial too.
+        # One faulty record must not fail a private job, so the last examples get a trial too.
         backwards: Subset[object] = Subset(examples.examples, range(len(examples.examples))[::-1])  # type: ignore[arg-type]
         last = load_sample_batch(task, replace(examples, examples=backwards), TRIAL_EXAMPLES)
         return find_tp_config(task, blocks, last, mesh.axis("tp"))
@@ -228,5 +257,6 @@ def parallelize(
     return parallelize_model(task, mesh, settings, None, device, sample, model=module, plan_tp=plan_tp, frozen=frozen)
 
 
-def _commit(rank: RankContext, result: JobResult) -> None:
+def commit_result(rank: RankContext, result: JobResult) -> None:
+    """Write the result on rank 0. Collective."""
     run_on_rank_0(lambda: rank.folder.commit(result), "writing the result")

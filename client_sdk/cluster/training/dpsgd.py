@@ -144,10 +144,15 @@ class RankRunner(Runner):
     @contextmanager
     def context(self, seed: int, device: torch.device) -> Iterator[None]:
         seed_process(seed, device)
+        with self.reshard_afterwards(), self._engine.step_context():
+            self._engine.randomness.begin(seed)
+            yield
+
+    @contextmanager
+    def reshard_afterwards(self) -> Iterator[None]:
+        """Leave FSDP ready for the next pass, even if the block raises."""
         try:
-            with self._engine.step_context():
-                self._engine.randomness.begin(seed)
-                yield
+            yield
         except Exception:
             if isinstance(self.model, FSDPModule):
                 with suppress(AttributeError):  # before its first forward pass, FSDP2 has no state to reset

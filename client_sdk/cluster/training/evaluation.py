@@ -50,7 +50,7 @@ def evaluate(
             modes.enter_context(module_mode(part, training=False))
         try:
             return model.engine.evaluate(measure)
-        except _RankFailed as failure:
+        except RankFailed as failure:
             raise failure.args[0] from None
 
 
@@ -60,7 +60,7 @@ def _can_divide(model: ShardedModel) -> bool:
     return layout.dp > 1 and (not layout.shard or (layout.pp == 1 and hasattr(FSDPModule, "reset_iter_state")))
 
 
-class _RankFailed(BaseException):
+class RankFailed(BaseException):
     """Carries an error that must end the job, because other ranks are waiting in a collective of the model."""
 
 
@@ -80,7 +80,7 @@ class _MeshReplicas(Replicas):
                 yield
         except Exception as error:  # noqa: BLE001  (the undivided evaluation that follows raises it again)
             if is_system_fault(error) or (is_out_of_memory(error) and (self.share_weights or self._layout.tp > 1)):
-                raise _RankFailed(error) from None
+                raise RankFailed(error) from None
             has_failed = True
         if self.any(has_failed):
             if isinstance(root := self._model.parts[0], FSDPModule):

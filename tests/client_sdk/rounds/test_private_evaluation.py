@@ -111,13 +111,13 @@ def test_a_loss_that_squeezes_the_batch_dimension_is_evaluated():
     assert np.mean(losses) == pytest.approx(task.evaluate(task.initial(0)).metrics["loss"])
 
 
-def test_task_with_a_cluster_layout_is_evaluated_privately(tmp_path):
+def test_task_with_a_pipeline_is_evaluated_privately_in_the_worker(tmp_path):
     task = ClusterTask(
         task=TASK,
         entry=None,
         code_sha256="",
         base_folder=tmp_path,
-        parallel=ParallelLayout(dp=2),
+        parallel=ParallelLayout(pp=2),
         settings=ClusterSettings(),
         folder=tmp_path,
     )

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from foedus.client_sdk.config import LedgerSettings
+from foedus.client_sdk.config import LedgerSettings, TaskEntry
 from foedus.client_sdk.diagnostics.preview import preview
 from foedus.client_sdk.ledger.entries import Charge
 from foedus.client_sdk.rounds.budget import open_ledger
@@ -231,3 +231,35 @@ async def test_a_preview_masks_the_sum_and_needs_consent(tmp_path):
     assert list_charged_events(trial.homes[0]) == []
     with pytest.raises(SiteVeto, match="shared_noise = true"):
         preview(trial.homes[1].path, "toy", tmp_path / "refused", model=None, plan=path)
+
+
+TORCH_TASK = f"""
+import foedus, torch
+
+class Dot(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.w = torch.nn.Parameter(torch.zeros({NUM_VALUES}))
+
+    def forward(self, batch):
+        return {GRADIENT} * self.w.sum() + batch.mean()
+
+toy = foedus.TorchTask(
+    name="toy", model=Dot, loss=lambda model, batch: model(batch), train_data=lambda: list(torch.arange(160.0)[:, None])
+)
+"""
+
+
+async def test_a_site_with_a_cluster_adds_its_share_of_the_noise(tmp_path):
+    source = tmp_path / "code" / "toy.py"
+    source.parent.mkdir()
+    source.write_text(TORCH_TASK)
+    async with SecureTrial(tmp_path) as trial:
+        await enrol(trial, SIZES[:-1])
+        tasks = {"toy": TaskEntry(entry=f"{source}:toy", layout={"dp": 2, "shard": True})}
+        trial.homes.append(await enrolled(trial.local, "cluster", trial.operator, tasks=tasks, policy=CONSENT))
+        assert "shard" in trial.homes[-1].config.read_text()
+        async with serving(trial.local, *trial.homes):
+            shown = await trial.local.ended(await submit(trial))
+        assert (shown.state, shown.reason) == ("finished", "")
+        require_noisy_step(trial, shown, 2.0 * math.sqrt(5 / 4) / sum(SIZES))

@@ -1,0 +1,114 @@
+"""Tasks for the tests of the encoder cache and of private evaluation on a cluster."""
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import raising_task
+import torch
+from foedus import PooledMetrics, TorchTask
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import TensorDataset
+
+NUM, WIDTH, AT_ONCE = 60, 240, 4
+
+
+def note(folder, name, value):
+    with (Path(folder) / f"{name}-{os.environ.get('RANK', 'worker')}").open("a") as file:
+        print(value, file=file)
+
+
+def take_notes(folder, name):
+    """Return the numbers that each process has noted since the last call."""
+    notes = {}
+    for path in folder.glob(f"{name}-*"):
+        notes[path.name.partition("-")[2]] = list(map(int, path.read_text().split()))
+        path.unlink()
+    return notes
+
+
+class Encoder(nn.Module):
+    def __init__(self, folder):
+        super().__init__()
+        self.folder, self.layers = folder, nn.ModuleList(nn.Linear(WIDTH, WIDTH) for _ in range(2))
+
+    def forward(self, x):
+        note(self.folder, "encoded", len(x))
+        for layer in self.layers:
+            x = layer(x).tanh()
+        return x
+
+
+class Classifier(nn.Module):
+    def __init__(self, folder):
+        super().__init__()
+        self.encoder, self.head = Encoder(folder).requires_grad_(False), nn.Linear(WIDTH, 3)
+
+    def forward(self, x):
+        return self.head(2 * self.encoder(x))
+
+
+def encoding(folder):
+    """A head on a frozen encoder, whose layers are the model's blocks."""
+
+    def losses(model, batch):
+        note(folder, "passes", len(batch[0]))
+        return cross_entropy(model(batch[0]), batch[1], reduction="none")
+
+    inputs = torch.randn(NUM, WIDTH, generator=torch.Generator().manual_seed(0))
+    return TorchTask(
+        name="private",
+        model=lambda: Classifier(folder),
+        loss=lambda *both: losses(*both).mean(),
+        example_losses=losses,
+        examples_at_once=AT_ONCE,
+        train_data=lambda: TensorDataset(inputs, torch.arange(NUM) % 3),
+    )
+
+
+class Counting(raising_task.Network):
+    """Would carry each example into the next ones, if its state were not restored."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("seen", torch.zeros(()))
+
+    def forward(self, x):
+        scores = super().forward(x) * (1 + self.seen)
+        if not self.training:
+            self.seen += 1
+        return scores
+
+
+def evaluating(folder, reads_weights=False):
+    """Pooled metrics on an odd number of held-out records, of which the first and some others raise."""
+
+    def predict(model, batch):
+        note(folder, "predicted", len(batch[0]))
+        if reads_weights:
+            model.blocks[0].fc1.weight.detach().numpy()
+        return model(batch[0]), batch[1]
+
+    return replace(
+        raising_task.task(faults=()),
+        name="private",
+        model=Counting,
+        test_data=lambda: raising_task.Records(("forward", "read", "collate")),
+        metrics=PooledMetrics("multiclass", num_classes=3, predict=predict),
+    )
+
+
+def transformer(name):
+    """A language model with LoRA, or a head on a frozen BERT."""
+    import huggingface as hf
+    import peft
+    from foedus import huggingface_task
+
+    rows = hf.examples(name, 5)
+    options = {"objective": "classification", "labels": range(hf.CLASSES), "head_only": True}
+    if name == "llama":
+        options = {"objective": "causal-lm", "peft_config": peft.LoraConfig(target_modules=["q_proj", "v_proj"])}
+    return huggingface_task(
+        name="private", model=lambda: hf.build_base(name), train_data=rows, test_data=rows, **options
+    )
