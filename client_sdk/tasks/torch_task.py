@@ -156,7 +156,7 @@ class TorchTask:
             ``loss``. Passing it declares that neither the model nor this function mixes the examples of a batch, and
             enables batched clipping. By default DP-SGD runs one example at a time, which is safe for any model.
         examples_at_once: Largest physical batch of batched DP-SGD, like ``max_physical_batch_size`` in Opacus.
-            Defaults to ``micro_batch_size``.
+            Defaults to ``micro_batch_size``, or else to 512 on a CPU.
         train_function: A custom training loop. ``train_function(model, train_data(), job)`` trains in place and
             returns the number of examples and the metrics. It calls ``job.report(steps)``, whose last value is the step
             count, and must itself follow ``job.training``, ``job.should_stop`` and ``job.checkpoints``. For
