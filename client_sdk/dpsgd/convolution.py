@@ -86,7 +86,7 @@ class ConvGradient:
         index_GTI = None
         if self.grad_B.is_cpu and min(size, len(self.grad_B)) >= _MIN_INDEXED:
             index_GTI = _index_patches(self.layer, self.input_B)
-        for input_B, grad_B in zip(self.input_B.split(size), self.grad_B.split(size), strict=True):
+        for input_B, grad_B in zip(torch.split(self.input_B, size), torch.split(self.grad_B, size), strict=True):
             padded_B = _pad(self.layer, input_B)
             if index_GTI is None:
                 patches_BGIT = _unfold(self.layer, padded_B)
