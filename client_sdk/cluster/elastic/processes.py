@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from ....core.memory import disable_thread_cache
 from ...devices.visibility import select_gpus
 from ...supervision.process_tree import ProcessTree
 from ...supervision.stacks import DUMP_SIGNAL
@@ -111,7 +112,7 @@ def _shared_environment(num_local: int, on_loopback: bool) -> dict[str, str]:
         if loopback:
             environment.setdefault("GLOO_SOCKET_IFNAME", loopback)
             environment.setdefault("NCCL_SOCKET_IFNAME", loopback)
-    return environment
+    return disable_thread_cache(environment)
 
 
 def _is_loopback(store: str) -> bool:
