@@ -53,6 +53,8 @@ def write_adapter(model: Any, folder: Path, final: Path, warn: Callable[[str], N
 
 def merge_adapter(model: Any) -> Any:
     """Merge the adapter into its base. Embeddings that it changes on one side only are untied first."""
+    if getattr(model.get_base_model(), "quantization_method", None) == "bitsandbytes":
+        model = _dequantise(model)
     base = model.get_base_model()
     is_tied = getattr(getattr(base, "config", None), "tie_word_embeddings", False)
     output: Any = base.get_output_embeddings() if is_tied else None
@@ -64,6 +66,19 @@ def merge_adapter(model: Any) -> Any:
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", ".*tie")
         return model.merge_and_unload()
+
+
+def _dequantise(model: Any) -> Any:
+    """Move the adapter onto its dequantised base. Rounding merged weights to 4 bits would erase a small update."""
+    name, config = model.active_adapter, copy.deepcopy(model.active_peft_config)
+    state = peft.get_peft_model_state_dict(model, adapter_name=name, save_embedding_layers=False)
+    if config.peft_type == "LORA":
+        config.init_lora_weights = True  # PiSSA and others would change the base again
+    base = model.unload().dequantize()
+    with torch.random.fork_rng(devices=[]):
+        adapted = peft.get_peft_model(base, config, name)
+    peft.set_peft_model_state_dict(adapted, state, name)
+    return adapted
 
 
 def _compare_with_origin(base: Any, config: Any, in_adapter: Collection[str | None]) -> str:
@@ -88,8 +103,7 @@ def _compare_with_origin(base: Any, config: Any, in_adapter: Collection[str | No
     different = [
         name
         for name, tensor in base.state_dict().items()
-        if name not in in_adapter
-        and (name in drawn or name not in theirs or not _is_equal(tensor, theirs[name]))
+        if name not in in_adapter and (name in drawn or name not in theirs or not _is_equal(tensor, theirs[name]))
     ]
     return f"the model differs from {origin} in {format_names(different)}" if different else ""
 

@@ -1,6 +1,7 @@
 """A LoRA task on a pretrained model, whose ranks record their peak memory up to the first batch of a job."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import peft
@@ -8,6 +9,9 @@ import torch
 import transformers
 from foedus import TorchTask
 from transformers import LlamaForCausalLM  # noqa: F401  (imports are not part of the measurement)
+
+with suppress(ImportError):
+    import bitsandbytes  # noqa: F401  (peft imports it if it is installed)
 
 SAMPLE = 2  # leading examples, which ranks read before they build the model
 
