@@ -1058,6 +1058,12 @@ MUTATIONS = {
         "_is_library_layer(owner)",
         "True",
     ),
+    "written-pages-released": Mutation(
+        "file_views.release_pages",
+        "test_hashing_keeps_a_write_to_a_mapped_tensor",
+        "find_file_views({'': (start, num_bytes)})",
+        "True",
+    ),
     "export-keeps-the-tasks-names": Mutation(
         "torch_classes.name_outputs", "test_a_class_label_column_names_the_model_and_its_export"
     ),

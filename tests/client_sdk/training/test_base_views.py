@@ -73,7 +73,7 @@ def test_views_give_the_same_file_and_pickle_as_copies(task, path, tmp_path):
     model, copied = task.initial(0), module_to_model(task.fresh(), task.layout())
     path.unlink()
     assert write_model(tmp_path / "views", model).digest() == write_model(tmp_path / "copies", copied).digest()
-    assert pickle.loads(pickle.dumps(model)).frozen == copied.frozen
+    assert pickle.loads(pickle.dumps(model)).frozen == copied.frozen  # noqa: S301
 
 
 def test_a_model_whose_checkpoint_was_overwritten_is_refused(task, path, tmp_path):
