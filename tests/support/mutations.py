@@ -537,6 +537,12 @@ MUTATIONS = {
     "changed-resident-base": Mutation(
         "ResidentBase.find_intact", "test_ranks_keep_only_unchanged_tensors_of_the_same_base", "if not flag", ""
     ),
+    "endless-queue": Mutation(
+        "QueueWait.extend", "test_run_that_needs_a_site_that_stays_queued_fails", "not self.is_over", "True"
+    ),
+    "foreign-slurm-node": Mutation(
+        "SlurmRequest.select", "test_only_machines_of_the_current_job_get_ranks", "machine.id in known", "True"
+    ),
     "lingering-ranks": Mutation("end_idle_ranks", "test_ranks_run_jobs_until_they_are_ended"),
     "assignment-not-derived": Mutation(
         "terms.find_excess", "test_every_field_of_an_assignment_is_bound_or_listed", "if differences:", "if False:"
