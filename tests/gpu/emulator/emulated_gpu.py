@@ -9,6 +9,7 @@ A real device type makes both foedus and torch take their CUDA branches. A Priva
 import contextlib
 import ctypes
 import os
+import sys
 from types import SimpleNamespace
 
 os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
@@ -107,6 +108,8 @@ torch.UntypedStorage.resize_ = _resize
 dist.all_reduce = _all_reduce
 dist.init_process_group = lambda backend, **options: _torch_init(backend.replace("nccl", "gloo"), **options)
 dist.Logger.set_runtime_stats_and_log = _no_op  # DDP has no timer for this device
+
+sys.modules["bitsandbytes"] = None  # PEFT imports it if it is installed, and it then needs a real CUDA build
 
 # After a fork, torch rebuilds its thread pool at the first use, for which autograd's device threads would race.
 os.register_at_fork(after_in_child=lambda: torch.set_num_threads(1))
