@@ -76,7 +76,7 @@ def main() -> None:
     parser.add_argument("--cases", nargs="+", choices=list(CASES), default=list(CASES))
     parser.add_argument("--epsilon", type=float, default=4.0)
     parser.add_argument("--rounds", type=int, default=16)
-    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--seeds", type=int, default=1)
     parser.add_argument("--validate", action="store_true", help="test on held-out training records")
     arguments = parser.parse_args()
     logging.disable(logging.WARNING)

@@ -18,6 +18,7 @@ from ..errors import ConfigError, TooFewUpdates
 from ..plan import Plan
 from ..privacy.committee.planning import fit_cohort_to_committee
 from ..privacy.secagg.planning.small_cohorts import fit_cohort_to_masks, fit_quorum_to_federation
+from .byzantine import count_outvoting
 from .capabilities import list_unsupported
 from .evaluation_only import fit_evaluation_only
 from .rule_choice import choose_rule
@@ -82,7 +83,7 @@ class Fitting:
         gossip = self.plan.gossip
         if gossip is None or gossip.mixing != "clipped":
             return
-        needed = 2 * gossip.liars + 1
+        needed = count_outvoting(self.plan)
         if 0 < self._num_sites < needed and self.plan.cohort.minimum < needed:
             text = f'privacy.tune = "auto" needs {needed} sites to outvote gossip.liars, not {self._num_sites}'
             hint = f"choose another gossip.mixing, or set cohort.minimum = {needed} to wait for more sites"

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from ...plan import Cohort
+from ...planning.byzantine import count_outvoting
 from ...planning.sampling import SampledCohort, sample_poisson, sample_uniform
 from ...planning.tuning import is_measured_round
 from ...privacy.mechanisms.central_dp import count_rest_rounds, sampling_probability
@@ -15,7 +16,6 @@ from ..monitoring.notice_sources.metrics import format_choices
 from ..protection.interface import Attempt
 from ..rounds.membership import describe_revoked, drop_backing_off, list_optional
 from ..rounds.peers import find_cyclic_holder
-from ..rounds.sampling import count_outvoting
 from ..rounds.shortfall import describe_attestation_refusals, describe_silence, format_reasons
 from ..rounds.site_sizes import fit_size
 from ..storage.records import Run

@@ -17,7 +17,7 @@ from ...algorithms.registry import algorithm_for
 from ...errors import FoedusError, RoundFailed
 from ...models.layout import Role, first_not_finite
 from ...plan import Plan
-from ..rounds.sampling import uses_median
+from ...planning.byzantine import count_byzantine
 from ..storage.blobs import hashed_file
 from ..storage.records import Notice
 from .aggregate import Aggregate, StepContext
@@ -70,7 +70,7 @@ class AlgorithmStep:
             inform=lambda text: notices.append(Notice("algorithm_statement", text, "info")),
             layout=model.layout,
             num_updates=len(self.aggregate.scores),
-            is_robust=uses_median(self.plan),
+            is_robust=count_byzantine(self.plan) != 0,
             pause=lambda text: notices.append(Notice(ALGORITHM_ALARM, text)),
             is_buffered=self.plan.buffer is not None,
         )

@@ -12,9 +12,9 @@ from typing import Any
 
 from ...core.notice import Notice
 from ...plan import EvaluationPrivacy, Plan
+from ...planning.byzantine import count_byzantine
 from ...privacy.evaluation import calibrate, compute_total_noise
 from ..monitoring.notice_sources.metrics import Report
-from .sampling import count_byzantine
 
 LOSS_DIVERGED = "loss_diverged"  # the code of the notice
 GROWTH = 2.0  # a loss has diverged above this multiple of its first value

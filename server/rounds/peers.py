@@ -12,10 +12,11 @@ from typing import Final
 from ...aggregators.gossip.topology import choose_cyclic_site
 from ...algorithms.tuning.algorithm import choose_units
 from ...errors import StaleRound
+from ...planning.byzantine import count_outvoting
 from ...protos.messages import Delivery, Evaluation, Peers, Phase, Work
 from ..federation import Federation
 from ..storage.records import HANDED_ON, Round, RoundState, Run, Verdict
-from .sampling import count_outvoting, uses_median
+from .sampling import uses_median
 
 GOSSIP_PHASES: Final = (Phase.TRAIN, Phase.MIX, Phase.UNITE)  # of a round, in this order
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from ...aggregators.registry import aggregator_for
 from ...plan import Plan
+from ...planning.byzantine import count_byzantine
 
 
 def aggregate_metrics(plan: Plan, metrics: Iterable[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
@@ -19,21 +19,6 @@ def aggregate_metrics(plan: Plan, metrics: Iterable[tuple[int, Mapping[str, floa
 def uses_median(plan: Plan) -> bool:
     """Return whether the plan tolerates Byzantine sites, and therefore takes the median of the sites' metrics."""
     return count_byzantine(plan) != 0
-
-
-def count_byzantine(plan: Plan) -> int | None:
-    """Return the number of Byzantine sites that the plan tolerates, or None for any minority."""
-    if plan.gossip is not None and plan.gossip.mixing == "clipped":
-        return plan.gossip.liars
-    return aggregator_for(plan.aggregator).rule.f
-
-
-def count_outvoting(plan: Plan) -> int:
-    """Return the fewest reports among which the honest sites are a majority."""
-    tolerated = count_byzantine(plan)
-    if tolerated is None:
-        return plan.fewest_updates
-    return 2 * tolerated + 1
 
 
 def weighted_mean(metrics: Iterable[tuple[int, Mapping[str, float]]], max_examples: int) -> dict[str, float]:

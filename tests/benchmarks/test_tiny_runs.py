@@ -54,6 +54,10 @@ def test_large_batches_are_measured() -> None:
     assert list(rows("large_batches", "--sizes", "16", "--repeats", "1")) == ["linear, 16", "CNN, 16"]
 
 
+def test_private_coordinators_are_measured() -> None:
+    assert rows("private_coordinators", "--cases", "gossip-ring", "--rounds", "2")["gossip-ring"]["epsilon"] <= 4
+
+
 def test_pooled_auc_is_measured() -> None:
     made = ran("pooled_metrics", "--draws", "2", "--classes", "2")
     assert made.returncode == 0, made.stderr

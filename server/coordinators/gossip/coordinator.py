@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from ....aggregators.gossip.topology import build_graph
+from ....planning.byzantine import count_outvoting
 from ....protos.messages import Delivery, Outcome, Phase, Release, Work
 from ...collection import LENIENCE, CollectionState, count_half, limit_stragglers
 from ...federation import Federation
@@ -23,7 +24,6 @@ from ...rounds.peers import list_assigned, list_departed, list_leader_candidates
 from ...rounds.pooling.outcome import EvaluationOutcome
 from ...rounds.responses import collect_responses, find_start
 from ...rounds.retries import fail_attempt, pause_run, retry_attempt, wait_to_retry
-from ...rounds.sampling import count_outvoting
 from ...rounds.selection_state import judge_evaluation, load_selection
 from ...rounds.shortfall import diagnose, list_training_parts
 from ...rounds.summaries import describe_absent, describe_timeout, format_list

@@ -16,13 +16,14 @@ from ....algorithms.interface import Vector
 from ....core.notice import Notice
 from ....errors import InvalidUpdate
 from ....plan import Plan
+from ....planning.byzantine import count_outvoting
 from ....planning.tuning import is_measured_round
 from ....protos.messages import Evaluation
 from ...federation import Federation
 from ...model_update.aggregate import Aggregate
 from ...model_update.algorithm_step import build_server_half
 from ...notices import record_notice
-from ...rounds.sampling import count_outvoting, uses_median
+from ...rounds.sampling import uses_median
 from ...storage.blobs import WrittenFile
 from ...storage.records import Round, Run
 from ..model_step import load_step_context

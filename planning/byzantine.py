@@ -1,0 +1,21 @@
+"""The number of Byzantine sites that a plan tolerates, through its aggregation rule or through clipped gossip."""
+
+from __future__ import annotations
+
+from ..aggregators.registry import aggregator_for
+from ..plan import Plan
+
+
+def count_byzantine(plan: Plan) -> int | None:
+    """Return the number of Byzantine sites that the plan tolerates, or None for any minority."""
+    if plan.gossip is not None and plan.gossip.mixing == "clipped":
+        return plan.gossip.liars
+    return aggregator_for(plan.aggregator).rule.f
+
+
+def count_outvoting(plan: Plan) -> int:
+    """Return the fewest reports among which the honest sites are a majority."""
+    tolerated = count_byzantine(plan)
+    if tolerated is None:
+        return plan.fewest_updates
+    return 2 * tolerated + 1
