@@ -56,7 +56,9 @@ MIN_MASKED_SITES = 3  # with two, each site can subtract its own update from the
 DEFAULT_MIN_SITES = 5  # default of secure.min_sites, and the fewest that sites requiring secure aggregation expect
 MAX_EXAMPLES_OF_0_1 = 1_000_000  # that release's default of aggregator.max_examples, which all its plans contain
 DEFAULT_STRAGGLER_FACTOR = 3.0
-TUNED_STEPS = 30  # steps of a whole run with privacy.tune = "auto", unless the model trains from scratch
+TUNED_STEPS = 30  # steps of a whole run with privacy.tune = "auto", at a small site
+TUNED_STEPS_FROM_SCRATCH = 100
+TUNED_STEPS_OF_LORA = 15  # without a head; the noise limits its distance, which more steps would only subdivide
 DEFAULT_RETRY_SECONDS = 7 * 86_400.0  # outlasts a holiday weekend
 
 
@@ -656,6 +658,15 @@ class ExamplePrivacy(Settings):
         """Return whether foedus chooses ``key``."""
         return self.tuned is not None and key in self.tuned
 
+    @property
+    def lengthens(self) -> bool:
+        """Whether a site with many records takes a multiple of the plan's steps."""
+        return self.tunes("steps") and self.tunes("learning_rate") and self.noise == "local"
+
+    def with_fixed_steps(self) -> ExamplePrivacy:
+        """Return these automatic settings without a choice of the steps."""
+        return self.model_copy(update={"tuned": tuple(key for key in self.tuned or () if key != "steps")})
+
 
 class SitePrivacy(Settings):
     """Central, client-level differential privacy: the server clips updates and adds noise (McMahan et al. 2018).
@@ -1048,6 +1059,11 @@ class Plan(_AdaptiveSettings):
             return self
         defaults = LocalTraining(steps=spread_steps(TUNED_STEPS, self.rounds))
         is_default = {key: value == getattr(defaults, key) for key, value in training}
+        if self.algorithm is not None:  # the steps of a resolved plan follow its model, and survive an extension
+            rounds = self.algorithm.options.get("rounds")
+            if isinstance(rounds, int):
+                totals = (TUNED_STEPS, TUNED_STEPS_FROM_SCRATCH, TUNED_STEPS_OF_LORA)
+                is_default["steps"] = training.steps in [spread_steps(total, rounds or self.rounds) for total in totals]
         is_default["clip_norm"] = privacy.clip_norm == ExamplePrivacy.model_fields["clip_norm"].default
         tuned = tuple(key for key in get_args(TunedKey) if key in privacy.tuned and is_default[key])
         object.__setattr__(self, "privacy", privacy.model_copy(update={"tuned": tuned}))

@@ -41,6 +41,7 @@ class DpSgdParameters:
         unit: The privacy unit, which is sampled and clipped, and which ``num_examples`` and ``batch_size`` count.
         measurement: With ``privacy.tune = "auto"``, the release of statistics in this round, if any.
         trains: False in a round that only measures. The other fields then describe the later rounds.
+        momentum: The momentum that automatic settings add to plain SGD.
     """
 
     privacy: ExamplePrivacy
@@ -51,6 +52,7 @@ class DpSgdParameters:
     unit: Coverage = "example"
     measurement: PoissonSampledGaussian | None = None
     trains: bool = True
+    momentum: float = 0.0
 
     @property
     def sampling_probability(self) -> float:
@@ -115,6 +117,7 @@ class TrainingJob:
         corrector: The algorithm's gradient correction, or None. Apply it with ``correct_gradients`` or
             ``correct_module``.
         charged_rate: The sampling rate of DP-SGD that the site's ledger was charged for, if any.
+        charged_steps: The number of steps that were charged for at that rate.
         has_checked_split: The ledger has found the training set and the held-out set disjoint for this job.
         begin_step: The built-in loop calls this with the step's number and the optimizers, for a task's own schedule.
     """
@@ -135,6 +138,7 @@ class TrainingJob:
     broadcast: Tensors = field(default_factory=dict, repr=False, compare=False)
     corrector: GradientCorrector | None = None
     charged_rate: float | None = None
+    charged_steps: int | None = None
     has_checked_split: bool = False
     begin_step: Callable[[int, Sequence[Any]], None] = field(default=no_preparation, repr=False, compare=False)
 

@@ -39,6 +39,13 @@ class Structure:
         return tuple(layer for layer in (self.first, self.head) if layer is not None)
 
     @property
+    def is_lora_only(self) -> bool:
+        """Whether LoRA matrices are all that trains, as in a language model."""
+        if self.head is not None or not self.has_frozen_part:
+            return False
+        return all("lora" in name.lower() for name in self.body)
+
+    @property
     def groups(self) -> dict[str, tuple[str, ...]]:
         """The tensors that share a clip norm and a learning rate, by group: "body", "head" and its "bias"."""
         groups = {"body": self.body} if self.body else {}

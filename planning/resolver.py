@@ -117,7 +117,7 @@ def resolve(
     if layout is not None:
         size_only = layout == make_flat_layout(layout.num_trainable)
         validate_layout(fitted, layout, size_only=size_only)
-        fitted = fitted if size_only else choose_steps(fitted, layout)
+        fitted = fitted if size_only else choose_steps(fitted, layout, compatible=bool(outdated))
     if calibrate:
         fitted = calibrate_plan(fitted)
     notices = (

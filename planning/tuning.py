@@ -12,12 +12,20 @@ from ..core.parameters import STATISTICS
 from ..core.site_names import format_sites
 from ..models.layout import Layout
 from ..models.structure import find_structure
-from ..plan import AGREEMENT, AlgorithmPlan, FedAvg, LocalTraining, Plan, spread_steps
+from ..plan import (
+    AGREEMENT,
+    TUNED_STEPS_FROM_SCRATCH,
+    TUNED_STEPS_OF_LORA,
+    AlgorithmPlan,
+    FedAvg,
+    LocalTraining,
+    Plan,
+    spread_steps,
+)
 
 _BY_HAND = "remove privacy.tune and set [training] and privacy.clip_norm"
 _USE_AUTO = 'Set privacy.tune = "auto", and remove [training] and privacy.clip_norm.'
 _SMALL_BATCH = 64
-_STEPS_FROM_SCRATCH = 100
 
 
 def add_tuning_algorithm(plan: Plan, *, compatible: bool = False) -> Plan:
@@ -40,7 +48,14 @@ def is_measured_round(plan: Plan, number: int) -> bool:
     """Return whether the sites of a fitted plan measure in a round. The settings change only after such a round."""
     if not plan.is_tuned or plan.algorithm is None:
         return False
-    return number in list_measured_rounds(int(plan.algorithm.options.get("rounds", plan.rounds)))
+    return number in list_measured_rounds(_count_rounds(plan))
+
+
+def _count_rounds(plan: Plan) -> int:
+    """Return the number of rounds before any extension."""
+    if plan.algorithm is None:
+        return plan.rounds
+    return int(plan.algorithm.options.get("rounds", plan.rounds))
 
 
 def check_rule_coordinates(plan: Plan, outdated: Collection[str]) -> Iterator[Notice]:
@@ -58,15 +73,22 @@ def check_rule_coordinates(plan: Plan, outdated: Collection[str]) -> Iterator[No
     yield Notice("rule_on_weights", f"{text} To avoid that, {fix}.")
 
 
-def choose_steps(plan: Plan, layout: Layout) -> Plan:
-    """Fix the steps of a tuned plan that leaves them out. Hidden layers that train from scratch need more."""
+def choose_steps(plan: Plan, layout: Layout, *, compatible: bool = False) -> Plan:
+    """Choose the fewest steps of a tuned plan that leaves them out. Hidden layers that train from scratch need more.
+
+    Args:
+        compatible: Give all sites the same steps, as release 0.3.0 does.
+    """
     privacy, structure = plan.example_privacy, find_structure(layout)
     if privacy is None or not privacy.tunes("steps"):
         return plan
     training = plan.training
     if structure.body and not structure.has_frozen_part and not plan.shares_noise:
-        training = training.model_copy(update={"steps": spread_steps(_STEPS_FROM_SCRATCH, plan.rounds)})
-    privacy = privacy.model_copy(update={"tuned": tuple(key for key in privacy.tuned or () if key != "steps")})
+        training = training.model_copy(update={"steps": spread_steps(TUNED_STEPS_FROM_SCRATCH, _count_rounds(plan))})
+    if structure.is_lora_only and privacy.lengthens and not compatible:
+        training = training.model_copy(update={"steps": spread_steps(TUNED_STEPS_OF_LORA, _count_rounds(plan))})
+    if compatible or not privacy.lengthens:
+        privacy = privacy.with_fixed_steps()
     return plan.model_copy(update={"training": training, "privacy": privacy})
 
 
@@ -116,15 +138,19 @@ def describe_tuning(plan: Plan) -> Iterator[Notice]:
         "Round 1 only estimates statistics of the gradients, within the plan's ε.",
         f"Each later round takes {length}, with a {training.schedule} schedule.",
     ]
+    if privacy.lengthens:
+        sentences.append("A site with thousands of records takes more, and may add momentum.")
     if privacy.tunes("steps") and not plan.shares_noise:
-        sentences.append("A model whose hidden layers train from scratch takes more.")
+        from_scratch = spread_steps(TUNED_STEPS_FROM_SCRATCH, _count_rounds(plan))
+        if from_scratch != training.steps:
+            sentences.append(f"Hidden layers that train from scratch raise the steps to {from_scratch}.")
     if plan.buffer is not None:
         measured = ", ".join(map(str, list_measured_rounds(plan.rounds)))
         sentences.append(f"The rounds that measure ({measured}) wait for all sites.")
     if privacy.tunes("batch_size"):
         sentences.append("Each site derives its batch size from its number of records.")
     if privacy.tunes("learning_rate") and not plan.shares_noise:
-        sentences.append("Sites train with plain SGD, also if their task has its own optimizer.")
+        sentences.append("Sites train with SGD, also if their task has its own optimizer.")
     if chosen := [key.replace("_", " ") for key in ("clip_norm", "learning_rate") if privacy.tunes(key)]:
         sentences.append(f"The run shows the {' and the '.join(chosen)} once they are estimated.")
     yield Notice("dp_sgd_tuning", " ".join(sentences), "info")

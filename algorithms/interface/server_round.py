@@ -63,6 +63,7 @@ class ServerRound:
         is_robust: The aggregation rule tolerates Byzantine sites.
         pause: Shows the operator a warning, and pauses the run after this round. A run is paused only once for this.
         is_buffered: The updates are those of the first sites to finish, in an asynchronous run.
+        server_learning_rate: The learning rate of the server optimizer, which receives the algorithm's update.
     """
 
     number: int
@@ -82,3 +83,4 @@ class ServerRound:
     is_robust: bool = False
     pause: Callable[[str], None] = lambda _text: None
     is_buffered: bool = False
+    server_learning_rate: float = 1.0

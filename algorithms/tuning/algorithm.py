@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Literal
 
 import numpy as np
@@ -16,12 +17,13 @@ from ...aggregators.registry import list_rules
 from ...errors import ConfigError
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
-from ...models.structure import Layer, Structure, find_structure
+from ...models.structure import Layer, Structure, count_group_values, find_structure
 from ...plan import MAX_CLIP_NORM, MIN_CLIP_NORM, LocalTraining, Plan
 from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, Tensors, Vector
 from .direction import Tuning as Tuning
 from .direction import precondition, undo_precondition
-from .recipe import Body, GroupSettings, choose_settings, divide_sensitivity
+from .initial_head import choose_start
+from .recipe import FROZEN_A_GROWTH, Body, GroupSettings, choose_settings, divide_sensitivity
 from .statistics import Floats, Scales, count_statistics, estimate_scales, lacks_signal, list_norms
 
 STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
@@ -29,6 +31,7 @@ DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, ab
 # A robust mean has more noise than a mean, and an attacker's part of it does not average out.
 ROBUST_MEASUREMENT_NOISE, ROBUST_TRAINING_NOISE = 1.5, 1.25
 NOISE_LEVELS_PER_OCTAVE = 8
+_RUN_NOISE = 0.3  # bound on the noise in the run's mean gradient, relative to that of the first measurement
 # These rules keep the most central updates. In units of the noise, those would be the smallest sites'.
 _SELECTING_RULES = ("krum", "multi-krum", "bulyan", "bulyan-selection", "mda", "dnc")
 _NO_SIGNAL = (
@@ -86,12 +89,35 @@ class AutoTune(Algorithm):
         size = 2 * len(structure.groups) + sum(layer.width for layer in structure.layers)
         return (Extra(SETTINGS, size, "the clip norms, the step lengths and the mean inputs of up to two layers"),)
 
+    def start(self, site: SiteRound) -> Model:
+        if site.round > 2:
+            return site.received
+        # In round 2, the server has already shrunk the head, unless its release is older.
+        return self.prepare_head(site.received, site.broadcast)
+
+    def prepare_head(self, model: Model, broadcast: Tensors) -> Model:
+        """Return the model to measure or to train from in place of the initial one. See ``choose_start``."""
+        start_D = self._choose_start(model.layout, model.trainable_D, broadcast)
+        if start_D is model.trainable_D:
+            return model
+        return replace(model, trainable_D=start_D)
+
+    def _choose_start(self, layout: Layout, weights_D: Vector, broadcast: Tensors) -> Vector:
+        if self.clip_norm or self.learning_rate:  # they were chosen for the initial weights
+            return weights_D
+        if SETTINGS not in broadcast:
+            return choose_start(layout, weights_D, None)
+        return choose_start(layout, weights_D, read_tuning(find_structure(layout), broadcast))
+
     def finish(self, site: SiteRound, trained: Model) -> Contribution:
         extras: Tensors = getattr(site, "task_extras", {})  # not a member of the public protocol
         if STATISTICS not in extras:
             raise unsupported_task_error(site.task.name)
         sent = {**extras, NOISE: _round_noise(extras[NOISE])}
-        if self.units is None or site.round == 1:
+        if site.round == 1:
+            left_out_D = site.received.trainable_D - self.start(site).trainable_D
+            return Contribution(replace(trained, trainable_D=trained.trainable_D + left_out_D), sent)
+        if self.units is None:
             return Contribution(trained, sent)
         layout = site.received.layout
         change_D = np.subtract(trained.trainable_D, site.received.trainable_D, dtype=np.float64)
@@ -135,15 +161,24 @@ class AutoTune(Algorithm):
         noise = training_noise / math.sqrt(len(round.sites))
         chosen = choose_settings(structure, scales.norms, caution * noise, body, scales.share)
         groups = self._apply_plan(structure, chosen, round.training)
+        pairs = [value for one in groups.values() for value in (one.clip_norm, one.step)]
+        settings = np.concatenate([pairs, *scales.centres.values()]).astype(np.float32)
         if not state:
-            round.inform(_describe_settings(groups))
-            drowning = self._check_noise(structure, noise / scales.share, round)
+            statement = _describe_settings(groups)
+            start_D = self._choose_start(round.layout, round.received_D, {SETTINGS: settings})
+            if start_D is not round.received_D:
+                update_D = (start_D - round.received_D) / np.float32(round.server_learning_rate)
+                statement += " The inputs are large, so the head's random initial weights were shrunk."
+            round.inform(statement)
+            num_steps = (round.training.steps or round.training.epochs or 1) * max(1, self.rounds - 1)
+            # Large sites take more steps than the plan states. Their measurement shows how little noise they have.
+            mean_noise = min(noise / num_steps, _RUN_NOISE * measurement_noise / root)
+            drowning = _check_noise(structure, round.layout, mean_noise / scales.share)
             warnings += [*drowning, *_check_rate(chosen, groups, round.training)]
             if warnings:
                 round.notify(" ".join(warnings))
-        settings = [value for one in groups.values() for value in (one.clip_norm, one.step)]
         return update_D, {
-            SETTINGS: np.concatenate([settings, *scales.centres.values()]).astype(np.float32),
+            SETTINGS: settings,
             "norms": np.array([scales.norms[name] for name in list_norms(structure)], np.float32),
             "share": np.array([scales.share], np.float32),
             "body": np.array([body.norm], np.float32),
@@ -183,18 +218,19 @@ class AutoTune(Algorithm):
             groups[group] = GroupSettings(clip_norm, step)
         return groups
 
-    def _check_noise(self, structure: Structure, noise: float, round: ServerRound) -> Iterator[str]:
-        tensors = round.layout.of(Role.TRAINABLE) if round.layout else ()
-        # A noisy body barely moves, so a pretrained model fails only if its head does.
-        needed = structure.groups["head"] if structure.head and structure.has_frozen_part else None
-        size = sum(tensor.size for tensor in tensors if needed is None or tensor.name in needed)
-        num_steps = (round.training.steps or round.training.epochs or 1) * max(1, self.rounds - 1)
-        if (relative := noise / num_steps * math.sqrt(size)) > DROWNED:
-            yield (
-                f"The noise will drown the gradients: averaged over the run, it is {relative:.1f} times as long as a "
-                "clipped gradient. Train fewer parameters, such as only a head on a frozen encoder, add records, "
-                'raise target_epsilon, or set privacy.noise = "shared".'
-            )
+
+def _check_noise(structure: Structure, layout: Layout, noise: float) -> Iterator[str]:
+    """Warn if the noise in each value of the run's mean gradient, in clip norms, leaves little to learn."""
+    size = layout.num_trainable
+    if structure.head and structure.has_frozen_part:  # a noisy body barely moves, so only the head must learn
+        size = count_group_values(layout)[-2]
+    relative = noise * math.sqrt(size)
+    if relative > DROWNED:
+        yield (
+            f"The noise will drown the gradients: averaged over the run, it is {relative:.1f} times as long as a "
+            "clipped gradient. Train fewer parameters, such as only a head on a frozen encoder, add records, "
+            'raise target_epsilon, or set privacy.noise = "shared".'
+        )
 
 
 def choose_units(plan: Plan) -> str | None:
@@ -292,7 +328,9 @@ def _measure_body(structure: Structure, layout: Layout, weights_D: Vector) -> Bo
             squared += float(np.linalg.norm(weights_D[start : start + tensor.size])) ** 2
             if_random += min(tensor.shape, default=1) / 3
         start += tensor.size
-    return Body(size, math.sqrt(squared or if_random))
+    if structure.is_lora_only:
+        if_random *= FROZEN_A_GROWTH**2
+    return Body(size, math.sqrt(squared or if_random), has_trained=False)
 
 
 def _describe_settings(groups: Mapping[str, GroupSettings]) -> str:

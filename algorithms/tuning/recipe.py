@@ -27,6 +27,13 @@ LONGEST_STEP, LONGEST_BIAS_STEP = 8.0, 2.2  # gradient descent oscillates with l
 BODY_STEP, BODY_NOISE = 0.3, 2.0
 LEAST_GROWING_INPUT = 2.0  # the norm that a head's input is assumed to reach if the body trains from scratch
 
+# Without a head, LoRA must do all the learning. It has to outgrow its initial norm, but can remove only a small part
+# of a language model's loss. So its bounds are wider in units of that norm, and narrower in units of the loss.
+LORA_STEP, LORA_NOISE = 1.0, 7.0
+LONGEST_LORA_STEP, LORA_NOISE_TOLERANCE = 2.0, 0.05
+LORA_GRADIENT_GROWTH = 2.0  # A has no gradient while B is zero, so the first measurement is too low
+FROZEN_A_GROWTH = 4.0  # B alone must make up for the growth of both factors
+
 
 @dataclass(frozen=True, slots=True)
 class GroupSettings:
@@ -38,10 +45,14 @@ class GroupSettings:
 
 @dataclass(frozen=True, slots=True)
 class Body:
-    """The number of values in the body, and the norm against which its steps are measured."""
+    """The number of values in the body, and the norm against which its steps are measured.
+
+    ``has_trained`` is false when the first settings are chosen.
+    """
 
     size: int
     norm: float
+    has_trained: bool = True
 
 
 def divide_sensitivity(structure: Structure) -> dict[str, float]:
@@ -64,6 +75,8 @@ def choose_settings(
         share: The records' mean share of the clip norm. It shortens the mean gradient, but not the noise.
     """
     error, loss, settings = norms["error"], norms["loss"], {}
+    if structure.is_lora_only:
+        return {"body": _choose_lora_settings(loss, norms["body"], noise, body, share)}
     for group, fraction in divide_sensitivity(structure).items():
         own_noise = noise / fraction
         if group == "bias":
@@ -78,3 +91,11 @@ def choose_settings(
             step *= min(1.0, norms[group] / LEAST_GROWING_INPUT)
         settings[group] = GroupSettings(CLIP_FACTOR * gradient_norm, step)
     return settings
+
+
+def _choose_lora_settings(loss: float, gradient_norm: float, noise: float, body: Body, share: float) -> GroupSettings:
+    by_loss = min(LONGEST_LORA_STEP / share, LORA_NOISE_TOLERANCE / noise) * loss / gradient_norm
+    if not body.has_trained:
+        by_loss /= LORA_GRADIENT_GROWTH
+    by_norm = min(LORA_STEP / share, LORA_NOISE / (noise * math.sqrt(body.size))) * body.norm
+    return GroupSettings(CLIP_FACTOR * gradient_norm, min(by_loss, by_norm))

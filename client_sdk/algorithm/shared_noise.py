@@ -13,6 +13,7 @@ from ...errors import ConfigError
 from ...models.modelfile import Model
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ..task import DpSgdParameters, Task, TrainingJob
+from .initial_model import prepare_initial
 
 USE_LOCAL_NOISE = 'set privacy.noise = "local"'
 
@@ -77,4 +78,17 @@ def compute_clipped_sum(task: Task, received: Model, job: TrainingJob) -> Clippe
         ConfigError: the task does not support it.
     """
     with use_parameters(job.training.parameters):
-        return require_shared_noise(task, job).sum_clipped_gradients(received, job)
+        return require_shared_noise(task, job).sum_clipped_gradients(_choose_start(received, job), job)
+
+
+def _choose_start(received: Model, job: TrainingJob) -> Model:
+    """Return the weights at which to take the gradients. Automatic settings measure without an untrained head."""
+    if job.round > 2:
+        return received
+    start = prepare_initial(received, job.algorithm, job.broadcast)
+    if job.round == 2 and start is not received:  # here, only the server can change the weights
+        raise ConfigError(
+            "the head's random initial weights are too large for its inputs, and the server has not shrunk them",
+            hint="upgrade the server or scale the features to about 1, and submit again",
+        )
+    return start

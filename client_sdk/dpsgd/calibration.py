@@ -31,13 +31,22 @@ def calibrate_dp_sgd(
 def require_charged(parameters: DpSgdParameters, job: TrainingJob, num_read: int) -> None:
     """Raise TaskFailed unless training on ``num_read`` examples is what the ledger was charged for.
 
-    The data is read again after the charge. Steps and noise follow from the sampling rate, so that alone is compared.
+    The data is read again after the charge. The noise follows from the sampling rate and the steps.
     """
-    if num_read != parameters.num_examples or job.charged_rate not in (None, parameters.events[0].sampling_probability):
+    if num_read != parameters.num_examples or not _is_charged(parameters, job):
         raise TaskFailed(
             "the size of the training set changed while the job was starting, so its privacy charge does not apply",
             hint="the next attempt uses the new data; if this recurs, make train_data return the same set in a round",
         )
+
+
+def _is_charged(parameters: DpSgdParameters, job: TrainingJob) -> bool:
+    if job.charged_rate is None:  # no ledger is involved
+        return True
+    event = parameters.events[0]
+    if event.sampling_probability != job.charged_rate:
+        return False
+    return job.charged_steps in (None, event.steps)
 
 
 def resolve_privacy(parameters: DpSgdParameters) -> ExamplePrivacy:

@@ -23,6 +23,7 @@ from ...aggregators.gossip.mixing import create_gossip_method, mix_if_finite
 from ...aggregators.gossip.state import JOINING, GossipState
 from ...aggregators.gossip.step_scaling import choose_step_scale, scale_step
 from ...algorithms.extras import encode_extras
+from ...algorithms.tuning.initial_head import has_untrained_head
 from ...core.logs import log_event
 from ...core.metrics import CONSENSUS_DISTANCE
 from ...errors import FoedusError, NotFound, StaleRound
@@ -46,6 +47,10 @@ class LocalTrainer(Protocol):
 
     async def initial(self) -> Model:
         """Download the run's initial model."""
+        ...
+
+    async def prepare(self, initial: Model) -> Model:
+        """Adapt the initial model to the automatic settings, as the server does in other runs."""
         ...
 
     async def train(self, model: Model, rounds_done: int) -> LocalResult:
@@ -289,6 +294,8 @@ class Peer:
         else:
             state, counters_C = GossipState(flatten_model(initial)), initial.counters_C
         start = unflatten_model(initial, state, counters_C)
+        if view.work.round > 1 and _is_untrained(start, initial):
+            start = await trainer.prepare(start)  # it must not be scaled like a step
         result = await trainer.train(start, rounds_done)
         trained = result.model
         initial.layout.require(trained.layout, "the trained model")
@@ -362,3 +369,11 @@ def _with_distance(evaluation: Measurement, before: GossipState, after: GossipSt
         return evaluation
     distance = float(np.linalg.norm(np.subtract(after.values_D, before.values_D, dtype=np.float64)))
     return replace(evaluation, metrics={**evaluation.metrics, CONSENSUS_DISTANCE: distance})
+
+
+def _is_untrained(model: Model, initial: Model) -> bool:
+    """Return whether a linear model still has its random initial weights, apart from the rounding of mixing."""
+    if not has_untrained_head(initial.layout, initial.trainable_D):
+        return False
+    change = np.linalg.norm(model.trainable_D - initial.trainable_D)
+    return bool(change <= 0.01 * np.linalg.norm(initial.trainable_D))

@@ -11,6 +11,8 @@ from dataclasses import dataclass, replace
 from ...core.logs import log_event
 from ...errors import FoedusError, TaskFailed
 from ...models.modelfile import Model
+from ..algorithm.broadcast import read_broadcast
+from ..algorithm.initial_model import prepare_initial
 from ..home import SiteHome
 from ..rounds.download import fetch_broadcast, fetch_model
 from ..rounds.executor import JobExecutor
@@ -45,6 +47,12 @@ class SiteTrainer:
     async def initial(self) -> Model:
         stored = await fetch_model(self.executor.job, self.executor.task, self.home, self.connect, self.on_bytes)
         return await asyncio.to_thread(stored.read)
+
+    async def prepare(self, initial: Model) -> Model:
+        path = await fetch_broadcast(self.executor.job, self.home, self.connect, self.on_bytes, initial.layout)
+        algorithm = self.executor.job.assignment.algorithm
+        broadcast = await asyncio.to_thread(read_broadcast, path, algorithm, initial.layout)
+        return prepare_initial(initial, algorithm, broadcast)
 
     async def train(self, model: Model, rounds_done: int) -> LocalResult:
         """Check the policy, charge the privacy ledger and train."""

@@ -252,14 +252,14 @@ class PrivacyBudgets:
         control: Control = NO_CONTROL,
         *,
         repeatable: bool = False,
-    ) -> float | None:
-        """Charge a planned training anew, because the data may have changed. Return DP-SGD's sampling rate, if any.
+    ) -> PoissonSampledGaussian | None:
+        """Charge a planned training anew, because the data may have changed. Return DP-SGD's first event, if any.
 
         See ``Ledger.charge`` for ``repeatable``.
         """
         events, unit = _plan_training(task, job, protection, control)
         self.charge(replace(use, events=events, unit=unit), repeatable=repeatable)
-        return next((event.sampling_probability for event in events if isinstance(event, PoissonSampledGaussian)), None)
+        return next((event for event in events if isinstance(event, PoissonSampledGaussian)), None)
 
     def release(self, work: Work, sha256: str) -> None:
         """Authorise sending a training result, whether plain or masked.

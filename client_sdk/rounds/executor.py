@@ -163,11 +163,14 @@ class JobExecutor:
             await asyncio.to_thread(self.accounts.ledger.close_charge, use)
 
     async def _charge(self, use: Use, *, repeatable: bool = False) -> JobSettings:
-        """Charge a training, and return its settings with the sampling rate and the split that were charged for."""
+        """Charge a training, and return its settings with the steps and the split that were charged for."""
         use, charge = await self._attach_split(use), partial(self.accounts.charge_training, repeatable=repeatable)
-        rate = await run_task_code(charge, use, self.task, self.training, self._protection, self.job.control)
+        event = await run_task_code(charge, use, self.task, self.training, self._protection, self.job.control)
         await self.reporter.report(use.run)
-        return replace(JobSettings.from_job(self.training), charged_rate=rate, has_checked_split=bool(use.split))
+        settings = replace(JobSettings.from_job(self.training), has_checked_split=bool(use.split))
+        if event is None:
+            return settings
+        return replace(settings, charged_rate=event.sampling_probability, charged_steps=event.steps)
 
     async def _call(self, call: Call[R], model: StoredModel, control: Control) -> R:
         try:

@@ -49,6 +49,7 @@ class JobSettings:
     checkpoints: Path | None
     algorithm: AlgorithmPlan | None = None
     charged_rate: float | None = None
+    charged_steps: int | None = None
     has_checked_split: bool = False
 
     @staticmethod

@@ -24,6 +24,7 @@ from ...models.base_state import BaseState
 from ...models.frozen_base import view_base
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
+from ...models.structure import find_structure
 from ...privacy.guarantee import Unit
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
 from ..algorithm.optimizer_state import KeptOptimizer
@@ -436,6 +437,8 @@ class TorchTask:
         num_units = len(data.examples if people is None else people)
         if job.privacy.tune == "auto":
             terms = calibrate_tuned(job.privacy, job.training, num_units, job.rounds, job.round)
+            if terms.momentum and find_structure(self.layout()).is_lora_only:
+                terms = replace(terms, momentum=0.0)  # one step that overshoots can ruin a pretrained model
         else:
             terms = calibrate_dp_sgd(job.privacy, job.training, num_units, job.rounds)
         return replace(terms, unit=self.privacy_unit)

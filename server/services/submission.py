@@ -203,8 +203,8 @@ def _require_private_coordinator(fed: Federation, plan: Plan) -> None:
 
 
 def _list_outdated(fed: Federation, plan: Plan, signed: SignedStatement | None) -> list[str]:
-    """Return the parties because of which a resolved plan must do without the rule "agreement" and its units."""
-    if not _needs_agreement_feature(plan):
+    """Return the parties because of which a resolved plan must do without "agreement", its units and longer rounds."""
+    if not _needs_recent_release(plan):
         return []
     committee = fed.rosters.latest_committee()
     candidates = committee.names if committee else ()
@@ -214,12 +214,14 @@ def _list_outdated(fed: Federation, plan: Plan, signed: SignedStatement | None) 
         return sites
     # A client of an earlier release has signed the fallback, and sites verify the run against that.
     fitted = validate_json(Plan, signed.statement.request.plan_json, "the signed plan")
-    if fitted.aggregator.name == ROBUST or _needs_agreement_feature(fitted):
+    if fitted.aggregator.name == ROBUST or _needs_recent_release(fitted):
         return []
     return [signed.statement.submitter]
 
 
-def _needs_agreement_feature(plan: Plan) -> bool:
+def _needs_recent_release(plan: Plan) -> bool:
+    if plan.example_privacy is not None and plan.example_privacy.lengthens:
+        return True
     return plan.aggregator.name == AGREEMENT or AGREEMENT_RULE in list_required_features(plan)
 
 

@@ -14,6 +14,7 @@ import numpy as np
 
 from ...algorithms.tuning.algorithm import SETTINGS, read_tuning
 from ...algorithms.tuning.direction import Tuning, precondition, undo_precondition, view_tensors
+from ...algorithms.tuning.length import compute_noise_gain
 from ...client_sdk.algorithm.runner import train_model
 from ...client_sdk.task import LocalResult, Task, TrainingJob, as_private
 from ...core.name_lookup import nearest
@@ -107,7 +108,14 @@ class Informed(Malicious):
         """Return a site's upload without its noise, in the units of the attacker's own step."""
         job = replace(job, checkpoints=None, charged_rate=None, state=job.state.fork())
         privacy = job.privacy and job.privacy.model_copy(update=_NOISELESS)
-        step_D = _read_step(received, train_model(task, received, replace(job, privacy=privacy)), tuning)
+        training = job.training
+        if privacy is not None and privacy.lengthens:  # the steps must follow the real noise
+            terms = as_private(task).private_terms(job)
+            momentum = terms.momentum or training.momentum
+            training = training.model_copy(update={"steps": terms.steps, "momentum": momentum})
+            privacy = privacy.with_fixed_steps()
+        noiseless = replace(job, privacy=privacy, training=training)
+        step_D = _read_step(received, train_model(task, received, noiseless), tuning)
         if tuning is None:
             return step_D
         return step_D * _find_noise(self._task, job) / _find_noise(task, job)
@@ -115,7 +123,8 @@ class Informed(Malicious):
 
 def _find_noise(task: Task, job: TrainingJob) -> float:
     terms = as_private(task).private_terms(job)
-    return terms.noise_multiplier / terms.batch_size
+    gain = compute_noise_gain(terms.momentum, terms.steps)
+    return gain * terms.noise_multiplier * math.sqrt(terms.steps) / terms.batch_size
 
 
 def _read_step(received: Model, result: LocalResult, tuning: Tuning | None) -> Reals:

@@ -15,6 +15,7 @@ from typing import Any
 
 from ... import __version__
 from ...algorithms.interface import Tensors
+from ...client_sdk.algorithm.initial_model import prepare_initial
 from ...client_sdk.algorithm.runner import train_model
 from ...client_sdk.base_worker import BaseWorker, Turn
 from ...client_sdk.gossip.merge_ledger import MergeLedger, open_merge_ledger
@@ -323,6 +324,10 @@ class VirtualTrainer:
         if assignment.local_buffers and assignment.privacy is None:
             return restore_local_buffers(model, site.folder, assignment.work)
         return model
+
+    async def prepare(self, initial: Model) -> Model:
+        """Adapt a gossip run's initial model to the automatic settings."""
+        return prepare_initial(initial, self.job.assignment.algorithm, await self._fetch_broadcast())
 
     def open_state(self) -> SiteState:
         """Return the state of the site's last counted update."""

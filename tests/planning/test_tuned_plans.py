@@ -23,6 +23,9 @@ def make_layout(trainable, frozen=None):
     return Layout(tuple(TensorSpec(n, shape, "float32", role) for shapes, role in roles for n, shape in shapes.items()))
 
 
+LORA = make_layout({"q.lora_A.weight": (2, 8), "q.lora_B.weight": (8, 2)}, {"q.weight": (8, 8)})
+
+
 def list_codes(plan, layout=None):
     return {notice.code for notice in resolve(plan, 5, layout).notices}
 
@@ -57,11 +60,23 @@ def test_a_value_that_is_edited_in_a_serialised_plan_wins():
     assert validate_json(Plan, json.dumps(values), "the plan").privacy.tuned == ("batch_size", "clip_norm")
 
 
-def test_an_extension_changes_nothing_that_sites_receive():
-    layout = make_layout(HEAD)
+def test_lora_without_a_head_takes_fewer_steps():
+    assert resolve(make_plan(), 5, LORA).plan.training.steps == 3
+
+
+@pytest.mark.parametrize(("layout", "steps"), [(make_layout(HIDDEN | HEAD), 20), (LORA, 6)])
+def test_an_older_party_keeps_the_steps_of_its_release(layout, steps):
+    plan = resolve(make_plan(), 5, layout, outdated=["old"]).plan
+    assert (plan.training.steps, plan.privacy.tuned) == (steps, ("batch_size", "learning_rate", "clip_norm"))
+    assert resolve(plan, 5, layout, running=True).plan == plan
+
+
+@pytest.mark.parametrize("layout", [make_layout(HEAD), make_layout(HIDDEN | HEAD), LORA])
+def test_an_extension_changes_nothing_that_sites_receive(layout):
     before = resolve(make_plan(), 5, layout).plan
     after = resolve(before.model_copy(update={"rounds": 20}), 5, layout, running=True).plan
     assert after == before.model_copy(update={"rounds": 20})
+    assert validate_json(Plan, after.model_dump_json(), "the stored plan").privacy.lengthens
 
 
 def test_other_plans_are_serialised_as_before():

@@ -455,6 +455,12 @@ MUTATIONS = {
         "self.accounts.charge_training",
         "lambda *_, **__: None",
     ),
+    "uncharged-steps": Mutation(
+        "calibration._is_charged",
+        "test_more_steps_at_the_charged_rate_are_refused",
+        "job.charged_steps in (None, event.steps)",
+        "True",
+    ),
     "no-budget-limit": Mutation(
         "balance.require_budget",
         "test_the_budget_is_of_all_runs_together_and_each_dataset_has_its_own",

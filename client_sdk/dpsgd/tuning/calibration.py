@@ -1,10 +1,11 @@
-"""The division of a tuned run's ε between its measurements and its steps, and the choice of the batch size."""
+"""The division of a tuned run's ε between its measurements and its steps, and the choice of steps and batches."""
 
 from __future__ import annotations
 
 import math
 
 from ....algorithms.tuning.algorithm import list_measured_rounds
+from ....algorithms.tuning.length import Lengthening, choose_lengthening
 from ....errors import ConfigError
 from ....plan import ExamplePrivacy, LocalTraining
 from ....privacy.accounting.calibration import find_noise_multiplier
@@ -14,6 +15,7 @@ from ...training.schedule import planned_steps
 
 FIRST_SHARE, LATER_SHARE = 0.06, 0.04  # of the run's Gaussian budget, for round 1 and for all later measurements
 ENOUGH_NOISE = 2.0  # above this noise multiplier, a larger batch costs time and barely lowers the noise in the mean
+LEAST_NOISE = 1.0  # below it, sampling amplifies privacy much less
 MIN_BATCH_SIZE, MAX_BATCH_SIZE = 512, 4096
 MEASURED_BATCHES = 8  # the most records that a measurement reads, in batches
 
@@ -23,7 +25,7 @@ def calibrate_tuned(
 ) -> DpSgdParameters:
     """Compute the parameters of one round, such that all rounds together meet the target ε.
 
-    Every event follows from the sampling rate of the steps, so ``require_charged`` covers the measurements too.
+    Every event follows from the number and the sampling rate of the steps, so ``require_charged`` covers all of them.
 
     Raises:
         ConfigError: the dataset is empty, or the target ε is unreachable.
@@ -32,9 +34,13 @@ def calibrate_tuned(
         raise ConfigError("DP-SGD cannot run: the training set has no examples")
     target, training_rounds = privacy.target_epsilon or 0.0, max(1, rounds - 1)
     whole = find_noise_multiplier(target, privacy.delta, 1.0, 1)  # of one release that costs the whole ε
+    longer = _find_lengthening(privacy, training, num_units, whole)
+    if training.steps:
+        training = training.model_copy(update={"steps": longer.factor * training.steps})
     batch_size = min(training.batch_size, num_units)
     if privacy.tunes("batch_size"):
-        rate = min(1.0, ENOUGH_NOISE / (whole * math.sqrt((training.steps or 1) * training_rounds)))
+        noise = max(LEAST_NOISE, ENOUGH_NOISE / math.sqrt(longer.factor))  # more steps over the same number of epochs
+        rate = min(1.0, noise / (whole * math.sqrt((training.steps or 1) * training_rounds)))
         wanted = math.ceil(rate * num_units) if training.steps else num_units
         batch_size = min(max(wanted, MIN_BATCH_SIZE), MAX_BATCH_SIZE, num_units)
     steps = planned_steps(training.model_copy(update={"batch_size": batch_size}), num_units)
@@ -50,5 +56,22 @@ def calibrate_tuned(
         target, privacy.delta, batch_size / num_units, steps * training_rounds, tuple(measurements.values())
     )
     return DpSgdParameters(
-        privacy, num_units, batch_size, steps, noise_multiplier, measurement=measurements.get(round), trains=round > 1
+        privacy,
+        num_units,
+        batch_size,
+        steps,
+        noise_multiplier,
+        measurement=measurements.get(round),
+        trains=round > 1,
+        momentum=longer.momentum,
     )
+
+
+def _find_lengthening(privacy: ExamplePrivacy, training: LocalTraining, num_units: int, whole: float) -> Lengthening:
+    """Return what the site adds to the plan's steps, as far as the plan leaves that open."""
+    if not privacy.lengthens:
+        return Lengthening()
+    longer = choose_lengthening(num_units, whole)
+    if training.momentum or training.keep_optimizer_state:
+        return Lengthening(longer.factor)
+    return longer

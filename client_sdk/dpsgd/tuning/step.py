@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from ....algorithms.interface import Tensors
 from ....algorithms.tuning.algorithm import NOISE, STATISTICS, Tuning, read_tuning
 from ....algorithms.tuning.direction import choose_rate
+from ....algorithms.tuning.length import compute_noise_gain
 from ....algorithms.tuning.recipe import divide_sensitivity
 from ....algorithms.tuning.statistics import Floats, count_statistics
 from ....models.layout import Layout
@@ -37,7 +38,8 @@ class RoundTuning:
         self._terms, self._structure = terms, find_structure(layout)
         tuning = read_tuning(self._structure, job.broadcast) if terms.trains else _no_tuning(self._structure)
         rate, unit = choose_rate(tuning, job.training, terms.privacy), terms.privacy.clip_norm
-        training = job.training.model_copy(update={"learning_rate": rate})
+        momentum = terms.momentum or job.training.momentum
+        training = job.training.model_copy(update={"learning_rate": rate, "momentum": momentum})
         self.job = replace(job, training=training, round=job.round - 1, rounds=max(1, job.rounds - 1))
         fractions, groups = divide_sensitivity(self._structure), []
         self._gains: dict[str, float] = {}
@@ -74,6 +76,7 @@ class RoundTuning:
         """Measure the current weights if this round was charged for that, and return the algorithm's extras."""
         terms, event = self._terms, self._terms.measurement
         training_noise = terms.noise_multiplier * math.sqrt(terms.steps * self.job.rounds) / terms.batch_size
+        training_noise *= compute_noise_gain(terms.momentum, terms.steps)
         if event is None:
             return {STATISTICS: np.zeros(count_statistics(self._structure)), NOISE: np.array([0, training_noise])}
         self.refresh()

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from foedus import TorchTask
-from foedus.algorithms.tuning.algorithm import SETTINGS, STATISTICS
+from foedus.algorithms.tuning.algorithm import NOISE, SETTINGS, STATISTICS
 from foedus.client_sdk.algorithm.runner import dp_sgd_parameters
 from foedus.client_sdk.dpsgd.calibration import calibrate_dp_sgd
 from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
@@ -15,10 +15,11 @@ from foedus.client_sdk.dpsgd.clipping import ClipBound, ClipGroup
 from foedus.client_sdk.losses import BinaryLoss, ClassificationLoss, RegressionLoss
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.conversion import load_model
-from foedus.errors import ConfigError
+from foedus.errors import ConfigError, TaskFailed
 from foedus.plan import Plan
 from foedus.privacy import epsilon
 from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import log_loss
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -56,13 +57,86 @@ def make_embeddings(scale=1.0):
 
 @pytest.mark.parametrize(
     ("size", "target", "rounds"),
-    [(300, 8.0, 6), (40, 0.5, 2), (300, 2.0, 40), pytest.param(60_000, 3.0, 6, marks=pytest.mark.slow)],
+    [(300, 8.0, 6), (40, 0.5, 2), (300, 2.0, 40), (3000, 8.0, 6), pytest.param(60_000, 3.0, 6, marks=pytest.mark.slow)],
 )
 def test_all_rounds_together_spend_the_target_epsilon(size, target, rounds):
     task = make_task(lambda: nn.Linear(2, 2), ClassificationLoss(), torch.randn(size, 2), torch.arange(size) % 2)
     charges = [dp_sgd_parameters(task, make_job(round, target, rounds)).events for round in range(1, rounds + 1)]
     assert 0.99 * target < epsilon([event for events in charges for event in events], 1e-5) <= target
     assert epsilon(charges[0], 1e-5) < 0.3 * target
+
+
+def make_idle_task(size, width=2):
+    """A task whose weight has no gradient, so that its update is pure noise."""
+    inputs = torch.zeros(size, width)
+    return make_task(lambda: nn.Linear(width, 2), ClassificationLoss(), inputs, torch.arange(size) % 2)
+
+
+@pytest.mark.parametrize(
+    ("size", "target", "training", "expected"),
+    [
+        (600, 8.0, {}, (6, 0.0)),
+        (3000, 8.0, {}, (24, 0.5)),
+        (3000, 1.0, {}, (6, 0.0)),
+        (3000, 8.0, {"momentum": 0.9}, (24, 0.0)),
+        (3000, 8.0, {"steps": 6}, (6, 0.0)),
+        (3000, 8.0, {"learning_rate": 1.0}, (6, 0.0)),
+    ],
+)
+def test_steps_and_momentum_follow_the_data_and_the_noise(size, target, training, expected):
+    terms = dp_sgd_parameters(make_idle_task(size), make_job(2, target, training=training))
+    assert (terms.events[0].steps, terms.momentum) == expected
+
+
+def test_the_stated_noise_includes_the_momentum():
+    broadcast = {SETTINGS: np.concatenate([np.ones(4), np.zeros(1000)]).astype(np.float32)}
+    task, job = make_idle_task(1300, 1000), make_job(4, broadcast=broadcast, training={"schedule": "constant"})
+    start = task.initial(0)
+    result = task.train_privately(start, job)
+    assert (result.num_steps, dp_sgd_parameters(task, job).momentum) == (12, 0.5)
+    change = result.model.arrays()["weight"] - start.arrays()["weight"]
+    # The level is that of five rounds, and the weight has 89% of the squared sensitivity.
+    assert change.std() == pytest.approx(result.extras[NOISE][1] / np.sqrt(5 * 0.89), rel=0.08)
+
+
+def test_more_steps_at_the_charged_rate_are_refused():
+    job = make_job(4, broadcast={SETTINGS: np.ones(6, np.float32)}, training={"batch_size": 1000})
+    (charged,) = dp_sgd_parameters(make_idle_task(600), job).events
+    job, grown = (
+        replace(job, charged_rate=charged.sampling_probability, charged_steps=charged.steps),
+        make_idle_task(700),
+    )
+    assert dp_sgd_parameters(grown, job).sampling_probability == charged.sampling_probability
+    with pytest.raises(TaskFailed, match="changed"):
+        grown.train_privately(grown.initial(0), job)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"aggregator": "robust"},
+        {"server_optimizer": {"name": "fedavg", "learning_rate": 0.7}},
+        {"coordinator": "gossip", "gossip": {"topology": "ring"}},
+        {"coordinator": "asynchronous", "buffer": {"size": 5}},
+    ],
+)
+def test_large_features_give_the_loss_of_standardised_ones(keys):
+    inputs, labels = make_embeddings(300.0)
+    reference = LogisticRegression(max_iter=1000).fit(inputs[:1200] / 300 - 5, labels[:1200])
+    best = log_loss(labels[1200:], reference.predict_proba(inputs[1200:] / 300 - 5))
+    module, _ = simulate(lambda: nn.Linear(48, 5), ClassificationLoss(), inputs, labels, **keys)
+    assert nn.functional.cross_entropy(module(inputs[1200:]), labels[1200:]) < best + 0.15
+
+
+@pytest.mark.slow
+def test_large_features_suit_a_binary_outcome_and_a_regression():
+    normal = torch.randn(2200, 8, generator=torch.Generator().manual_seed(0))
+    inputs, targets = 1000 + 200 * normal, normal[:, 0]
+    module, _ = simulate(lambda: nn.Linear(8, 1), BinaryLoss(), inputs, (targets > 0.8).float())
+    assert ((module(inputs)[:, 0] > 0) == (targets > 0.8))[1200:].float().mean() > 0.93
+    module, _ = simulate(lambda: nn.Linear(8, 1), RegressionLoss(), inputs, targets)
+    assert (module(inputs)[:, 0] - targets)[1200:].square().mean() < 0.1
 
 
 def test_a_task_with_its_own_dp_sgd_is_refused_before_the_charge():

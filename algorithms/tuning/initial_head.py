@@ -1,0 +1,69 @@
+"""Shrinking a linear model's random initial weights, which PyTorch chooses for inputs of about unit size.
+
+On larger inputs, they give confident random predictions. The measured loss then says nothing about the task, and the
+steps that follow from it are far too long. Only public values are read here.
+
+Shape suffixes: D trainable values, I inputs and O outputs of the head.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from ...models.layout import Layout, Role
+from ...models.structure import find_structure
+from ..interface import Vector
+from .direction import Tuning
+from .recipe import BIAS_CLIP_FACTOR, CLIP_FACTOR
+
+LARGE_OUTPUT = 2.0  # standardised inputs give 0.58
+# Not zero: strict sites train from a model only once, so two runs must not arrive at the same weights.
+_SHRUNK_OUTPUT = 0.01
+_ROUNDING = 1.01  # of a weight that was stored in half precision
+_STANDARD_ERRORS = 4.0
+
+
+def has_untrained_head(layout: Layout, weights_D: Vector) -> bool:
+    """Return whether only a head trains, and its values are distributed like those of a new ``nn.Linear``."""
+    structure = find_structure(layout)
+    if structure.head is None or structure.body:
+        return False
+    # These are uniform between 0 and 1 in a new layer.
+    sizes_D = np.abs(weights_D, dtype=np.float64) * math.sqrt(structure.head.width)
+    if sizes_D.max() > _ROUNDING:
+        return False
+    return bool(abs(sizes_D.mean() - 0.5) <= _STANDARD_ERRORS / math.sqrt(12 * sizes_D.size))
+
+
+def choose_start(layout: Layout, weights_D: Vector, tuning: Tuning | None) -> Vector:
+    """Return the weights from which a round starts. That is ``weights_D`` itself unless the head is untrained.
+
+    Round 1 has no ``tuning``, and measures without such a head's weight. Later, it is shrunk if its outputs are large.
+    """
+    if not has_untrained_head(layout, weights_D):
+        return weights_D
+    factor = 0.0
+    if tuning is not None:
+        output = _estimate_output(_read_weight(layout, weights_D), tuning)
+        if output <= LARGE_OUTPUT:
+            return weights_D
+        factor = _SHRUNK_OUTPUT / output
+    start_D = np.array(weights_D)
+    _read_weight(layout, start_D)[:] *= factor
+    return start_D
+
+
+def _estimate_output(weight_OI: Vector, tuning: Tuning) -> float:
+    """Return the typical size of a random weight's outputs. The ratio of the clip norms gives the inputs' spread."""
+    (centre_I,) = tuning.centres.values()
+    error = tuning.groups["bias"].clip_norm / BIAS_CLIP_FACTOR
+    spread = tuning.groups["head"].clip_norm / (CLIP_FACTOR * error)
+    input_norm = math.hypot(spread, float(np.linalg.norm(centre_I)))
+    return input_norm * math.sqrt(np.square(weight_OI, dtype=np.float64).mean())
+
+
+def _read_weight(layout: Layout, weights_D: Vector) -> Vector:
+    weight = layout.of(Role.TRAINABLE)[0]
+    return weights_D[: weight.size].reshape(weight.shape)

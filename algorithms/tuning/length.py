@@ -1,0 +1,41 @@
+"""The steps and the momentum with which a site uses data whose mean gradient has little noise.
+
+The length of a step is bounded by the stability of gradient descent, whereas the noise allows a distance that grows in
+proportion to the number of records. A large site covers that distance half by more steps and half by momentum.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+RECORDS_PER_NOISE = 512  # the plan's steps suit this many records at a noise multiplier of 1 for the whole run
+LEAST_NOISE = 0.5  # below it, the number of records limits a model more than the noise does
+MAX_DOUBLINGS = 7
+
+
+@dataclass(frozen=True, slots=True)
+class Lengthening:
+    """A factor for the plan's steps, and the momentum of SGD."""
+
+    factor: int = 1
+    momentum: float = 0.0
+
+
+def choose_lengthening(num_units: int, noise_multiplier: float) -> Lengthening:
+    """Return a site's setting, given the noise multiplier of one release that would cost the run's whole ε.
+
+    It changes only when the size doubles, so it reveals little about the size.
+    """
+    ratio = num_units / (RECORDS_PER_NOISE * max(noise_multiplier, LEAST_NOISE))
+    doublings = min(math.floor(math.log2(max(ratio, 1.0))), MAX_DOUBLINGS)
+    by_momentum = doublings // 2
+    return Lengthening(2 ** (doublings - by_momentum), 1 - 0.5**by_momentum)
+
+
+def compute_noise_gain(momentum: float, steps: int) -> float:
+    """Return the factor by which momentum that starts at zero multiplies the noise in the sum of a round's steps."""
+    if not momentum:
+        return 1.0
+    squares = sum((1 - momentum**remaining) ** 2 for remaining in range(1, steps + 1))
+    return math.sqrt(squares / steps) / (1 - momentum)
