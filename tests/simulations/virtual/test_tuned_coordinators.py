@@ -101,8 +101,10 @@ def test_rounds_that_measure_wait_for_the_slow_sites_and_the_others_do_not():
 @pytest.mark.sample
 def test_a_buffer_of_the_smallest_site_takes_a_shorter_step():
     tasks = make_tasks()
-    history = foedus.simulate(tasks, coordinator="asynchronous", buffer={"size": 1}, rounds=2, fleet=FLEET, **PLAN)
-    change_D = history.model.trainable_D - tasks["a"].initial(0).trainable_D
+    initial = tasks["a"].initial(0)
+    keys = PLAN | {"model": replace(initial, trainable_D=np.zeros_like(initial.trainable_D))}
+    history = foedus.simulate(tasks, coordinator="asynchronous", buffer={"size": 1}, rounds=2, fleet=FLEET, **keys)
+    change_D = history.model.trainable_D
     # The noise of a site is proportional to 1 / size, and that of the weighted mean to sqrt(sites) / total size.
     expected = SIZES["a"] * len(SIZES) ** 0.5 / sum(SIZES.values())
     assert np.linalg.norm(change_D) / np.linalg.norm(tasks["a"].rounds[2][1]) == pytest.approx(expected, rel=0.2)
