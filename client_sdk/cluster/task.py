@@ -247,7 +247,8 @@ class ClusterTask:
         if job.layout.pp > 1:
             return False
         is_whole = job.layout.tp == 1 and not job.layout.shard
-        if is_whole and job.device == "cpu":
+        is_on_cpu = job.device == "cpu" and job.settings.sbatch is None  # Slurm's nodes choose their own device
+        if is_whole and is_on_cpu:
             return True
         key = repr((job.layout, job.training))
         if key not in self._ranks_evaluate:

@@ -132,7 +132,7 @@ def deployment(shared_deployment):
     shared_deployment.slurm.cancel_all()
     for run in shared_deployment.foedus("run", "ls"):
         if run["state"] == "running":
-            shared_deployment.foedus("run", "stop", run["id"])
+            shared_deployment.foedus("run", "stop", run["id"], "--yes")
 
 
 @pytest.mark.parametrize("task", ["single", "parallel"])

@@ -236,5 +236,5 @@ def test_no_job_is_left_after_a_crash_or_a_stop(deployment):
     deployment.stop("anna", crash=True)
     deployment.slurm.run("scancel", other)
     deployment.wait_until(lambda: not deployment.jobs())  # it starts, finds no site and exits
-    deployment.foedus("run", "stop", run)
+    deployment.foedus("run", "stop", run, "--yes")
     deployment.start("anna")
