@@ -1226,6 +1226,11 @@ class Plan(_AdaptiveSettings):
         return self.privacy if isinstance(self.privacy, ExamplePrivacy) else None
 
     @property
+    def sites_choose_steps(self) -> bool:
+        """Whether automatic DP-SGD settings let a site take a multiple of ``training.steps``."""
+        return isinstance(self.privacy, ExamplePrivacy) and self.privacy.lengthens
+
+    @property
     def is_tuned(self) -> bool:
         """True if the settings of DP-SGD are chosen automatically."""
         return isinstance(self.privacy, ExamplePrivacy) and self.privacy.tune == "auto"

@@ -87,9 +87,18 @@ def choose_steps(plan: Plan, layout: Layout, *, compatible: bool = False) -> Pla
         training = training.model_copy(update={"steps": spread_steps(TUNED_STEPS_FROM_SCRATCH, _count_rounds(plan))})
     if structure.is_lora_only and privacy.lengthens and not compatible:
         training = training.model_copy(update={"steps": spread_steps(TUNED_STEPS_OF_LORA, _count_rounds(plan))})
-    if compatible or not privacy.lengthens:
+    if compatible or not _allows_unequal_steps(plan):
         privacy = privacy.with_fixed_steps()
     return plan.model_copy(update={"training": training, "privacy": privacy})
+
+
+def _allows_unequal_steps(plan: Plan) -> bool:
+    """Return whether the aggregation keeps a site that takes more steps from counting more than its size."""
+    if not plan.sites_choose_steps or plan.gossip is not None:
+        return False
+    if plan.aggregator.name == "mean":
+        return True
+    return plan.algorithm is not None and "units" in plan.algorithm.options
 
 
 def list_tuning_conflicts(plan: Plan) -> Iterator[Conflict]:
@@ -138,8 +147,8 @@ def describe_tuning(plan: Plan) -> Iterator[Notice]:
         "Round 1 only estimates statistics of the gradients, within the plan's ε.",
         f"Each later round takes {length}, with a {training.schedule} schedule.",
     ]
-    if privacy.lengthens:
-        sentences.append("A site with thousands of records takes more, and may add momentum.")
+    if _allows_unequal_steps(plan):
+        sentences.append("A site with many records takes more, and may add momentum.")
     if privacy.tunes("steps") and not plan.shares_noise:
         from_scratch = spread_steps(TUNED_STEPS_FROM_SCRATCH, _count_rounds(plan))
         if from_scratch != training.steps:

@@ -19,6 +19,7 @@ from ..protos.messages import Delivery, Evaluation, Work
 from .cluster_queue import QueueTimer, choose_queue_seconds
 
 LENIENCE = 10  # multiplies the stragglers' time where the plan has not chosen to go on without them
+UNEQUAL_STEPS_LENIENCE = 4  # multiplies it again if large sites take more steps
 
 
 class CollectionState(Enum):
@@ -70,14 +71,21 @@ def limit_stragglers(cohort: Cohort, count: int, started: float, lenience: float
     return [StragglerLimit(count, lenience * cohort.straggler_factor, cohort.deadline_seconds, started)]
 
 
-def choose_lenience(plan: Plan) -> float:
+def choose_lenience(plan: Plan, *, waits_for_all: bool = False) -> float:
     """Return the factor for the stragglers' time to train and evaluate.
 
     The default quorum of a synchronous round can be below the cohort size, as in committee rounds. It guards against
-    a site that never finishes, and should not cost the largest site its place.
+    a site that never finishes, and should not cost the largest site its place. The same holds for a round of
+    another coordinator that ``waits_for_all``.
     """
     is_default = plan.cohort.quorum is None and plan.cohort.straggler_factor == DEFAULT_STRAGGLER_FACTOR
-    return LENIENCE if is_default and plan.coordinator == "synchronous" else 1.0
+    if not is_default:
+        return 1.0
+    if plan.coordinator != "synchronous" and not waits_for_all:
+        return 1.0
+    if plan.sites_choose_steps:
+        return LENIENCE * UNEQUAL_STEPS_LENIENCE
+    return LENIENCE
 
 
 def apply_limits(limits: Iterable[StragglerLimit], num_responses: int, ends: float, now: float) -> float:

@@ -64,6 +64,7 @@ class ServerRound:
         pause: Shows the operator a warning, and pauses the run after this round. A run is paused only once for this.
         is_buffered: The updates are those of the first sites to finish, in an asynchronous run.
         server_learning_rate: The learning rate of the server optimizer, which receives the algorithm's update.
+        sites_choose_steps: Automatic DP-SGD settings let a site take a multiple of ``training.steps``.
     """
 
     number: int
@@ -84,3 +85,4 @@ class ServerRound:
     pause: Callable[[str], None] = lambda _text: None
     is_buffered: bool = False
     server_learning_rate: float = 1.0
+    sites_choose_steps: bool = False

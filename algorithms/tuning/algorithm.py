@@ -23,10 +23,12 @@ from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, 
 from .direction import Tuning as Tuning
 from .direction import precondition, undo_precondition
 from .initial_head import choose_start
+from .length import decode_gain, encode_gain
 from .recipe import FROZEN_A_GROWTH, Body, GroupSettings, choose_settings, divide_sensitivity
 from .statistics import Floats, Scales, count_statistics, estimate_scales, lacks_signal, list_norms
 
 STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
+GAIN = "gain"  # from the task to the site's half, if the plan lets the site choose its steps
 DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, above which little is learned
 # A robust mean has more noise than a mean, and an attacker's part of it does not average out.
 ROBUST_MEASUREMENT_NOISE, ROBUST_TRAINING_NOISE = 1.5, 1.25
@@ -113,10 +115,15 @@ class AutoTune(Algorithm):
         extras: Tensors = getattr(site, "task_extras", {})  # not a member of the public protocol
         if STATISTICS not in extras:
             raise unsupported_task_error(site.task.name)
-        sent = {**extras, NOISE: _round_noise(extras[NOISE])}
+        sent, gain = {STATISTICS: extras[STATISTICS], NOISE: _round_noise(extras[NOISE])}, 1.0
+        if self.units is None and GAIN in extras:
+            gain = float(extras[GAIN][0])
+            sent = {STATISTICS: encode_gain(extras[STATISTICS], gain), NOISE: _round_noise(extras[NOISE] / [1, gain])}
         if site.round == 1:
             left_out_D = site.received.trainable_D - self.start(site).trainable_D
             return Contribution(replace(trained, trainable_D=trained.trainable_D + left_out_D), sent)
+        if gain != 1:
+            return Contribution(trained, sent, (trained.trainable_D - site.received.trainable_D) / np.float32(gain))
         if self.units is None:
             return Contribution(trained, sent)
         layout = site.received.layout
@@ -134,6 +141,8 @@ class AutoTune(Algorithm):
     def update(self, state: Tensors, round: ServerRound) -> tuple[Vector, Tensors]:
         if round.layout is None:
             raise ConfigError(f"algorithm {self.name!r} needs the model's layout")
+        if self.units is None and round.sites_choose_steps:
+            round = _restore_gain(round)
         update_D = self._convert_update(state, round.layout, round.update_D)
         if state and round.number not in list_measured_rounds(self.rounds):
             if round.is_buffered:
@@ -243,6 +252,13 @@ def choose_units(plan: Plan) -> str | None:
     if plan.protection not in ("none", "committee"):
         return None
     return "clip-norm" if rule.name in _SELECTING_RULES else "noise"
+
+
+def _restore_gain(round: ServerRound) -> ServerRound:
+    """Multiply the mean update and its noise level by the sites' mean gain."""
+    statistics_S, gain = decode_gain(round.extras[STATISTICS])
+    extras = {STATISTICS: statistics_S, NOISE: round.extras[NOISE] * [1, gain]}
+    return replace(round, update_D=round.update_D * np.float32(gain), extras=extras)
 
 
 def _round_noise(levels: Vector) -> Vector:

@@ -39,7 +39,7 @@ def choose_rate(tuning: Tuning, training: LocalTraining, privacy: ExamplePrivacy
 def precondition(layout: Layout, tuning: Tuning, mean_D: Floats) -> Floats:
     """Return the step at the peak learning rate, for a mean of centred gradients in units of the plan's clip norm.
 
-    The server uses this with shared noise and after a robust rule. ``TunedDpSgd`` does the same on a site's device.
+    The server uses this with shared noise and after a robust rule. ``RoundTuning`` does the same on a site's device.
     """
     structure, step_D = find_structure(layout), mean_D.copy()
     views = view_tensors(layout, step_D)

@@ -2,12 +2,22 @@
 
 The length of a step is bounded by the stability of gradient descent, whereas the noise allows a distance that grows in
 proportion to the number of records. A large site covers that distance half by more steps and half by momentum.
+
+A site's *gain* is the factor by which that lengthens its update. A mean that is weighted by size would count the size
+twice. As in FedNova (Wang et al. 2020), sites therefore divide their updates by their gains. The server divides the
+mean by the mean of 1 / gain, so the result is still a convex combination of the sites' models.
+
+Shape suffixes: S statistics.
 """
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+
+import numpy as np
+
+from ..interface import Vector
 
 RECORDS_PER_NOISE = 512  # the plan's steps suit this many records at a noise multiplier of 1 for the whole run
 LEAST_NOISE = 0.5  # below it, the number of records limits a model more than the noise does
@@ -39,3 +49,17 @@ def compute_noise_gain(momentum: float, steps: int) -> float:
         return 1.0
     squares = sum((1 - momentum**remaining) ** 2 for remaining in range(1, steps + 1))
     return math.sqrt(squares / steps) / (1 - momentum)
+
+
+def encode_gain(statistics_S: Vector, gain: float) -> Vector:
+    """Return the statistics with 1 / gain - 1 in the highest bin of the loss.
+
+    That bin is otherwise empty, so the statistics of an older release state a gain of 1.
+    """
+    return np.append(statistics_S[:-1], 1 / gain - 1).astype(np.float32)
+
+
+def decode_gain(mean_S: Vector) -> tuple[Vector, float]:
+    """Split a mean of the results of ``encode_gain`` into the statistics and the harmonic mean of the gains."""
+    inverse = np.clip(1 + float(mean_S[-1]), 0.5**MAX_DOUBLINGS, 1.0)
+    return encode_gain(mean_S, 1.0), float(1 / inverse)

@@ -19,7 +19,7 @@ from itertools import groupby
 from ...errors import StaleRound
 from ...planning.tuning import is_measured_round
 from ...protos.messages import Outcome, Release, Work
-from ..collection import Collection, count_half, limit_stragglers
+from ..collection import Collection, choose_lenience, count_half, limit_stragglers
 from ..federation import Federation
 from ..rounds.assignments import build_assignment
 from ..rounds.buffer import (
@@ -73,7 +73,8 @@ async def gather_updates(fed: Federation, run: Run, round: Round) -> Round:
     ends = now + (cohort.round_seconds or float("inf"))
     collection = Collection(round.target, 1, cohort.deadline_seconds, ends)  # sites joining later may reach the quorum
     collection.accepted.update(part.site for _, part in list_buffered(fed, run))
-    collection.limits = limit_stragglers(cohort, _count_pacing(run, round), now)
+    lenience = choose_lenience(run.plan, waits_for_all=is_measured_round(run.plan, round.number))
+    collection.limits = limit_stragglers(cohort, _count_pacing(run, round), now, lenience)
     collection.ask([part.site for _, part in training], now)
     for number, parts in groupby(training, key=lambda each: each[0]):
         assignment = build_assignment(

@@ -69,6 +69,7 @@ class AlgorithmStep:
             admits=self.plan.cohort.admits,
             inform=lambda text: notices.append(Notice("algorithm_statement", text, "info")),
             layout=model.layout,
+            sites_choose_steps=self.plan.sites_choose_steps,
             server_learning_rate=self.plan.server_optimizer.learning_rate,
             num_updates=len(self.aggregate.scores),
             is_robust=count_byzantine(self.plan) != 0,

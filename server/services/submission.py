@@ -220,7 +220,7 @@ def _list_outdated(fed: Federation, plan: Plan, signed: SignedStatement | None) 
 
 
 def _needs_recent_release(plan: Plan) -> bool:
-    if plan.example_privacy is not None and plan.example_privacy.lengthens:
+    if plan.sites_choose_steps:
         return True
     return plan.aggregator.name == AGREEMENT or AGREEMENT_RULE in list_required_features(plan)
 

@@ -60,6 +60,19 @@ def test_a_value_that_is_edited_in_a_serialised_plan_wins():
     assert validate_json(Plan, json.dumps(values), "the plan").privacy.tuned == ("batch_size", "clip_norm")
 
 
+@pytest.mark.parametrize(
+    ("keys", "allowed"),
+    [
+        ({}, True),
+        ({"aggregator": {"name": "robust"}, "protection": "auto"}, True),
+        ({"aggregator": {"name": "median", "clip_norm": 1.0}}, False),
+        ({"coordinator": "gossip", "gossip": {"topology": "full"}}, False),
+    ],
+)
+def test_sites_choose_their_steps_only_where_the_aggregation_allows_for_it(keys, allowed):
+    assert resolve(make_plan(**keys), 5, make_layout(HEAD)).plan.sites_choose_steps == allowed
+
+
 def test_lora_without_a_head_takes_fewer_steps():
     assert resolve(make_plan(), 5, LORA).plan.training.steps == 3
 

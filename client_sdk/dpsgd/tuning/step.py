@@ -10,7 +10,7 @@ import numpy as np
 from torch import Tensor, nn
 
 from ....algorithms.interface import Tensors
-from ....algorithms.tuning.algorithm import NOISE, STATISTICS, Tuning, read_tuning
+from ....algorithms.tuning.algorithm import GAIN, NOISE, STATISTICS, Tuning, read_tuning
 from ....algorithms.tuning.direction import choose_rate
 from ....algorithms.tuning.length import compute_noise_gain
 from ....algorithms.tuning.recipe import divide_sensitivity
@@ -76,13 +76,16 @@ class RoundTuning:
         """Measure the current weights if this round was charged for that, and return the algorithm's extras."""
         terms, event = self._terms, self._terms.measurement
         training_noise = terms.noise_multiplier * math.sqrt(terms.steps * self.job.rounds) / terms.batch_size
-        training_noise *= compute_noise_gain(terms.momentum, terms.steps)
-        if event is None:
-            return {STATISTICS: np.zeros(count_statistics(self._structure)), NOISE: np.array([0, training_noise])}
-        self.refresh()
-        statistics = measure(summer, terms, self._structure, self._centred)
-        measurement_noise = event.noise_multiplier / (event.sampling_probability * terms.num_examples)
-        return {STATISTICS: statistics, NOISE: np.array([measurement_noise, training_noise])}
+        by_momentum = compute_noise_gain(terms.momentum, terms.steps)
+        statistics_S, measurement_noise = np.zeros(count_statistics(self._structure), np.float32), 0.0
+        if event is not None:
+            self.refresh()
+            statistics_S = measure(summer, terms, self._structure, self._centred)
+            measurement_noise = event.noise_multiplier / (event.sampling_probability * terms.num_examples)
+        extras = {STATISTICS: statistics_S, NOISE: np.array([measurement_noise, by_momentum * training_noise])}
+        if terms.privacy.lengthens:
+            extras[GAIN] = np.array([by_momentum * terms.steps / (self.job.training.steps or terms.steps)])
+        return extras
 
 
 def _no_tuning(structure: Structure) -> Tuning:

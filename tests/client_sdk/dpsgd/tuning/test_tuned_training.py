@@ -139,6 +139,26 @@ def test_large_features_suit_a_binary_outcome_and_a_regression():
     assert (module(inputs)[:, 0] - targets)[1200:].square().mean() < 0.1
 
 
+@pytest.mark.slow
+def test_a_large_site_does_not_drown_a_class_of_the_small_ones():
+    torch.manual_seed(0)
+    centres = 0.45 * torch.randn(4, 20)
+
+    def draw(size, weights):
+        labels = torch.multinomial(torch.tensor(weights), size, replacement=True)
+        return centres[labels] + torch.randn(size, 20), labels
+
+    parts = [draw(6000, [1.0, 1, 1, 0]), *(draw(600, [1.0, 1, 1, 5]) for _ in range(4))]
+    tasks = {f"s{n}": make_task(lambda: nn.Linear(20, 4), ClassificationLoss(), *part) for n, part in enumerate(parts)}
+    history = foedus.simulate(tasks, rounds=11, privacy={"tune": "auto", "target_epsilon": 8}, evaluation={"every": 0})
+    load_model(module := nn.Linear(20, 4), history.model)
+    inputs, labels = draw(6000, [23.0, 23, 23, 15])
+    pooled = LogisticRegression().fit(*map(torch.cat, zip(*parts, strict=True)))
+    is_right = (module(inputs).argmax(1) == labels).float()
+    assert is_right.mean() > pooled.score(inputs, labels) - 0.035
+    assert is_right[labels == 3].mean() > 0.7
+
+
 def test_a_task_with_its_own_dp_sgd_is_refused_before_the_charge():
     class OwnLoop(TorchTask):
         def private_terms(self, job):
