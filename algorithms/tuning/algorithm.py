@@ -139,10 +139,10 @@ class AutoTune(Algorithm):
         return {SETTINGS: state[SETTINGS]}
 
     def update(self, state: Tensors, round: ServerRound) -> tuple[Vector, Tensors]:
-        if round.layout is None:
-            raise ConfigError(f"algorithm {self.name!r} needs the model's layout")
         if self.units is None and round.sites_choose_steps:
             round = _restore_gain(round)
+        if round.layout is None:
+            raise ConfigError(f"algorithm {self.name!r} needs the model's layout")
         update_D = self._convert_update(state, round.layout, round.update_D)
         if state and round.number not in list_measured_rounds(self.rounds):
             if round.is_buffered:
@@ -261,7 +261,7 @@ def _restore_gain(round: ServerRound) -> ServerRound:
     return replace(round, update_D=round.update_D * np.float32(gain), extras=extras)
 
 
-def _round_noise(levels: Vector) -> Vector:
+def _round_noise(levels: Vector | Floats) -> Vector:
     """Round noise levels to a coarse grid. They determine a site's size, and a median reveals one site's values."""
     octaves = np.log2(levels, out=np.full(len(levels), -np.inf), where=levels > 0)
     rounded = np.exp2(np.round(NOISE_LEVELS_PER_OCTAVE * octaves) / NOISE_LEVELS_PER_OCTAVE)

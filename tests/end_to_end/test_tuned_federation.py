@@ -65,3 +65,22 @@ async def test_run_learns_despite_a_restart_and_a_late_site(tmp_path, monkeypatc
             assert len(charges) == (2 if home.path.name == "s5" else ROUNDS)
             assert charges[-1].epsilon <= EPSILON
             assert home.path.name == "s5" or charges[-1].epsilon > 0.98 * EPSILON
+
+
+@pytest.mark.parametrize("rule", ["mean", "robust"])
+async def test_strict_sites_take_the_steps_that_their_sizes_allow_within_their_budgets(tmp_path, monkeypatch, rule):
+    monkeypatch.setattr(committee_task, "ENTRY", f"{tuning_site.ENTRY}_large")
+    privacy = {"target_epsilon": 8, "tune": "auto"}
+    values = {"name": "toy", "task": "toy", "rounds": 6, "protection": "auto", "aggregator": {"name": rule}}
+    values |= {"cohort": {"minimum": 5}, "evaluation": {"every": 0}, "privacy": privacy}
+    async with Consortium(tmp_path) as world:
+        await world.set_up(5, range(4), policies=dict.fromkeys(range(5), STRICT + "[datasets.toy]\nmax_epsilon = 8\n"))
+        run = await world.local.submit(validate(Plan, values, "a test"), tuning_site.make().initial(0))
+        await world.until(lambda: world.fed.runs.find(run).state != "running", seconds=400)
+
+        assert tuning_site.score((await world.finished(run)).arrays()) > 0.95
+        assert "algorithm_warning" not in world.notices(run)
+        for home, steps in zip(world.homes.values(), (24, 12, 12, 6, 6), strict=True):
+            charges = [one for one in open_ledger(home, LedgerSettings()).chain.entries() if isinstance(one, Charge)]
+            assert charges[-1].use.events[0].steps == steps
+            assert 7.8 < charges[-1].epsilon <= 8

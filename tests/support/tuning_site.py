@@ -54,6 +54,12 @@ def make_unequal(index=0, folder="", scale=1.0, attacks=False):
     return Informed(task) if attacks else task
 
 
+def make_large(index=0, folder="", scale=1.0):
+    """One of five sites of 6,000 to 200 records."""
+    data = torch.utils.data.TensorDataset(*draw_examples(index, (6000, 1500, 800, 400, 200)[index]))
+    return replace(make(index, folder), train_data=lambda: data)
+
+
 def make_evaluating(index=0, folder="", scale=1.0):
     """A site of ``make_unequal`` with held-out records."""
     data = torch.utils.data.TensorDataset(*draw_examples(10 + index, 150))
