@@ -45,7 +45,7 @@ def names_in(node):
             yield from (f"key-label {text}" for text in templates(label))
         case ast.Call(ast.Name("log_event"), [_, event, *_]) | ast.Call(ast.Attribute(_, "publish"), [event, *_]):
             yield from (f"event {text}" for text in templates(event))
-        case ast.Call(ast.Name("log_once"), [event, *_]):
+        case ast.Call(ast.Name("log_once") | ast.Attribute(_, "_on_error"), [event, *_]):
             yield from (f"event {text}" for text in templates(event))
         case ast.Constant("foedus_cluster_" as prefix):
             yield f"metric {prefix}*"
