@@ -391,7 +391,7 @@ MUTATIONS = {
         "accumulator.accumulate", "test_an_example_that_raises_counts_as_zero", "is_out_of_memory(error)", "True"
     ),
     "one-dtype-promotes-the-batch": Mutation(
-        "sampling._list_types", "test_an_example_of_another_dtype_changes_no_other"
+        "stacking._list_types", "test_an_example_of_another_dtype_changes_no_other"
     ),
     "no-dpsgd-clipping": Mutation("clip_factors", "test_one_bound_holds_over_all_tensors", "max=1", "min=1, max=1"),
     "no-tabular-noise": Mutation("training._add_noise", "test_noise_and_reported_figures_are_those_of_the_plan"),
