@@ -26,6 +26,9 @@ from .header import MAX_HEADER_BYTES, ContributionHeader
 
 # From this version of the protocol on, members check the sites' limits, the ranges and the evidence for rejections.
 CHECKED_VERSION: Final = 2
+# From this version on, members resume broken links and fit their circuits to the network. Uploads and locks are those
+# of the version before, so the server chooses between the two for each job.
+WIDE_AREA_VERSION: Final = 3
 MAX_RANGE_ATTEMPTS: Final = 3
 NUM_WITNESSES: Final = 2  # one of whom is honest
 NONCE_BYTES: Final = 16
@@ -46,6 +49,8 @@ class CommitteeJob:
         version: The version of the protocol. Release 0.2.0 knows only 1, which lacks the remaining fields.
         range_attempt: How often the round's first stage has been repeated.
         witnesses: For ``admission``, two pairs of a candidate's index and its ``MemberReport.lock_signature``.
+        step_bytes: From protocol 3 on, the bytes that a member can send while one message is under way. It selects
+            among circuits with the same result, so a wrong value only costs time.
     """
 
     descriptor: RoundDescriptor
@@ -59,6 +64,12 @@ class CommitteeJob:
     version: int = CHECKED_VERSION
     range_attempt: int = 0
     witnesses: tuple[tuple[int, bytes], ...] = ()
+    step_bytes: int = 0
+
+    @property
+    def resumes_links(self) -> bool:
+        """Whether the job goes on after a member's connection has dropped."""
+        return self.version >= WIDE_AREA_VERSION
 
     @property
     def is_checked(self) -> bool:
@@ -210,7 +221,10 @@ class CommitteeJob:
         if not self.is_checked:
             return data
         witnesses = encode_list(encode_uint(index, 1) + signature for index, signature in self.witnesses)
-        return data + encode_uint(self.version, 1) + encode_uint(self.range_attempt, 1) + witnesses
+        data += encode_uint(self.version, 1) + encode_uint(self.range_attempt, 1) + witnesses
+        if self.version >= WIDE_AREA_VERSION:
+            data += encode_uint(self.step_bytes, 4)
+        return data
 
     @staticmethod
     def from_bytes(data: bytes) -> CommitteeJob:
@@ -232,8 +246,11 @@ class CommitteeJob:
             )
             if reader.at_end:
                 return job
-            if (version := reader.number(1)) != CHECKED_VERSION:
-                raise ValueError(f"it has version {version}, expected {CHECKED_VERSION}; upgrade foedus")
+            version = reader.number(1)
+            if not CHECKED_VERSION <= version <= WIDE_AREA_VERSION:
+                raise ValueError(f"it has version {version}, expected at most {WIDE_AREA_VERSION}; upgrade foedus")
             range_attempt, count = reader.number(1), read_count(reader, NUM_WITNESSES)
             witnesses = tuple((reader.number(1), reader.take(SIGNATURE_BYTES)) for _ in range(count))
+            if version >= WIDE_AREA_VERSION:
+                job = replace(job, step_bytes=reader.number(4))
             return replace(job, version=version, range_attempt=range_attempt, witnesses=witnesses)

@@ -19,7 +19,7 @@ from ....errors import Corrupt, QuorumNotMet
 from ....privacy.committee.protocol.admission import settle
 from ....privacy.committee.protocol.descriptor import RoundDescriptor
 from ....privacy.committee.protocol.header import ContributionHeader
-from ....privacy.committee.protocol.job import NONCE_BYTES, CommitteeJob
+from ....privacy.committee.protocol.job import CHECKED_VERSION, NONCE_BYTES, WIDE_AREA_VERSION, CommitteeJob
 from ....privacy.committee.protocol.report import MemberReport
 from ....privacy.committee.protocol.suspects import Failure, JobFailed, blame, choose_committee
 from ....privacy.committee.roster import NUM_MEMBERS
@@ -150,7 +150,7 @@ async def _run_committee(
         nonce=secrets.token_bytes(NONCE_BYTES),
         headers=tuple(stage.uploads.values()),
         num_rejected=stage.num_rejected,
-        version=stage.version,
+        version=_choose_job_version(fed, stage, members),
         range_attempt=stage.range_attempt,
     )
     job = settle(job, locked)
@@ -176,6 +176,17 @@ async def _run_committee(
     fed.committee.audit_job(descriptor, names, None)
     fed.runs.set_reason(run.id, "")
     return result
+
+
+def _choose_job_version(fed: Federation, stage: CommitteeStage, members: Sequence[int]) -> int:
+    """Return protocol 3 if the stage and all members allow it."""
+    if stage.version < CHECKED_VERSION:
+        return stage.version
+    for index in members:
+        session = fed.sessions.get(stage.descriptor.candidates[index].site)
+        if session is not None and session.hello.committee_version < WIDE_AREA_VERSION:
+            return stage.version
+    return WIDE_AREA_VERSION
 
 
 def _find_upload(fed: Federation, descriptor: RoundDescriptor, site: str) -> Path:
