@@ -69,6 +69,7 @@ from ..protos.messages import (
     Welcome,
     Work,
 )
+from ..protos.server_name import find_replacement
 from ..protos.v1 import session_pb2, session_pb2_grpc
 from ..protos.wire import server_message_from_pb, site_message_to_pb
 from .algorithm.features import list_features
@@ -275,8 +276,13 @@ class ServerConnection:
             await self._channel.close(None)
 
     async def _find_server(self) -> FoedusError | None:
-        """Move the channel to the active server if there are several; return the error if none answers."""
-        if not self._server.has_standby or self._renewed.is_set():
+        """Move the channel to the active server and its TLS name; return the error if none of several answers."""
+        if self._renewed.is_set():
+            return None
+        if not self._server.has_standby:
+            replacement = await find_replacement(self._channel)
+            if replacement is not None:
+                self._retire_channel(replacement)
             return None
         left = self._server.current
         try:

@@ -7,17 +7,14 @@ from typing import Any, Final
 import grpc
 
 from .address import split_address
-from .link import DOWNLOAD_WINDOW_BYTES, UPLOAD_WINDOW_BYTES, AdaptiveChannel
+from .link import DOWNLOAD_WINDOW_BYTES, UPLOAD_WINDOW_BYTES
+from .server_name import SERVER_NAME as SERVER_NAME
+from .server_name import ServerChannel
 
 CHUNK_BYTES: Final = 1 << 20  # largest chunk of a file transfer
 SECURE_BYTES: Final = 4 << 20  # largest secure aggregation message; fits the sketch shares and proofs of 64 sites
 MAX_MESSAGE_BYTES: Final = SECURE_BYTES + 64 * 1024
 KEEPALIVE_MS: Final = 20_000
-
-# Every server certificate carries this DNS name and no other certificate does (``SERVER_NAME`` of
-# ``privacy/pki/certificates.py``). Clients verify it instead of the dialled address, and gRPC also sends it
-# as the TLS server name (SNI).
-SERVER_NAME: Final = "foedus.server"
 
 _SHARED: Final = (
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),
@@ -82,6 +79,7 @@ def secure_channel(
     """Create a channel that accepts only a peer certified as ``name`` by ``authority_pem``.
 
     The channel connects on the first call. The caller must close it. ``call_credentials`` add metadata to each call.
+    To reach the server through an ingress, pass the result to ``select_server_name``, as ``ServerLocator`` does.
 
     Raises:
         ConfigError: The address is not ``host:port``.
@@ -90,11 +88,18 @@ def secure_channel(
     credentials = grpc.ssl_channel_credentials(authority_pem, key_pem, certificate_pem)
     if call_credentials is not None:
         credentials = grpc.composite_channel_credentials(credentials, call_credentials)
-    options = {**dict(CHANNEL_OPTIONS), "grpc.ssl_target_name_override": name}
 
-    def open_connection(window_bytes: int) -> grpc.aio.Channel:
-        sized = {**options, "grpc.http2.lookahead_bytes": window_bytes}
+    def open_connection(sent_name: str, window_bytes: int) -> grpc.aio.Channel:
+        options = {
+            **dict(CHANNEL_OPTIONS),
+            # gRPC checks the peer's certificate for the first name in the handshake, and for the second before a call.
+            "grpc.ssl_target_name_override": sent_name,
+            "grpc.default_authority": name,
+            "grpc.http2.lookahead_bytes": window_bytes,
+        }
         # With an explicit scheme, a host such as "unix" cannot select another resolver.
-        return grpc.aio.secure_channel(f"dns:///{address}", credentials, options=list(sized.items()))
+        return grpc.aio.secure_channel(f"dns:///{address}", credentials, options=list(options.items()))
 
-    return AdaptiveChannel(open_connection) if name == SERVER_NAME else open_connection(DOWNLOAD_WINDOW_BYTES)
+    if name == SERVER_NAME:
+        return ServerChannel(address, open_connection)
+    return open_connection(name, DOWNLOAD_WINDOW_BYTES)

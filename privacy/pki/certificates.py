@@ -21,8 +21,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from ...errors import ConfigError, EnrolmentError, PeerUntrusted
 from .identity import Identity
 
-# Only server certificates carry this DNS name. Clients verify it against the pinned CA instead of the address they
-# dialled, so IP addresses, tunnels and NAT all work. It must match the name in ``protos/channel.py``.
+# Only server certificates carry this DNS name. Clients verify it against the pinned CA whatever address they dialled,
+# so IP addresses, tunnels and NAT all work. It must match the name in ``protos/server_name.py``.
 SERVER_NAME: Final = "foedus.server"
 
 BACKDATE_SECONDS: Final = 300.0  # tolerates peers whose clocks are behind
