@@ -69,7 +69,7 @@ from ..protos.messages import (
     Welcome,
     Work,
 )
-from ..protos.server_name import find_replacement
+from ..protos.server_name import is_misrouted
 from ..protos.v1 import session_pb2, session_pb2_grpc
 from ..protos.wire import server_message_from_pb, site_message_to_pb
 from .algorithm.features import list_features
@@ -280,9 +280,8 @@ class ServerConnection:
         if self._renewed.is_set():
             return None
         if not self._server.has_standby:
-            replacement = await find_replacement(self._channel)
-            if replacement is not None:
-                self._retire_channel(replacement)
+            if await is_misrouted(self._channel):
+                self._retire_channel(self._open_channel())
             return None
         left = self._server.current
         try:

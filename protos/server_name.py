@@ -39,6 +39,10 @@ def list_server_names(address: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys((_working_names.get(address, host), host, SERVER_NAME)))
 
 
+def _choose_name(address: str) -> str:
+    return _working_names.get(address, SERVER_NAME)
+
+
 class ServerChannel(AdaptiveChannel):
     """A channel to the server, whose connections all send the same name.
 
@@ -50,7 +54,7 @@ class ServerChannel(AdaptiveChannel):
 
     def __init__(self, address: str, open_connection: Callable[[str, int], grpc.aio.Channel], name: str = "") -> None:
         self.address = address
-        self.name = name or _working_names.get(address, SERVER_NAME)
+        self.name = name or _choose_name(address)
         self._open_named = open_connection
         super().__init__(partial(open_connection, self.name))
 
@@ -84,16 +88,15 @@ async def select_server_name(channel: grpc.aio.Channel, seconds: float = CONNECT
                 await other.close(None)
 
 
-async def find_replacement(channel: grpc.aio.Channel) -> grpc.aio.Channel | None:
-    """Return a new channel if one that is in use should send another name. The latter stays open."""
+async def is_misrouted(channel: grpc.aio.Channel) -> bool:
+    """Try the names on separate connections, and return whether a new channel would send another than ``channel``."""
     if not isinstance(channel, ServerChannel):
-        return None
-    selected = await select_server_name(channel.with_name(channel.name))
-    assert isinstance(selected, ServerChannel)
-    if selected.name != channel.name:
-        return selected
-    await selected.close(None)
-    return None
+        return False
+    if len(list_server_names(channel.address)) == 1:
+        return False
+    trial = await select_server_name(channel.with_name(channel.name))
+    await trial.close(None)
+    return _choose_name(channel.address) != channel.name
 
 
 async def _connect_first(channels: list[ServerChannel], seconds: float) -> ServerChannel | None:
