@@ -4,19 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from datetime import datetime, timedelta
 
 import numpy as np
 import pyarrow as pa
 
 from ...errors import ConfigError
-from .columns import Column
-from .expressions import Expression, Result
+from ...privacy.analytics.expressions import Expression, Result
+from .columns import NOT_IN_FILE, Column
+from .dates import format_date
+from .flow import Flow
 from .grid import Floats, Mask, flag
 from .options import ReadOptions, fold_name, list_inputs
 from .table import Table
+from .undecided import Undecided, list_words
 from .units.conversion import are_same
-
-NOT_IN_FILE = -1  # the position of a derived column
 
 
 def apply_expressions(table: Table, columns: Sequence[str] | None, options: ReadOptions) -> Table:
@@ -33,7 +35,12 @@ def apply_expressions(table: Table, columns: Sequence[str] | None, options: Read
         if fold_name(name) in needed:
             expression = Expression(text)
             result, remarks = expression.evaluate(table)
-            column = replace(_make_column(result), captions=_state_unit(name, expression, table))
+            column = replace(
+                _make_column(result),
+                captions=_state_unit(name, expression, table),
+                input_words=_list_input_words(text, table),
+                fixed_unit=min(expression.list_units(table.find_fixed_unit), default=""),  # "" if an input has none
+            )
             others = {key: one for key, one in table.columns.items() if fold_name(key) != fold_name(name)}
             table = replace(table, columns=others | {name: column})
             notes += remarks
@@ -46,16 +53,36 @@ def apply_expressions(table: Table, columns: Sequence[str] | None, options: Read
             raise ConfigError("a row filter is not a condition", hint=f"{text!r} is a date; compare it with another")
         conditions[text] = result.values_R
         notes += [*remarks, _describe_condition(text, result.values_R)]
+    flow = Flow(len(table), table.count_people(), has_filter=bool(conditions))
     if conditions:
         table = table.select(_find_kept(table, conditions))
-    return replace(table, notes=tuple(dict.fromkeys(notes)))
+        flow = replace(
+            flow, num_filtered_rows=flow.num_rows - len(table), num_filtered=flow.num_people - table.count_people()
+        )
+    return replace(table, notes=tuple(dict.fromkeys(notes)), flow=flow)
+
+
+def _list_input_words(text: str, table: Table) -> tuple[Undecided, ...]:
+    """Return the undecided words of an expression's inputs, except for the categories that it names."""
+    quoted = text.lower().replace("'", '"')
+    words = (one for name in dict.fromkeys(Expression(text).columns) for one in list_words(table, name))
+    return tuple(dict.fromkeys(one for one in words if f'"{one.word.lower()}"' not in quoted))
+
+
+def _format_instant(days: float | None) -> str | None:
+    if days is None:
+        return None
+    try:
+        return format_date(datetime(1970, 1, 1) + timedelta(milliseconds=round(days * 86_400_000)))
+    except OverflowError:
+        return None
 
 
 def _make_column(result: Result) -> Column:
     if not result.is_date:
         return Column("number", NOT_IN_FILE, None, result.values_R)
     encoded = pa.array(result.values_R, from_pandas=True).dictionary_encode(null_encoding="encode")
-    text_D = encoded.dictionary.cast(pa.int32()).cast(pa.date32()).cast(pa.string())
+    text_D = pa.array(map(_format_instant, encoded.dictionary.to_pylist()), pa.string())
     return Column("date", NOT_IN_FILE, encoded.indices.to_numpy(), text_D=text_D)
 
 

@@ -13,7 +13,7 @@ from pydantic import Field, PositiveInt, field_validator, model_validator
 from ...core.configuration import Settings
 from ...errors import ConfigError
 from ...privacy.analytics.cells import normalise
-from .expressions import Expression
+from ...privacy.analytics.expressions import Expression
 
 Kind = Literal["number", "text", "boolean", "date"]
 Check = Literal["totals", "ragged-rows", "line-breaks", "merged-cells", "notes"]

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import re
 import unicodedata
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any, Literal
@@ -21,6 +21,7 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
+from ...core.booleans import BOOLEANS
 from ...errors import ConfigError
 
 Values = npt.NDArray[Any] | Sequence[Any]
@@ -150,6 +151,30 @@ def to_key(value: object) -> str:
     """Return the text by which a category is compared. Case and spacing are ignored; 1, "1.0" and true are equal."""
     number = to_number(value)
     return repr(number + 0.0) if math.isfinite(number) else normalise(value).casefold()
+
+
+def find_categories(column_R: npt.NDArray[Any], categories: Sequence[str]) -> npt.NDArray[np.int64]:
+    """Return the index of each cell's category, or -1 if the cell is missing or matches none.
+
+    A reader turns a column of "yes" and "no" into 1 and 0, so these numbers also match such words.
+    """
+    indices = {to_key(category): index for index, category in enumerate(categories)}
+    truths = {index: to_key(BOOLEANS[key]) for key, index in indices.items() if key in BOOLEANS}
+    indices = {key: index for index, key in truths.items() if list(truths.values()).count(key) == 1} | indices
+    return map_cells(column_R, lambda value: indices.get(to_key(value), -1), -1).astype(np.int64)
+
+
+def map_cells(column_R: npt.NDArray[Any], function: Callable[[Any], float], missing: float) -> npt.NDArray[Any]:
+    """Apply a function to each cell that has a value, once per distinct cell."""
+    if column_R.dtype.kind in "biufmM":
+        distinct, index_R = np.unique(column_R, return_inverse=True)
+    else:
+        seen: dict[tuple[type, str], int] = {}
+        cells = (seen.setdefault((type(value), str(value)), len(seen)) for value in column_R)
+        index_R = np.fromiter(cells, np.int64, len(column_R))
+        distinct = column_R[np.unique(index_R, return_index=True)[1]]
+    pairs = zip(distinct, find_present(distinct), strict=True)
+    return np.array([function(value) if present else missing for value, present in pairs], np.float64)[index_R]
 
 
 def _make_keys(value: object, *, numeric: bool) -> list[str | Decimal]:

@@ -7,7 +7,6 @@ import pandas as pd
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
-from foedus.client_sdk.tables.expressions import Expression
 from foedus.client_sdk.tables.options import ReadOptions
 from foedus.client_sdk.tables.reader import read_table
 from foedus.client_sdk.tables.registered import describe_file, read_entry
@@ -15,6 +14,7 @@ from foedus.client_sdk.tabular.rows import read_file
 from foedus.core.configuration import validate
 from foedus.errors import ConfigError, SiteVeto
 from foedus.privacy.analytics.dictionary import Variable
+from foedus.privacy.analytics.expressions import Expression
 
 NAN = np.nan
 

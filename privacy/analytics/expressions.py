@@ -2,7 +2,7 @@
 
 They have Python's syntax, but are never executed: this module interprets the few kinds of node that it knows. A row's
 result depends only on the rows of its person, which the sensitivity of a query relies on. A condition is 1, 0 or
-missing, as in SQL.
+missing, as in SQL. Expressions also arrive in queries, so their size is bounded and each node is evaluated once.
 
 Shape suffixes: R rows, P people.
 """
@@ -21,14 +21,14 @@ import numpy as np
 import numpy.typing as npt
 
 from ...errors import ConfigError
-from ...privacy.analytics.cells import to_key
-from ...privacy.analytics.profile import find_categories
+from .cells import find_categories, to_key
 
 Floats = npt.NDArray[np.float64]
+Match = Callable[[str, Sequence[str]], npt.NDArray[np.int64]]
 
 
 class Source(Protocol):
-    """The part of ``Table`` that an expression reads. That class depends on this module through its options."""
+    """The columns that an expression reads: a site's table, or the records of an analysis."""
 
     def __len__(self) -> int: ...
     def get_kind(self, name: str) -> str: ...
@@ -49,15 +49,18 @@ class Result(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Scope:
-    """The table that is read, and the notes on it so far."""
+    """The table that is read, the notes on it so far, and the values that a chained comparison needs again."""
 
     table: Source
+    match: Match
+    shared: dict[Formula, Result] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
 
 
 Formula = Callable[[_Scope], Result]
 
-MAX_LENGTH = 300  # characters; this also bounds the depth of recursion
+MAX_LENGTH = 300  # characters
+MAX_DEPTH = 150  # nested operations
 _EPOCH = date(1970, 1, 1)
 _MAX_DAYS = 44_000  # 120 years
 _ARITHMETIC: dict[type[ast.AST], Callable[..., Any]] = {
@@ -98,27 +101,44 @@ class Expression:
 
     Attributes:
         columns: The names of the columns that it reads.
+        literals: Each column and value that it tests for equality.
+        has_dates: Whether it has a date or counts days.
     """
 
     def __init__(self, text: str) -> None:
         if len(text) > MAX_LENGTH:
             raise ValueError(f"an expression has {len(text)} characters, expected at most {MAX_LENGTH}")
         self.columns: list[str] = []
+        self.literals: list[tuple[str, str]] = []
+        self.has_dates = False
+        self._shared: dict[ast.expr, Formula] = {}
         try:
             self._tree = ast.parse(text.strip(), mode="eval").body
+            _check_depth(self._tree)
             self._formula = self._compile(self._tree)
-        except (SyntaxError, RecursionError):
+        except (SyntaxError, RecursionError, MemoryError):  # the last is an overflow of the parser's stack
             raise ValueError(f"{text!r} is not an expression such as \"age >= 18 and ward == 'ICU'\"") from None
         if not self.columns:
             raise ValueError(f"{text!r} uses no column; write column names without quotation marks")
 
-    def evaluate(self, table: Source) -> tuple[Result, list[str]]:
+    @property
+    def is_condition(self) -> bool:
+        """Whether the result is 1, 0 or missing, whatever the columns hold."""
+        match self._tree:
+            case ast.Compare() | ast.BoolOp() | ast.UnaryOp(ast.Not()) | ast.Call(ast.Name("missing")):
+                return True
+        return False
+
+    def evaluate(self, table: Source, match: Match | None = None) -> tuple[Result, list[str]]:
         """Return each row's value, and notes on likely mistakes, which stay at the site.
+
+        Args:
+            match: A faster way to compute ``find_categories`` for a column's name and some values.
 
         Raises:
             ConfigError: a column has the wrong type.
         """
-        scope = _Scope(table)
+        scope = _Scope(table, match or (lambda name, values: find_categories(table.values(name), values)))
         with np.errstate(all="ignore"):
             return self._formula(scope), scope.notes
 
@@ -127,6 +147,8 @@ class Expression:
         return _list_units(self._tree, find_unit)
 
     def _compile(self, node: ast.expr) -> Formula:
+        if node in self._shared:
+            return self._shared[node]
         match node:
             case ast.Name(name):
                 self.columns.append(name)
@@ -135,8 +157,12 @@ class Expression:
                 return lambda scope: Result(np.full(len(scope.table), float(number)))
             case ast.Constant(str() as text):
                 day = _parse_date(text)
+                self.has_dates = True
                 return lambda scope: Result(np.full(len(scope.table), day), is_date=True)
             case ast.Compare(left, signs, others):
+                for middle in others[:-1]:
+                    if not isinstance(middle, ast.Constant | ast.Tuple | ast.List | ast.Set):
+                        self._shared[middle] = partial(_share, self._compile(middle))
                 pairs = zip(signs, pairwise([left, *others]), strict=True)
                 steps = [self._compile_comparison(first, sign, second) for sign, (first, second) in pairs]
                 return partial(_join, steps, False)
@@ -167,6 +193,7 @@ class Expression:
             case "missing", [_]:
                 return lambda scope: Result(np.where(np.isnan(formulas[0](scope).values_R), 1.0, 0.0))
             case "days", [_, _]:
+                self.has_dates = True
                 return partial(_count_days, [*map(ast.unparse, arguments)], formulas)
             case _, [_] if name in _FUNCTIONS:
                 return partial(_calculate, _FUNCTIONS[name], formulas)
@@ -192,14 +219,19 @@ class Expression:
         if type(sign) not in _COMPARISONS:
             shown = ast.unparse(ast.Compare(left, [sign], [right]))
             raise ValueError(f"{shown!r} is not supported in an expression; see docs/guides/tables.md")
-        compare = partial(_compare, _COMPARISONS[type(sign)], [self._compile(left), self._compile(right)])
+        sides = [self._compile(left), self._compile(right)]
+        if any(isinstance(side, ast.Constant) and isinstance(side.value, str) for side in (left, right)):
+            sides = [partial(_drop_time_of_day, side) for side in sides]
+        compare = partial(_compare, _COMPARISONS[type(sign)], sides)
         match left, right:
             case (ast.Name(name), ast.Constant(value)) | (ast.Constant(value), ast.Name(name)):
+                is_equality = isinstance(sign, ast.Eq | ast.NotEq)
+                if is_equality:
+                    self.literals.append((name, str(value)))
 
                 def compare_with_constant(scope: _Scope) -> Result:
                     _refuse_codes(scope.table, name, [str(value)])
                     result = compare(scope)
-                    is_equality = isinstance(sign, ast.Eq | ast.NotEq)
                     if is_equality and not (result.values_R == isinstance(sign, ast.Eq)).any():
                         scope.notes.append(f"no row has {value!r} in {name}")
                     return result
@@ -212,7 +244,30 @@ class Expression:
         if any(isinstance(node, ast.Name) for item in items for node in ast.walk(item)):
             raise ValueError(f"the values that {name} is compared with need quotation marks")
         self.columns.append(name)
+        self.literals += [(name, value) for value in values]
         return partial(_find_members, name, values, negate)
+
+
+def _check_depth(tree: ast.AST) -> None:
+    level = [tree]
+    for _ in range(MAX_DEPTH):
+        level = [child for node in level for child in ast.iter_child_nodes(node)]
+        if not level:
+            return
+    raise ValueError(f"an expression nests more than {MAX_DEPTH} operations; derive a column for a part of it")
+
+
+def _share(formula: Formula, scope: _Scope) -> Result:
+    """Evaluate the b of a < b < c once for both comparisons."""
+    if formula in scope.shared:
+        return scope.shared.pop(formula)
+    scope.shared[formula] = formula(scope)
+    return scope.shared[formula]
+
+
+def _drop_time_of_day(formula: Formula, scope: _Scope) -> Result:
+    values_R, is_date = formula(scope)
+    return Result(np.floor(values_R), is_date)
 
 
 def _parse_date(text: str) -> float:
@@ -297,11 +352,11 @@ def _find_members(name: str, values: list[str], negate: bool, scope: _Scope) -> 
     _refuse_codes(table, name, values)
     if table.get_kind(name) == "date":
         try:
-            is_member_R = np.isin(table.days(name), [*map(_parse_date, values)])
+            is_member_R = np.isin(np.floor(table.days(name)), [*map(_parse_date, values)])
         except ValueError:
             raise _refuse(f"{name} holds dates; write a date as '2024-12-31', and test for none with missing") from None
     else:
-        indices_R = find_categories(table.values(name), values)
+        indices_R = scope.match(name, values)
         is_member_R, found = indices_R >= 0, {to_key(values[index]) for index in np.unique(indices_R) if index >= 0}
         scope.notes.extend(f"no row has {value!r} in {name}" for value in values if to_key(value) not in found)
     return Result(np.where(table.find_present(name), is_member_R != negate, np.nan))
