@@ -605,6 +605,8 @@ class StudyProposal:
     labels_json: str = field(default="", repr=False)  # the run's class names
     best_numbering: str = ""  # among the reviews so far
     base_state: str = field(default="", repr=False)  # the fingerprints of the frozen base
+    changes_sites: bool = False  # an exact query has other sites than the earlier ones
+    adds_site: bool = False  # an exact result on its columns has almost the same sites, but not the recipient
 
     @property
     def sha256(self) -> str:

@@ -528,6 +528,8 @@ def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
         labels_json=message.labels_json,
         best_numbering=message.best_numbering,
         base_state=message.base_state,
+        changes_sites=message.changes_sites,
+        adds_site=message.adds_site,
     )
 
 

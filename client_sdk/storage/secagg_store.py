@@ -6,7 +6,8 @@ Tables: ``sums`` has each round's protocol state, ``trainings`` the models that 
 this site's group in each run, ``answered`` the sites in each exact query result, ``spent`` the DP events of queries,
 and ``rosters`` the versions seen of the operator's signed list of sites. For committee rounds, ``contributions`` has
 the models that sent updates started from, and ``recipients`` the candidates that were given shares. For
-analysis queries, ``steps`` has the request of each step, and ``analysed`` the digest of the records.
+analysis queries, ``steps`` has the request of each step, and ``analysed`` the digest of the records. For exact
+queries, ``scopes`` has the table and columns that each reads, and ``cohorts`` the rows of ``answered`` by scope.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from typing import Final
 
 from ...core.files import private_folder
 from ...errors import SchemaTooNew, StaleRound
-from ...privacy.analytics.differencing import Cohort
+from ...privacy.analytics.differencing import ANY_DATA, Cohort
 from ...privacy.analytics.sessions import find_exposed_cohort
 from ...privacy.events import Event, event_from_json, event_to_json
 from ...privacy.secagg.client.model_reuse import ModelUse, find_fixed_cohort
@@ -103,7 +104,21 @@ CREATE TABLE IF NOT EXISTS analysed (
     records_sha256 TEXT NOT NULL,
     sent_exact INTEGER NOT NULL DEFAULT 0
 ) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS scopes (
+    run TEXT NOT NULL,
+    scope TEXT NOT NULL,
+    PRIMARY KEY (run, scope)
+) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS cohorts (
+    cohort BLOB NOT NULL,
+    scope TEXT NOT NULL,
+    PRIMARY KEY (cohort, scope)
+) STRICT, WITHOUT ROWID;
 """
+# Earlier releases did not record which data a result was about.
+_ADOPT_COHORTS: Final = (
+    "INSERT INTO cohorts SELECT cohort, ? FROM answered WHERE cohort NOT IN (SELECT cohort FROM cohorts)"
+)
 
 
 @dataclass(slots=True)
@@ -143,6 +158,7 @@ class SecAggStore:
             for number, script in enumerate(_MIGRATIONS[version:], version + 1):
                 db.executescript(f"BEGIN IMMEDIATE; {script} PRAGMA user_version = {number}; COMMIT;")
             db.executescript(f"BEGIN IMMEDIATE; {_UNVERSIONED_TABLES} COMMIT;")
+            db.execute(_ADOPT_COHORTS, (ANY_DATA,))
         return SecAggStore(path, db)
 
     def close(self) -> None:
@@ -180,7 +196,7 @@ class SecAggStore:
                 group = b"".join(session.participants)
                 self._db.execute("INSERT OR IGNORE INTO groups VALUES (?, ?)", (session.run, group))
             if cohort := find_exposed_cohort(state):
-                self._db.execute("INSERT OR IGNORE INTO answered VALUES (?)", (b"".join(sorted(cohort)),))
+                self._record_cohort(session.run, cohort)
 
     def sessions(self) -> set[bytes]:
         """Return the IDs of the sessions in which the site may still have to send or resend a reply."""
@@ -189,11 +205,23 @@ class SecAggStore:
         states = (deserialise_state(Secret(row["state"])) for row in rows)
         return {state.descriptor.sid for state in states if state.answers}
 
-    def answered(self) -> list[Cohort]:
-        """Return the cohorts for which an exact query result may have been unmasked."""
+    def record_scopes(self, run: str, scopes: Iterable[str]) -> None:
+        """Permanently add to the scopes that an exact query reads."""
+        with self._locked(), transaction(self._db):
+            self._db.executemany("INSERT OR IGNORE INTO scopes VALUES (?, ?)", [(run, scope) for scope in scopes])
+
+    def find_scopes(self, run: str) -> list[str]:
+        """Return the scopes that an exact query reads."""
         with self._locked():
-            rows = self._db.execute("SELECT cohort FROM answered").fetchall()
-        return [frozenset(_split_ids(row["cohort"])) for row in rows]
+            return self._load_scopes(run)
+
+    def list_cohorts(self) -> dict[str, frozenset[Cohort]]:
+        """Return, by scope, the cohorts for which an exact query result may have been unmasked."""
+        found: dict[str, frozenset[Cohort]] = {}
+        with self._locked():
+            for scope, cohort in self._db.execute("SELECT scope, cohort FROM cohorts ORDER BY scope"):
+                found[scope] = found.get(scope, frozenset()) | {frozenset(_split_ids(cohort))}
+        return found
 
     def spent(self, *, beside: bytes = b"") -> list[Event]:
         """Return the DP events of all answered queries, except that of the session ``beside``."""
@@ -308,6 +336,15 @@ class SecAggStore:
         if self._written and self._written[0] == row["state"]:
             return self._written[1]
         return deserialise_state(Secret(row["state"]))
+
+    def _load_scopes(self, run: str) -> list[str]:
+        return [row[0] for row in self._db.execute("SELECT scope FROM scopes WHERE run = ?", (run,))] or [ANY_DATA]
+
+    def _record_cohort(self, run: str, cohort: Cohort) -> None:
+        ids = b"".join(sorted(cohort))
+        self._db.execute("INSERT OR IGNORE INTO answered VALUES (?)", (ids,))  # earlier releases read this table
+        rows = [(ids, scope) for scope in self._load_scopes(run)]
+        self._db.executemany("INSERT OR IGNORE INTO cohorts VALUES (?, ?)", rows)
 
     def _record_training(self, state: SiteState) -> None:
         """Permanently record that an update from a model was sent and, once known, the sites in its sum."""

@@ -15,6 +15,7 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
     facts = [
         ("state", format_state(study)),
         ("waits because", study.waiting_reason),
+        ("new set of sites", study.new_sites),
         ("asked by", study.requester),
         ("changed by", ", ".join(study.changed_by)),
         ("refused", study.objection),

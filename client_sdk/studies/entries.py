@@ -50,6 +50,8 @@ class Proposal:
         reason: Why this version needs another approval, if its plan does not show that.
         reopens: Whether it reopens a run or query that had ended. No earlier approval then covers it.
         repeated_updates, repeated_evaluations: How many results it asks for beyond the plan, as after a restore.
+        table, cohort: The data and the new set of sites for which it asks consent to exact results; see ``cohorts``.
+        adds_site: Whether the server says that it has an exact result on the query's columns without this site.
     """
 
     study: str
@@ -77,6 +79,9 @@ class Proposal:
     reopens: bool = False
     repeated_updates: int = 0
     repeated_evaluations: int = 0
+    table: str = ""
+    cohort: str = ""
+    adds_site: bool = False
 
     @property
     def sha256(self) -> str:
@@ -90,7 +95,7 @@ class Proposal:
 
     def revise(self, **changes: Any) -> Proposal:
         """Return a later proposal of the same run or query. It does not inherit the cause of this one."""
-        return replace(replace(self, reason="", reopens=False), **changes)
+        return replace(replace(self, reason="", reopens=False, table="", cohort=""), **changes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,7 +186,17 @@ Entry: TypeAlias = Proposal | Decision | Disclosure | Message | Ending | Deviati
 _CLASSES: dict[str, type[Entry]] = {one.__name__: one for one in get_args(Entry)}
 # These are left out while they are unset, so that a proposal of release 0.3.0 keeps its digest.
 _LATER_FIELDS: dict[type[Entry], tuple[str, ...]] = {
-    Proposal: ("first_rounds", "signed_at", "reason", "reopens", "repeated_updates", "repeated_evaluations"),
+    Proposal: (
+        "first_rounds",
+        "signed_at",
+        "reason",
+        "reopens",
+        "repeated_updates",
+        "repeated_evaluations",
+        "table",
+        "cohort",
+        "adds_site",
+    ),
     Disclosure: ("update_sha256",),
 }
 

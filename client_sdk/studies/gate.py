@@ -14,6 +14,7 @@ from ...core.logs import log_event
 from ...core.protections import MODES
 from ...errors import Objection, SiteVeto
 from ...plan import Plan
+from ...privacy.analytics.differencing import Cohort
 from ...privacy.analytics.query import Query
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
 from ...protos.messages import Assignment, Phase, Question, StudyDecision, StudyProposal, Work
@@ -24,6 +25,7 @@ from ..ledger.balance import Share
 from ..ledger.entries import Use
 from ..policy import Policy
 from ..run_keys import has_run_key
+from .cohorts import ADDED, has_consent, hash_cohort, is_announced, is_same_request, object_to_cohort
 from .entries import Deviation, Disclosure, DisclosureKind, Ending, Message, Proposal
 from .history import Consent, History, Result, identify, identify_result
 from .intake import (
@@ -184,6 +186,30 @@ class StudyGate:
                 check = partial(find_session_excess, session=session, num_sites=num_sites)
                 excess = _check_round(history, Work(run, session.round, Phase.TRAIN), policy, plan, check)
             self._handle_excess(history, run, policy, excess)
+
+    def check_cohort(self, run: str, table: str, cohort: Cohort, risk: str) -> Objection | None:
+        """Return the objection to an exact sum that lacks the site's consent, and ask the administrator for it.
+
+        ``risk`` says what the sum would reveal together with the site's earlier ones, if anything.
+        """
+        with self._record.held() as histories:
+            history = histories.by_run.get(run) or History(run)
+            latest, subject = history.find_latest(run), history.subject
+            if latest is None or subject is None:
+                raise SiteVeto(f"the server has not proposed query {run}")
+            if latest.adds_site:
+                risk = risk or ADDED
+            request = latest.revise(table=table, cohort=hash_cohort(cohort), num_sites=len(cohort), reason=risk)
+            if not risk or has_consent(histories.by_id.values(), request):
+                return None
+            request = replace(request, unix_seconds=time.time())
+            if is_announced(history, request):
+                self._record.append(replace(request, version=subject.version))
+                return None
+            if not is_same_request(subject, request):
+                self._record.append(replace(request, version=subject.version + 1))
+                log_event(log, "study_needs_approval", logging.WARNING, study=history.id, reason=risk)
+            return object_to_cohort(request)
 
     def request_approval(self, run: str, reason: str) -> tuple[Objection, ...]:
         """Make an approved study wait for another approval, and return the objection to the work that needs it.

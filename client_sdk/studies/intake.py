@@ -15,6 +15,7 @@ from ..home import SiteHome
 from ..policy import Policy, PolicyRefusal
 from ..policy.submitters import check_submitter, identify_submitter
 from ..run_keys import store_run_key
+from .cohorts import announce_cohort
 from .entries import Proposal
 from .history import Histories, History
 from .releases import allow_repeats, describe_repeats
@@ -54,7 +55,8 @@ def place_proposal(
     terms = read_terms(proposal)
     if terms.tabular and terms.query and is_part_of(terms, terms.tabular, terms.query.min_sites):
         return replace(proposal, num_sites=terms.query.min_sites)
-    return replace(_parse(replace(message, tabular_json=""), policy, find_code, now), **proposal.get_attribution())
+    alone = replace(_parse(replace(message, tabular_json=""), policy, find_code, now), **proposal.get_attribution())
+    return announce_cohort(alone, message, home, policy)
 
 
 def check_proposal(policy: Policy, proposal: Proposal | None) -> PolicyRefusal | None:

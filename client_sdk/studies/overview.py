@@ -23,6 +23,7 @@ from ..ledger.balance import compute_spent, list_uses
 from ..ledger.entries import Charge, Released
 from ..ledger.ledger import open_ledger
 from ..policy import Policy
+from .cohorts import awaits_consent, describe_cohort
 from .conflicts import Outlook, SiteFiles, describe_conflict, review_open_run
 from .description import (
     describe_learning,
@@ -66,6 +67,7 @@ class Study:
         costs: What a run costs the training records, and the held-out ones.
         training_changes: How an open run differs from the code that its task was ported from.
         waiting_reason: Why it needs another approval, if its plan does not show that.
+        new_sites: What an approval allows a new set of sites, if the study asks for one.
         deviation: Work that the server asked for beyond the plan, and that the policy did not forbid.
         purpose, approval_reference: As stated in the plan.
         columns: The columns that it reads; empty if the task's code chooses them.
@@ -99,6 +101,7 @@ class Study:
     costs: tuple[str, ...] = ()
     training_changes: tuple[str, ...] = ()
     waiting_reason: str = ""
+    new_sites: str = ""
     deviation: str = ""
     purpose: str = ""
     approval_reference: str = ""
@@ -189,7 +192,12 @@ def list_studies(home: SiteHome) -> list[Study]:
     for entry in entries:
         by_study[histories[entry.use.run if isinstance(entry, Charge) else entry.run].id].append(entry)
     unique = {history.id: history for history in histories.values()}
-    studies = [_summarise(history, by_study[id], files) for id, history in unique.items()]
+    studies = []
+    for id, history in unique.items():
+        study = _summarise(history, by_study[id], files)
+        if study.sha256 and awaits_consent(history, unique.values()):
+            study = replace(study, state="waiting", outcome="", waiting_reason=history.waiting_reason)
+        studies.append(study)
     return sorted(studies, key=lambda study: study.unix_seconds)
 
 
@@ -331,6 +339,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         else (),
         training_changes=(*changes.warnings, *changes.notes),
         waiting_reason=history.waiting_reason if consent == "waiting" else "",
+        new_sites=describe_cohort(subject),
         deviation=history.deviation,
         purpose=latest.purpose,
         approval_reference=latest.approval_reference,

@@ -11,6 +11,19 @@ from collections.abc import Collection, Iterable
 from fractions import Fraction
 
 Cohort = frozenset[bytes]
+ANY_DATA = "any data"  # the scope of a result that cannot be attributed to a table
+
+
+def find_scoped_risk(cohort: Cohort, scopes: Collection[frozenset[Cohort]], fewest: int) -> str:
+    """Apply ``find_differencing_risk`` to the cohorts of each table or column, and to all of them together.
+
+    The latter alone would pass a cohort that has been used on other data.
+    """
+    for answered in dict.fromkeys([*scopes, frozenset[Cohort]().union(*scopes)]):
+        risk = find_differencing_risk(cohort, answered, fewest)
+        if risk:
+            return risk
+    return ""
 
 
 def find_differencing_risk(cohort: Cohort, answered: Collection[Cohort], fewest: int = 3) -> str:
@@ -26,18 +39,17 @@ def find_differencing_risk(cohort: Cohort, answered: Collection[Cohort], fewest:
     """
     if cohort in answered:
         return ""
-    for before in answered:
-        if (count := len(cohort ^ before)) < fewest:
+    for before in sorted(answered, key=lambda other: (len(cohort ^ other), len(other))):
+        count = len(cohort ^ before)
+        if count < fewest:
             return (
                 f"this query's {len(cohort)} sites differ by {count} from the {len(before)} of an earlier query, "
-                "expected at "
-                f"least {fewest}: subtracting the results would expose the sites that differ; ask the same sites as "
-                "before, or add [noise]"
+                f"expected at least {fewest}: subtracting the results would expose the sites that differ"
             )
     if can_isolate_sites([*answered, cohort]):
         return (
             f"combined with {len(answered)} earlier results, an exact result over these {len(cohort)} sites would "
-            "expose one or two of the sites: add [noise] to the query"
+            "expose one or two of the sites"
         )
     return ""
 

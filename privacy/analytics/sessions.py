@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from ...errors import Objection
 from ..accounting.renyi import epsilon
 from ..evaluation import LAYOUT_DIGEST
 from ..events import Event, NoiselessRelease, SkellamSum
@@ -20,7 +21,7 @@ from ..secagg.parameters.noise import site_variance
 from ..secagg.server.unmasking import UnmaskedSum
 from .answer import Answers, Integers
 from .counters import decode
-from .differencing import Cohort, find_differencing_risk
+from .differencing import Cohort
 from .query import DELTA, Query
 
 MIN_RESERVE = 1e-3  # less noise counts as none
@@ -122,19 +123,20 @@ def decode_answers(query: Query, session: SessionDescriptor, opened: UnmaskedSum
     return Answers(value, num_sites, epsilon([total.event], DELTA), DELTA)
 
 
-def guard_against_differencing(step: Step, answered: Collection[Cohort], fewest: int = 3) -> Step:
-    """Pass a site's protocol step through, or abort the session if its sum would enable a differencing attack.
+def guard_against_differencing(step: Step, check: Callable[[Cohort], Objection | None]) -> Step:
+    """Pass a site's protocol step through, or abort an exact query's session if ``check`` objects to its cohort.
 
-    Apply this to every step of the site's state machine before storing the state, because the final cohort is known
-    only when the site acknowledges the survivors. Queries with noise are exempt.
+    Apply this to every step before storing its state. The cohort is checked before the site masks its answer, and again
+    when it acknowledges the survivors, because sites can drop out in between.
     """
     state = step.state
-    if state.stage is not Stage.ACKED or not _is_exact_query(state.descriptor):
+    cohorts = {Stage.DELIVERED: state.dealers, Stage.ACKED: state.survivors}
+    if state.stage not in cohorts or not _is_exact_query(state.descriptor):
         return step
-    fault = find_differencing_risk(frozenset(state.survivors), answered, fewest)
-    if not fault:
+    objection = check(frozenset(cohorts[state.stage]))
+    if objection is None:
         return step
-    refusal = Rejection(AbortCode.POLICY, fault)
+    refusal = Rejection(AbortCode.POLICY, str(objection), objections=(objection,))
     return Step(state.to_aborted(refusal), refusal=refusal)
 
 

@@ -17,6 +17,7 @@ from ..federation import Federation
 from ..sessions import AskedReview, LiveSession
 from ..storage.queries import StoredQuery
 from ..storage.records import ALIVE, RoundState, Run
+from .cohorts import compare_cohorts
 from .review import list_invited, list_reviews
 from .verdict import list_possible, needs_new_review
 
@@ -184,14 +185,19 @@ def _find_progress(fed: Federation, run: Run) -> tuple[int, str]:
 
 def _propose_query(fed: Federation, stored: StoredQuery, sessions: list[LiveSession]) -> None:
     text, named = stored.query.model_dump_json(), stored.query.sites
-    num_sites = len(named or fed.registry.active_sites() - fed.registry.hosts())
+    sites = frozenset(named or fed.registry.active_sites() - fed.registry.hosts())
     proposal = StudyProposal(
-        stored.id, text, True, num_sites, fed.studies.find_tabular(stored.id), fed.signatures.bundle(stored.id)
+        stored.id, text, True, len(sites), fed.studies.find_tabular(stored.id), fed.signatures.bundle(stored.id)
     )
+    compare = cache(partial(compare_cohorts, fed, stored.query, sites))
+
+    def build(site: str) -> StudyProposal:
+        return replace(proposal, changes_sites=compare().is_new, adds_site=site in compare().added)
+
     sha256 = proposal.sha256
     for session in sessions:
         if not session.hello.without_data and (named is None or session.site in named):
-            _send(fed, session, stored.id, sha256, lambda: proposal)
+            _send(fed, session, stored.id, sha256, partial(build, session.site))
 
 
 def _send(fed: Federation, session: LiveSession, id: str, sha256: str, build: Callable[[], StudyProposal]) -> None:

@@ -10,14 +10,16 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from ....core.configuration import load
-from ....errors import ConfigError, SecureSumFailed
+from ....errors import ConfigError, Objection, SecureSumFailed
 from ....plan import ExamplePrivacy
+from ....privacy.analytics.differencing import Cohort, find_scoped_risk
 from ....privacy.analytics.query import Query
 from ....privacy.analytics.sessions import guard_against_differencing, require_session
 from ....privacy.pki.certificates import read_identity
@@ -41,6 +43,7 @@ from ...policy import Policy, check_shared_noise
 from ...storage.residuals import ResidualStore
 from ...storage.secagg_store import SecAggStore
 from ...studies.gate import StudyGate
+from ...studies.scopes import list_scopes, name_tables, select_cohorts
 from .frozen.files import SecAggFiles
 
 Update: TypeAlias = npt.NDArray[np.float32] | npt.NDArray[np.int64] | ClippedSum
@@ -160,7 +163,8 @@ class SecAggSteps:
             ConfigError, StoreError: the site lacks a key, or the state cannot be saved.
         """
         session = SessionDescriptor.from_bytes(Offer.from_bytes(unframe(offer)[2]).descriptor)
-        member, query = self._build_member_for(load(Policy, self.home.policy), session, summed), summed.query
+        policy = load(Policy, self.home.policy)
+        member, query = self._build_member_for(policy, session, summed), summed.query
         self._record_roster(offer, member)
         if refusal := self._check_session(session, work, query):
             return refusal
@@ -174,16 +178,22 @@ class SecAggSteps:
             return step
         if query is None and step.state != before:  # a repeated offer was checked the first time
             self._studies.admit_session(session)
+        if query is not None and query.noise is None:
+            self.store.record_scopes(work.run, list_scopes(policy, query.columns))
         return self._save(step, before)
 
     def answer(self, state: SiteState, message: bytes) -> Step:
         """Answer a message of a joined session. Raises the errors of ``receive`` and ``join``."""
-        member = self._build_member_after_offer(load(Policy, self.home.policy), state.descriptor)
-        step = receive(state, message, member)
-        if state.descriptor.whole:  # cohorts must differ by enough sites, not counting possible colluders
-            fewest = state.descriptor.colluders + member.policy.min_honest
-            step = guard_against_differencing(step, self.store.answered(), fewest)
+        policy = load(Policy, self.home.policy)
+        step = receive(state, message, self._build_member_after_offer(policy, state.descriptor))
+        step = guard_against_differencing(step, partial(self._check_cohort, policy, state.descriptor))
         return self._save(step, state)
+
+    def _check_cohort(self, policy: Policy, session: SessionDescriptor, cohort: Cohort) -> Objection | None:
+        scopes = self.store.find_scopes(session.run)
+        answered = select_cohorts(policy, scopes, self.store.list_cohorts())
+        risk = find_scoped_risk(cohort, answered, session.colluders + policy.for_sums().min_honest)
+        return self._studies.check_cohort(session.run, name_tables(scopes), cohort, risk)
 
     def list_shares_to_fetch(self, work: Work, message: bytes) -> dict[bytes, tuple[bytes, int]]:
         """Return, by sending site, the digest and size of each encrypted share needed to answer a message."""

@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import asyncio
 
-from ....errors import ConfigError, SecureSumFailed
+from ....errors import ConfigError, PolicyRefused, SecureSumFailed
 from ....privacy.analytics.query import Query
 from ....privacy.analytics.sessions import decode_answers
 from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.server.state_machine import MaskingServer
 from ....privacy.secagg.server.unmasking import UnmaskedSum, recover_masks, unmask_sum
 from ....protos.messages import Outcome, Release, Work
+from ....protos.objections import NEW_COHORT
 from ...federation import Federation
 from ...protection.session.phases import collect_phase, run_phases
 from ...protection.session.sessions import SecAggSession
 from ...protection.session.site_limits import count_assumed_colluders
 from ...protection.session.state import snapshot_state
+from ...rounds.shortfall import format_reasons
 from ...storage.queries import StoredQuery
 from ...storage.records import Verdict
 from .assignments import build_query_request
@@ -50,6 +52,7 @@ async def compute_sum(fed: Federation, stored: StoredQuery, query: Query) -> tup
     Raises:
         TooFewSites: Too few sites are connected, or too many refused.
         SecureSumFailed, ConfigError: The second attempt failed, or the revealed shares do not unmask the sum.
+        PolicyRefused: Sites have not consented to this set of sites, so no other sum of the query can succeed.
         RunStateError: The query has already ended.
     """
     if not stored.attempt:
@@ -61,11 +64,27 @@ async def compute_sum(fed: Federation, stored: StoredQuery, query: Query) -> tup
         except (SecureSumFailed, ConfigError) as error:
             if isinstance(error, SecureSumFailed) and error.blamed:
                 fed.secagg.blame(stored.work, error.blamed)
+            _require_consent(fed, stored)
             if stored.attempt >= MAX_ATTEMPTS:
                 raise
             fed.feed.publish("query_tried_again", run=stored.id, detail=str(error))
             stored = await open_attempt(fed, stored)
     return session, await _unmask(fed, stored.work, session)
+
+
+def _require_consent(fed: Federation, stored: StoredQuery) -> None:
+    refusals = {
+        asked.site: f"{asked.code}: {asked.reason}"
+        for asked in fed.queries.asked(stored.id)
+        if any(one.rule == NEW_COHORT for one in asked.objections)
+    }
+    if not refusals:
+        return
+    message = f"a new set of sites needs the consent of {format_reasons(refusals)}"
+    others = {one.site: one.reason for one in fed.queries.asked(stored.id) if one.verdict is Verdict.ABSENT}
+    if others:
+        message += f"; the query lacks {format_reasons(others)}"
+    raise PolicyRefused(message, hint="submit it again once they have approved, or ask the same sites as before")
 
 
 async def _run_session(fed: Federation, stored: StoredQuery, query: Query) -> SecAggSession:

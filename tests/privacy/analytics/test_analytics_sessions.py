@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from foedus.errors import InvalidUpdate, SecureSumFailed
+from foedus.errors import InvalidUpdate, Objection, SecureSumFailed
 from foedus.privacy.accounting.renyi import epsilon
 from foedus.privacy.analytics.counters import encode
-from foedus.privacy.analytics.differencing import Cohort
+from foedus.privacy.analytics.differencing import Cohort, find_differencing_risk
 from foedus.privacy.analytics.query import Query
 from foedus.privacy.analytics.sessions import (
     build_query_event,
@@ -209,10 +209,15 @@ def acknowledged(asked: Query, answered: list[Cohort], survivors: int) -> list[S
     run.send()
     run.send()
     run.mask(absent=TEN.ids[survivors:])
+
+    def check(cohort):
+        risk = find_differencing_risk(cohort, answered)
+        return Objection("study/sites", risk) if risk else None
+
     states = []
     for id_, message in run.collection.close().items():
         site = run.sites[id_]
-        step = guard_against_differencing(receive(site.state, message, site.member), answered)
+        step = guard_against_differencing(receive(site.state, message, site.member), check)
         site.stored = serialise_state(step.state)
         if step.refusal is None:
             run.take(step.reply)
