@@ -36,7 +36,7 @@ class SiteFile:
     def make_entry(self, columns: Sequence[str]) -> TableEntry:
         """Return the entry of a site that has registered these columns of the file."""
         values = {"path": str(self.path), "columns": columns, "person": self.person, "options": self.options}
-        return validate(TableEntry, values, "the table")
+        return validate(TableEntry, {**values, "layout": {}}, "the table")
 
     def read(self, columns: Sequence[str]) -> Table:
         """Return these columns, as a site that has registered the file reads them."""

@@ -43,6 +43,7 @@ from .strings import (
 from .vocabulary import BOOLEAN_PAIRS, BOOLEANS, PEERS_OF_NA
 
 _MIN_DIFFERENT_NUMBERS = 8
+NOT_IN_FILE = -1  # the position of a derived column
 EXACT_DIGITS = 15  # a float64 holds every integer of this length
 
 
@@ -61,6 +62,8 @@ class Column:
         missing_as: The spellings that were read as missing.
         labels: The value labels that were read in place of other codes, by code.
         captions: Its header, and its cell in a row of units or its variable label. They may state a unit.
+        input_words: For a derived column, the ``Undecided`` words of its inputs.
+        fixed_unit: For a derived column, the unit that follows from headers and options alone.
     """
 
     kind: Kind
@@ -74,6 +77,13 @@ class Column:
     missing_as: tuple[str, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
     captions: tuple[str, ...] = ()
+    input_words: tuple[tuple[str, str, str], ...] = ()
+    fixed_unit: str = ""
+
+    @property
+    def is_derived(self) -> bool:
+        """Whether an expression computed this column."""
+        return self.position == NOT_IN_FILE
 
     @property
     def is_empty(self) -> bool:
@@ -162,7 +172,8 @@ def _convert_alone(cells: Cells, options: ReadOptions, delimiter: str, spellings
     if kind == "text":
         return _Draft(cells.name, cells)
     if kind == "date":
-        return _Draft(cells.name, _make_column("date", cells, text=convert_dates(cells, options.date_format)))
+        dates = convert_dates(cells, options.date_format, collect_spellings(options.keep, cells.name))
+        return _Draft(cells.name, _make_column("date", cells, text=dates))
     if kind == "boolean":
         return _Draft(cells.name, _make_column("boolean", cells, _convert_booleans(cells), cells.text_D))
     numbers, doubt, implied = prepare_numbers(cells, options), None, False

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection
 from contextlib import suppress
 from datetime import datetime, time, timedelta
 
 from .cells import Cells
 from .grid import Strings, flag
-from .strings import find_filled, find_matches, rewrite
+from .strings import find_among, find_filled, find_matches, rewrite
 
+UNKNOWN_DATE = "unknown"  # in place of a date on which something did happen
 SERIAL_FORMAT = "excel"  # days since the epoch of Excel's usual date system
 _SERIAL_EPOCH = datetime(1899, 12, 30)
 _TIME = r"(?:[ T,]+(\d{1,2}:\d\d(?::\d\d(?:\.\d+)?)?) ?([AaPp][Mm])?(Z|[+-]\d\d:?\d\d)?)?"
@@ -31,8 +33,8 @@ def format_date(moment: datetime) -> str:
     return moment.date().isoformat() if moment.time() == time() and not moment.tzinfo else moment.isoformat(" ")
 
 
-def convert_dates(cells: Cells, date_format: str | None) -> Strings:
-    """Return each distinct cell as ISO 8601 text, or "" if it is missing.
+def convert_dates(cells: Cells, date_format: str | None, kept: Collection[str] = ()) -> Strings:
+    """Return each distinct cell as ISO 8601 text, or "" if it is missing. A ``kept`` word is an unknown date.
 
     Raises:
         ConfigError: a cell is not a date, or the order of day and month is not evident.
@@ -47,6 +49,7 @@ def convert_dates(cells: Cells, date_format: str | None) -> Strings:
             formats = (flag("date-format", mark.join(order)) for order in (("%d", "%m", "%Y"), ("%m", "%d", "%Y")))
             raise cells.refuse(unordered, "has dates whose day and month are ambiguous", f"add {' or '.join(formats)}")
     dates = rewrite(text, present, lambda cell: _convert(cell, date_format, day_first))
+    dates = rewrite(dates, present & ~find_filled(dates) & find_among(text, kept), lambda _: UNKNOWN_DATE)
     if (wrong := present & ~find_filled(dates)).any():
         raise cells.refuse(
             wrong,

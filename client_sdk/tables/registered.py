@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -17,10 +18,13 @@ from ...plan import Name
 from ...planning.tabular import TASK_NAME
 from ...privacy.analytics.query import Column
 from ..home import SiteHome
-from .options import ReadOptions, check_option_columns, fold_name, list_inputs
+from .layout import ColumnLayout
+from .options import EVERY_COLUMN, ReadOptions, check_option_columns, fold_name, list_inputs, list_sources
+from .vocabulary import MISSING
 
 if TYPE_CHECKING:
     from .table import Table
+    from .undecided import Undecided
 
 TABULAR_TASK = TASK_NAME  # the built-in task that trains on registered tables
 
@@ -34,6 +38,7 @@ class TableEntry(Settings):
         person: The column with each record's person ID. If unset, each record counts as a different person.
         options: How to read the file.
         sha256: The digest of the file to which the row numbers in ``options.skip_rows`` refer.
+        layout: The conventions of each column, from which the site refuses a noisy study that would misread them.
     """
 
     path: str
@@ -41,6 +46,7 @@ class TableEntry(Settings):
     person: str | None = None
     options: ReadOptions = ReadOptions()
     sha256: str | None = None
+    layout: dict[str, ColumnLayout] | None = None
 
     def has_columns(self, columns: Collection[str]) -> bool:
         """Return whether all these columns may be used, whatever their case and spacing."""
@@ -93,8 +99,9 @@ class DataSettings(Settings):
             )
         if not self.tables:
             raise SiteVeto("this site has registered no table", hint="register one with 'foedus site data add FILE'")
+        allowed = {fold_name(name) for entry in self.tables.values() for name in entry.columns}
         for column in columns:
-            if not any(entry.has_columns([column]) for entry in self.tables.values()):
+            if fold_name(column) not in allowed:
                 raise SiteVeto(
                     f"this site does not allow the column {column!r}: check its spelling, or ask the site to add it",
                     hint="the site can list it in 'foedus site data add FILE --columns …'",
@@ -141,12 +148,15 @@ def read_entry(
         table = _read_columns(entry, path, spellings=spellings, isolated=True)
     except ConfigError as error:
         # The name of a column that only an expression reads, such as hiv_status, is not for the server.
-        hidden = [name for name in list_inputs(entry.options, entry.columns) if not entry.has_columns([name])]
+        allowed = set(map(fold_name, entry.columns))
+        hidden = [name for name in list_inputs(entry.options, entry.columns) if fold_name(name) not in allowed]
         if not any(repr(name) in str(error) for name in hidden):
             raise
         raise ConfigError("a column that an expression uses cannot be read", hint=f"{error}; {error.hint}") from None
     registered = {fold_name(name): table.columns[name] for name in entry.columns}
     chosen = {name: registered[fold_name(name)] for name in (entry.columns if columns is None else columns)}
+    if entry.layout is not None:
+        table = replace(table, layout={fold_name(name): one for name, one in entry.layout.items()})
     return replace(table, columns=chosen)
 
 
@@ -155,7 +165,7 @@ def describe_file(
 ) -> tuple[TableEntry, Table]:
     """Read a file that is to be registered, and return its entry and its records.
 
-    The entry fixes each column's type and unit, so that a later record cannot change how the others are read.
+    The entry fixes each column's type, unit and layout, so that a later record cannot affect the others.
 
     Raises:
         ConfigError: no column is listed, or the file cannot be read.
@@ -178,7 +188,27 @@ def describe_file(
     }
     options = options.model_copy(update={key: value | getattr(options, key) for key, value in fixed.items()})
     sha256 = sha256_file(path) if options.skip_rows else None
-    return entry.model_copy(update={"options": options, "sha256": sha256}), table.select_columns(columns)
+    from .patterns import find_layout  # needs pyarrow, whose absence ``_read_columns`` explains
+
+    table = table.select_columns(columns)
+    layout = find_layout(table, _count_words(entry, table))
+    return entry.model_copy(update={"options": options, "sha256": sha256, "layout": layout}), table
+
+
+def _count_words(entry: TableEntry, table: Table) -> dict[Undecided, int]:
+    """Count the people who have each undecided word. The table has lost those cells, so they are read again."""
+    from .undecided import list_words
+
+    words = [one for name in table.columns for one in list_words(table, name)]
+    if not words:
+        return {}
+    # All columns are read, because their headers identify the sheet and the header row.
+    sources = list_sources(entry.options, entry.columns)
+    kept = ("NA", *MISSING, *(one.word for one in words), *chain.from_iterable(entry.options.keep.values()))
+    as_text = {"types": {EVERY_COLUMN: "text"}, "keep": {EVERY_COLUMN: kept}, "derive": {}, "where": ()}
+    text_entry = entry.model_copy(update={"columns": sources, "options": entry.options.model_copy(update=as_text)})
+    cells = _read_columns(text_entry, Path(entry.path), spellings=False, isolated=True)
+    return {one: cells.count_people(cells.values(one.column) == one.word) for one in words}
 
 
 def read_unregistered(path: Path, columns: Sequence[str], person: str | None, options: ReadOptions) -> Table:

@@ -12,7 +12,6 @@ import pyarrow.compute as pc
 
 from ...errors import ConfigError
 from .columns import describe_column
-from .derived import NOT_IN_FILE
 from .dictionary.combine import count_varying
 from .grid import name_column
 from .numbers import looks_numeric
@@ -20,6 +19,7 @@ from .options import fold_name
 from .reader import list_columns
 from .registered import TableEntry, read_entry
 from .table import Table
+from .undecided import explain_all, list_undecided
 
 _MAX_SHOWN = 5
 _DECIMAL = re.compile(r"-?\d+[.,]\d+|[1-9]\d+")
@@ -64,7 +64,7 @@ def summarise_column(table: Table, name: str) -> ColumnSummary:
         ends = pc.min_max(present).as_py().values()
         shown = " to ".join(end if isinstance(end, str) else f"{end:.10g}" for end in ends)
     missing = len(values) - len(present)
-    position = "-" if column.position == NOT_IN_FILE else name_column(column.position)
+    position = "-" if column.is_derived else name_column(column.position)
     column = replace(column, unit=table.find_unit(name)) if column.kind == "number" else column
     return ColumnSummary(name, position, column.kind, missing, shown, describe_column(column))
 
@@ -75,6 +75,9 @@ def list_warnings(table: Table) -> list[str]:
     for name, column in table.columns.items():
         if num_varying := count_varying(table, name):
             warnings.append(f"{name} differs between the rows of a person (people affected: {num_varying:,})")
+        undecided = list_undecided(table, name)
+        if undecided:
+            warnings.append(f"{name} cannot be an outcome yet, because {explain_all(undecided)}")
         if column.kind == "text" and column.text_D is not None:
             distinct = pc.unique(pc.drop_null(column.text_D))
             if len(pc.unique(pc.utf8_lower(distinct))) < len(distinct):

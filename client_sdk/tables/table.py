@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +20,10 @@ from ...errors import ConfigError
 from .buffer import collect_column
 from .cells import prepare_cells
 from .columns import Column, convert_columns
+from .dates import UNKNOWN_DATE
+from .flow import Flow
 from .grid import Floats, Indices, Mask, Strings, name_column
+from .layout import ColumnLayout
 from .options import EVERY_COLUMN, Kind, ReadOptions, fold_name, get_setting
 from .parallel import map_in_threads, use_threads
 from .strings import find_among, find_filled, find_matches, list_slices, to_mask
@@ -43,6 +47,8 @@ class Table:
         people: Each record's person ID, if a registered table has a person column.
         original: Every named column as Arrow strings, uninterpreted, if that was requested.
         misfits: For each column that was coerced to a data dictionary, the records that lost their value.
+        flow: How the file's rows became these records.
+        layout: The registered layout, by folded column name. Tables that an earlier release registered have none.
     """
 
     columns: Mapping[str, Column] = field(repr=False)
@@ -54,6 +60,8 @@ class Table:
     people: npt.NDArray[Any] | None = field(default=None, repr=False)
     original: Mapping[str, Strings] = field(default_factory=dict, repr=False)
     misfits: Mapping[str, Mask] = field(default_factory=dict, repr=False)
+    flow: Flow = field(default_factory=Flow, repr=False)
+    layout: Mapping[str, ColumnLayout] | None = field(default=None, repr=False)
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -63,17 +71,30 @@ class Table:
         """The type of each column."""
         return {name: column.kind for name, column in self.columns.items()}
 
+    def get_column(self, name: str) -> Column:
+        """Return a column, or raise ``ConfigError``."""
+        if name in self.columns:
+            return self.columns[name]
+        for key, column in self.columns.items():
+            if fold_name(key) == fold_name(name):
+                return column
+        raise ConfigError(f"there is no column {name!r}", hint=f"the columns are {', '.join(map(repr, self.columns))}")
+
+    def get_layout(self, name: str) -> ColumnLayout:
+        """Return what registration recorded about a column."""
+        return (self.layout or {}).get(fold_name(name), ColumnLayout())
+
     def get_kind(self, name: str) -> Kind:
         """Return the type of a column."""
-        return self._find(name).kind
+        return self.get_column(name).kind
 
     def get_labels(self, name: str) -> Mapping[str, str]:
         """Return the value labels that were read in place of a column's codes."""
-        return self._find(name).labels
+        return self.get_column(name).labels
 
     def values(self, name: str) -> npt.NDArray[Any]:
         """Return numbers and booleans as float64 with NaN for missing values, and other types as objects with None."""
-        column = self._find(name)
+        column = self.get_column(name)
         return _expand(column, _to_objects(column.text_D) if column.numbers_D is None else column.numbers_D)
 
     def numbers(self, name: str) -> Floats:
@@ -88,7 +109,7 @@ class Table:
 
     def parse_column(self, name: str) -> Column:
         """Return a column as numbers or booleans, with the unit of its cells. Raises as ``numbers``."""
-        column = self._find(name)
+        column = self.get_column(name)
         if column.numbers_D is not None:
             return column
         assert column.text_D is not None  # noqa: S101
@@ -102,18 +123,31 @@ class Table:
 
     def find_unit(self, name: str) -> str:
         """Return the unit that an option, the cells or a caption such as "Weight (lb)" states, or ""."""
-        column = self._find(name)
+        column = self.get_column(name)
         return get_setting(self.options.units, name) or column.unit or find_stated_unit(column.captions)
+
+    def find_fixed_unit(self, name: str) -> str:
+        """Return the unit that an option or a caption states, or "". No cell affects it."""
+        column, given = self.get_column(name), get_setting(self.options.units, name)
+        if column.is_derived:
+            return given or column.fixed_unit
+        return given or find_stated_unit(column.captions)
 
     def days(self, name: str) -> Floats:
         """Return a date column as days since 1970, without the time of day and with NaN for missing values."""
-        column = self._find(name)
-        dates_D = pc.utf8_slice_codeunits(column.text_D, 0, len("2024-12-31")).cast(pa.date32())
+        column = self.get_column(name)
+        text_D = pc.if_else(pc.equal(column.text_D, UNKNOWN_DATE), None, column.text_D)
+        dates_D = pc.utf8_slice_codeunits(text_D, 0, len("2024-12-31")).cast(pa.date32())
         return _expand(column, dates_D.cast(pa.int32()).cast(pa.float64()).to_numpy(zero_copy_only=False))
+
+    def instants(self, name: str) -> Floats:
+        """Return ``days`` with the time of day as a fraction. Times that have a zone are converted to UTC."""
+        column = self.get_column(name)
+        return _expand(column, np.array([*map(_to_instant, _to_objects(column.text_D))], np.float64))
 
     def find_present(self, name: str) -> Mask:
         """Mark the records that have a value in a column."""
-        column = self._find(name)
+        column = self.get_column(name)
         if column.numbers_D is not None:
             return _expand(column, ~np.isnan(column.numbers_D))
         return _expand(column, to_mask(pc.is_valid(column.text_D)))
@@ -123,7 +157,7 @@ class Table:
 
         This keeps the codes 250.1 and 250.10 apart, and lets "ja" match "yes".
         """
-        column = self._find(name)
+        column = self.get_column(name)
         if column.numbers_D is None or column.text_D is None:
             return self.values(name)
         known, values_D = set(categories), column.numbers_D.astype(object)
@@ -139,7 +173,7 @@ class Table:
         Raises:
             ConfigError: an ID is missing or has been rounded.
         """
-        column = self._find(name)
+        column = self.get_column(name)
         assert column.text_D is not None  # noqa: S101
         text_D = column.text_D.fill_null("")
         for wrong_D, problem, fix in (
@@ -163,6 +197,14 @@ class Table:
             return None
         return np.asarray(pa.array(self.people, pa.large_string()).dictionary_encode().indices.to_numpy())
 
+    def count_people(self, marked: Mask | None = None) -> int:
+        """Return the number of people, or of those who have a marked record."""
+        if marked is None:
+            marked = np.ones(len(self), np.bool_)
+        if self.people is None:
+            return int(marked.sum())
+        return len(set(self.people[marked].tolist()))
+
     def find_first_records(self) -> Mask:
         """Mark the first record of each person."""
         if (person_R := self.index_people()) is None:
@@ -182,7 +224,7 @@ class Table:
 
     def select_columns(self, names: Sequence[str]) -> Table:
         """Return only these columns, under these names."""
-        return replace(self, columns={name: self._find(name) for name in names})
+        return replace(self, columns={name: self.get_column(name) for name in names})
 
     def to_pandas(self) -> pandas.DataFrame:
         """Return the columns as a data frame, indexed by row number. It may share memory with the table.
@@ -205,11 +247,12 @@ class Table:
             data = dict(zip(self.columns, map_in_threads(convert, self.columns.values()), strict=True))
         return pandas.DataFrame(data, index=self.rows, copy=False)
 
-    def _find(self, name: str) -> Column:
-        for key in (name, *(key for key in self.columns if fold_name(key) == fold_name(name))):
-            if key in self.columns:
-                return self.columns[key]
-        raise ConfigError(f"there is no column {name!r}", hint=f"the columns are {', '.join(map(repr, self.columns))}")
+
+def _to_instant(text: str | None) -> float:
+    if text is None or text == UNKNOWN_DATE:
+        return np.nan
+    moment = datetime.fromisoformat(text)
+    return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() / 86_400
 
 
 def _to_objects(text: Strings) -> npt.NDArray[Any]:

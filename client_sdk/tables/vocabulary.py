@@ -27,6 +27,11 @@ MISSING_UNLESS_TEXT = MISSING_NUMBERS | _split(
     "unknown|unk|not known|not recorded|not measured|not applicable|undefined|empty|blank|n/k|ka|n.b.|nr|n/r|"
     "unbekannt|inconnu|desconocido|desconhecido|sconosciuto|onbekend|brak|okänd|ukendt|ukjent"
 )
+# What programs write for an empty cell. People type the other spellings, and may mean something by them.
+WRITTEN_FOR_EMPTY = _split(
+    "#n/a|#na|#nv|#n/d|#n/b|#n/v|#saknas!|#i/t|#puuttuu!|#yok|#н/д|#n/a n/a|"
+    "|.|na|<na>|nan|-nan|nat|null|(null)|<null>|[null]|\\n|#null!"
+)
 VALUES_AMONG_TEXT = frozenset({"Na", "Nan", "Nat"})  # sodium and names; the case matters
 # Among these, or among two-letter codes, "NA" may be sodium, North America or Namibia.
 PEERS_OF_NA = r"^([a-z]{2}|k|k\+|hco3|crea|glu|crp|emea|apac|latam)$"

@@ -33,7 +33,8 @@ class Variable(Settings):
         categories: A list of names, or a table with the other spellings of each name. Case and spacing are ignored.
         optional: Whether a table may have no value at all in this column.
         combine: How a person's rows become one value: the "first" or "last" value in the file, the cell in their
-            "first-row" even if it is empty, or the "min", "max", "mean" or "sum" of the values.
+            "first-row" even if it is empty, or the "min", "max", "mean" or "sum" of the values. An outcome whose
+            rows differ needs another rule than "first". The time and event of a survival analysis need none.
     """
 
     type: Literal["number", "category", "boolean"]

@@ -12,15 +12,15 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 import numpy as np
+import pyarrow as pa
 
 from ....privacy.analytics.dictionary import Combine, Variable
 from ..columns import Column
 from ..grid import Indices, Mask
 from ..table import Table
-from .conform import find_variable
 
 
-def combine_rows(table: Table, dictionary: Mapping[str, Variable]) -> Table:
+def combine_rows(table: Table, defined: Mapping[str, Variable]) -> Table:
     """Return one record per person of a conformed table, in the order of their first rows.
 
     A column that the dictionary does not define takes each person's first value.
@@ -28,11 +28,31 @@ def combine_rows(table: Table, dictionary: Mapping[str, Variable]) -> Table:
     if (person_R := table.index_people()) is None:
         return table
     is_first_R = table.find_first_records()
-    first_P, columns = np.flatnonzero(is_first_R), {}
-    for name in table.columns:
-        variable = find_variable(dictionary, name)
-        columns[name] = _combine_column(table, name, variable.combine if variable else "first", first_P, person_R)
+    first_P = np.flatnonzero(is_first_R)
+    columns = {name: _combine_column(table, name, get_rule(defined, name), first_P, person_R) for name in table.columns}
     return replace(table.select(is_first_R), columns=columns)
+
+
+def get_rule(defined: Mapping[str, Variable], name: str) -> Combine:
+    """Return how a column's rows are combined."""
+    if name not in defined:
+        return "first"
+    return defined[name].combine
+
+
+def take_rows(column: Column, rows: Indices) -> Column:
+    """Return a column with the cells of these rows."""
+    if column.codes_R is None:
+        return replace(column, codes_R=rows)
+    return replace(column, codes_R=column.codes_R[rows])
+
+
+def clear_cells(table: Table, name: str, marked_R: Mask) -> Column:
+    """Return a column in which the marked cells are missing."""
+    column, values_R = table.columns[name], table.values(name)
+    if column.numbers_D is None:
+        return replace(column, codes_R=None, text_D=pa.array(values_R, pa.string(), mask=marked_R))
+    return replace(column, codes_R=None, numbers_D=np.where(marked_R, np.nan, values_R), text_D=None)
 
 
 def find_lost_values(table: Table, combined: Table, name: str, wrong_R: Mask) -> Mask:
@@ -45,13 +65,19 @@ def find_lost_values(table: Table, combined: Table, name: str, wrong_R: Mask) ->
 
 def count_varying(table: Table, name: str) -> int:
     """Return the number of people whose rows have different values in a column."""
-    if (person_R := table.index_people()) is None:
-        return 0
+    return int(find_varying(table, name).sum())
+
+
+def find_varying(table: Table, name: str) -> Mask:
+    """Mark the people whose rows have different values in a column."""
+    person_R = table.index_people()
+    if person_R is None:
+        return np.zeros(len(table), np.bool_)
     rows_V = np.flatnonzero(table.find_present(name))
     values_V, person_V = table.values(name)[rows_V], person_R[rows_V]
     example_P = np.zeros(person_R.max() + 1, values_V.dtype)
     example_P[person_V] = values_V
-    return int(np.count_nonzero(np.bincount(person_V[values_V != example_P[person_V]])))
+    return np.bincount(person_V[values_V != example_P[person_V]], minlength=len(example_P)) > 0
 
 
 def _combine_column(table: Table, name: str, rule: Combine, first_P: Indices, person_R: Indices) -> Column:
@@ -61,7 +87,7 @@ def _combine_column(table: Table, name: str, rule: Combine, first_P: Indices, pe
         if rule != "first-row":
             chosen_P[person_R[rows_V]] = rows_V  # any of the person's rows that has a value
             (np.minimum if rule == "first" else np.maximum).at(chosen_P, person_R[rows_V], rows_V)
-        return replace(column, codes_R=chosen_P if column.codes_R is None else column.codes_R[chosen_P])
+        return take_rows(column, chosen_P)
     values_V, person_V = table.numbers(name)[rows_V], person_R[rows_V]
     counts_P, values_P = np.bincount(person_V, minlength=len(first_P)), np.full(len(first_P), np.nan)
     if rule in ("min", "max"):

@@ -8,7 +8,7 @@ Shape suffixes: R rows, D distinct cells.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import TypeVar
 
@@ -35,20 +35,19 @@ _MIN_FRACTIONS = 20  # fewer percentages may all be under 1 by chance
 
 
 def convert_defined(
-    table: Table, dictionary: Mapping[str, Variable], convert: Callable[[Table, str, Variable], T]
+    table: Table, defined: Mapping[str, Variable], convert: Callable[[Table, str, Variable], T]
 ) -> dict[str, T]:
-    """Return the result of ``convert`` for each column that the dictionary defines.
+    """Return the result of ``convert`` for each column of ``match_definitions``.
 
     Raises:
         ConfigError: a column does not fit. The message names only the columns, and the hint has the details.
     """
     converted, problems = {}, {}
-    for name in table.columns:
-        if (variable := find_variable(dictionary, name)) is not None:
-            try:
-                converted[name] = convert(table, name, variable)
-            except ConfigError as error:
-                problems[name] = f"{name}: {error}; {error.hint}"
+    for name, variable in defined.items():
+        try:
+            converted[name] = convert(table, name, variable)
+        except ConfigError as error:
+            problems[name] = f"{name}: {error}; {error.hint}"
     if problems:
         names = ", ".join(map(repr, problems))
         subject = f"column {names} does" if len(problems) == 1 else f"columns {names} do"
@@ -56,12 +55,21 @@ def convert_defined(
     return converted
 
 
+def match_definitions(dictionary: Mapping[str, Variable], columns: Iterable[str]) -> dict[str, Variable]:
+    """Return the columns' definitions, whatever their case and spacing. Raise ``ConfigError`` if one has several."""
+    by_key: dict[str, list[Variable]] = {}
+    for name, variable in dictionary.items():
+        by_key.setdefault(fold_name(name), []).append(variable)
+    found = {column: by_key.get(fold_name(column), []) for column in columns}
+    for column, variables in found.items():
+        if len(variables) > 1:
+            raise ConfigError(f"the data dictionary defines the column {column!r} twice")
+    return {column: variables[0] for column, variables in found.items() if variables}
+
+
 def find_variable(dictionary: Mapping[str, Variable], column: str) -> Variable | None:
-    """Return a column's definition, whatever its case and spacing. Raise ``ConfigError`` if there are several."""
-    found = [variable for name, variable in dictionary.items() if fold_name(name) == fold_name(column)]
-    if len(found) > 1:
-        raise ConfigError(f"the data dictionary defines the column {column!r} twice")
-    return found[0] if found else None
+    """Return the result of ``match_definitions`` for one column."""
+    return match_definitions(dictionary, [column]).get(column)
 
 
 def conform_column(table: Table, name: str, variable: Variable) -> Column:

@@ -14,14 +14,15 @@ import numpy as np
 import tomlkit
 
 from ....privacy.analytics.cells import to_key
+from ..layout import MIN_PEOPLE
 from ..table import Table
 from .combine import count_varying
 
-MIN_PEOPLE = 10  # a category is named only if this many people have it
 MAX_CATEGORIES = 50
 _REVIEW = (
     "the draft names this table's frequent categories and the magnitude of its numbers, without differential privacy; "
-    "read it before you share it, and set the ranges and units that all sites should meet"
+    "read it before you share it, and set the ranges and units that all sites should meet; categories are in "
+    "alphabetical order, so name the event of an outcome with event_value in the analysis"
 )
 
 
@@ -42,7 +43,6 @@ def draft_dictionary(table: Table) -> tuple[dict[str, dict[str, Any]], list[str]
         elif definition := _draft_category(name, table.values(name)[present].tolist(), people, warnings):
             dictionary[name] = definition
         if name in dictionary and count_varying(table, name):
-            dictionary[name]["combine"] = "first"
             warnings.append(
                 f'{name!r} differs between the rows of a person: choose its combine, such as "max" for ever'
             )
@@ -60,6 +60,8 @@ def format_dictionary(dictionary: dict[str, dict[str, Any]]) -> str:
 
 
 def _draft_number(values: Any, unit: str) -> dict[str, Any]:
+    if set(np.unique(values).tolist()) == {0, 1}:  # a widened range would admit another site's codes 1 and 2
+        return {"type": "boolean"}
     low, high = float(values.min()), float(values.max())
     definition: dict[str, Any] = {"type": "number"} | ({"unit": unit} if unit else {})
     if not 1e-100 < (span := high - low) < 1e100:

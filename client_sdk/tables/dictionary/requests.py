@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import fcntl
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,6 +17,7 @@ from ....core.configuration import Settings, validate_json
 from ....core.files import storage_errors, write_private
 from ....errors import SiteVeto
 from ....privacy.analytics.dictionary import Variable
+from ....privacy.analytics.roles import NO_ROLES, Roles
 from ...home import SiteHome
 from ..options import fold_name
 from ..registered import load_data_settings
@@ -33,32 +33,26 @@ class _Record(Settings):
 
 
 def apply_dictionary(
-    table: Table, dictionary: Mapping[str, Variable], home: Path | None, *, strict: bool = True
+    table: Table, dictionary: Mapping[str, Variable], home: Path | None, *, strict: bool = True, roles: Roles = NO_ROLES
 ) -> Table:
     """Return the table as the dictionary defines it, with one record per person.
 
     Args:
         home: The site against whose limit the definitions count. Pass None only if no server learns the outcome.
         strict: Whether a cell that does not fit is an error. Otherwise it becomes missing; see ``Table.misfits``.
+        roles: The study's outcomes and times, spelled as in the table.
 
     Raises:
         SiteVeto: the site has checked too many definitions of a column.
-        ConfigError: a column does not fit. Only the hint has details.
+        ConfigError: a column does not fit, or an outcome or a time is ambiguous. Only the hint has details.
     """
-    from .coerce import coerce_column
-    from .combine import combine_rows, find_lost_values
-    from .conform import conform_column, convert_defined, find_variable
+    from .conform import match_definitions
+    from .prepare import prepare_table
 
-    if home is not None:
-        _record_definitions(home, {name: one for name in table.columns if (one := find_variable(dictionary, name))})
-    if strict:
-        columns = convert_defined(table, dictionary, conform_column)
-        return combine_rows(replace(table, columns={**table.columns, **columns}), dictionary)
-    coerced = convert_defined(table, dictionary, coerce_column)
-    columns = {name: column for name, (column, _) in coerced.items()}
-    combined = combine_rows(replace(table, columns={**table.columns, **columns}), dictionary)
-    misfits = {name: find_lost_values(table, combined, name, wrong_R) for name, (_, wrong_R) in coerced.items()}
-    return replace(combined, misfits=misfits)
+    defined = match_definitions(dictionary, table.columns)
+    if home is not None and defined:
+        _record_definitions(home, defined)
+    return prepare_table(table, defined, roles, strict=strict)
 
 
 def list_definitions(home: Path) -> dict[str, list[Variable]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 
+from ....privacy.analytics.roles import find_time_unit
 from ..vocabulary import UNITS
 from .conversion import are_convertible, fold_unit, is_known
 
@@ -48,3 +49,4 @@ def _list_endings(caption: str) -> Iterator[str]:
         yield from (f"{last[:cut]}/{last[cut:]}" for cut in range(1, min(len(last), 5)))
     if word := _LAST_CAPITALISED.search(last):
         yield word[0]
+    yield from filter(None, [find_time_unit(caption)])

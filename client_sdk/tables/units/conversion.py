@@ -74,6 +74,11 @@ def fold_unit(unit: str) -> str:
     return _SYNONYMS.get(text, text)
 
 
+def standardise_unit(unit: str) -> str:
+    """Return one text for all spellings of a unit."""
+    return _translate(unit) or fold_unit(unit)
+
+
 def is_known(unit: str) -> bool:
     """Return whether a unit can be converted to others."""
     return _translate(unit) is not None

@@ -1,0 +1,58 @@
+"""Refuse outcomes that a default could change.
+
+A strict check reads the cells. Any other reads only the registered layout. Messages go to the server, and hints do not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ....errors import ConfigError
+from ....privacy.analytics.cells import to_key
+from ....privacy.analytics.dictionary import Variable
+from ....privacy.analytics.roles import Roles
+from ..table import Table
+from ..undecided import explain_all, list_undecided
+from .combine import count_varying, get_rule
+
+REGISTER_AGAIN = "if the file has been corrected, add it again with 'foedus site data add'"
+
+
+def refuse_undecided(table: Table, defined: Mapping[str, Variable], roles: Roles, *, strict: bool) -> None:
+    """Raise ``ConfigError`` if an outcome of an unconverted table has words that only the site can interpret."""
+    events = [one.event for one in roles.follow_ups]
+    derived_times = [name for name in roles.all_times if table.get_column(name).is_derived]
+    for name in (*roles.outcomes, *events, *roles.inputs, *derived_times):
+        categories = {}
+        if name in defined:
+            categories = defined[name].index_spellings()
+        found = [one for one in list_undecided(table, name) if to_key(one.word) not in categories]
+        words = [one.word for one in found]
+        if not strict:
+            words = [word for word in table.get_layout(name).undecided if to_key(word) not in categories]
+        if words:
+            raise ConfigError(
+                f"the outcome {name!r} depends on cells that may or may not mean a missing value: the site must state "
+                "their meaning, as 'foedus site data show' explains",
+                hint=explain_all(found) or REGISTER_AGAIN,
+            )
+
+
+def list_without_rule(defined: Mapping[str, Variable], roles: Roles) -> list[str]:
+    """Return the outcomes for which nothing says how to combine a person's rows."""
+    unpaired = [name for name in (*roles.outcomes, *roles.inputs) if name not in roles.paired]
+    return [name for name in unpaired if get_rule(defined, name) == "first"]
+
+
+def refuse_differing(table: Table, name: str, *, strict: bool) -> None:
+    """Raise ``ConfigError`` if the rows of a person differ in a converted outcome."""
+    differs, hint = table.get_layout(name).rows == "differ", REGISTER_AGAIN
+    if strict:
+        num_people = count_varying(table, name)
+        differs, hint = num_people > 0, f"people affected: {num_people:,}"
+    if differs:
+        raise ConfigError(
+            f"the outcome {name!r} differs between the rows of a person: set its combine in the [dictionary], such as "
+            '"max" for ever, "last" or "first-row"',
+            hint=hint,
+        )

@@ -1,0 +1,77 @@
+"""Find the layout of a table that is being registered.
+
+Shape suffixes: R rows, P people, V rows that have a value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal
+
+import numpy as np
+
+from .dictionary.combine import count_varying
+from .layout import MAX_CODE, MIN_PEOPLE, ColumnLayout
+from .table import Table
+from .undecided import BLANK, Undecided, list_undecided
+
+_MIN_CODED_SHARE = 0.95
+_MAX_STATES = 10  # a column with more different values is not an event
+
+
+def find_layout(table: Table, word_counts: Mapping[Undecided, int]) -> dict[str, ColumnLayout]:
+    """Return the layout of each column that has one. ``word_counts`` gives the people who have each undecided word."""
+    layouts = {
+        name: ColumnLayout(
+            rows=_compare_rows(table, name),
+            undecided=_list_frequent_words(table, name, word_counts),
+            codes=_find_codes(table, name),
+        )
+        for name in table.columns
+    }
+    return {name: layout for name, layout in layouts.items() if layout != ColumnLayout()}
+
+
+def _list_frequent_words(table: Table, name: str, word_counts: Mapping[Undecided, int]) -> tuple[str, ...]:
+    words = set()
+    for one in list_undecided(table, name):
+        count = word_counts.get(one, 0)
+        if one.word == BLANK:
+            present_R = table.find_present(name)
+            count = min(table.count_people(present_R), table.count_people(~present_R))
+        if count >= MIN_PEOPLE:
+            words.add(one.word)
+    return tuple(sorted(words))
+
+
+def _compare_rows(table: Table, name: str) -> Literal["differ", "repeat"] | None:
+    person_R = table.index_people()
+    if person_R is None:
+        return None
+    num_varying = count_varying(table, name)
+    if num_varying >= MIN_PEOPLE:
+        return "differ"
+    present_R = table.find_present(name)
+    is_repeated_R = present_R & (np.bincount(person_R, present_R)[person_R] > 1)
+    values_R = table.values(name)
+    states = set(values_R[is_repeated_R].tolist())
+    if len(states) > _MAX_STATES:
+        return None
+    # The absence of an event repeats in every table of visits, so it takes two repeated values.
+    counts = [table.count_people(is_repeated_R & (values_R == state)) for state in states]
+    if sum(count >= MIN_PEOPLE + num_varying for count in counts) < 2:
+        return None
+    return "repeat"
+
+
+def _find_codes(table: Table, name: str) -> tuple[int, int] | None:
+    if table.get_kind(name) not in ("number", "boolean"):
+        return None
+    values_R = table.numbers(name)
+    codes = [code for code in range(MAX_CODE + 1) if table.count_people(values_R == code) >= MIN_PEOPLE]
+    if len(codes) < 2:
+        return None
+    num_coded = np.isin(values_R, range(codes[0], codes[-1] + 1)).sum()
+    if num_coded < _MIN_CODED_SHARE * table.find_present(name).sum():
+        return None
+    return codes[0], codes[-1]
