@@ -209,7 +209,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("ContributionHeader", "ephemeral_key commitments boxes", KEYS),
     ("ContributionHeader", "allowed limits", POLICY),
     ("ContributionHeader", "sha256 signature", SHARED_UPDATE),
-    ("MemberMessage", "job_sha256 chunk prepared progress report", SERVICE),
+    ("MemberMessage", "job_sha256 instance chunk prepared progress report", SERVICE),
     ("MemberRefusal", "code reason", SERVICE),
     ("MemberReport", "job_digest position outcome reason accused step evidence dropped distances", SERVICE),
     ("MemberReport", "share_digests locked lock_signature weights", SERVICE),

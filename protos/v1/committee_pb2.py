@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from foedus.protos.v1 import common_pb2 as foedus_dot_protos_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n foedus/protos/v1/committee.proto\x12\tfoedus.v1\x1a\x1d\x66oedus/protos/v1/common.proto\"\xb7\x01\n\rMemberMessage\x12\x14\n\njob_sha256\x18\x01 \x01(\tH\x00\x12!\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x10.foedus.v1.ChunkH\x00\x12\x12\n\x08prepared\x18\x03 \x01(\x08H\x00\x12\x12\n\x08progress\x18\x04 \x01(\x04H\x00\x12\x10\n\x06report\x18\x05 \x01(\x0cH\x00\x12+\n\x07refusal\x18\x06 \x01(\x0b\x32\x18.foedus.v1.MemberRefusalH\x00\x42\x06\n\x04\x62ody\"-\n\rMemberRefusal\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"3\n\x08JobEvent\x12\x0f\n\x05start\x18\x01 \x01(\x08H\x00\x12\x0e\n\x04lost\x18\x02 \x01(\rH\x00\x42\x06\n\x04\x62ody\"a\n\x0bLinkMessage\x12\'\n\x06header\x18\x01 \x01(\x0b\x32\x15.foedus.v1.LinkHeaderH\x00\x12!\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x10.foedus.v1.ChunkH\x00\x42\x06\n\x04\x62ody\".\n\nLinkHeader\x12\x12\n\njob_sha256\x18\x01 \x01(\t\x12\x0c\n\x04peer\x18\x02 \x01(\r2\x84\x01\n\tCommittee\x12;\n\x06\x41ttend\x12\x18.foedus.v1.MemberMessage\x1a\x13.foedus.v1.JobEvent(\x01\x30\x01\x12:\n\x04Link\x12\x16.foedus.v1.LinkMessage\x1a\x16.foedus.v1.LinkMessage(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n foedus/protos/v1/committee.proto\x12\tfoedus.v1\x1a\x1d\x66oedus/protos/v1/common.proto\"\xc9\x01\n\rMemberMessage\x12\x14\n\njob_sha256\x18\x01 \x01(\tH\x00\x12!\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x10.foedus.v1.ChunkH\x00\x12\x12\n\x08prepared\x18\x03 \x01(\x08H\x00\x12\x12\n\x08progress\x18\x04 \x01(\x04H\x00\x12\x10\n\x06report\x18\x05 \x01(\x0cH\x00\x12+\n\x07refusal\x18\x06 \x01(\x0b\x32\x18.foedus.v1.MemberRefusalH\x00\x12\x10\n\x08instance\x18\x07 \x01(\x06\x42\x06\n\x04\x62ody\"-\n\rMemberRefusal\x12\x0c\n\x04\x63ode\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"L\n\x08JobEvent\x12\x0f\n\x05start\x18\x01 \x01(\x08H\x00\x12\x0e\n\x04lost\x18\x02 \x01(\rH\x00\x12\x17\n\rresume_offset\x18\x03 \x01(\x04H\x00\x42\x06\n\x04\x62ody\"a\n\x0bLinkMessage\x12\'\n\x06header\x18\x01 \x01(\x0b\x32\x15.foedus.v1.LinkHeaderH\x00\x12!\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x10.foedus.v1.ChunkH\x00\x42\x06\n\x04\x62ody\".\n\nLinkHeader\x12\x12\n\njob_sha256\x18\x01 \x01(\t\x12\x0c\n\x04peer\x18\x02 \x01(\r2\x84\x01\n\tCommittee\x12;\n\x06\x41ttend\x12\x18.foedus.v1.MemberMessage\x1a\x13.foedus.v1.JobEvent(\x01\x30\x01\x12:\n\x04Link\x12\x16.foedus.v1.LinkMessage\x1a\x16.foedus.v1.LinkMessage(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -23,15 +23,15 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'foedus.protos.v1.committee_
 if _descriptor._USE_C_DESCRIPTORS == False:
   DESCRIPTOR._options = None
   _globals['_MEMBERMESSAGE']._serialized_start=79
-  _globals['_MEMBERMESSAGE']._serialized_end=262
-  _globals['_MEMBERREFUSAL']._serialized_start=264
-  _globals['_MEMBERREFUSAL']._serialized_end=309
-  _globals['_JOBEVENT']._serialized_start=311
-  _globals['_JOBEVENT']._serialized_end=362
-  _globals['_LINKMESSAGE']._serialized_start=364
-  _globals['_LINKMESSAGE']._serialized_end=461
-  _globals['_LINKHEADER']._serialized_start=463
-  _globals['_LINKHEADER']._serialized_end=509
-  _globals['_COMMITTEE']._serialized_start=512
-  _globals['_COMMITTEE']._serialized_end=644
+  _globals['_MEMBERMESSAGE']._serialized_end=280
+  _globals['_MEMBERREFUSAL']._serialized_start=282
+  _globals['_MEMBERREFUSAL']._serialized_end=327
+  _globals['_JOBEVENT']._serialized_start=329
+  _globals['_JOBEVENT']._serialized_end=405
+  _globals['_LINKMESSAGE']._serialized_start=407
+  _globals['_LINKMESSAGE']._serialized_end=504
+  _globals['_LINKHEADER']._serialized_start=506
+  _globals['_LINKHEADER']._serialized_end=552
+  _globals['_COMMITTEE']._serialized_start=555
+  _globals['_COMMITTEE']._serialized_end=687
 # @@protoc_insertion_point(module_scope)

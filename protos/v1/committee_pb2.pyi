@@ -6,20 +6,22 @@ from typing import ClassVar as _ClassVar, Mapping as _Mapping, Optional as _Opti
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class MemberMessage(_message.Message):
-    __slots__ = ("job_sha256", "chunk", "prepared", "progress", "report", "refusal")
+    __slots__ = ("job_sha256", "chunk", "prepared", "progress", "report", "refusal", "instance")
     JOB_SHA256_FIELD_NUMBER: _ClassVar[int]
     CHUNK_FIELD_NUMBER: _ClassVar[int]
     PREPARED_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     REPORT_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    INSTANCE_FIELD_NUMBER: _ClassVar[int]
     job_sha256: str
     chunk: _common_pb2.Chunk
     prepared: bool
     progress: int
     report: bytes
     refusal: MemberRefusal
-    def __init__(self, job_sha256: _Optional[str] = ..., chunk: _Optional[_Union[_common_pb2.Chunk, _Mapping]] = ..., prepared: bool = ..., progress: _Optional[int] = ..., report: _Optional[bytes] = ..., refusal: _Optional[_Union[MemberRefusal, _Mapping]] = ...) -> None: ...
+    instance: int
+    def __init__(self, job_sha256: _Optional[str] = ..., chunk: _Optional[_Union[_common_pb2.Chunk, _Mapping]] = ..., prepared: bool = ..., progress: _Optional[int] = ..., report: _Optional[bytes] = ..., refusal: _Optional[_Union[MemberRefusal, _Mapping]] = ..., instance: _Optional[int] = ...) -> None: ...
 
 class MemberRefusal(_message.Message):
     __slots__ = ("code", "reason")
@@ -30,12 +32,14 @@ class MemberRefusal(_message.Message):
     def __init__(self, code: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class JobEvent(_message.Message):
-    __slots__ = ("start", "lost")
+    __slots__ = ("start", "lost", "resume_offset")
     START_FIELD_NUMBER: _ClassVar[int]
     LOST_FIELD_NUMBER: _ClassVar[int]
+    RESUME_OFFSET_FIELD_NUMBER: _ClassVar[int]
     start: bool
     lost: int
-    def __init__(self, start: bool = ..., lost: _Optional[int] = ...) -> None: ...
+    resume_offset: int
+    def __init__(self, start: bool = ..., lost: _Optional[int] = ..., resume_offset: _Optional[int] = ...) -> None: ...
 
 class LinkMessage(_message.Message):
     __slots__ = ("header", "chunk")

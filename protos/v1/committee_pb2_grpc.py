@@ -32,8 +32,8 @@ class CommitteeServicer(object):
     """
 
     def Attend(self, request_iterator, context):
-        """A member's control stream, served by the server. A member whose stream ends early is lost. The server ends the
-        stream when the job is over.
+        """A member's control stream, served by the server. The server ends the stream when the job is over. From protocol 3
+        on, a member's new stream replaces its previous one. Before, a member whose stream ends early is lost.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -41,7 +41,8 @@ class CommitteeServicer(object):
 
     def Link(self, request_iterator, context):
         """End-to-end encrypted frames between two members. The server joins the calls that they make to each other. A site
-        that accepts inbound connections also serves this directly.
+        that accepts inbound connections also serves this directly. From protocol 3 on, a new call replaces the previous
+        one, and ends the other member's call too.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -10,7 +10,7 @@ from typing import BinaryIO
 import grpc
 
 from ...core.files import storage_errors
-from ...errors import AccessDenied, FoedusError, ProtocolError
+from ...errors import ConnectionFailed, FoedusError, ProtocolError
 from ...privacy.committee.member.links import LinkMessages, read_link_header, serve_link
 from ...privacy.committee.protocol.output import max_output_bytes
 from ...privacy.committee.protocol.report import MemberReport
@@ -19,7 +19,7 @@ from ...protos.chunks import ChunkView, decode_link_message, decode_member_messa
 from ...protos.incoming import receive_next
 from ...protos.v1 import committee_pb2
 from ..federation import Federation
-from ..protection.committee.relay import MemberState, RunningJob
+from ..protection.committee.relay import Events, MemberState, RunningJob
 from .access import AccessControl, Caller, Context, caller
 
 SERVICE = committee_pb2.DESCRIPTOR.services_by_name["Committee"].full_name
@@ -51,18 +51,19 @@ class CommitteeService:
         if first is None or isinstance(first, ChunkView) or not first.job_sha256:
             raise ProtocolError("a committee member's stream must begin with the job's digest")
         running, member = self._fed.committee_relay.find_member(first.job_sha256, who.name)
-        if member.attending or member.ended:
-            raise AccessDenied(f"{who.name!r} has already joined or left this committee job")
-        member.attending = True
-        # Rounds of a small model can follow each other faster than the rate limit allows.
-        self._access.grant(who, _CALLS_PER_JOB + len(running.uploads))
-        reader = asyncio.create_task(self._read(running, member, who, request_iterator))
+        is_first = member.instance is None
+        events = running.attach(member, first.instance)
+        if is_first:  # rounds of a small model can follow each other faster than the rate limit allows
+            self._access.grant(who, _CALLS_PER_JOB + len(running.uploads))
+        reader = asyncio.create_task(self._read(running, member, events, who, request_iterator))
         try:
-            while (event := await member.events.get()) is not None:
+            while (event := await events.get()) is not None:
                 yield event
         finally:
             reader.cancel()
-            running.mark_absent(member, "was disconnected")
+            running.detach(member, events)
+        if member.events is not events:  # a normal end would say that the job is over
+            raise ConnectionFailed("a newer stream of the same member has replaced this one")
 
     async def Link(self, request_iterator: LinkMessages, context: Context) -> AsyncIterator[bytes]:
         """Relay frames between the caller and another member of its job."""
@@ -82,21 +83,26 @@ class CommitteeService:
                 self._fed.activity.count_upload(member.name, running.work, len(message.data))
             yield message
 
-    async def _read(self, running: RunningJob, member: MemberState, who: Caller, messages: MemberMessages) -> None:
+    async def _read(
+        self, running: RunningJob, member: MemberState, events: Events, who: Caller, messages: MemberMessages
+    ) -> None:
         limit = max_output_bytes(running.job)
         try:
-            with storage_errors(f"writing {member.output}"), member.output.open("wb") as output:
+            with storage_errors(f"writing {member.output}"), member.output.open("ab") as output:
+                output.truncate(member.output_bytes)
                 async for message in messages:
-                    if member.ended:
+                    if member.has_left or member.events is not events:
                         return
                     self._fed.registry.authorise(who.identity, who.key_sha256)  # the caller may be revoked mid-stream
-                    if isinstance(message, ChunkView):
-                        self._write_output(member, output, message, limit if running.started else 0)
-                        self._fed.activity.count_upload(member.name, running.work, len(message.data))
-                    else:
+                    if not isinstance(message, ChunkView):
                         await self._access.throttle(who)
                         _handle(running, member, message)
-            running.mark_absent(member, "was disconnected")
+                    elif member.ended:
+                        raise ProtocolError("a committee member sent output after its report")
+                    else:
+                        self._write_output(member, output, message, limit if running.started else 0)
+                        self._fed.activity.count_upload(member.name, running.work, len(message.data))
+            running.detach(member, events)
         except FoedusError as error:
             running.mark_failed(member, error)
 
@@ -113,6 +119,8 @@ def _handle(running: RunningJob, member: MemberState, message: committee_pb2.Mem
     match message.WhichOneof("body"):
         case "prepared":
             running.mark_prepared(member)
+        case "progress" if member.ended:
+            pass  # it would count as the job's progress
         case "progress":
             member.progress = max(member.progress, message.progress)
         case "refusal":

@@ -26,6 +26,7 @@ class Proxy:
         swallow_up: drop what the site sends.
         up_to: pass on to the server no more than makes ``num_up`` this; the rest waits.
         refuse: hang up on new connections.
+        half_open: never end a connection to the server, so that only the site notices a reset.
         cut_after: reset every connection whenever so many bytes more have passed, in both directions together.
         num_up, num_down: bytes passed on, to and from the server.
         num_cuts: how often ``cut_after`` was reached.
@@ -39,6 +40,7 @@ class Proxy:
     swallow_up: bool = False
     up_to: float = float("inf")
     refuse: bool = False
+    half_open: bool = False
     cut_after: float = float("inf")
     port: int = 0
     num_up: int = 0
@@ -104,12 +106,16 @@ class Proxy:
             if self.refuse:
                 return
             far_reader, far = await asyncio.open_connection("127.0.0.1", self.target_port, limit=BLOCK_BYTES)
-            self._writers.add(far)
+            if not self.half_open:
+                self._writers.add(far)
             async with asyncio.TaskGroup() as both:
                 both.create_task(self._pump("up", reader, far))
                 both.create_task(self._pump("down", far_reader, writer))
         except* OSError:
-            pass
+            if self.half_open:
+                writer.transport.abort()
+                with suppress(asyncio.CancelledError):  # when the proxy stops
+                    await asyncio.Event().wait()
         finally:
             for end in filter(None, (writer, far)):
                 self._writers.discard(end)

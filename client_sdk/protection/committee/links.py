@@ -4,31 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import grpc
 from google.protobuf.message import Message
 
 from ....core.logs import log_event
-from ....errors import AccessDenied, ConnectionFailed, FoedusError
+from ....errors import AccessDenied, ConnectionFailed, FoedusError, RateLimited
 from ....privacy.committee.member.links import Frame, Link, PipeEnd, open_pipe, read_frame
+from ....privacy.committee.member.resumable import PERMANENT_ERRORS, RETRY_SECONDS
 from ....privacy.peers.records import SERVER_NAME, PeerRecord
-from ....privacy.pki.certificates import peer_name
 from ....protos.chunks import decode_link_message, encode_upload_chunk, serialise_upload
 from ....protos.v1 import committee_pb2
-from ...home import SiteHome
 from ...transport.rpc import translate_rpc_errors
 from ...transport.transfer import Connect
+from .direct_channels import DirectChannel, DirectChannels
 
 log = logging.getLogger(__name__)
 
 LINK: Final = "/foedus.v1.Committee/Link"
 DIAL_SECONDS: Final = 5.0
-AVOID_SECONDS: Final = 3600.0  # time for which the relay replaces a direct link that has failed
+MAX_DIALS: Final = 2  # per peer and job; the relay replaces a direct link that keeps breaking
 _ACCEPTED: Final = b"\1"  # a listener's first frame
 
 
@@ -98,6 +99,7 @@ class _ChosenLink:
 
     link: Link
     first: Frame | None
+    closed: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def send(self, frame: Frame) -> None:
         await self.link.send(frame)
@@ -108,57 +110,130 @@ class _ChosenLink:
 
     def close(self) -> None:
         self.link.close()
+        self.closed.set()
+
+
+class _InboundRoutes:
+    """The connections of a peer that chooses the route. The latest one to carry a frame replaces the one before."""
+
+    def __init__(self, open_relay: Callable[[], Awaitable[Link]]) -> None:
+        self._open_relay = open_relay
+        self._chosen: _ChosenLink | None = None
+        self._arrived = asyncio.Event()
+        self._pipe: PipeEnd | None = None
+        self._direct: asyncio.Task[None] | None = None
+        self._relayed: asyncio.Task[None] | None = None
+
+    async def connect(self) -> Link:
+        """Wait for the peer's next connection."""
+        if self._relayed is None:
+            self._relayed = asyncio.create_task(self._watch_relay())
+        await self._arrived.wait()
+        self._arrived.clear()
+        assert self._chosen is not None  # noqa: S101
+        return self._chosen
+
+    async def accept(self) -> Link:
+        """Return the link for the peer's call to the listener, and end its previous call."""
+        self._close_direct()
+        self._pipe, far = open_pipe()
+        self._direct = asyncio.create_task(self._watch_direct(self._pipe))
+        await self._pipe.send(_ACCEPTED)
+        return far
+
+    def close(self) -> None:
+        """Close both routes."""
+        self._close_direct()
+        if self._relayed is not None:
+            self._relayed.cancel()
+
+    def _close_direct(self) -> None:
+        if self._pipe is not None:
+            self._pipe.abort()
+        if self._direct is not None:
+            self._direct.cancel()
+
+    async def _watch_direct(self, link: Link) -> None:
+        with suppress(ConnectionFailed):
+            await self._offer(link)
+
+    async def _watch_relay(self) -> None:
+        """Keep a call to the relay open, since the peer may notice first that the direct link is dead."""
+        while True:
+            try:
+                await self._offer(await self._open_relay())
+            except FoedusError as error:
+                if isinstance(error, PERMANENT_ERRORS):
+                    return
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _offer(self, link: Link) -> None:
+        with closing(link):
+            chosen = _ChosenLink(link, await link.receive())
+            if self._chosen is not None:
+                self._chosen.close()
+            self._chosen = chosen
+            self._arrived.set()
+            await chosen.closed.wait()
 
 
 @dataclass(slots=True)
 class JobLinks:
-    """This site's links in one job.
+    """This site's connections to the other members of one job.
 
     Of two members, one chooses the route: it dials the other's listener, and calls the relay if that fails. The other
-    waits on both routes, and uses the one on which the first frame arrives.
+    waits on both routes.
 
     Attributes:
         records: The members' verified records, by position.
         relay: Returns the current channel to the server.
-        failed_at: When a direct link to each address last failed, in monotonic seconds. Shared between jobs.
+        resumes: Whether the job goes on after a connection breaks.
     """
 
-    home: SiteHome
     job_sha256: str
     records: tuple[PeerRecord, ...]
     position: int
     relay: Connect
-    failed_at: dict[str, float]
-    _channels: list[grpc.aio.Channel] = field(default_factory=list)
-    _inbound: dict[int, PipeEnd] = field(default_factory=dict)
-    _unclaimed: dict[str, PipeEnd] = field(default_factory=dict)
+    direct: DirectChannels
+    resumes: bool
+    _channels: dict[int, DirectChannel] = field(default_factory=dict)
+    _inbound: dict[str, _InboundRoutes] = field(default_factory=dict)
+    _dials_left: Counter[int] = field(default_factory=Counter)
 
     def __post_init__(self) -> None:
         for peer, record in enumerate(self.records):
             if self._dials(peer, self.position):
-                self._inbound[peer], self._unclaimed[record.site] = open_pipe()
+                self._inbound[record.site] = _InboundRoutes(partial(self._open_relay, peer))
+            elif self._dials(self.position, peer) and self.direct.may_dial(record):
+                self._dials_left[peer] = MAX_DIALS
 
     async def connect(self, peer: int) -> Link:
-        """Open the link to the member at a position."""
-        if peer in self._inbound:
-            return await self._await_choice(peer)
-        direct = await self._dial(peer) if self._dials(self.position, peer) else None
-        return direct or await RpcLink(self.relay()).open(self.job_sha256, peer)
+        """Open a connection to the member at a position, in place of any earlier one."""
+        record = self.records[peer]
+        if record.site in self._inbound:
+            return await self._inbound[record.site].connect()
+        await self._close_channel(peer)
+        while self._dials_left[peer]:
+            self._dials_left[peer] -= 1
+            try:
+                return await self._dial(peer)
+            except FoedusError as error:
+                self._note_failure(peer, error)
+                await self._close_channel(peer)
+        return await self._open_relay(peer)
 
     async def accept(self, site: str) -> Link:
         """Return the link for a member that has dialled this site's listener, or raise AccessDenied."""
-        if site not in self._unclaimed:
+        if site not in self._inbound:
             raise AccessDenied(f"this site expects no committee link from {site!r} in this job")
-        end = self._unclaimed.pop(site)
-        await self._inbound[[record.site for record in self.records].index(site)].send(_ACCEPTED)
-        return end
+        return await self._inbound[site].accept()
 
     async def close(self) -> None:
-        """Close the direct connections."""
-        for end in self._inbound.values():
-            end.close()
-        for channel in self._channels:
-            await channel.close(None)
+        """End the inbound links, and keep the direct channels for the next job."""
+        for routes in self._inbound.values():
+            routes.close()
+        for channel in self._channels.values():
+            await self.direct.keep(channel)
 
     def _dials(self, caller: int, listener: int) -> bool:
         one, other = self.records[caller], self.records[listener]
@@ -166,42 +241,33 @@ class JobLinks:
             return False
         return not one.address or caller < listener
 
-    async def _dial(self, peer: int) -> Link | None:
-        record = self.records[peer]
-        recently_failed = time.monotonic() < self.failed_at.get(record.address, -AVOID_SECONDS) + AVOID_SECONDS
-        # Without a pinned roster key, the server could name any address.
-        if recently_failed or self.home.pinned_roster_key() is None:
-            return None
+    async def _open_relay(self, peer: int) -> Link:
+        return await RpcLink(self.relay()).open(self.job_sha256, peer)
 
-        def note_failure() -> None:
-            self.failed_at[record.address] = time.monotonic()
+    async def _dial(self, peer: int) -> Link:
+        def note_break() -> None:
+            if not self.resumes:  # the break costs the job
+                self.direct.avoid(self.records[peer])
 
+        self._channels[peer] = await self.direct.take(self.records[peer])
         try:
-            self._channels.append(self.home.credentials().channel(record.address, peer_name(record.site)))
             async with asyncio.timeout(DIAL_SECONDS):
-                link = await RpcLink(self._channels[-1], note_failure).open(self.job_sha256, peer)
+                link = await RpcLink(self._channels[peer].channel, note_break).open(self.job_sha256, peer)
                 await link.receive()
-        except (FoedusError, TimeoutError) as error:
-            note_failure()
-            reason = str(error) or f"no answer within {DIAL_SECONDS:g} s"
-            log_event(log, "peer_not_reached", peer=record.site, address=record.address, reason=reason)
-            return None
+        except TimeoutError:
+            raise ConnectionFailed(f"no answer within {DIAL_SECONDS:g} s") from None
         return link
 
-    async def _await_choice(self, peer: int) -> Link:
-        links: list[Link] = [self._inbound[peer], await RpcLink(self.relay()).open(self.job_sha256, peer)]
-        reads = [asyncio.create_task(link.receive()) for link in links]
-        try:
-            for read in asyncio.as_completed(reads):
-                try:
-                    await read
-                except FoedusError:
-                    continue
-                index = next(i for i, task in enumerate(reads) if task.done() and task.exception() is None)
-                return _ChosenLink(links.pop(index), reads[index].result())
-            raise ConnectionFailed("both the direct link and the relay were closed")
-        finally:
-            for task in reads:
-                task.cancel()
-            for link in links:
-                link.close()
+    def _note_failure(self, peer: int, error: FoedusError) -> None:
+        """Give up dialling a peer in this job, and in later ones if its listener was never reached."""
+        record = self.records[peer]
+        if peer in self._channels and self._channels[peer].is_reused:  # it may have died while it was idle
+            return
+        was_first = self._dials_left.pop(peer) == MAX_DIALS - 1
+        if was_first and not isinstance(error, AccessDenied | RateLimited):
+            self.direct.avoid(record)
+        log_event(log, "peer_not_reached", peer=record.site, address=record.address, reason=str(error))
+
+    async def _close_channel(self, peer: int) -> None:
+        if peer in self._channels:
+            await self._channels.pop(peer).channel.close(None)

@@ -6,12 +6,13 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
 from ....core.configuration import load
 from ....core.logs import log_event
-from ....errors import AccessDenied, FoedusError, RateLimited, SiteVeto
+from ....errors import AccessDenied, ConnectionFailed, FoedusError, RateLimited, SiteVeto
 from ....privacy.committee.member.channel import MemberChannel
 from ....privacy.committee.member.links import Link
 from ....privacy.committee.member.locks import StageLocks
@@ -24,16 +25,20 @@ from ...policy import Policy, check_membership
 from ...storage.secagg_store import SecAggStore
 from ...transport.transfer import Connect
 from .attendance import Attendance
+from .contribution_files import ContributionFiles
+from .direct_channels import DirectChannels
 from .identity import CandidateIdentity
 from .links import JobLinks
 from .rosters import verify_rosters
-from .upload_cache import UploadCache, fetch_uploads
+from .upload_cache import UploadCache, fetch_uploads, reuse_own_upload
 
 log = logging.getLogger(__name__)
 
 MAX_RUNS: Final = 4  # runs with a job at this site at one time; each job has its own thread and buffers
 MAX_REQUESTS: Final = 16  # requests in progress, including those that are being refused or replaced
 UPKEEP_SECONDS: Final = 60.0
+EARLY_LINK_SECONDS: Final = 3.0  # for which a peer's call waits for its job to arrive; less than ``DIAL_SECONDS``
+LEAVE_SECONDS: Final = 1.0  # to tell the server that it need not wait for this member to reconnect
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,8 +64,12 @@ class CommitteeMember:
     _requests: dict[str, asyncio.Task[None]] = field(default_factory=dict)  # by the job's SHA-256
     _active: dict[str, _ActiveJob] = field(default_factory=dict)  # by run
     _links: dict[str, JobLinks] = field(default_factory=dict)  # by the job's SHA-256
-    _failed_at: dict[str, float] = field(default_factory=dict)
+    _links_added: asyncio.Event = field(default_factory=asyncio.Event)
+    _direct: DirectChannels = field(init=False)
     _announced: CommitteeKeys = field(default_factory=CommitteeKeys)
+
+    def __post_init__(self) -> None:
+        self._direct = DirectChannels(self.home)
 
     @property
     def _uploads(self) -> UploadCache:
@@ -113,6 +122,11 @@ class CommitteeMember:
 
     async def accept_link(self, site: str, job_sha256: str) -> Link:
         """Return the link for a member that has dialled this site's listener, or raise AccessDenied."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(EARLY_LINK_SECONDS):
+                while job_sha256 not in self._links:
+                    self._links_added.clear()
+                    await self._links_added.wait()
         if job_sha256 not in self._links:
             raise AccessDenied(f"this site is not a member of a running committee job {job_sha256[:12]!r}")
         return await self._links[job_sha256].accept(site)
@@ -120,15 +134,14 @@ class CommitteeMember:
     async def interrupt(self) -> None:
         """Stop all jobs for shutdown."""
         await _cancel(list(self._requests.values()))
+        await self._direct.close()
 
     async def _attend(self, sha256: str, request: CommitteeRequest) -> None:
-        """Serve until the server ends the job or the stream breaks. No failure of a job stops the site."""
-        attendance = Attendance(self.connect())
-        tasks: list[asyncio.Task[None]] = []
+        """Serve until the server ends the job or stays unreachable. No failure of a job stops the site."""
+        attendance = Attendance(self.connect, sha256, resumes=_resumes_links(request))
+        attending = asyncio.create_task(attendance.run(request.silence_seconds))
+        tasks = [attending, asyncio.create_task(self._serve(sha256, request, attendance))]
         try:
-            await attendance.join(sha256)
-            work = (attendance.follow(), attendance.report_progress(), self._serve(sha256, request, attendance))
-            tasks += map(asyncio.create_task, work)
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             for task in tasks[:1] if tasks[0] in done else done:
                 if not task.cancelled():
@@ -137,8 +150,12 @@ class CommitteeMember:
             if not (attendance.reported and isinstance(error, FoedusError)):
                 log_event(log, "committee_job_failed", logging.WARNING, error)
         finally:
-            attendance.close()
-            await _cancel(tasks)
+            try:
+                if attendance.resumes and not attending.done():
+                    attendance.refuse(ConnectionFailed("the site has stopped serving"))
+                    await asyncio.wait({attending}, timeout=LEAVE_SECONDS)
+            finally:
+                await _cancel(tasks)
 
     async def _serve(self, sha256: str, request: CommitteeRequest, attendance: Attendance) -> None:
         """Compute a job or refuse it, then wait to be cancelled."""
@@ -148,7 +165,7 @@ class CommitteeMember:
             await self._compute(sha256, job, position, private_key, request.silence_seconds, attendance)
         except FoedusError as error:
             log_event(log, "committee_job_refused", logging.WARNING, error)
-            await attendance.refuse(error)
+            attendance.refuse(error)
             await asyncio.sleep(request.silence_seconds)  # closing the stream now could discard the refusal
 
     def _verify(self, encoded: bytes) -> tuple[CommitteeJob, int, Secret]:
@@ -186,14 +203,31 @@ class CommitteeMember:
         attendance: Attendance,
     ) -> None:
         folder, descriptor = self._uploads.prepare(job), job.descriptor
-        uploads = await fetch_uploads(job, folder, self.connect, attendance.count_download)
+        uploads = {header.sha256.hex(): folder / header.sha256.hex() for header in job.headers}
         locks = StageLocks(self.home.committee_locks)
         member = Membership(job, position, self.identity.peer.signer(), private_key, locks, uploads, folder / "output")
         channel = attendance.channel = MemberChannel(position, silence_seconds, large_frames=job.is_checked)
-        links = self._links[sha256] = JobLinks(self.home, sha256, job.records, position, self.connect, self._failed_at)
+        channel.awaits_start = True
+        links = JobLinks(sha256, job.records, position, self.connect, self._direct, job.resumes_links)
+        self._links[sha256] = links
+        self._links_added.set()
+
+        async def wait_for_start() -> None:
+            if not job.resumes_links:
+                await attendance.started.wait()
+
+        async def connect(peer: int) -> Link:
+            await wait_for_start()
+            return await links.connect(peer)
+
+        async def prepare() -> None:
+            reuse_own_upload(job, ContributionFiles(self.home.contributions), folder)
+            await fetch_uploads(job, folder, self.connect, attendance.count_download)
+            attendance.mark_prepared()
+            await wait_for_start()
+
         try:
-            await attendance.wait_for_start()
-            async with compute(member, channel, links.connect) as report:
+            async with compute(member, channel, connect, prepare) as report:
                 log_event(
                     log,
                     "committee_job_computed",
@@ -204,12 +238,19 @@ class CommitteeMember:
                     outcome=report.outcome.name.lower(),
                     reason=report.reason,
                 )
-                await attendance.deliver(report, member.output)
+                attendance.deliver(report, member.output)
                 await asyncio.Event().wait()
         finally:
             del self._links[sha256]
             member.output.unlink(missing_ok=True)
             await links.close()
+
+
+def _resumes_links(request: CommitteeRequest) -> bool:
+    try:
+        return CommitteeJob.from_bytes(request.job).resumes_links
+    except FoedusError:  # the job will be refused
+        return False
 
 
 async def _cancel(tasks: Collection[asyncio.Task[None]]) -> None:

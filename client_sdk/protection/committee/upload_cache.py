@@ -12,15 +12,20 @@ from pathlib import Path
 from typing import Final
 
 from ....core.files import private_folder, storage_errors
-from ....errors import CorruptTransfer, RateLimited
+from ....errors import CorruptTransfer, FoedusError, ProtocolError, RateLimited
+from ....privacy.committee.member.resumable import PERMANENT_ERRORS
 from ....privacy.committee.protocol.contribution import contribution_bytes
+from ....privacy.committee.protocol.header import ContributionHeader
 from ....privacy.committee.protocol.job import CommitteeJob
 from ....protos.bounds import require_identifier
 from ...peers.inbox import forget_rounds
 from ...transport.backoff import Backoff
 from ...transport.transfer import Connect, ProgressCallback, download
+from .contribution_files import HEADER, UPLOAD, ContributionFiles
 
 PARALLEL_DOWNLOADS: Final = 4
+PARALLEL_SMALL_DOWNLOADS: Final = 16  # with four jobs, still within the server's default limit on open calls
+SMALL_BYTES: Final = 1 << 20
 KEEP_SECONDS: Final = 86_400.0  # for a round whose release this site missed
 # These stay well within the server's default rate limit, which also counts this site's heartbeats.
 _BURST_CALLS: Final = 32
@@ -62,15 +67,28 @@ class UploadCache:
                     shutil.rmtree(run)
 
 
+def reuse_own_upload(job: CommitteeJob, contributions: ContributionFiles, folder: Path) -> None:
+    """Link this site's contribution into the job's folder if the job lists it. ``fetch_uploads`` checks its digest."""
+    pattern = contributions.locate(job.descriptor.run, job.descriptor.round, "*")
+    with suppress(OSError, ProtocolError):  # it is then downloaded like the others
+        for own in pattern.parent.glob(pattern.name):
+            header = ContributionHeader.from_bytes((own / HEADER).read_bytes())
+            if header in job.headers:
+                (folder / header.sha256.hex()).hardlink_to(own / UPLOAD)
+
+
 async def fetch_uploads(job: CommitteeJob, folder: Path, connect: Connect, moved: ProgressCallback) -> dict[str, Path]:
     """Download a job's uploads in parallel, resuming partial ones, and return them by hex SHA-256.
 
-    ``moved`` counts every byte once, including those that were already on the disk.
+    ``moved`` counts every byte once, including those that were already on the disk. If the job resumes links, a
+    broken connection is retried until the caller cancels.
 
     Raises:
         FoedusError: the disk, the connection or the server failed. The next job resumes the downloads.
     """
     num_bytes, slots = contribution_bytes(job.descriptor), asyncio.Semaphore(PARALLEL_DOWNLOADS)
+    if num_bytes <= SMALL_BYTES:
+        slots = asyncio.Semaphore(PARALLEL_SMALL_DOWNLOADS)
 
     async def fetch(index: int, sha256: str) -> Path:
         counted = 0
@@ -82,7 +100,7 @@ async def fetch_uploads(job: CommitteeJob, folder: Path, connect: Connect, moved
 
         await asyncio.sleep(max(0, index - _BURST_CALLS) / _CALLS_PER_SECOND)
         async with slots:
-            path = await _download(connect, folder, sha256, num_bytes, count)
+            path = await _download(connect, folder, sha256, num_bytes, count, resumes=job.resumes_links)
         moved(max(0, num_bytes - counted))
         return path
 
@@ -96,10 +114,19 @@ async def fetch_uploads(job: CommitteeJob, folder: Path, connect: Connect, moved
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def _download(connect: Connect, folder: Path, sha256: str, num_bytes: int, moved: ProgressCallback) -> Path:
-    backoff = Backoff()
-    for _ in range(_MAX_ATTEMPTS - 1):
-        with suppress(RateLimited, CorruptTransfer):
+async def _download(
+    connect: Connect, folder: Path, sha256: str, num_bytes: int, moved: ProgressCallback, *, resumes: bool
+) -> Path:
+    backoff, attempts_left = Backoff(), _MAX_ATTEMPTS
+    while True:
+        try:
             return await download(connect, folder, sha256, num_bytes, moved, kept=None)
+        except (RateLimited, CorruptTransfer):
+            attempts_left -= 1
+            if not attempts_left:
+                raise
+        except FoedusError as error:
+            if not resumes or isinstance(error, PERMANENT_ERRORS):
+                raise
+            backoff.reset()  # gRPC spaces out the attempts to connect
         await asyncio.sleep(backoff.next_seconds())
-    return await download(connect, folder, sha256, num_bytes, moved, kept=None)

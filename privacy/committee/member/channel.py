@@ -58,10 +58,12 @@ class MemberChannel:
 
     Attributes:
         progress: Bytes sent and received so far.
+        awaits_start: Set while peers may still be downloading. The server times that, so waiting costs nothing.
     """
 
     def __init__(self, position: int, silence_seconds: float, *, large_frames: bool = False) -> None:
         self.progress = 0
+        self.awaits_start = False
         self._large_frames, self._started = large_frames, time.monotonic()
         self._loop = asyncio.get_running_loop()
         self._peers = {peer: _Peer() for peer in range(NUM_MEMBERS) if peer != position}
@@ -98,6 +100,12 @@ class MemberChannel:
         with self._changed:
             self._stopped = self._stopped or (reason, peer)
             self._changed.notify_all()
+
+    def start(self) -> None:
+        """Start the timeout and the measurement of speed, because all members hold the uploads. Idempotent."""
+        if self.awaits_start:
+            self.awaits_start = False
+            self._started = time.monotonic()
 
     def lose(self, peer: int) -> None:
         """Stop because the server has lost the member at a position."""
@@ -146,7 +154,8 @@ class MemberChannel:
                 raise Stopped(reason, peer, timed_out=True)
             started = time.monotonic()
             self._changed.wait(min(self._allowance.remaining, 1.0))  # short waits interleave spending and earning
-            self._allowance.spend(time.monotonic() - started)
+            if not self.awaits_start:
+                self._allowance.spend(time.monotonic() - started)
             self.require_running()
 
     async def _write(self, link: Link, cipher: FrameCipher, peer: _Peer) -> None:

@@ -75,6 +75,17 @@ class PipeEnd:
             direction.closed = True
             direction.changed.set()
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether either end has closed the link."""
+        return self._outgoing.closed
+
+    def abort(self) -> None:
+        """Close the link and drop its frames, which a stalled call would otherwise keep in memory."""
+        self.close()
+        self._outgoing.frames.clear()
+        self._incoming.frames.clear()
+
 
 def open_pipe() -> tuple[PipeEnd, PipeEnd]:
     """Return the two ends of a new in-memory link."""

@@ -25,6 +25,7 @@ from .channel import MemberChannel
 from .cipher import Handshake
 from .links import Link
 from .locks import StageLocks, StoredLock
+from .resumable import ResumableLink
 
 PROGRESS_SECONDS: Final = 1.0  # interval at which members report progress and the server checks it
 
@@ -51,36 +52,59 @@ class Membership:
 
 @asynccontextmanager
 async def compute(
-    member: Membership, channel: MemberChannel, connect: Callable[[int], Awaitable[Link]]
+    member: Membership,
+    channel: MemberChannel,
+    connect: Callable[[int], Awaitable[Link]],
+    prepare: Callable[[], Awaitable[None]] | None = None,
 ) -> AsyncIterator[MemberReport]:
-    """Run the member's program, and yield its report. ``connect`` opens the link to the peer at a position.
+    """Run the member's program, and yield its report.
 
     The links stay open during the block. Leave it only when the job is over, because slower members may still need
     this member's last messages. Cancellation stops the program at its next message or file read, and waits for that.
+
+    Args:
+        connect: Opens a connection to the peer at a position, and again after each break if the job resumes links.
+        prepare: Awaited before the program starts, while the links open.
 
     Raises:
         StoreError: The output cannot be created.
     """
     job = member.job
 
+    async def open_link(peer: int) -> Link:
+        if job.resumes_links:
+            return ResumableLink(lambda: connect(peer))
+        return await connect(peer)
+
     async def carry(peer: int) -> None:
         handshake = Handshake(job.digest, member.position, peer)
-        await channel.carry(connect(peer), handshake, member.signer, job.records[peer].signing_key)
+        await channel.carry(open_link(peer), handshake, member.signer, job.records[peer].signing_key)
 
     carriers = [asyncio.create_task(carry(peer)) for peer in range(len(job.members)) if peer != member.position]
-    # The program gets its own thread: it would block a worker of the loop's default pool for the whole job.
-    thread = ThreadPoolExecutor(1, thread_name_prefix="committee")
-    program = asyncio.wrap_future(thread.submit(contextvars.copy_context().run, _run_program, member, channel))
-    thread.shutdown(wait=False)
     try:
-        report = await asyncio.shield(program)
+        if prepare is not None:
+            await prepare()
+        report = await _run_in_thread(member, channel)
         channel.end()
         yield report
     finally:
         channel.stop()
         for carrier in carriers:
             carrier.cancel()
-        await asyncio.gather(program, *carriers, return_exceptions=True)
+        await asyncio.gather(*carriers, return_exceptions=True)
+
+
+async def _run_in_thread(member: Membership, channel: MemberChannel) -> MemberReport:
+    # The program gets its own thread: it would block a worker of the loop's default pool for the whole job.
+    thread = ThreadPoolExecutor(1, thread_name_prefix="committee")
+    program = asyncio.wrap_future(thread.submit(contextvars.copy_context().run, _run_program, member, channel))
+    thread.shutdown(wait=False)
+    try:
+        return await asyncio.shield(program)
+    except asyncio.CancelledError:
+        channel.stop()
+        await asyncio.gather(program, return_exceptions=True)
+        raise
 
 
 class _StoppableReader(io.BufferedReader):

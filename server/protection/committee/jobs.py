@@ -14,7 +14,7 @@ from ....core.files import private_folder
 from ....privacy.committee.member.allowance import WaitAllowance
 from ....privacy.committee.member.runtime import PROGRESS_SECONDS
 from ....privacy.committee.protocol.contribution import contribution_bytes
-from ....privacy.committee.protocol.job import CommitteeJob
+from ....privacy.committee.protocol.job import WIDE_AREA_VERSION, CommitteeJob
 from ....privacy.committee.protocol.report import MemberReport
 from ....privacy.peers.records import SERVER_NAME
 from ....protos.bounds import MAX_SILENCE_SECONDS
@@ -26,6 +26,7 @@ from .member import serve_as_member
 from .relay import MemberState, RunningJob
 
 SILENCE_SECONDS: Final = 120.0
+RECONNECT_SECONDS: Final = 45.0  # a site needs up to 30 s to notice that its connection is dead
 _GRACE_FRACTION: Final = 0.25  # of the silence limit, for the remaining reports on a failed job
 
 
@@ -99,6 +100,7 @@ async def _supervise(
     watchdog, before = _Watchdog(running, silence_seconds), fed.clock.monotonic()
     ends = before + limit_seconds
     request, asked = CommitteeRequest(running.encoded, silence_seconds), set[LiveSession]()
+    last_seen = dict.fromkeys((member for member in running.members if member.name != SERVER_NAME), before)
     while True:
         _call_members(fed, running, request, asked)
         ended = [member.ended for member in running.members]
@@ -111,6 +113,8 @@ async def _supervise(
         if own is not None and own.done():
             own.result()  # raises an unexpected error of the server's own member
         now = fed.clock.monotonic()
+        if running.job.resumes_links:  # name the missing member before its peers time out on each other
+            _drop_disconnected(fed, running, last_seen, min(RECONNECT_SECONDS, silence_seconds / 2))
         for member in watchdog.list_overdue(now - before):
             running.mark_absent(member, f"was silent or too slow for {silence_seconds:g} s")
         if now >= ends:
@@ -121,20 +125,45 @@ async def _supervise(
 
 
 def _call_members(fed: Federation, running: RunningJob, request: CommitteeRequest, asked: set[LiveSession]) -> None:
-    """Send the request to the sites that are not attending yet, once per session, unless one is not connected."""
+    """Send the request once on each session of a member, and mark the members that cannot be called as absent.
+
+    A member ignores the request for a job that it is serving in. If it has restarted, its answer shows that.
+    """
     sessions = []
     for member in running.members:
-        if member.name == SERVER_NAME or member.attending:
+        if member.name == SERVER_NAME or member.has_left:
+            continue
+        if member.attending and not running.job.resumes_links:
             continue
         session = fed.sessions.get(member.name)
-        if session is None or session.closing or not session.hello.committee_version:
+        if session is None or session.closing:
+            if not running.job.resumes_links or member.name in fed.registry.barred_sites():
+                running.mark_absent(member, "is not connected")
+        elif not session.hello.committee_version:
             running.mark_absent(member, "is not connected")
+        elif running.job.resumes_links and session.hello.committee_version < WIDE_AREA_VERSION:
+            running.mark_absent(member, "reconnected with an older foedus")
         elif session not in asked:
             sessions.append(session)
-    if not any(member.ended for member in running.members):
+    if running.started or not any(member.ended for member in running.members):
         asked.update(sessions)
         for session in sessions:
             session.send(request)
+
+
+def _drop_disconnected(
+    fed: Federation, running: RunningJob, last_seen: dict[MemberState, float], limit_seconds: float
+) -> None:
+    """Update when each site was last connected, and mark those as absent that have not returned in time."""
+    now = fed.clock.monotonic()
+    for member, seen in last_seen.items():
+        if member.has_left:
+            continue
+        is_being_called = member.instance is None and fed.sessions.get(member.name) is not None
+        if member.attending or is_being_called:
+            last_seen[member] = now
+        elif now - seen > limit_seconds:
+            running.mark_absent(member, f"was disconnected for {limit_seconds:g} s")
 
 
 class _Watchdog:
@@ -142,7 +171,7 @@ class _Watchdog:
 
     Before the start, each member earns time by its downloads. During the computation the members time each other out,
     and the server steps in only if all fall silent. Once two have ended, at least one honest member has, so the others
-    earn time only by delivering their outputs.
+    earn time only by delivering their outputs. Reconnecting earns none.
     """
 
     def __init__(self, running: RunningJob, silence_seconds: float) -> None:

@@ -19,13 +19,19 @@ async def serve_as_member(fed: Federation, running: RunningJob, state: MemberSta
     """Serve in a job until cancelled. A failure is recorded in the job."""
     job, identity = running.job, fed.identity
     channel = MemberChannel(state.position, silence_seconds, large_frames=running.job.is_checked)
+    channel.awaits_start = True
+    started = asyncio.Event()
 
     async def connect(peer: int) -> Link:
         return running.claim_link(state, peer)
 
     async def follow_events() -> None:
         while (event := await state.events.get()) is not None:
-            channel.lose(event.lost)
+            if event.start:
+                channel.start()
+                started.set()
+            else:
+                channel.lose(event.lost)
 
     async def report_progress() -> None:
         while True:
@@ -38,10 +44,11 @@ async def serve_as_member(fed: Federation, running: RunningJob, state: MemberSta
         locks = StageLocks(identity.home.committee_locks, _build_lock_recorder(fed))
         member = Membership(job, state.position, identity.signer, private_key, locks, running.uploads, state.output)
         running.mark_prepared(state)
-        if await state.events.get() is None:
-            return
         helpers += map(asyncio.create_task, (follow_events(), report_progress()))
+        if not job.resumes_links:
+            await started.wait()
         async with compute(member, channel, connect) as report:
+            await started.wait()
             running.accept_report(state, report)
             await asyncio.Event().wait()
     except FoedusError as error:

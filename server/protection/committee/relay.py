@@ -1,6 +1,7 @@
 """The server's view of running committee jobs, and its relay between their members.
 
 The relay joins two members' calls with a small in-memory pipe. It cannot decrypt their frames, and stores none.
+A member that calls again gets a new pipe, and the two members repeat what was lost with the old one.
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ import hashlib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from itertools import combinations
 from pathlib import Path
 
 from ....errors import AccessDenied, FoedusError, StoreError
@@ -21,14 +21,18 @@ from ....privacy.peers.records import SERVER_NAME
 from ....protos.messages import Phase, Work
 from ....protos.v1.committee_pb2 import JobEvent
 
+Events = asyncio.Queue[JobEvent | None]
+
 
 @dataclass(slots=True, eq=False)
 class MemberState:
     """One member's part in a job.
 
     Attributes:
-        events: Events to send to the member. None ends its stream.
-        attending: Whether it has opened its control stream.
+        events: Events to send on the member's latest control stream. None ends the stream.
+        attending: Whether that stream is open.
+        instance: The value with which it first joined, if it has.
+        has_left: Whether it can no longer reconnect. After its report it still can, to repeat frames for its peers.
         progress: The number of bytes that it claims to have transferred.
         output_bytes: The size of its output received so far.
         absence: Why it ended without a report, or "".
@@ -38,8 +42,10 @@ class MemberState:
     position: int
     name: str
     output: Path
-    events: asyncio.Queue[JobEvent | None] = field(default_factory=asyncio.Queue)
+    events: Events = field(default_factory=asyncio.Queue)
     attending: bool = False
+    instance: int | None = None
+    has_left: bool = False
     prepared: bool = False
     progress: int = 0
     output_bytes: int = 0
@@ -75,15 +81,49 @@ class RunningJob:
         self.changed = asyncio.Event()
         self.failure: StoreError | None = None
         self._ends: dict[tuple[int, int], PipeEnd] = {}
-        for one, other in combinations(range(len(self.members)), 2):
-            self._ends[one, other], self._ends[other, one] = open_pipe()
-        self._unclaimed = dict(self._ends)
+        self._unclaimed: set[tuple[int, int]] = set()
+
+    def attach(self, member: MemberState, instance: int) -> Events:
+        """Replace a member's control stream, and return the new one's events. Raise AccessDenied if it may not join."""
+        if member.instance is not None:
+            if not self.job.resumes_links:
+                raise AccessDenied(f"{member.name!r} has already joined this committee job")
+            if instance != member.instance:
+                self.mark_absent(member, "was restarted")
+        if member.has_left:
+            raise AccessDenied(f"{member.name!r} has left this committee job")
+        member.events.put_nowait(None)
+        member.events = Events()
+        member.instance = instance
+        member.attending = True
+        if self.job.resumes_links:
+            member.events.put_nowait(JobEvent(resume_offset=member.output_bytes))
+        if self.started:
+            member.events.put_nowait(JobEvent(start=True))
+            for other in self.members:
+                if other.absence:
+                    member.events.put_nowait(JobEvent(lost=other.position))
+        return member.events
+
+    def detach(self, member: MemberState, events: Events) -> None:
+        """Record the end of the control stream with these events, unless another has replaced it."""
+        if member.events is not events:
+            return
+        member.attending = False
+        if not self.job.resumes_links:
+            self.mark_absent(member, "was disconnected")
 
     def claim_link(self, member: MemberState, peer: int) -> PipeEnd:
-        """Return a member's end of its link to ``peer``. Raise AccessDenied before the start, or on a second claim."""
-        if not self.started or (member.position, peer) not in self._unclaimed:
+        """Return a member's end of its link to ``peer``, or raise AccessDenied."""
+        own = (member.position, peer)
+        if not self._may_claim(member, peer):
             raise AccessDenied(f"{member.name} may not open a link to position {peer} of this committee job now")
-        return self._unclaimed.pop((member.position, peer))
+        if self.job.resumes_links and own in self._unclaimed and self._ends[own].is_closed:
+            self._unclaimed.remove(own)
+        if own not in self._unclaimed:
+            self._replace_pipe(member.position, peer)
+        self._unclaimed.remove(own)
+        return self._ends[own]
 
     def mark_prepared(self, member: MemberState) -> None:
         """Record that a member holds all uploads, and start the computation once all do."""
@@ -101,11 +141,17 @@ class RunningJob:
 
     def mark_absent(self, member: MemberState, reason: str, refusal: str = "") -> None:
         """Record that a member will not report, unless it has already ended, and tell the others."""
+        member.has_left = True
         if not member.ended:
             member.absence, member.refusal = f"{member.name} {reason}", refusal
             if self.started:
                 self._broadcast(JobEvent(lost=member.position))
             self.changed.set()
+        if self.job.resumes_links:
+            member.events.put_nowait(None)
+            for (position, _), end in self._ends.items():
+                if position == member.position:
+                    end.close()
 
     def mark_failed(self, member: MemberState, error: FoedusError) -> None:
         """Record an error while the server handled a member. A storage error is the server's own."""
@@ -120,6 +166,21 @@ class RunningJob:
         self._broadcast(None)
         for end in self._ends.values():
             end.close()
+
+    def _may_claim(self, member: MemberState, peer: int) -> bool:
+        if peer == member.position or peer >= len(self.members):
+            return False
+        if self.job.resumes_links:
+            return not member.has_left and not self.members[peer].has_left
+        if (member.position, peer) in self._ends:
+            return (member.position, peer) in self._unclaimed
+        return self.started
+
+    def _replace_pipe(self, one: int, other: int) -> None:
+        if (one, other) in self._ends:
+            self._ends[one, other].abort()
+        self._ends[one, other], self._ends[other, one] = open_pipe()
+        self._unclaimed |= {(one, other), (other, one)}
 
     def _broadcast(self, event: JobEvent | None) -> None:
         for member in self.members:

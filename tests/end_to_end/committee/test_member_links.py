@@ -6,9 +6,9 @@ import socket
 import sys
 import threading
 import time
+from contextlib import suppress
 from dataclasses import replace
 
-import grpc
 import pytest
 from committee_members import committee
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -19,9 +19,10 @@ from foedus.client_sdk.diagnostics.doctor_peers import examine_peers
 from foedus.client_sdk.protection.committee import links as site_links
 from foedus.client_sdk.protection.committee import member as site_member
 from foedus.client_sdk.protection.committee.attendance import ATTEND, Attendance
-from foedus.client_sdk.protection.committee.links import RpcLink
+from foedus.client_sdk.protection.committee.contribution_files import ContributionFiles
+from foedus.client_sdk.protection.committee.links import RpcLink, open_stream
 from foedus.client_sdk.protection.committee.upload_cache import KEEP_SECONDS, UploadCache
-from foedus.errors import AccessDenied, ConnectionFailed, StoreError
+from foedus.errors import AccessDenied, ConnectionFailed, FoedusError, StoreError
 from foedus.privacy.committee.member import runtime
 from foedus.privacy.committee.member.links import FRAME_DATA_BYTES, MAX_FRAME_BYTES
 from foedus.privacy.committee.mpc.channel import MAX_MESSAGE_BYTES
@@ -30,9 +31,10 @@ from foedus.privacy.committee.protocol.output import max_output_bytes
 from foedus.privacy.committee.protocol.report import Outcome
 from foedus.privacy.pki.certificates import peer_name
 from foedus.protos.messages import COMMITTEE_VERSION, Hello
-from foedus.protos.v1.committee_pb2 import MemberMessage
+from foedus.protos.v1.committee_pb2 import JobEvent, MemberMessage
 from foedus.protos.v1.common_pb2 import Chunk
 from foedus.protos.wire import site_message_to_pb
+from foedus.server.protection.committee import jobs as server_jobs
 from foedus.server.protection.committee.jobs import release_rounds
 from foedus.server.protection.committee.relay import RunningJob
 from loopback import RawSite, until
@@ -40,6 +42,7 @@ from loopback import RawSite, until
 pytestmark = pytest.mark.slow
 LISTEN = 'listen = "127.0.0.1:0"'
 FOREVER = 3600.0  # a timeout that no test can wait for
+VERSIONS = pytest.mark.parametrize("version", [2, 3])
 
 
 def replace_program(monkeypatch, position, program):
@@ -79,6 +82,15 @@ async def impersonate(group, name):
     return site
 
 
+async def join(site, running, instance=1):
+    """Open a raw control stream, and wait until the server has admitted it."""
+    call = open_stream(site.channel, ATTEND, JobEvent.FromString)
+    await call.write(MemberMessage(job_sha256=running.sha256, instance=instance))
+    if running.job.resumes_links:
+        await call.read()
+    return call
+
+
 async def start(group, job, **options):
     """Start a job, and return its task and the server's state of it."""
     task, jobs = asyncio.create_task(group.run(job, **options)), group.fed.committee_relay._jobs
@@ -87,9 +99,10 @@ async def start(group, job, **options):
 
 
 @pytest.mark.sample
-async def test_three_sites_and_the_server_compute_through_the_relay_and_keep_uploads_until_released(tmp_path):
+@VERSIONS
+async def test_three_sites_and_the_server_compute_through_the_relay_and_keep_uploads_until_released(tmp_path, version):
     async with committee(tmp_path, "abc") as group:
-        job = group.make_job(50_000)
+        job = group.make_job(50_000, version=version)
         group.check(job, await group.run(job))
         downloaded = 3 * 3 * contribution_bytes(job.descriptor)
         assert group.count("update", "down") == downloaded
@@ -104,9 +117,10 @@ async def test_three_sites_and_the_server_compute_through_the_relay_and_keep_upl
 
 
 @pytest.mark.sample
-async def test_members_bypass_the_relay_if_one_of_each_pair_listens(tmp_path):
+@VERSIONS
+async def test_members_bypass_the_relay_if_one_of_each_pair_listens(tmp_path, version):
     async with committee(tmp_path, peers=dict.fromkeys("abd", LISTEN)) as group:
-        job = group.make_job(100_000)
+        job = group.make_job(100_000, version=version)
         group.check(job, await group.run(job))
         assert group.count("committee", "up") == group.count("committee", "down") == 0
         home = group.homes["a"]
@@ -117,7 +131,8 @@ async def test_members_bypass_the_relay_if_one_of_each_pair_listens(tmp_path):
 
 
 @pytest.mark.parametrize("answers", [False, True], ids=["closed port", "silent port"])
-async def test_members_fall_back_to_the_relay_and_do_not_dial_again(tmp_path, monkeypatch, caplog, answers):
+@VERSIONS
+async def test_members_fall_back_to_the_relay_and_do_not_dial_again(tmp_path, version, monkeypatch, caplog, answers):
     monkeypatch.setattr(site_links, "DIAL_SECONDS", 0.2)
     caplog.set_level("INFO")
     with socket.socket() as wrong:
@@ -127,7 +142,7 @@ async def test_members_fall_back_to_the_relay_and_do_not_dial_again(tmp_path, mo
         table = f'{LISTEN}\naddress = "127.0.0.1:{wrong.getsockname()[1]}"'
         async with committee(tmp_path, peers={"b": table}) as group:
             for round in (1, 2):
-                job = group.make_job(round=round)
+                job = group.make_job(round=round, version=version)
                 group.check(job, await group.run(job))
     assert sum("peer_not_reached" in record.getMessage() for record in caplog.records) == 3
 
@@ -170,7 +185,7 @@ async def test_a_tampering_relay_stops_the_job(tmp_path, monkeypatch, edit):
 
         async def send(self, frame):
             self.count += 1
-            edits = {"alter": [bytes([frame[0] ^ 1]) + frame[1:]], "repeat": [frame, frame], "drop": []}
+            edits = {"alter": [bytes(frame[:-1]) + bytes([frame[-1] ^ 1])], "repeat": [frame, frame], "drop": []}
             for edited in edits[edit] if self.count == 20 else [frame]:
                 await self.link.send(edited)
 
@@ -189,21 +204,26 @@ async def test_a_tampering_relay_stops_the_job(tmp_path, monkeypatch, edit):
 
 
 @pytest.mark.parametrize("peers", [{}, dict.fromkeys("abcd", LISTEN)], ids=["relay", "direct"])
-async def test_a_member_that_stops_is_noticed_without_a_timeout(tmp_path, monkeypatch, peers):
+@VERSIONS
+async def test_a_member_that_stops_is_noticed_without_a_timeout(tmp_path, version, monkeypatch, peers):
     replace_program(monkeypatch, 2, hang(reached := threading.Event()))
     async with committee(tmp_path, peers=peers) as group:
-        job = group.make_job()
-        task, _ = await start(group, job, silence_seconds=FOREVER)
-        await until(reached.is_set)
+        job = group.make_job(version=version)
+        task, running = await start(group, job, silence_seconds=FOREVER)
+        await until(lambda: reached.is_set() and running.started)
         await group.stop("c")
         outcome = await task
-        assert (outcome.absent, sorted(outcome.reports), outcome.outputs) == ({2: "c was disconnected"}, [0, 1, 3], {})
+        reason = {2: "c was disconnected", 3: "c refused: the site has stopped serving"}[version]
+        assert (outcome.absent, sorted(outcome.reports), outcome.outputs) == ({2: reason}, [0, 1, 3], {})
+        monkeypatch.setattr(server_jobs, "RECONNECT_SECONDS", 0.5)
         again = await group.run(replace(job, nonce=os.urandom(16)), silence_seconds=FOREVER)
-        assert (again.absent, again.reports) == ({2: "c is not connected"}, {})
+        reason = {2: "c is not connected", 3: "c was disconnected for 0.5 s"}[version]
+        assert (again.absent, again.reports) == ({2: reason}, {})
 
 
 @pytest.mark.faults
-async def test_a_killed_member_is_noticed_without_a_timeout_and_serves_in_the_rerun(tmp_path, monkeypatch):
+async def test_a_restarted_member_is_noticed_without_a_timeout_and_serves_in_the_rerun(tmp_path, monkeypatch):
+    monkeypatch.setattr(server_jobs, "RECONNECT_SECONDS", FOREVER)
     async with committee(tmp_path, "abc") as group:
         await group.stop("c")
         command = (sys.executable, "-m", "foedus", "site", "up", "--home", str(group.homes["c"].path))
@@ -213,14 +233,14 @@ async def test_a_killed_member_is_noticed_without_a_timeout_and_serves_in_the_re
             job = group.make_job()
             with monkeypatch.context() as patch:
                 replace_program(patch, 0, hang(reached := threading.Event()))
-                task, _ = await start(group, job, silence_seconds=FOREVER)
-                await until(reached.is_set)
+                task, running = await start(group, job, silence_seconds=FOREVER)
+                await until(lambda: reached.is_set() and running.started)
         finally:
             process.kill()
             await process.wait()
-        assert (await task).absent == {2: "c was disconnected"}
         await until(lambda: not group.fed.sessions.get("c"))
         await group.start("c")
+        assert (await task).absent == {2: "c was restarted"}
         downloaded, rerun = group.count("update", "down"), replace(job, nonce=os.urandom(16))
         group.check(rerun, await group.run(rerun))
         assert group.count("update", "down") == downloaded
@@ -256,19 +276,18 @@ async def test_a_flooding_member_is_cut_off_by_its_victim(tmp_path, monkeypatch)
 
     replace_program(monkeypatch, 3, flood)
     async with committee(tmp_path) as group:
-        outcome = await group.run(group.make_job(), silence_seconds=20)
+        outcome = await group.run(group.make_job(), silence_seconds=5)
     assert "link to member 3 failed: the member sent more than the protocol allows" in outcome.reports[0].reason
 
 
 async def test_the_relay_holds_back_a_sender_whose_peer_does_not_read_but_not_its_other_links(tmp_path):
     async with committee(tmp_path) as group:
-        job = group.make_job()
+        job = group.make_job(version=2)
         sites = [await impersonate(group, name) for name in "abcd"]
         task, running = await start(group, job, silence_seconds=FOREVER)
-        streams = [Attendance(site.channel) for site in sites]
+        streams = [await join(site, running) for site in sites]
         for stream in streams:
-            await stream.join(running.sha256)
-            await stream._send(MemberMessage(prepared=True))
+            await stream.write(MemberMessage(prepared=True))
         await until(lambda: running.started)
         blocked, sender, receiver = [
             await RpcLink(sites[position].channel).open(running.sha256, peer)
@@ -296,19 +315,17 @@ async def test_the_relay_holds_back_a_sender_whose_peer_does_not_read_but_not_it
         await asyncio.gather(flooding, task, return_exceptions=True)
 
 
-async def test_a_member_that_claims_endless_progress_cannot_hold_the_job(tmp_path):
+async def test_a_member_that_reconnects_and_claims_endless_progress_cannot_hold_the_job(tmp_path):
     async with committee(tmp_path) as group:
         job, site = group.make_job(), await impersonate(group, "d")
         task, running = await start(group, job, silence_seconds=3)
-        stream = Attendance(site.channel)
-        await stream.join(running.sha256)
-        following, claimed = asyncio.create_task(stream.follow()), 0
+        claimed = 0
         while not task.done():
             claimed += 10**6
-            await asyncio.gather(
-                stream._send(MemberMessage(progress=claimed)), asyncio.sleep(0.2), return_exceptions=True
-            )
-        await asyncio.gather(following, return_exceptions=True)
+            with suppress(FoedusError), site_links.translate_stream_errors():  # the job may end meanwhile
+                stream = await join(site, running)
+                await stream.write(MemberMessage(progress=claimed))
+            await asyncio.sleep(0.2)
         assert task.result().absent == {3: "d was silent or too slow for 3 s"}
 
 
@@ -317,15 +334,45 @@ async def test_a_member_that_breaks_the_control_protocol_is_absent(tmp_path, mes
     async with committee(tmp_path) as group:
         job, site = group.make_job(), await impersonate(group, "d")
         task, running = await start(group, job, silence_seconds=FOREVER)
-        call = site.channel.stream_stream(ATTEND, MemberMessage.SerializeToString)()
-        await call.write(MemberMessage(job_sha256=running.sha256))
+        call = await join(site, running)
         await call.write(MemberMessage(prepared=True))
-        assert await call.read() is not grpc.aio.EOF
+        assert (await call.read()).start
         oversized = MemberMessage(chunk=Chunk(data=bytes(max_output_bytes(job) + 1)))
         await call.write(oversized if message == "oversized output" else MemberMessage(report=b"junk"))
         outcome = await task
     assert (list(outcome.absent), sorted(outcome.reports)) == ([3], [0, 1, 2])
     assert outcome.absent[3].startswith("d failed")
+
+
+async def test_a_new_control_stream_ends_the_old_one_and_continues_its_output(tmp_path):
+    async with committee(tmp_path) as group:
+        job, site = group.make_job(), await impersonate(group, "d")
+        task, running = await start(group, job, silence_seconds=FOREVER)
+        old, member = await join(site, running), running.members[3]
+        await old.write(MemberMessage(prepared=True))
+        assert (await old.read()).start
+        await old.write(MemberMessage(chunk=Chunk(data=b"one")))
+        await until(lambda: member.output_bytes == 3)
+        new = await join(site, running)
+        with pytest.raises(ConnectionFailed, match="replaced"), site_links.translate_stream_errors():
+            await old.read()
+        await new.write(MemberMessage(chunk=Chunk(offset=3, data=b"two")))
+        await until(lambda: member.output_bytes == 6)
+        assert (member.output.read_bytes(), member.attending) == (b"onetwo", True)
+        task.cancel()
+        await asyncio.wait({task})
+
+
+async def test_a_member_reuses_its_own_upload_unless_it_is_damaged(tmp_path):
+    async with committee(tmp_path) as group:
+        job = group.make_job()
+        for name, header, damage in zip("ab", job.headers, (b"", b"x"), strict=False):
+            folder = ContributionFiles(group.homes[name].contributions).locate("run", 1, "key")
+            folder.mkdir(parents=True)
+            (folder / "header").write_bytes(header.to_bytes())
+            (folder / "upload").write_bytes(group.uploads[header.sha256.hex()].read_bytes() + damage)
+        group.check(job, await group.run(job))
+        assert group.count("update", "down") == 15 * contribution_bytes(job.descriptor)
 
 
 async def test_a_storage_failure_at_the_server_blames_no_member(tmp_path):
@@ -349,8 +396,7 @@ async def test_only_members_reach_a_job_and_only_its_uploads_while_it_runs(tmp_p
             return await (await RpcLink(channel).open(running.sha256, peer)).receive()
 
         async def attend(channel):
-            await (stream := Attendance(channel)).join(running.sha256)
-            await stream.follow()
+            await Attendance(lambda: channel, running.sha256, resumes=True).run(FOREVER)
 
         async with group.homes["e"].credentials().channel(job.records[0].address, peer_name("a")) as direct:
             for call in (
@@ -359,7 +405,7 @@ async def test_only_members_reach_a_job_and_only_its_uploads_while_it_runs(tmp_p
                 attend(substitute.channel),
                 link(substitute.channel, 0),
                 link(direct, 0),
-                link(member.channel, 0),  # before the start
+                link(member.channel, 3),  # to itself
                 link(member.channel, 9),
             ):
                 with pytest.raises(AccessDenied):
