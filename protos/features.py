@@ -12,6 +12,7 @@ COLLUDING_ALL_BUT = "colluding-all-but:"  # followed by that key's value in the 
 HOMOMORPHIC = "homomorphic"  # the feature of a site that has TenSEAL
 OPTIMIZER_STATE = "optimizer-state"  # the feature of a site that follows training.keep_optimizer_state
 PRIVATE_COORDINATORS = "private-coordinators"  # see ``_needs_private_coordinator``
+RECORD_FLOW = "record-flow"  # the feature of a site that follows Step.flow and the keys of ``Query.is_extended``
 SAME_CODE = "same-code"  # the feature of a site that checks Assignment.code_sha256
 STATED_DEFAULTS = "stated-defaults"  # the feature of a site whose digests cover training.stated_defaults
 

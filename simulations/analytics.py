@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import os
+import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -17,13 +18,14 @@ from ..client_sdk.tables.options import ReadOptions
 from ..core.extras import explain_imports
 from ..core.site_names import require_known_sites
 from ..errors import ConfigError, FoedusError, TooFewSites
-from ..privacy.analytics.analyses.method import Records
+from ..privacy.analytics.analyses.method import Exposure, Records
 from ..privacy.analytics.analyses.results import Results
 from ..privacy.analytics.answer import Integers
 from ..privacy.analytics.policy import measure_first_step
 from ..privacy.analytics.query import Query
 from ..privacy.analytics.sessions import build_query_event
 from ..privacy.analytics.steps import build_results, decode_step, encode_step, fit_to_sites, run_analyses
+from ..privacy.analytics.submission import check_submission
 from ..privacy.events import Event
 from ..privacy.secagg.crypto.roster import Roster
 from ..privacy.secagg.crypto.signing import site_id
@@ -58,13 +60,22 @@ def simulate_analysis(
     checked, sites = load_query(query), resolve_files(files, person, options)
     if not checked.analyses:
         raise ConfigError("the query has no [[analyses]]", hint="run its [[questions]] in foedus.local_federation")
+    check_submission(checked)
     if checked.sites is not None:
         require_known_sites("sites", checked.sites, sites, hint="name each site's file in a mapping or a TOML file")
         sites = {name: file for name, file in sites.items() if name in checked.sites}
     records = {name: _read_records(checked, file) for name, file in sites.items()}
     results = simulate_records(checked, records)
     warnings = [f"{name}: {one}" for name in sites for one in _list_warnings(checked, sites[name], records[name])]
-    return results.model_copy(update={"warnings": (*results.warnings, *warnings)})
+    return results.model_copy(
+        update={
+            "warnings": (*results.warnings, *warnings),
+            "query_json": fit_to_sites(checked, len(sites)).model_dump_json(),
+            "purpose": checked.purpose,
+            "approval_reference": checked.approval_reference,
+            "finished": time.time(),
+        }
+    )
 
 
 def simulate_records(query: Query, sites: Mapping[str, Records], rng: np.random.Generator | None = None) -> Results:
@@ -125,9 +136,11 @@ def _list_warnings(query: Query, file: SiteFile, records: Records) -> Iterator[s
         yield f"{repeated}; if it identifies people, set it as the site's person column"
     least = QuerySettings().min_records
     for index, analysis in enumerate(query.analyses):
-        num_records = records.num_people if query.noise else measure_first_step(query, index, records).num_records
-        if num_records < least:
+        exposure = Exposure(num_records=records.num_people)
+        if query.noise is None:
+            exposure = measure_first_step(query, index, records)
+        if exposure.has_members and exposure.num_records < least:
             yield (
                 f"analysis {index + 1} ({analysis.method}) can use fewer than {least} of its records, so a real site "
-                "refuses it by default; leave out the columns that the site rarely records"
+                "refuses it by default; leave out the columns that the site rarely records, or widen any subgroup"
             )

@@ -13,6 +13,7 @@ from ...protos.features import (
     HOMOMORPHIC,
     OPTIMIZER_STATE,
     PRIVATE_COORDINATORS,
+    RECORD_FLOW,
     SAME_CODE,
     STATED_DEFAULTS,
 )
@@ -29,5 +30,5 @@ def list_features(colluding_all_but: int | None = None) -> frozenset[str]:
     limits = [f"{COLLUDING_ALL_BUT}{colluding_all_but}"] if colluding_all_but else []
     fixed = (ANALYSES, OPTIMIZER_STATE, STATED_DEFAULTS, SHARED_NOISE, SPLIT_LEARNING, BATCHES, INLINE_MODELS)
     extras = [HOMOMORPHIC] if cipher.is_installed() else []
-    extras += [AUTO_COMPRESSION, AGREEMENT_RULE, SAME_CODE, PRIVATE_COORDINATORS]
+    extras += [AUTO_COMPRESSION, AGREEMENT_RULE, SAME_CODE, RECORD_FLOW, PRIVATE_COORDINATORS]
     return frozenset({*algorithms, *codecs, *limits, *fixed, *extras})

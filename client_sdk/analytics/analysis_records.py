@@ -5,6 +5,7 @@ Error messages go to the server. Anything that may quote a record belongs in the
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,9 +14,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from ...errors import ConfigError
-from ...privacy.analytics.analyses.method import Floats, Records
+from ...privacy.analytics.analyses.method import Floats, Records, SourceCounts
 from ...privacy.analytics.dictionary import Variable
 from ...privacy.analytics.query import Query
+from ...privacy.analytics.roles import Roles
 from ..tables.dictionary.coerce import coerce_numbers
 from ..tables.dictionary.requests import apply_dictionary
 from ..tables.table import Table
@@ -35,15 +37,42 @@ def prepare_records(table: Table, query: Query, home: Path | None = None) -> Rec
             cell that does not fit is missing instead.
         InvalidUpdate: there are more records than ``max_records_per_site``.
     """
-    dictionary, strict = query.dictionary or {}, query.noise is None
+    dictionary, strict, roles = query.dictionary or {}, query.noise is None, query.list_roles()
     table = table.select_columns(query.columns)
-    table = apply_dictionary(table, dictionary, home if dictionary else None, strict=strict)
-    query.require_size(len(table))
-    names = dict.fromkeys(name for analysis in query.analyses for name in analysis.list_columns())
-    columns = {name: _read_column(table, name, dictionary.get(name), strict) for name in names}
+    combined = apply_dictionary(table, dictionary, home, strict=strict, roles=roles)
+    query.require_size(len(combined))
+    names, overrides = [], {}
+    for index in range(len(query.analyses)):
+        names += query.list_inputs(index)
+        follow_up = query.find_follow_up(index)
+        if follow_up is None:
+            continue
+        pair = follow_up.time, follow_up.event
+        if any(roles.paired.count(name) > 1 for name in pair):  # as for a relapse and a death with one visit time
+            own = apply_dictionary(
+                table.select_columns(pair), dictionary, None, strict=strict, roles=Roles(follow_ups=(follow_up,))
+            )
+            overrides[index] = _read_columns(own, pair, query)
+    return Records(_read_columns(combined, names, query), source=_count_source(combined), overrides=overrides)
+
+
+def _count_source(table: Table) -> SourceCounts:
+    return SourceCounts(
+        num_rows=table.flow.num_rows,
+        num_filtered_rows=table.flow.num_filtered_rows,
+        num_filtered_people=table.flow.num_filtered,
+        has_filter=table.flow.has_filter,
+        assumed_units=frozenset(table.flow.assumed_units),
+        units=table.flow.units,
+    )
+
+
+def _read_columns(table: Table, names: Sequence[str], query: Query) -> dict[str, Floats]:
+    dictionary, strict = query.dictionary or {}, query.noise is None
+    columns = {name: _read_column(table, name, dictionary.get(name), strict) for name in dict.fromkeys(names)}
     for values in columns.values():
         values.flags.writeable = False  # all steps of a query share them
-    return Records(columns)
+    return columns
 
 
 def _read_column(table: Table, name: str, variable: Variable | None, strict: bool) -> Floats:

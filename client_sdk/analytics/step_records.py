@@ -160,8 +160,9 @@ def _identify_file(path: Path) -> tuple[int, ...]:
 
 def _hash_records(records: Records) -> str:
     digest = hashlib.sha256()
-    for values in records.columns.values():
-        digest.update(values.tobytes())
+    for columns in (records.columns, *records.overrides.values()):
+        for values in columns.values():
+            digest.update(values.tobytes())
     return digest.hexdigest()
 
 

@@ -8,7 +8,6 @@ from typing import Any
 from ...core.configuration import load
 from ...core.output import escape
 from ...errors import PolicyRefused
-from ...privacy.analytics.analyses.method import Records
 from ...privacy.analytics.policy import measure_first_step, require_people
 from ...privacy.analytics.query import Query, Step
 from ..analytics.analysis_budget import require_analysis_budget
@@ -37,7 +36,7 @@ def preview_analyses(home: SiteHome, policy: Policy, query: Query) -> dict[str, 
     delta, over_budget = policy.limits_of(policy.data.dataset).delta, _check_budget(home, policy, query)
     analyses = []
     for index, analysis in enumerate(query.analyses):
-        exposure = measure_first_step(query, index, Records(records.columns))
+        exposure = measure_first_step(query, index, records)
         step = Step(analysis=index, number=0, request=next(analysis.fit(query.context)))
         num_sites = max(policy.for_queries(query.columns).min_sites, query.min_sites)
         try:
@@ -51,7 +50,7 @@ def preview_analyses(home: SiteHome, policy: Policy, query: Query) -> dict[str, 
         analyses.append(
             {
                 "method": analysis.method,
-                "title": analysis.title or analysis.describe(),
+                "title": analysis.title or query.describe_analysis(index),
                 "refusal": refusal,
                 "num_records": int(exposure.num_records),
                 "num_parameters": int(exposure.num_parameters),

@@ -16,6 +16,7 @@ from ...planning.tabular.statistics import build_event
 from ...privacy.accounting.accountant import compute_privacy_loss
 from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.accounting.renyi import epsilon
+from ...privacy.analytics.flow import describe_flow
 from ...privacy.analytics.query import Profile, Query, Question
 from ...privacy.events import Event, Gaussian, SkellamSum
 from ..ledger.settings import DatasetSettings
@@ -139,11 +140,14 @@ def describe_analysis(query: Query, index: int, delta: float) -> str:
     analysis, context = query.analyses[index], query.context
     num_steps, noise = analysis.count_steps(context), "noisy" if query.noise else "exact"
     sums = f"1 masked, {noise} sum" if num_steps == 1 else f"up to {num_steps} masked, {noise} sums"
-    columns = ", ".join(analysis.list_columns())
+    columns = ", ".join(query.list_inputs(index))
     cost = ""
     if query.noise:
         cost = f"; alone ε = {ROUNDING * epsilon([list_query_events(query)[index]], delta):.3g}"
-    return f"{analysis.describe()} ({sums} of {columns}{cost}): {analysis.describe_disclosure(context)}"
+    disclosure = f"{analysis.describe_disclosure(context)} {describe_flow(has_noise=query.noise is not None)}"
+    if query.noise is None and (analysis.where or query.list_derived(index)):
+        disclosure += " A subgroup or a derived column can single out a person or a site."
+    return f"{query.describe_analysis(index)} ({sums} of {columns}{cost}): {disclosure}"
 
 
 def describe_learning(terms: Terms, num_sites: int) -> dict[str, str]:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
+import numpy as np
+
 from ...errors import SiteVeto
-from .analyses.method import Exposure, Records
+from .analyses.method import Exposure, Records, Request
 from .misfits import make_misfit_count
 from .query import KINDS, MIN_QUERY_NOISE, Quantile, Query, Question, compute_shape
+from .selection import select_records
 
 NoisyMethod = Literal["summary", "crosstab", "kaplan-meier"]
-MethodName = Literal[NoisyMethod, "linear", "logistic", "poisson", "cox", "boosted-trees"]
+# With "expressions", the other exact methods may use a query's subgroups and derived columns.
+MethodName = Literal[NoisyMethod, "linear", "logistic", "poisson", "cox", "boosted-trees", "expressions"]
 NOISY_METHODS: tuple[NoisyMethod, ...] = get_args(NoisyMethod)
 METHODS: tuple[MethodName, ...] = get_args(MethodName)
 
@@ -54,6 +58,7 @@ class QueryPolicy:
                 for condition in self._check_statistic(question, z > 0)
             ),
             self._check_methods(query),
+            self._check_expressions(query),
             (
                 query.min_sites >= self.min_sites,
                 f"min_sites is {query.min_sites}, this site expects at least {self.min_sites}",
@@ -100,6 +105,15 @@ class QueryPolicy:
         if {*denied} <= self.kinds:
             fix += ", or the query can add [noise]"
         return is_allowed, f"this site does not allow exact analyses by {names}, which no ε covers: {fix}", ""
+
+    def _check_expressions(self, query: Query) -> tuple[bool, str, str]:
+        has_expressions = query.derive or any(one.where is not None for one in query.analyses)
+        return (
+            not has_expressions or query.noise is not None or "expressions" in self.exact_methods,
+            "this site does not allow subgroups or derived columns in exact analyses, since they can single out a "
+            "person: its administrator can run 'foedus site data allow-exact expressions'",
+            "",
+        )
 
     def _check_statistic(self, question: Question, noisy: bool) -> tuple[tuple[bool, str, str], ...]:
         num_counters = compute_shape(question).num_counters
@@ -149,9 +163,14 @@ class ExposureLimits:
         cells, ratio = exposure.cells, self.max_parameter_ratio
         if query.noise is not None:
             return  # a refusal is exact, so it would reveal what the noise hides
+        if not exposure.has_members:
+            return  # the site adds only zeros
         if exposure.num_records < self.min_records:
             problem = f"fewer usable records than its min_records {self.min_records}"
-            problem += ": leave out the columns that it rarely records, or ask it to lower analytics.min_records"
+            fix = "leave out the columns that it rarely records"
+            if query.analyses[index].where is not None:
+                fix = "widen the subgroup"
+            problem += f": {fix}, or ask it to lower analytics.min_records"
         elif ((cells > 0) & (cells < self.min_cell_size)).any():
             problem = f"a group with fewer records than its min_cell_size {self.min_cell_size}"
             problem += ": use coarser groups, and no medians or trees"
@@ -174,8 +193,18 @@ def require_people(query: Query, num_people: int, min_records: int) -> None:
 
 def measure_first_step(query: Query, index: int, records: Records) -> Exposure:
     """Return the sizes behind the first sum of an analysis, whose request follows from the query alone."""
-    analysis, context = query.analyses[index], query.context
-    return analysis.measure_exposure(next(analysis.fit(context)), records, context)
+    return measure_request(query, index, next(query.analyses[index].fit(query.context)), records)
+
+
+def measure_request(query: Query, index: int, request: Request, records: Records) -> Exposure:
+    """Return the sizes behind a sum. The people by whom two subgroups differ count as a group."""
+    analysis, selection = query.analyses[index], select_records(query, index, records)
+    exposure = analysis.measure_exposure(request, selection.records, query.context)
+    if analysis.where is None:
+        return exposure
+    num_members = selection.records.num_people
+    cells = np.append(exposure.cells, [records.num_people - num_members, *selection.differences.values()])
+    return replace(exposure, cells=cells, has_members=num_members > 0)
 
 
 def fit_quantiles(query: Query, refusals: Iterable[str]) -> Query:

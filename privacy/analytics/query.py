@@ -10,7 +10,13 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Annotated, Any, Literal, Self, get_args
 
-from pydantic import BeforeValidator, Field, SerializerFunctionWrapHandler, model_serializer, model_validator
+from pydantic import (
+    Field,
+    SerializerFunctionWrapHandler,
+    ValidationInfo,
+    model_serializer,
+    model_validator,
+)
 
 from ...core.configuration import Settings
 from ...errors import InvalidUpdate
@@ -19,10 +25,14 @@ from ..events import SkellamSum
 from ..mechanisms.discrete import MAX_DEVIATION
 from ..secagg.parameters.colluders import MIN_HONEST
 from .analyses.encoding import count_counters
+from .analyses.method import Category as Category
 from .analyses.method import Column as Column
-from .analyses.method import Context, Request
+from .analyses.method import Context, OutcomeMethod, Request
 from .analyses.methods.registry import Analysis
+from .derived import MAX_DERIVED, check_condition, check_derived, define_columns, list_needed, parse
 from .dictionary import Dictionary, Variable
+from .flow_counters import FlowCounters
+from .roles import FollowUp, Roles
 from .shape import MAX_COUNTERS as MAX_COUNTERS
 from .shape import MAX_STEPS, Shape
 
@@ -34,14 +44,6 @@ MAX_ESTIMATES = 2000  # numbers in a query's result
 # An edge marks the profiles that count misfitting cells, because sites of release 0.3.0 would reject a new key.
 MISFIT_EDGE = -1e300
 MAX_NOISY_STEPS = 1 << 13  # default quantisation steps per half range of a noisy sum or mean; more cost memory
-
-
-def _spell_category(value: object) -> object:
-    """Accept numbers and booleans as categories. Queries are stored and sent with text categories only."""
-    return str(value) if isinstance(value, int | float) else value
-
-
-Category = Annotated[str, BeforeValidator(_spell_category)]
 
 
 class Count(Settings):
@@ -314,11 +316,18 @@ class Step(Settings):
         analysis: Index of the analysis in the query.
         number: Index of the sum within that analysis.
         request: The public inputs of the sum.
+        flow: Whether the sum also counts the record flow.
     """
 
     analysis: int = Field(ge=0)
     number: int = Field(ge=0)
     request: Request
+    flow: bool = False
+
+    @model_serializer(mode="wrap")
+    def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Leave out ``flow`` unless it is set, because older sites reject it."""
+        return {key: value for key, value in handler(self).items() if key != "flow" or self.flow}
 
 
 class Query(Settings):
@@ -347,6 +356,8 @@ class Query(Settings):
         dictionary: The definitions of columns, by name. Each site converts its registered table, and combines each
             person's rows into one record. A value that does not fit counts as missing with noise, and otherwise makes
             the site refuse. See docs/guides/data-dictionary.md.
+        derive: For analyses, new columns by name, such as ``bmi = "weight / (height / 100) ** 2"``. Each is computed
+            per person, from the dictionary's columns and the earlier derived ones.
         purpose: What the study is for. It is shown to the sites.
         approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
     """
@@ -365,6 +376,7 @@ class Query(Settings):
     reserve: Annotated[float, Field(ge=0, le=1e6)] | None = None
     sites: tuple[str, ...] | None = None
     dictionary: Dictionary | None = None
+    derive: Annotated[dict[Column, str], Field(max_length=MAX_DERIVED)] | None = None
     # Sites of earlier releases reject these two keys, so they travel only with the submitter's signature.
     purpose: Purpose = Field(default="", exclude=True)
     approval_reference: ApprovalReference = Field(default="", exclude=True)
@@ -372,7 +384,7 @@ class Query(Settings):
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Keep the digest of a query that uses no newer key equal to that of release 0.1.0."""
-        unset = {key for key in ("reserve", "sites", "dictionary", "step") if getattr(self, key) is None}
+        unset = {key for key in ("reserve", "sites", "dictionary", "derive", "step") if getattr(self, key) is None}
         unset.add("questions" if self.analyses else "analyses")
         return {key: value for key, value in handler(self).items() if key not in unset}
 
@@ -389,18 +401,57 @@ class Query(Settings):
         return values
 
     @model_validator(mode="after")
+    def _derive_functions(self, info: ValidationInfo) -> Query:
+        """Derive a column such as "log(age)". In a stored or received query, this name may be a table's column."""
+        if not info.context:
+            return self
+        derive = dict(self.derive or {})
+        defined = {*(self.dictionary or ()), *derive}
+        for name in (name for analysis in self.analyses for name in analysis.list_columns() if name not in defined):
+            call = re.fullmatch(r"(?:abs|exp|floor|log|sqrt)\((\w+).*\)", name)
+            if call and call[1] in defined:
+                derive[name] = name
+        if len(derive) > MAX_DERIVED:
+            raise ValueError(f"the query derives {len(derive)} columns, at most {MAX_DERIVED} are allowed: split it")
+        self.__dict__["derive"] = derive or None
+        return self
+
+    @model_validator(mode="after")
+    def _check_expressions(self) -> Query:
+        if self.derive and not self.analyses:
+            raise ValueError("[derive] is for [[analyses]]: remove it, or use a summary")
+        variables = define_columns(self.derive or {}, self.dictionary or {})
+        check_derived(self.derive or {}, variables)
+        for analysis in self.analyses:
+            if analysis.where is not None:
+                check_condition(analysis.where, variables)
+        return self
+
+    def _check_outcome(self, analysis: OutcomeMethod, context: Context) -> None:
+        analysis.find_event_value(context)
+        time = analysis.find_time_column(context)
+        if time is not None and {time, analysis.outcome_column} & {*(self.derive or ())}:
+            raise ValueError(
+                f"{time!r} and {analysis.outcome_column!r} are combined from a person's rows, so a query cannot derive "
+                "them: set the unit or merge categories in [dictionary], or ask the sites to derive them"
+            )
+
+    @model_validator(mode="after")
     def _check_analyses(self) -> Query:
         if bool(self.questions) == bool(self.analyses):
             raise ValueError("a query needs either [[questions]] or [[analyses]]")
         if self.analyses and (self.records_per_person > 1 or self.reserve is not None):
             raise ValueError("an analysis uses one record per person: remove records_per_person and reserve")
+        context = self.context
         for analysis in self.analyses:
-            _check_undefined_columns(analysis.list_columns(), self.dictionary or {})
-            analysis.check(self.context)
-            if self.noise and analysis.compute_sensitivity(self.context) is None:
+            _check_undefined_columns(analysis.list_columns(), define_columns(self.derive or {}, self.dictionary or {}))
+            analysis.check(context)
+            if isinstance(analysis, OutcomeMethod):
+                self._check_outcome(analysis, context)
+            if self.noise and analysis.compute_sensitivity(context) is None:
                 raise ValueError(f"the {analysis.describe()} is always exact: move it to a query without [noise]")
         if (step := self.step) is not None and (
-            step.analysis >= len(self.analyses) or step.number >= self.analyses[step.analysis].count_steps(self.context)
+            step.analysis >= len(self.analyses) or step.number >= self.analyses[step.analysis].count_steps(context)
         ):
             raise ValueError("the step is not part of the query's analyses")
         return self
@@ -508,30 +559,111 @@ class Query(Settings):
         )
 
     def _compute_step_shape(self) -> Shape:
+        counters = self.flow_counters
+        if self.step is not None and self.step.flow:
+            return counters.extend_shape()
+        return counters.shape
+
+    @property
+    def flow_counters(self) -> FlowCounters:
+        """The counters that ``Step.flow`` adds to the step's own."""
         if self.step is None:
             raise ValueError("only a step of an analysis has counters")
-        analysis, context = self.analyses[self.step.analysis], self.context
-        num_counters = count_counters(*analysis.count_values(self.step.request, context))
-        if self.noise and (shape := analysis.compute_sensitivity(context)):
-            return shape
-        return Shape(num_counters, MAX_STEPS, math.inf, math.inf)
+        index, context = self.step.analysis, self.context
+        analysis = self.analyses[index]
+        shape = Shape(count_counters(*analysis.count_values(self.step.request, context)), MAX_STEPS, math.inf, math.inf)
+        if self.noise:
+            shape = analysis.compute_sensitivity(context) or shape
+        return FlowCounters(
+            shape=shape,
+            noise_multiplier=context.noise_multiplier,
+            numbers=tuple(name for name in self.list_inputs(index) if context.variables[name].type == "number"),
+            unitless=self.list_unitless(index),
+            earlier=self.list_earlier_subgroups(index),
+        )
 
     @property
     def context(self) -> Context:
         """The settings that the analyses share."""
-        defined, number = self.dictionary or {}, Variable(type="number")
+        numbers = dict.fromkeys(self.columns, Variable(type="number"))
         return Context(
-            variables={name: defined.get(name, number) for name in self.columns},
+            variables=numbers | define_columns(self.derive or {}, self.dictionary or {}),
             withhold_below=self.withhold_below,
             noise_multiplier=self.noise.multiplier if self.noise else 0.0,
         )
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """Columns that the statistics or the dictionary name, without duplicates."""
+        """Columns that a site's table must have: those in use, and those that the dictionary requires."""
         named = [question.column for question in self.questions]
-        named += [column for analysis in self.analyses for column in analysis.list_columns()]
-        return tuple(dict.fromkeys([*named, *(self.dictionary or ())]))
+        named += [column for index in range(len(self.analyses)) for column in self.list_inputs(index)]
+        named += [name for name, variable in (self.dictionary or {}).items() if not variable.optional]
+        return tuple(name for name in dict.fromkeys(named) if name not in (self.derive or ()))
+
+    @property
+    def is_extended(self) -> bool:
+        """Whether the query uses a key that sites without the record flow reject."""
+        return self.derive is not None or any(analysis.is_extended for analysis in self.analyses)
+
+    def list_inputs(self, index: int) -> tuple[str, ...]:
+        """Return the columns of a site's table that an analysis reads."""
+        return tuple(name for name in self._list_needed(index) if name not in (self.derive or ()))
+
+    def list_derived(self, index: int) -> dict[str, str]:
+        """Return the expression of each derived column that an analysis needs."""
+        needed = self._list_needed(index)
+        return {name: text for name, text in (self.derive or {}).items() if name in needed}
+
+    def _list_needed(self, index: int) -> list[str]:
+        analysis = self.analyses[index]
+        names = list(analysis.list_columns())
+        if analysis.where is not None:
+            names += parse(analysis.where).columns
+        return list_needed(names, self.derive or {})
+
+    def list_unitless(self, index: int) -> tuple[str, ...]:
+        """Return an analysis's numeric inputs that have no unit in the dictionary."""
+        defined = {name for name, one in (self.dictionary or {}).items() if one.unit or one.type != "number"}
+        return tuple(name for name in self.list_inputs(index) if name not in defined)
+
+    def list_earlier_subgroups(self, index: int) -> tuple[int, ...]:
+        """Return the earlier analyses whose exact results, subtracted from this subgroup's, could reveal people."""
+        where = self.analyses[index].where
+        if where is None or self.noise is not None:
+            return ()
+        return tuple(other for other in range(index) if self.analyses[other].where not in (None, where))
+
+    def find_follow_up(self, index: int) -> FollowUp | None:
+        """Return the time and the event of an analysis, if it has them."""
+        analysis, context = self.analyses[index], self.context
+        if not isinstance(analysis, OutcomeMethod):
+            return None
+        time = analysis.find_time_column(context)
+        if time is None:
+            return None
+        return FollowUp(time, analysis.outcome_column, analysis.find_event_value(context))
+
+    def list_roles(self) -> Roles:
+        """Return the columns of a site's table that are outcomes, or from which one is derived."""
+        derive, follow_ups, named = self.derive or {}, [], []
+        for index, analysis in enumerate(self.analyses):
+            follow_up = self.find_follow_up(index)
+            if follow_up is not None:
+                follow_ups.append(follow_up)
+            elif isinstance(analysis, OutcomeMethod):
+                named += filter(None, (analysis.outcome_column, getattr(analysis, "exposure", None)))
+        outcomes = tuple(name for name in list_needed(named, derive) if name not in derive)
+        inputs = tuple(name for name in outcomes if name not in named)
+        return Roles(outcomes=outcomes, follow_ups=tuple(dict.fromkeys(follow_ups)), inputs=inputs)
+
+    def describe_analysis(self, index: int) -> str:
+        """Return the name of an analysis, with its subgroup and its derived columns."""
+        analysis = self.analyses[index]
+        parts = [analysis.describe()]
+        if analysis.where is not None:
+            parts.append(f"where {analysis.where}")
+        parts += [f"with {name} = {text}" for name, text in self.list_derived(index).items() if name != text]
+        return ", ".join(parts)
 
     def require_size(self, num_records: int) -> None:
         """Raise ``InvalidUpdate`` if a site has more records than the query allows."""
@@ -549,6 +681,8 @@ class Query(Settings):
         """Largest possible magnitude of one site's counter."""
         if self.analyses and self.noise is None:
             return MAX_STEPS
+        if self.step is not None and self.step.flow:
+            return max(self.shape.largest * self.max_records_per_site, self.flow_counters.flag_weight)
         return self.shape.largest * self.max_records_per_site
 
     @property

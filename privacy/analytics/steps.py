@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
+from dataclasses import replace
 from itertools import count
+
+import numpy as np
 
 from ...errors import AnalysisFailed, TooFewSites
 from ...protos.bounds import MAX_QUERY_BYTES
@@ -14,7 +17,10 @@ from .analyses.encoding import decode_sums, encode_sums
 from .analyses.method import Exposure, Records, Sums
 from .analyses.results import Result, Results
 from .answer import Integers
+from .flow_checks import add_flow, check_flow
+from .policy import measure_request
 from .query import DELTA, Query, Step
+from .selection import count_flow, select_records
 from .shape import MAX_COUNTERS
 
 
@@ -37,18 +43,44 @@ def run_analyses(query: Query) -> Generator[Query, Sums, tuple[Result, ...]]:
     """
     results = []
     for index, analysis in enumerate(query.analyses):
-        fit = analysis.fit(query.context)
         try:
-            request = next(fit)
-            for number in count():
-                step = Step(analysis=index, number=number, request=request)
-                request = fit.send((yield _require_size(query.model_copy(update={"step": step}))))
-        except StopIteration as finished:
-            results.append(finished.value)
+            result = yield from _run_analysis(query, index)
         except AnalysisFailed as error:
             title, problem = analysis.title or analysis.describe(), "; ".join(filter(None, (str(error), error.hint)))
-            results.append(Result(method=analysis.model_dump()["method"], title=title, problem=problem))
+            result = Result(method=analysis.model_dump()["method"], title=title, problem=problem)
+        results.append(_describe_expressions(query, index, result))
     return tuple(results)
+
+
+def _run_analysis(query: Query, index: int) -> Generator[Query, Sums, Result]:
+    fit = query.analyses[index].fit(query.context)
+    first = sums = yield _move_to(query, Step(analysis=index, number=0, request=next(fit), flow=True))
+    if first.flow:
+        check_flow(query, index, first.flow)
+    try:
+        for number in count(1):
+            sums = yield _move_to(query, Step(analysis=index, number=number, request=fit.send(sums)))
+    except StopIteration as finished:
+        result: Result = finished.value
+    if first.flow:
+        return add_flow(query, index, result, first)
+    return result
+
+
+def _describe_expressions(query: Query, index: int, result: Result) -> Result:
+    where, title, description = query.analyses[index].where, result.title, result.description
+    if where is not None:
+        title += f", where {where}"
+        description += f" The analysis was restricted to people with {where}."
+    for name, text in query.list_derived(index).items():
+        if name != text:
+            description += f" The column {name} was computed as {text}."
+    return result.model_copy(update={"title": title, "description": description.strip()})
+
+
+def omit_flow(query: Query) -> Query:
+    """Return the query with its step as older sites accept it."""
+    return query.model_copy(update={"step": _get_step(query).model_copy(update={"flow": False})})
 
 
 def build_results(
@@ -78,23 +110,33 @@ def build_results(
 def encode_step(query: Query, records: Records, seed: bytes | None = None) -> Integers:
     """Return a site's counters for the query's step. See ``encode_sums`` for the ``seed``."""
     step = _get_step(query)
-    return encode_sums(query.analyses[step.analysis].compute_sums(step.request, records, query.context), seed)
+    selected = select_records(query, step.analysis, records).records
+    counters_K = encode_sums(query.analyses[step.analysis].compute_sums(step.request, selected, query.context), seed)
+    if step.flow:
+        return np.append(counters_K, query.flow_counters.encode(count_flow(query, step.analysis, records)))
+    return counters_K
 
 
 def measure_step(query: Query, records: Records) -> Exposure:
     """Return the sizes behind a site's counters for the query's step."""
     step = _get_step(query)
-    return query.analyses[step.analysis].measure_exposure(step.request, records, query.context)
+    return measure_request(query, step.analysis, step.request, records)
 
 
 def decode_step(query: Query, counters_K: Integers, deviation: float = 0.0) -> Sums:
     """Decode the sum of all sites' counters. ``deviation`` is the noise's σ per counter."""
     step = _get_step(query)
     num_counts, _ = query.analyses[step.analysis].count_values(step.request, query.context)
-    return decode_sums(counters_K, num_counts, deviation)
+    if not step.flow:
+        return decode_sums(counters_K, num_counts, deviation)
+    flow = query.flow_counters
+    own_K, flow_K = np.split(counters_K, [flow.shape.num_counters])
+    sums = decode_sums(own_K, num_counts, deviation)
+    return replace(sums, flow=flow.decode(flow_K), flow_deviation=deviation / flow.person_weight)
 
 
-def _require_size(query: Query) -> Query:
+def _move_to(query: Query, step: Step) -> Query:
+    query = query.model_copy(update={"step": step})
     if query.shape.num_counters > MAX_COUNTERS or len(query.model_dump_json().encode()) > MAX_QUERY_BYTES:
         raise AnalysisFailed(
             "a step of the analysis is too large for a message", hint="use fewer columns or a smaller model"

@@ -606,7 +606,7 @@ class QueryRequest(_message.Message):
     def __init__(self, query: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., with_unmatched: bool = ..., with_results: bool = ...) -> None: ...
 
 class Query(_message.Message):
-    __slots__ = ("id", "name", "state", "reason", "query_json", "created_unix_seconds", "finished_unix_seconds", "answer_json", "sites", "results_json", "progress", "submitter")
+    __slots__ = ("id", "name", "state", "reason", "query_json", "created_unix_seconds", "finished_unix_seconds", "answer_json", "sites", "results_json", "progress", "purpose", "approval_reference", "submitter")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -618,6 +618,8 @@ class Query(_message.Message):
     SITES_FIELD_NUMBER: _ClassVar[int]
     RESULTS_JSON_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    PURPOSE_FIELD_NUMBER: _ClassVar[int]
+    APPROVAL_REFERENCE_FIELD_NUMBER: _ClassVar[int]
     SUBMITTER_FIELD_NUMBER: _ClassVar[int]
     id: str
     name: str
@@ -630,8 +632,10 @@ class Query(_message.Message):
     sites: _containers.RepeatedCompositeFieldContainer[AskedSite]
     results_json: _containers.RepeatedScalarFieldContainer[str]
     progress: str
+    purpose: str
+    approval_reference: str
     submitter: str
-    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., query_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., finished_unix_seconds: _Optional[float] = ..., answer_json: _Optional[str] = ..., sites: _Optional[_Iterable[_Union[AskedSite, _Mapping]]] = ..., results_json: _Optional[_Iterable[str]] = ..., progress: _Optional[str] = ..., submitter: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., query_json: _Optional[str] = ..., created_unix_seconds: _Optional[float] = ..., finished_unix_seconds: _Optional[float] = ..., answer_json: _Optional[str] = ..., sites: _Optional[_Iterable[_Union[AskedSite, _Mapping]]] = ..., results_json: _Optional[_Iterable[str]] = ..., progress: _Optional[str] = ..., purpose: _Optional[str] = ..., approval_reference: _Optional[str] = ..., submitter: _Optional[str] = ...) -> None: ...
 
 class AskedSite(_message.Message):
     __slots__ = ("site", "verdict", "code", "reason")

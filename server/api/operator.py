@@ -44,6 +44,7 @@ from ...privacy.analytics.answer import Answers
 from ...privacy.analytics.misfits import add_misfit_counts, read_misfit_counts
 from ...privacy.analytics.query import Query
 from ...privacy.analytics.steps import fit_to_sites
+from ...privacy.analytics.submission import check_submission, omit_default_events
 from ...privacy.homomorphic.files import read_encrypted_header
 from ...privacy.pki.certificates import new_request, renew_at
 from ...privacy.submitters.statements import AmendRequest, ExtendRequest
@@ -53,6 +54,7 @@ from ...protos.status import from_rpc_error
 from ...protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
 from .credentials import OperatorHome
 from .initial_model import CONNECT_SECONDS, prepare_initial_model
+from .messages import parse_results
 from .run_keys import has_run_key, require_run_key, write_decrypted
 from .submission_upload import ChannelStub, find_signer, upload_submission
 
@@ -325,7 +327,8 @@ async def run_query(
         ConnectionFailed: The server stopped. It resumes the query after a restart.
     """
     if query.analyses:  # the sites check min_sites, so it is set before signing
-        query = fit_to_sites(query, await _count_asked_sites(stub, query))
+        check_submission(query)
+        query = fit_to_sites(omit_default_events(query), await _count_asked_sites(stub, query))
     query = add_misfit_counts(query)
     request = operations_pb2.SubmitQueryRequest(query_json=query.model_dump_json(), tabular_json=tabular_json)
     if signer := find_signer(stub):
@@ -338,8 +341,15 @@ async def run_query(
             raise VersionMismatch(
                 "the server cannot run analyses", hint="upgrade it to foedus 0.3.0 or later"
             ) from error
+        if query.is_extended and str(from_rpc_error(error)).startswith("the query: "):
+            raise VersionMismatch(
+                "the server does not know where, derive, event_value and adjust_for_site",
+                hint="upgrade it to foedus 0.4.0 or later",
+            ) from error
         raise
-    return await wait_for_query(stub, result, note, progress)
+    result = await wait_for_query(stub, result, note, progress)
+    result.purpose, result.approval_reference = query.purpose, query.approval_reference  # also if it is unsigned
+    return result
 
 
 async def _count_asked_sites(stub: operations_pb2_grpc.OperationsStub, query: Query) -> int:
@@ -403,7 +413,7 @@ def read_answers(shown: operations_pb2.Query) -> Answers:
 def read_results(shown: operations_pb2.Query) -> Results:
     """Return the results of a query's analyses. Raises the errors of ``require_answered``."""
     require_answered(shown)
-    return Results.model_validate_json("".join(shown.results_json))
+    return parse_results(shown)
 
 
 def require_answered(shown: operations_pb2.Query) -> None:

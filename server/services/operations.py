@@ -12,6 +12,7 @@ from ...core.class_names import format_names
 from ...errors import AccessDenied, ConfigError, Draining, NotFound, RunStateError
 from ...planning.amendment import Amendment
 from ...privacy.pki.identity import Identity
+from ...privacy.submitters.statements import QueryRequest
 from ...protos.invitation import Invitation
 from ...protos.messages import PublishedRoster
 from ...protos.v1 import common_pb2, operations_pb2
@@ -270,6 +271,10 @@ class OperationsService(HistoryMethods):
         asked, results = self._fed.queries.asked(stored.id), self._fed.queries.find_results(stored.id)
         progress = describe_progress(self._fed, stored)
         messages = [*views.query_to_pb(stored, asked, with_unmatched=request.with_unmatched, progress=progress)]
+        for signed in self._fed.signatures.chain(stored.id):
+            if isinstance(signed.statement.request, QueryRequest):
+                messages[0].purpose = signed.statement.request.purpose
+                messages[0].approval_reference = signed.statement.request.approval_reference
         if results is not None and request.with_results:
             messages += views.results_to_pb(results, with_models=self._is_owner(stored))
         elif results is not None:

@@ -74,7 +74,7 @@ def test_a_misspelt_option_is_refused(files):
 
 
 def test_repeated_person_ids_get_a_warning(files):
-    rows = (f"{row // 2},{WEIGHTS[row]},{PRESSURES[row]}" for row in range(20))
+    rows = (f"{row // 2},{WEIGHTS[row]},{PRESSURES[row // 2]}" for row in range(20))
     files["a"].write_text("\n".join(["Patient ID,weight,pressure", *rows]))
     (warning,) = foedus.simulate_analysis(QUERY, files).warnings
     assert warning.startswith("a: the column 'Patient ID' has only 10 different values in 20 rows")
@@ -93,7 +93,7 @@ def test_a_site_that_a_real_run_would_lack_gets_a_warning(files):
         ({"analysis": LINEAR | {"predictors": ["Weight"]}}, "spells the column 'Weight' as 'weight'"),
         ({"analysis": LINEAR | {"predictors": ["weight * weight"]}}, "is a formula"),
         ({"analysis": LINEAR | {"method": "ols"}}, r"analyses\.0\.method: expected one of 'summary'.*got 'ols'"),
-        ({"analysis": LINEAR | {"strata": "a"}}, "use one of: method, outcome, predictors, reference, title$"),
+        ({"analysis": LINEAR | {"strata": "a"}}, "use one of: .*outcome, predictors, reference, title, where$"),
         ({"dictionary": {"ph": {"ecog": {"type": "number"}}}}, r"if 'ph\.ecog' is one name, put it in quotation marks"),
     ],
 )

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
-from pydantic import model_validator
+from pydantic import SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from ....core.configuration import Settings
 from ....core.frames import make_frame
@@ -151,6 +151,10 @@ class Results(Settings):
         warnings: Reasons for caution that concern all results, such as a missing site.
         epsilon: Per-person ε of all results together. None without noise, which gives no DP guarantee.
         delta: δ at which ε is stated, or None without noise.
+        query_json: The query with its dictionary, as the sites received it.
+        purpose: The query's purpose.
+        approval_reference: The query's approval.
+        finished: When the results were computed, in Unix seconds.
     """
 
     name: str
@@ -159,3 +163,13 @@ class Results(Settings):
     warnings: tuple[str, ...] = ()
     epsilon: float | None = None
     delta: float | None = None
+    query_json: str = ""
+    purpose: str = ""
+    approval_reference: str = ""
+    finished: float | None = None
+
+    @model_serializer(mode="wrap")
+    def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Older clients reject the last four keys, so a server leaves them to the client."""
+        newer = ("query_json", "purpose", "approval_reference", "finished")
+        return {key: value for key, value in handler(self).items() if value or key not in newer}

@@ -18,6 +18,7 @@ from ....web.templates import make_environment
 from .cells import format_rows, list_notes
 from .forest import draw_forest
 from .performance import draw_calibration, draw_roc
+from .provenance import describe_dictionary, format_query, list_facts
 from .survival import draw_survival
 from .text import describe_privacy
 
@@ -98,7 +99,13 @@ def _render(results: Results) -> _Files:
         sections.append({"result": result, "tables": tables, "figures": figures, "model": model})
     page = _load_page()
     files[PAGE] = page.render(
-        results=results, sections=sections, privacy=describe_privacy(results), version=__version__
+        results=results,
+        sections=sections,
+        privacy=describe_privacy(results),
+        facts=list_facts(results),
+        dictionary=describe_dictionary(results),
+        query=format_query(results),
+        version=__version__,
     )
     return files
 

@@ -15,15 +15,16 @@ from ....errors import AnalysisFailed, ConfigError, SecureSumFailed, TooFewSites
 from ....privacy.analytics.analyses.results import Result
 from ....privacy.analytics.query import Query, Step
 from ....privacy.analytics.sessions import Total, read_total
-from ....privacy.analytics.steps import build_results, decode_step, run_analyses
+from ....privacy.analytics.steps import build_results, decode_step, omit_flow, run_analyses
 from ....privacy.events import Event
 from ....privacy.secagg.parameters.colluders import MIN_HONEST
+from ....protos.features import RECORD_FLOW
 from ....protos.messages import Outcome, Release
 from ...federation import Federation
 from ...rounds.shortfall import describe_silence, format_reasons
 from ...storage.queries import StoredQuery
 from ...storage.records import Verdict
-from .attempts import describe_unavailable, list_wanted
+from .attempts import describe_unavailable, list_wanted, open_attempt
 from .coordinator import compute_sum
 
 
@@ -34,6 +35,7 @@ class _Series:
         query: The query with its next step, or None once there are ``results``.
         events: The privacy event of each sum with noise.
         failures: The reasons for which steps had no sum.
+        has_flow: Whether every analysis so far has counted the record flow.
     """
 
     def __init__(self, query: Query) -> None:
@@ -41,6 +43,7 @@ class _Series:
         self.results: tuple[Result, ...] = ()
         self.events: list[Event] = []
         self.failures: list[str] = []
+        self.has_flow = True
         self._steps = run_analyses(query)
         try:
             self.query = next(self._steps)
@@ -56,6 +59,10 @@ class _Series:
                 self.failures.append(outcome)
                 self.query = self._steps.throw(AnalysisFailed(outcome))
                 return
+            if len(outcome.counters_K) != self.query.shape.num_counters:  # a stored sum that included an older site
+                self.query = omit_flow(self.query)
+            if self.query.step is not None and self.query.step.number == 0:
+                self.has_flow = self.query.step.flow
             if self.query.noise:
                 self.events.append(outcome.event)
             self.query = self._steps.send(decode_step(self.query, outcome.counters_K, outcome.deviation))
@@ -85,6 +92,11 @@ async def answer_analyses(fed: Federation, stored: StoredQuery) -> StoredQuery:
     while series.query is not None:
         outcome: Total | str
         try:
+            if not stored.attempt:
+                stored = await open_attempt(fed, stored)
+            if _must_omit_flow(fed, stored, series):
+                series.query = omit_flow(series.query)
+                stored = fed.queries.begin_steps(stored.id, series.query.model_dump_json())
             session, opened = await compute_sum(fed, stored, series.query)
             outcome, cohort = read_total(series.query, session.descriptor, opened), tuple(sorted(session.masked))
         except (TooFewSites, SecureSumFailed, ConfigError) as error:
@@ -98,7 +110,10 @@ async def answer_analyses(fed: Federation, stored: StoredQuery) -> StoredQuery:
             stored = _move_on(fed, stored, outcome, series.query, cohort)
     if all(result.problem in series.failures for result in series.results):
         raise TooFewSites("; ".join(dict.fromkeys(series.failures)))
-    results = build_results(stored.query, series.results, cohort, series.events, _list_warnings(fed, stored, cohort))
+    warnings = _list_warnings(fed, stored, cohort)
+    if not series.has_flow:
+        warnings.append("there is no record flow, and units and outcomes are not compared, until all sites upgrade")
+    results = build_results(stored.query, series.results, cohort, series.events, warnings)
     return fed.queries.save_results(stored.id, results)
 
 
@@ -114,6 +129,17 @@ def describe_progress(fed: Federation, stored: StoredQuery) -> str:
     if offline := describe_silence(fed, {site for site in wanted if fed.sessions.get(site) is None}):
         text += f", waiting for {format_reasons(offline)}"
     return text
+
+
+def _must_omit_flow(fed: Federation, stored: StoredQuery, series: _Series) -> bool:
+    """Return whether a step that no site has seen yet asks an older site for the record flow."""
+    if series.query is None or series.query.step is None or not series.query.step.flow:
+        return False
+    if fed.secagg.find(stored.work) is not None:
+        return False
+    asked = {one.site for one in fed.queries.asked(stored.id) if one.verdict is Verdict.ASKED}
+    older = {live.site for live in fed.sessions if RECORD_FLOW not in live.hello.features}
+    return not series.has_flow or bool(asked & older)
 
 
 async def _replay(fed: Federation, stored: StoredQuery) -> _Series:
@@ -187,7 +213,7 @@ def _describe_failure(
     elif (num_left := len(wanted - missing.keys() - refusals.keys())) >= MIN_HONEST:
         problem += f"; to use only the other sites, name them in 'sites' or set min_sites = {num_left}"
         if not stored.query.noise:
-            problem += ", but later exact analyses must then keep those sites"
+            problem += ", but the sites must approve a change of sites between exact results"
     if session is not None and session.waiting - refusals.keys():
         problem += "; a slow site needs a larger deadline_seconds"
     return _Failure(problem, is_refusal=missing.keys() <= refusals.keys())

@@ -10,7 +10,7 @@ from functools import partial
 from ....errors import TooFewSites
 from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.parameters.colluders import MIN_HONEST
-from ....protos.features import ANALYSES
+from ....protos.features import ANALYSES, RECORD_FLOW
 from ...federation import Federation
 from ...rounds.objections import is_permanent
 from ...rounds.shortfall import describe_attestation_refusals, describe_silence
@@ -21,6 +21,7 @@ from .descriptor import count_required_sites
 
 GATHER_SECONDS = 5.0  # the wait for disconnected sites when enough others are connected
 NEEDS_UPGRADE = "needs foedus 0.3.0 or later for analyses"
+NEEDS_NEWER_KEYS = "needs foedus 0.4.0 or later for where, derive, event_value and adjust_for_site"
 
 
 async def open_attempt(fed: Federation, stored: StoredQuery) -> StoredQuery:
@@ -51,7 +52,10 @@ def list_wanted(fed: Federation, stored: StoredQuery) -> set[str]:
 def describe_unavailable(fed: Federation, stored: StoredQuery, sites: Collection[str]) -> dict[str, str]:
     """Return the reason for each of these sites that cannot be asked. A site that has refused has its own reason."""
     reasons = describe_silence(fed, {site for site in sites if fed.sessions.get(site) is None})
-    reasons |= dict.fromkeys(_list_outdated(fed, stored) & {*sites}, NEEDS_UPGRADE)
+    upgrade = NEEDS_UPGRADE
+    if stored.query.is_extended:
+        upgrade = NEEDS_NEWER_KEYS
+    reasons |= dict.fromkeys(_list_outdated(fed, stored) & {*sites}, upgrade)
     unlisted = {*sites} - {*reasons, *_list_eligible(fed, stored), *fed.secagg.list_blamed(stored.work)}
     return reasons | dict.fromkeys(unlisted, "not in the roster, or without records")
 
@@ -96,7 +100,10 @@ def _list_eligible(fed: Federation, stored: StoredQuery) -> list[str]:
 def _list_outdated(fed: Federation, stored: StoredQuery) -> set[str]:
     if not stored.query.analyses:
         return set()
-    return {live.site for live in fed.sessions if ANALYSES not in live.hello.features}
+    needed = {ANALYSES}
+    if stored.query.is_extended:
+        needed.add(RECORD_FLOW)
+    return {live.site for live in fed.sessions if not needed <= live.hello.features}
 
 
 def _make_shortage_error(fed: Federation, stored: StoredQuery, number: int) -> TooFewSites:

@@ -75,7 +75,7 @@ def reads(monkeypatch):
 
 def test_a_table_becomes_one_record_per_person(tmp_path):
     (path := tmp_path / "t.csv").write_text(
-        "id,Sex,age,sbp,died,ward\na,M,,120,no,x\na,M,50,140,yes,x\nb,f,60,,no,y\nc,,70,130,,y\n"
+        "id,Sex,age,sbp,died,ward\na,M,,120,no,x\na,M,50,,no,x\nb,f,60,,no,y\nc,,70,130,,y\n"
     )
     table = read_unregistered(path, [], "id", ReadOptions())
     columns = prepare_records(table, make_query(LINEAR, LOGISTIC)).columns

@@ -13,7 +13,7 @@ from foedus.core.clock import ManualClock
 from foedus.errors import AccessDenied, ConfigError, PolicyRefused, RoundFailed, RunStateError
 from foedus.privacy.analytics.analyses.results import Result, Results
 from foedus.privacy.analytics.steps import run_analyses
-from foedus.protos.features import ANALYSES
+from foedus.protos.features import ANALYSES, RECORD_FLOW
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import analyse_query, ask_query, read_results, show_query
 from foedus.server.services.access import TokenBucket
@@ -59,6 +59,8 @@ async def test_three_sites_equal_the_pooled_analysis(tmp_path):
         events = [row["name"] for row in store.query("SELECT name FROM events WHERE name LIKE 'query%' ORDER BY seq")]
     for result in results.results:
         assert_pooled(result, range(3))
+        assert dict(result.table("flow").rows)["People"] == 1690
+    assert results.finished and json.loads(results.query_json)["name"] == "stroke"
     assert (results.sites, results.epsilon) == (("site-0", "site-1", "site-2"), None)
     (warning,) = results.warnings
     assert "does not define 'pressure'" in warning
@@ -160,6 +162,32 @@ async def test_later_sums_never_go_without_a_site_of_the_first(tmp_path):
     assert_pooled(results.results[0], range(5))
     assert "lacks site-4" in results.results[1].problem
     assert stored.number == 4  # three sums of the linear regression, and one that was refused
+
+
+@pytest.mark.slow
+async def test_a_site_without_the_record_flow_answers_released_queries(tmp_path):
+    async with analysis_trial(tmp_path) as trial, serving(trial.local, *trial.homes):
+        live = trial.local.fed.sessions.get("site-2")
+        live.hello = replace(live.hello, features=live.hello.features - {RECORD_FLOW})
+        results = await analyse_query(trial.local.operator(), make_query(LINEAR, LOGISTIC | {"event_value": True}))
+        with pytest.raises(RoundFailed, match=r"site-2 \(needs foedus 0\.4\.0"):
+            await analyse_query(trial.local.operator(), make_query(LINEAR | {"where": "age > 60"}))
+    for result in results.results:
+        assert_pooled(result, range(3))
+        assert "flow" not in [table.name for table in result.tables]
+    assert "no record flow" in results.warnings[-1]
+
+
+@pytest.mark.slow
+async def test_a_noisy_subgroup_has_a_flow_within_its_epsilon(tmp_path):
+    analysis = {"method": "crosstab", "row": "sex", "column": "stroke", "where": "age >= 65"}
+    policies = {0: '[data.tables.t.options]\nwhere = ["age >= 50"]\n'}
+    async with analysis_trial(tmp_path, policies=policies) as trial, serving(trial.local, *trial.homes):
+        results = await analyse_query(trial.local.operator(), make_query(analysis, noise={"epsilon": 1}))
+    flow = results.results[0].table("flow").frame().set_index("stage")
+    assert 0.99 < results.epsilon <= 1
+    assert flow["count"]["Sites with a filter"] == 1
+    assert abs(flow["count"]["People"] - 1690) < 3 * flow.margin["People"] < 400
 
 
 @pytest.mark.slow

@@ -36,7 +36,7 @@ from ..boosting.outcome import (
     sum_outcomes,
 )
 from ..boosting.tables import list_warnings, tabulate_importance, tabulate_statistics
-from ..method import Column, Context, Exposure, Fit, Method, Records, Request, Sums
+from ..method import Column, Context, Exposure, Fit, Mask, OutcomeMethod, Records, Request, Sums
 from ..results import Cell, Result
 
 MAX_PREDICTORS = 500
@@ -44,12 +44,12 @@ MIN_DEFAULT_DEPTH = 3
 DEEPER_FROM = (400, 2000, 10_000)  # the effective sample sizes at which the default depth grows by one
 
 
-class BoostedTrees(Method):
+class BoostedTrees(OutcomeMethod):
     """Gradient-boosted trees for a binary or numeric outcome, exported as an XGBoost model.
 
     Attributes:
         method: Selects this method.
-        outcome: A number, a boolean, or a category with two levels, of which the second is the event. A number whose
+        outcome: A number, a boolean, or a category with two levels. A number whose
             values are all 0 or 1 is binary. Records without an outcome are excluded.
         predictors: The columns to predict from. They may have missing values.
         test_share: The share of each site's records that is held out to measure the performance.
@@ -76,6 +76,9 @@ class BoostedTrees(Method):
 
     def list_columns(self) -> tuple[str, ...]:
         return (self.outcome, *self.predictors)
+
+    def find_used(self, records: Records, context: Context) -> Mask:  # noqa: ARG002
+        return np.asarray(np.isfinite(records.columns[self.outcome]))
 
     def check(self, context: Context) -> None:
         if self.outcome in self.predictors:
@@ -121,6 +124,7 @@ class BoostedTrees(Method):
         return objective.num_channels * len(nodes) * int((ensemble.binning.num_bins + 1).sum()) + 1, 0
 
     def compute_sums(self, request: Request, records: Records, context: Context) -> Sums:
+        records = Records({**records.columns, self.outcome: self._read_outcome(records, context)}, records.cache)
         outcomes, (train, test) = records.columns[self.outcome], self._split_rows(records)
         # Gradients are clipped, and the encoding reports other values that overflow.
         with np.errstate(all="ignore"):
@@ -181,10 +185,6 @@ class BoostedTrees(Method):
         """Return the number of categories of each predictor that has more categories than bins."""
         sizes = (len(one.categories) for one in self._list_variables(context))
         return {index: size for index, size in enumerate(sizes) if size > MAX_CATEGORY_BINS}
-
-    def _name_outcome(self, context: Context) -> str:
-        categories = list(context.variables[self.outcome].categories)
-        return f"{self.outcome} = {categories[1]}" if categories else self.outcome
 
     def _choose_size(self, context: Context) -> tuple[int, int]:
         variables = self._list_variables(context)

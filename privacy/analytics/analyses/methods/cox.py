@@ -33,7 +33,7 @@ class Cox(Regression):
         method: Selects this method.
         time: The column with the time to the event or to censoring.
         event: The column that says whether the event was observed: a boolean, a number that is 0 or 1, or a category
-            with two levels, of which the second is the event.
+            with two levels.
     """
 
     method: Literal["cox"] = "cox"
@@ -47,6 +47,9 @@ class Cox(Regression):
     def describe_disclosure(self, context: Context) -> str:  # noqa: ARG002
         return f"{SHARED_DISCLOSURE}, and the same derivatives with the events weighted by their order, but no times."
 
+    def find_time_column(self, context: Context) -> str:  # noqa: ARG002
+        return self.time
+
     def fit(self, context: Context) -> Fit:
         sample = yield from self._request_sample(context)
         start = yield from self._request_start(sample)
@@ -54,7 +57,7 @@ class Cox(Regression):
         sums = yield self._make_request("diagnostics", sample, point.coefficients)
         coefficients = tabulate_coefficients(restore_units(sample.design, point.coefficients, point.invert()))
         ratios, forest = tabulate_effects(coefficients, "Hazard ratio", is_ratio=True)
-        gain, num_terms = point.log_likelihood - start.log_likelihood, len(sample.design.names)
+        gain, num_terms = point.log_likelihood - start.log_likelihood, sample.design.num_terms
         statistics: dict[str, Cell] = {
             "Events": sample.num_events,
             **compare_with_null(point.log_likelihood, gain, num_terms, num_terms),

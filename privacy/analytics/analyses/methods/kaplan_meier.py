@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from pydantic import Field, model_validator
@@ -22,7 +22,19 @@ from ..descriptive import chi_squared, noise, survival
 from ..descriptive.groups import check_grouping, index_levels, list_levels, select_groups
 from ..descriptive.life_table import Cohort, make_life_tables
 from ..descriptive.suppression import spell_records
-from ..method import EVENT_CODES_HINT, Column, Context, Exposure, Fit, Floats, Method, Records, Request, Sums
+from ..method import (
+    EVENT_CODES_HINT,
+    Column,
+    Context,
+    Exposure,
+    Fit,
+    Floats,
+    Mask,
+    OutcomeMethod,
+    Records,
+    Request,
+    Sums,
+)
 from ..results import Figure, Result, Table
 
 MAX_POINTS = 20_000  # grid times of all groups together
@@ -35,7 +47,7 @@ _USELESS_WIDTH = 0.2  # of a curve's typical interval
 _NOISE_HINT = "use fewer grid times, fewer groups or less noise"
 
 
-class KaplanMeier(Method):
+class KaplanMeier(OutcomeMethod):
     """Kaplan-Meier survival curves with 95% intervals, median survival and a log-rank test between groups.
 
     Times are rounded up to the grid, and records that outlast it are censored at its end.
@@ -44,7 +56,7 @@ class KaplanMeier(Method):
         method: Selects this method.
         time: The column with the time from the start of follow-up to the event or to censoring.
         event: The column that says whether the event was observed: a boolean, a number that is 0 or 1, or a category
-            with two levels, of which the second is the event.
+            with two levels.
         by: A category or boolean column that defines the groups.
         times: The grid, as increasing times. It always starts at 0.
         step: In place of ``times``, the distance between grid times.
@@ -59,6 +71,8 @@ class KaplanMeier(Method):
     step: Annotated[float, Field(ge=1e-9, le=1e15)] | None = None
     end: Annotated[float, Field(ge=1e-9, le=1e15)] | None = None
 
+    omits_small_groups: ClassVar[bool] = True
+
     @model_validator(mode="after")
     def _check_grid(self) -> KaplanMeier:
         if (self.step is None) != (self.end is None) or bool(self.times) == (self.step is not None):
@@ -70,6 +84,16 @@ class KaplanMeier(Method):
     def list_columns(self) -> tuple[str, ...]:
         return (self.time, self.event) if self.by is None else (self.time, self.event, self.by)
 
+    @property
+    def outcome_column(self) -> str:
+        return self.event
+
+    def find_time_column(self, context: Context) -> str:  # noqa: ARG002
+        return self.time
+
+    def find_used(self, records: Records, context: Context) -> Mask:
+        return super().find_used(records, context) & (records.columns[self.time] >= 0)
+
     def check(self, context: Context) -> None:
         if len(set(self.list_columns())) < len(self.list_columns()):
             raise ValueError("time, event and by must be different columns")
@@ -77,7 +101,7 @@ class KaplanMeier(Method):
             raise ValueError(f'time = {self.time!r} must have type = "number" in [dictionary]')
         kind = context.variables[self.event].type
         if kind == "category" and len(list_levels(self.event, context)) != 2:
-            raise ValueError(f"event = {self.event!r} needs two categories, of which the second is the event")
+            raise ValueError(f"event = {self.event!r} needs two categories: merge the others in [dictionary]")
         # With noise, invalid codes could go unnoticed in the sum, but a boolean makes them missing, which is reported.
         if kind == "number" and context.noise_multiplier:
             raise ValueError(f'with [noise], event = {self.event!r} must have type = "boolean" in [dictionary]')
@@ -167,7 +191,7 @@ class KaplanMeier(Method):
             description += " Groups were compared by the log-rank test, not stratified by site."
         return Result(
             method=self.method,
-            title=self.title or self._name(self._name_event(context)),
+            title=self.title or self._name(self._name_outcome(context)),
             description=description,
             num_records=round(size),
             tables=(*tables, *tests),
@@ -177,11 +201,6 @@ class KaplanMeier(Method):
 
     def _name(self, event: str) -> str:
         return f"Kaplan-Meier estimate of {event} over {self.time}" + (f" by {self.by}" if self.by else "")
-
-    def _name_event(self, context: Context) -> str:
-        """Return the event's column, with the category that is the event if it has categories."""
-        is_named = context.variables[self.event].type == "category"
-        return f"{self.event} = {list_levels(self.event, context)[1]}" if is_named else self.event
 
     def _count_times(self) -> int:
         if self.step is None or self.end is None:
@@ -200,7 +219,7 @@ class KaplanMeier(Method):
     def _count(self, records: Records, context: Context) -> Integers:
         grid, layout = self._make_grid(), self._get_layout(context)
         _, num_groups, num_slots = layout
-        times_R, events_R = records.columns[self.time], records.columns[self.event]
+        times_R, events_R = records.columns[self.time], self._read_outcome(records, context)
         groups_R = index_levels(self.by, records, context)
         slots_R = np.searchsorted(grid * (1 + _TOLERANCE), times_R)
         is_longer_R = slots_R == len(grid)
@@ -223,7 +242,7 @@ class KaplanMeier(Method):
         return counts
 
     def _describe_method(self, grid: Floats, deviation: float, context: Context, *, is_rounded: bool) -> str:
-        event = self._name_event(context)
+        event = self._name_outcome(context)
         rounding = "Times were rounded up to" if is_rounded else "Up to its end, all times lay on"
         intervals = (
             "are on the log scale and include both the sampling error and the noise"

@@ -44,7 +44,7 @@ class Linear(Regression):
 
     def fit(self, context: Context) -> Fit:
         sample = yield from self._request_sample(context)
-        num_records, num_terms = sample.num_records, len(sample.design.names)
+        num_records, num_terms = sample.num_records, sample.design.num_terms
         total, magnitude = sample.outcome_totals
         centre, scale = total / num_records, magnitude / num_records or 1.0
         start = yield from self._request_start(sample, outcome=(centre, scale))
@@ -64,7 +64,7 @@ class Linear(Regression):
                 f"{', '.join(self.predictors)} determine {self.outcome} exactly, so there are no standard errors",
                 hint="remove the predictor from which the outcome was computed",
             )
-        freedom = num_records - num_terms - 1
+        freedom = num_records - num_terms - sample.num_intercepts
         variance = scale**2 * squares / freedom
         estimates = restore_units(sample.design, scale * (point.coefficients + step), variance * point.invert(), centre)
         coefficients = tabulate_coefficients(estimates, freedom)
@@ -73,13 +73,13 @@ class Linear(Regression):
         f_statistic = max(total_squares - squares, 0.0) / num_terms / (squares / freedom)
         statistics: dict[str, Cell] = {
             "R²": 1 - squares / total_squares,
-            "Adjusted R²": 1 - squares / total_squares * (num_records - 1) / freedom,
+            "Adjusted R²": 1 - squares / total_squares * (num_records - sample.num_intercepts) / freedom,
             "Residual standard deviation": math.sqrt(variance),
             "Residual degrees of freedom": freedom,
             "F": f_statistic,
             "F-test p": compute_f_tail(f_statistic, num_terms, freedom),
             "Log-likelihood": log_likelihood,
-            "AIC": 2 * (num_terms + 1) - 2 * log_likelihood,
+            "AIC": 2 * (num_terms + sample.num_intercepts) - 2 * log_likelihood,
         }
         description = (
             f"Linear regression of {self._name_outcome(context)} on {', '.join(self.predictors)} by ordinary least "
@@ -100,6 +100,10 @@ class Linear(Regression):
 
     def _total_outcome(self, columns: Columns) -> Sequence[float]:
         return columns[self.outcome].sum(), np.abs(columns[self.outcome]).sum()
+
+    def _fit_intercept(self, scores_N: Floats, columns: Columns, request: Request) -> float:
+        centre, scale = request.inputs["outcome"]
+        return float(np.sum((columns[self.outcome] - centre) / scale - scores_N) / len(scores_N))
 
     def _compute_derivatives(self, matrix_PN: Floats, columns: Columns, request: Request) -> Floats:
         centre, scale = request.inputs["outcome"]

@@ -12,6 +12,7 @@ from ..method import EVENT_CODES_HINT, Column, Context, Fit, Floats, Request, Su
 from ..regression.base import SHARED_DISCLOSURE, Columns, Regression, Rule
 from ..regression.design import Mask
 from ..regression.newton import pack_point, sum_products
+from ..regression.site_intercepts import fit_logistic_intercept
 from ..regression.tables import compare_with_null, restore_units, tabulate_coefficients, tabulate_effects
 from ..results import Cell
 
@@ -23,7 +24,7 @@ class Logistic(Regression):
 
     Attributes:
         method: Selects this method.
-        outcome: A boolean, a number that is 0 or 1, or a category with two levels, of which the second is the event.
+        outcome: A boolean, a number that is 0 or 1, or a category with two levels.
     """
 
     method: Literal["logistic"] = "logistic"
@@ -47,10 +48,10 @@ class Logistic(Regression):
         sums = yield self._make_request("diagnostics", sample, point.coefficients)
         coefficients = tabulate_coefficients(restore_units(sample.design, point.coefficients, point.invert()))
         ratios, forest = tabulate_effects(coefficients, "Odds ratio", is_ratio=True)
-        gain, num_terms = point.log_likelihood - start.log_likelihood, len(sample.design.names)
+        gain, num_terms = point.log_likelihood - start.log_likelihood, sample.design.num_terms
         statistics: dict[str, Cell] = {
             "Events": sample.num_events,
-            **compare_with_null(point.log_likelihood, gain, num_terms + 1, num_terms),
+            **compare_with_null(point.log_likelihood, gain, num_terms + sample.num_intercepts, num_terms),
             "McFadden's R²": -gain / start.log_likelihood,
         }
         figures, diagnostics = [forest], []
@@ -86,6 +87,9 @@ class Logistic(Regression):
 
     def _find_invalid(self, columns: Columns) -> tuple[Mask, ...]:
         return (~np.isin(columns[self.outcome], (0, 1)),)
+
+    def _fit_intercept(self, scores_N: Floats, columns: Columns, request: Request) -> float:  # noqa: ARG002
+        return fit_logistic_intercept(scores_N, columns[self.outcome])
 
     def _compute_derivatives(self, matrix_PN: Floats, columns: Columns, request: Request) -> Floats:
         signs_N = 2 * columns[self.outcome] - 1

@@ -8,6 +8,7 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
+from ...roles import find_time_unit
 from ..method import Column, Context, Fit, Floats, Request, Sums
 from ..regression.base import SHARED_DISCLOSURE, Columns, Regression, Rule
 from ..regression.design import Mask
@@ -46,6 +47,14 @@ class Poisson(Regression):
             f"{SHARED_DISCLOSURE}, the totals of the outcome and the exposure, and sums of squared residuals and means."
         )
 
+    def find_time_column(self, context: Context) -> str | None:
+        if self.exposure is None or context.variables[self.outcome].type == "number":
+            return None
+        variable = context.variables[self.exposure]
+        if variable.combine == "sum" or not find_time_unit(self.exposure, variable):
+            return None
+        return self.exposure
+
     def fit(self, context: Context) -> Fit:
         sample = yield from self._request_sample(context)
         num_events, exposure, saturated = sample.outcome_totals
@@ -55,12 +64,12 @@ class Poisson(Regression):
         sums = yield self._make_request("diagnostics", sample, point.coefficients)
         coefficients = tabulate_coefficients(restore_units(sample.design, point.coefficients, point.invert()))
         ratios, forest = tabulate_effects(coefficients, "Rate ratio", is_ratio=True)
-        gain, num_terms = point.log_likelihood - start.log_likelihood, len(sample.design.names)
-        dispersion = float(sums.reals[0]) / (sample.num_records - num_terms - 1)
+        gain, num_terms = point.log_likelihood - start.log_likelihood, sample.design.num_terms
+        dispersion = float(sums.reals[0]) / (sample.num_records - num_terms - sample.num_intercepts)
         statistics: dict[str, Cell] = {
             "Events": round(num_events),
             **({"Total exposure": exposure} if self.exposure else {}),
-            **compare_with_null(saturated + point.log_likelihood, gain, num_terms + 1, num_terms),
+            **compare_with_null(saturated + point.log_likelihood, gain, num_terms + sample.num_intercepts, num_terms),
             "Deviance": max(-2 * point.log_likelihood, 0.0),
             "Dispersion (Pearson χ² / df)": dispersion if math.isfinite(dispersion) else None,
         }
@@ -137,6 +146,10 @@ class Poisson(Regression):
         log_factorials = np.array([math.lgamma(value + 1) for value in values.tolist()])
         saturated = repeats @ (values * np.log(values) - values - log_factorials)
         return counts_N.sum(), self._get_exposures(columns).sum(), saturated
+
+    def _fit_intercept(self, scores_N: Floats, columns: Columns, request: Request) -> float:  # noqa: ARG002
+        log_expected = np.logaddexp.reduce(scores_N + np.log(self._get_exposures(columns)))
+        return float(np.log(columns[self.outcome].sum()) - log_expected)
 
     def _compute_derivatives(self, matrix_PN: Floats, columns: Columns, request: Request) -> Floats:
         counts_N, log_means_N = columns[self.outcome], self._predict_logarithms(matrix_PN, columns, request)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Generator, Iterator
-from typing import Literal
+from typing import ClassVar, Literal
 
 import numpy as np
 from pydantic import Field
@@ -32,7 +32,7 @@ from ..descriptive.summary_statistics import (
     warn_missing,
 )
 from ..descriptive.table_one import Described, make_paper_table, make_tidy_table
-from ..method import Column, Context, Exposure, Fit, Floats, Method, Records, Request, Sums
+from ..method import Column, Context, Exposure, Fit, Floats, Mask, Method, Records, Request, Sums
 from ..results import Result
 
 MAX_COLUMNS = 100
@@ -56,8 +56,13 @@ class Summary(Method):
     by: Column | None = None
     medians: tuple[Column, ...] = Field(default=(), max_length=MAX_COLUMNS)
 
+    omits_small_groups: ClassVar[bool] = True
+
     def list_columns(self) -> tuple[str, ...]:
         return self.columns if self.by is None else (*self.columns, self.by)
+
+    def find_used(self, records: Records, context: Context) -> Mask:
+        return index_levels(self.by, records, context) < len(list_levels(self.by, context))
 
     def check(self, context: Context) -> None:
         for names in (self.list_columns(), self.medians):

@@ -16,7 +16,7 @@ import numpy as np
 from pydantic import Field
 
 from .....errors import AnalysisFailed
-from ..method import Column, Context, Exposure, Floats, Method, Records, Request, Sums
+from ..method import Column, Context, Exposure, Floats, OutcomeMethod, Records, Request, Sums
 from ..results import Cell, Figure, Result, Table
 from . import newton
 from .design import (
@@ -34,7 +34,16 @@ from .design import (
     total_terms,
 )
 from .newton import Point
-from .sample import Sample, check_events, describe_missing, find_sparse_levels, warn_about_sample, warn_about_terms
+from .sample import (
+    Sample,
+    check_events,
+    describe_missing,
+    find_limits,
+    find_sparse_levels,
+    warn_about_sample,
+    warn_about_terms,
+)
+from .site_intercepts import profile_intercept
 from .tables import tabulate_fit
 
 SHARED_DISCLOSURE = (
@@ -42,7 +51,8 @@ SHARED_DISCLOSURE = (
     "each level, the terms' means, how many sites have outliers or no complete record, the log-likelihood and its "
     "derivatives at coefficients of its choice (extreme ones can single out a record)"
 )
-UNADJUSTED = "Differences between sites can confound these estimates, unless a predictor names the site."
+UNADJUSTED = "Differences between sites can confound these estimates, unless the model adjusts for the site."
+ADJUSTED = "Each site has its own intercept. Tests and R² compare the model with these intercepts alone."
 
 Columns = Mapping[str, Floats]
 
@@ -54,18 +64,21 @@ class Rule(NamedTuple):
     hint: str = "correct the data; a range in the dictionary shows which sites have such values"
 
 
-class Regression(Method):
+class Regression(OutcomeMethod):
     """Base class of the regression methods.
 
     Attributes:
         predictors: The columns of the model. "age:sex" adds the interaction of two predictors, and "age:age" a square.
         reference: The reference level of categorical columns, such as ``{ sex = "female" }``. The default is the first
             category that has at least ``withhold_below`` records. For an outcome with two categories, it is the one
-            that is not the event, and by default the first.
+            that is not the event.
+        adjust_for_site: Whether each site has its own intercept, which stays at the site. Cox regression is always
+            stratified by site.
     """
 
     predictors: tuple[Column, ...] = Field(min_length=1, max_length=MAX_TERMS)
     reference: dict[Column, Column] = Field(default_factory=dict, max_length=MAX_TERMS)
+    adjust_for_site: bool = False
 
     _label: ClassVar[str]
     _is_stratified: ClassVar[bool] = False  # a model that is stratified by site has no intercept
@@ -107,12 +120,38 @@ class Regression(Method):
         """Return a site's part of the stage "diagnostics", if ``_count_diagnostics`` allows it."""
         raise NotImplementedError
 
+    def _fit_intercept(self, scores_N: Floats, columns: Columns, request: Request) -> float:
+        """Return a site's best intercept, given the other terms' part of each linear predictor."""
+        raise NotImplementedError
+
+    @property
+    def _has_intercept(self) -> bool:
+        return not (self._is_stratified or self.adjust_for_site)
+
+    def _name_model(self, outcome: str) -> str:
+        name = f"{self._label} of {outcome} on {', '.join(self.predictors)}"
+        if self.adjust_for_site:
+            name += ", adjusted for site"
+        return name
+
     def describe(self) -> str:
-        return f"{self._label} of {self._list_outcome_columns()[0]} on {', '.join(self.predictors)}"
+        return self._name_model(self.outcome_column)
 
     def list_columns(self) -> tuple[str, ...]:
         named = [name for one in self.predictors for name in split_predictor(one, self.predictors)]
         return tuple(dict.fromkeys([*self._list_outcome_columns(), *named]))
+
+    def find_event_value(self, context: Context) -> str | None:
+        named, reference = super().find_event_value(context), self.reference.get(self.outcome_column)
+        if reference is None:
+            return named
+        if named == reference:
+            raise ValueError(f"{named!r} is both the event and the reference level: remove it from reference")
+        return next(name for name in context.variables[self.outcome_column].categories if name != reference)
+
+    def find_used(self, records: Records, context: Context) -> Mask:
+        is_complete = super().find_used(records, context)
+        return np.isin(np.arange(len(is_complete)), self._select_rows(records.columns, is_complete))
 
     def check(self, context: Context) -> None:
         outcomes = self._list_outcome_columns()
@@ -163,13 +202,13 @@ class Regression(Method):
     def count_values(self, request: Request, context: Context) -> tuple[int, int]:
         num_candidates = count_terms(self.predictors, context.variables, with_references=True)
         if request.stage == "totals" and not request.inputs:
-            num_sizes = 4 + len(self._list_rules()) + len(self.list_columns())
+            num_sizes = 4 + len(self._list_rules()) + len(self.list_columns()) + self.adjust_for_site
             return num_sizes + NUM_TERM_COUNTS * num_candidates, self._num_outcome_totals + 2 * num_candidates
         inputs = request.inputs
         expected = {"terms", "centres", "scales", "coefficients", "outcome"}
         if request.stage not in ("newton", "diagnostics") or set(inputs) != expected:
             raise ValueError("the request is not a stage of a regression")
-        num_parameters = count_requested_terms(inputs, num_candidates) + (not self._is_stratified)
+        num_parameters = count_requested_terms(inputs, num_candidates) + self._has_intercept
         if len(inputs["coefficients"]) != num_parameters or len(inputs["outcome"]) != self._num_outcome_inputs:
             raise ValueError("the request's inputs do not fit the model")
         if request.stage == "diagnostics":
@@ -187,11 +226,32 @@ class Regression(Method):
                 num_excluded = len(records.columns[self.list_columns()[0]]) - len(has_event)
                 is_lost = num_excluded > 0 and len(has_event) == 0
                 sizes = np.array([len(has_event), num_excluded, has_event.sum(), is_lost, *exclusions], np.int64)
+                if self.adjust_for_site:
+                    sizes = np.append(sizes, len(has_event) > 0)
                 return Sums(counts=np.append(sizes, counts), reals=np.append(self._total_outcome(columns), reals))
-            matrix_PN = build_matrix(terms, columns, request.inputs, intercept=not self._is_stratified)
+            if self.adjust_for_site and not self._is_stratified:
+                return self._compute_adjusted(
+                    build_matrix(terms, columns, request.inputs, intercept=True), columns, request
+                )
+            matrix_PN = build_matrix(terms, columns, request.inputs, intercept=self._has_intercept)
             if request.stage == "diagnostics":
                 return self._compute_diagnostics(matrix_PN, columns, request)
             return Sums(reals=self._compute_derivatives(matrix_PN, columns, request))
+
+    def _compute_adjusted(self, matrix_PN: Floats, columns: Columns, request: Request) -> Sums:
+        """Return a site's part of a stage, at the site's own best intercept."""
+        # After centring, a term that is constant at the site has no information instead of a rounding error.
+        matrix_PN[1:] -= matrix_PN[1:].sum(axis=1, keepdims=True) / matrix_PN.shape[1]
+        slopes = request.inputs["coefficients"]
+        intercept = self._fit_intercept(np.array(slopes) @ matrix_PN[1:], columns, request)
+        coefficients = (intercept, *slopes)
+        own = request.model_copy(update={"inputs": request.inputs | {"coefficients": coefficients}})
+        if request.stage == "diagnostics":
+            return self._compute_diagnostics(matrix_PN, columns, own)
+        if np.isinf(intercept) or not matrix_PN.size:  # the intercept alone predicts every outcome
+            return Sums(reals=np.zeros(newton.count_reals(len(slopes))))
+        point = newton.unpack_point(np.array(coefficients), self._compute_derivatives(matrix_PN, columns, own))
+        return Sums(reals=profile_intercept(point))
 
     def measure_exposure(self, request: Request, records: Records, context: Context) -> Exposure:  # noqa: ARG002
         columns, _ = self._read(records, context)
@@ -213,9 +273,7 @@ class Regression(Method):
         cached: tuple[Columns, list[int]] | None = records.cache.get(key)
         if cached is None:
             columns = {name: records.columns[name] for name in self.list_columns()}
-            outcome = self._list_outcome_columns()[0]
-            if self._is_reversed(context):
-                columns[outcome] = 1 - columns[outcome]
+            columns[self.outcome_column] = self._read_outcome(records, context)
             missing = [~np.isfinite(values) for values in columns.values()]
             is_complete = ~np.logical_or.reduce(missing)
             invalid = [mask & is_complete for mask in self._find_invalid(columns)]
@@ -229,23 +287,15 @@ class Regression(Method):
     def _find_events(self, columns: Columns) -> Mask:
         return (columns[self._list_outcome_columns()[0]] > 0) & self._has_events
 
-    def _is_reversed(self, context: Context) -> bool:
-        """Return whether the event is the first of the outcome's two categories."""
-        outcome = self._list_outcome_columns()[0]
-        return outcome in self.reference and self.reference[outcome] == list(context.variables[outcome].categories)[1]
-
-    def _name_outcome(self, context: Context) -> str:
-        """Return the outcome's name, with the category that is the event if it has categories."""
-        outcome = self._list_outcome_columns()[0]
-        categories = list(context.variables[outcome].categories)
-        return f"{outcome} = {categories[0 if self._is_reversed(context) else 1]}" if categories else outcome
-
     def _request_sample(self, context: Context) -> Generator[Request, Sums, Sample]:
         """Request the first sum, and choose the terms."""
         sums = yield Request(stage="totals")
         rules, terms = self._list_rules(), list_terms(self.predictors, context.variables)
         sizes, term_counts = np.split(sums.counts, [-NUM_TERM_COUNTS * len(terms)])
         num_records, num_excluded, num_events, num_lost_sites, *exclusions = sizes.tolist()
+        num_intercepts = 1
+        if self.adjust_for_site:
+            num_intercepts = exclusions.pop()
         missing = dict(zip(self.list_columns(), exclusions[len(rules) :], strict=True))
         for rule, num in zip(rules, exclusions, strict=False):
             if num:
@@ -263,19 +313,25 @@ class Regression(Method):
         zeros, ones, zero_events, one_events, outlying_sites = term_counts.reshape(NUM_TERM_COUNTS, -1)
         term_sums, magnitudes = sums.reals[self._num_outcome_totals :].reshape(2, -1)
         totals = TermTotals(zeros, ones, zero_events, one_events, outlying_sites, term_sums, magnitudes)
-        design = choose_design(terms, totals, num_records, self.reference, context)
+        limits = {}
+        if self._has_events:
+            limits = find_limits(terms, totals, self.reference, is_binomial=self._is_binomial)
+        design = choose_design(terms, totals, num_records, self.reference, context, limits)
         if context.variables[self._list_outcome_columns()[0]].categories:
             design = replace(design, notes=(f"The event is {self._name_outcome(context)}.", *design.notes))
-        if not self._is_stratified:
+        if self._has_intercept:
             design = replace(design, notes=(*design.notes, UNADJUSTED))
-        if num_records <= len(design.names) + 1:
+        elif not self._is_stratified:
+            design = replace(design, notes=(*design.notes, ADJUSTED))
+        if num_records <= design.num_terms + num_intercepts:
             raise AnalysisFailed(
                 f"{num_records} complete records are too few for {len(design.names)} terms",
                 hint="remove predictors, merge categories or add sites",
             )
         pure = find_sparse_levels(terms, totals, num_records, 1, is_binomial=self._is_binomial)
-        if self._has_events and pure:
-            outcome = "the same outcome" if self._is_binomial else "no event"
+        infinite = [terms[index].name for index in limits]
+        outcome = "the same outcome" if self._is_binomial else "no event"
+        if self._has_events and set(pure) - set(infinite):
             raise AnalysisFailed(
                 f"{self._divergence}: there is no finite estimate for {', '.join(pure)}, because the records at one "
                 f"level all have {outcome}",
@@ -285,12 +341,19 @@ class Regression(Method):
         warnings = warn_about_terms(
             terms, totals, num_records, has_events=self._has_events, is_binomial=self._is_binomial
         )
+        if infinite:
+            warnings.append(
+                f"There is no finite estimate for {', '.join(infinite)}, whose records all have {outcome}. The other "
+                "estimates equal those without these records."
+            )
         if num_lost_sites:
             warnings.append(
                 f"The model leaves out {num_lost_sites} of the sites, where no record is complete"
                 f"{describe_missing(missing)}."
             )
-        return Sample(num_records, num_excluded, num_events, missing, outcome_totals, design, tuple(warnings))
+        return Sample(
+            num_records, num_excluded, num_events, missing, outcome_totals, design, tuple(warnings), num_intercepts
+        )
 
     def _check_range(self, reals: Floats | float) -> None:
         if not np.isfinite(reals).all():
@@ -300,7 +363,7 @@ class Regression(Method):
             )
 
     def _make_request(self, stage: str, sample: Sample, coefficients: Floats, outcome: Sequence[float] = ()) -> Request:
-        inputs = {"coefficients": tuple(coefficients.tolist()), "outcome": tuple(outcome)}
+        inputs = {"coefficients": (*coefficients.tolist(), *sample.design.limits.values()), "outcome": tuple(outcome)}
         return Request(stage=stage, inputs=sample.design.to_inputs() | inputs)
 
     def _request_point(
@@ -314,19 +377,26 @@ class Regression(Method):
     ) -> Generator[Request, Sums, Point]:
         """Evaluate the model without effects, and check that the terms can be told apart."""
         coefficients = np.zeros(len(sample.design.names))
-        if not self._is_stratified:
+        if self._has_intercept:
             coefficients = np.append(intercept, coefficients)
-        start = yield from self._request_point(sample, coefficients, outcome)
-        self._check_range(start.log_likelihood)
-        if self._is_stratified:
-            covariance = start.information / sample.num_events
-        else:
-            moments = start.information / start.information[0, 0]
-            covariance = moments[1:, 1:] - np.outer(moments[0, 1:], moments[0, 1:])
-        newton.check_rank(covariance, sample.design.names, is_stratified=self._is_stratified)
+        null = replace(sample, design=replace(sample.design, limits={}))
+        start = yield from self._request_point(null, coefficients, outcome)
+        self._check_start(sample, start)
         return start
 
+    def _check_start(self, sample: Sample, start: Point) -> None:
+        self._check_range(start.log_likelihood)
+        if self._has_intercept:
+            moments = start.information / start.information[0, 0]
+            covariance = moments[1:, 1:] - np.outer(moments[0, 1:], moments[0, 1:])
+        else:
+            covariance = start.information / (sample.num_events or sample.num_records)
+        newton.check_rank(covariance, sample.design.names, is_stratified=not self._has_intercept)
+
     def _request_maximum(self, sample: Sample, start: Point) -> Generator[Request, Sums, Point]:
+        if sample.design.limits:
+            start = yield from self._request_point(sample, start.coefficients)
+            self._check_start(sample, start)
         try:
             return (yield from newton.maximise(partial(self._request_point, sample), start))
         except newton.Diverged as diverged:
@@ -358,7 +428,12 @@ class Regression(Method):
             "Records": sample.num_records,
             "Records excluded": None if is_withheld else sample.num_excluded,
         }
-        title = f"{self._label} of {self._name_outcome(context)} on {', '.join(self.predictors)}"
+        title = self._name_model(self._name_outcome(context))
+        intercepts = ""
+        if self._has_intercept:
+            intercepts = ", and has one intercept for all sites"
+        elif not self._is_stratified:
+            intercepts = ", and has a fixed intercept for each site"
         cautions = warn_about_sample(
             sample, context.withhold_below, has_events=self._has_events, is_binomial=self._is_binomial
         )
@@ -367,8 +442,7 @@ class Regression(Method):
             title=self.title or title[0].upper() + title[1:],
             description=(
                 f"{description} Records with a missing value in any column of the model were excluded. "
-                "The model was fitted to sums over the sites, without pooling their records"
-                + ("." if self._is_stratified else ", and has one intercept for all sites.")
+                f"The model was fitted to sums over the sites, without pooling their records{intercepts}."
             ),
             num_records=sample.num_records,
             tables=(*tables, tabulate_fit(sizes | dict(statistics)), *diagnostics),

@@ -9,23 +9,22 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 
 import numpy as np
-import numpy.typing as npt
 
 from .....errors import AnalysisFailed
 from ...answer import Integers
 from ...dictionary import Variable
 from ..method import Context, Floats
+from ..method import Mask as Mask
 
 MAX_TERMS = 200  # the information matrix must fit in one message
 INTERCEPT = "(intercept)"
 NUM_TERM_COUNTS = 5  # the integer fields of TermTotals
 OUTLYING = 5  # in standard deviations from the mean
 OUTLYING_SHARE = 2 / 3  # of the variance
-Mask = npt.NDArray[np.bool_]
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +84,7 @@ class Design:
         scales: The mean absolute value of each term, by which sites then divide.
         withheld: The names of the terms that rest on too few records to be shown, which can include the intercept.
         notes: Footnotes on reference levels, units and omitted terms.
+        limits: The fixed coefficients of further candidates, whose estimates are infinite, by index.
     """
 
     indices: tuple[int, ...]
@@ -93,10 +93,20 @@ class Design:
     scales: Floats
     withheld: frozenset[str]
     notes: tuple[str, ...]
+    limits: Mapping[int, float]
+
+    @property
+    def num_terms(self) -> int:
+        """The degrees of freedom of the model's terms."""
+        return len(self.names) + len(self.limits)
 
     def to_inputs(self) -> dict[str, tuple[float, ...]]:
         """Return the inputs of a request from which ``build_matrix`` builds this design."""
-        return {"terms": self.indices, "centres": tuple(self.centres.tolist()), "scales": tuple(self.scales.tolist())}
+        return {
+            "terms": (*self.indices, *self.limits),
+            "centres": tuple(self.centres.tolist() + [0.0] * len(self.limits)),
+            "scales": tuple(self.scales.tolist() + [1.0] * len(self.limits)),
+        }
 
 
 def split_predictor(predictor: str, predictors: Sequence[str]) -> tuple[str, ...]:
@@ -139,15 +149,22 @@ def total_terms(terms: Sequence[Term], columns: Mapping[str, Floats], has_event:
 
 
 def choose_design(
-    terms: Sequence[Term], totals: TermTotals, num_records: int, reference: Mapping[str, str], context: Context
+    terms: Sequence[Term],
+    totals: TermTotals,
+    num_records: int,
+    reference: Mapping[str, str],
+    context: Context,
+    limits: Mapping[int, float],
 ) -> Design:
     """Return the terms that remain without the reference levels and the categories that nobody has."""
-    references = _choose_references(terms, totals, reference, context)
+    eligible = totals.ones.copy()
+    eligible[list(limits)] = 0
+    references = _choose_references(terms, replace(totals, ones=eligible), reference, context)
     is_empty = (totals.zeros == num_records).tolist()
     empty_levels = {term.factors[0] for term, empty in zip(terms, is_empty, strict=True) if empty and _is_level(term)}
     indices, omitted = [], []
     for index, term in enumerate(terms):
-        if any(factor in references for factor in term.factors):
+        if index in limits or any(factor in references for factor in term.factors):
             continue
         if is_empty[index] and any(level is not None for _, level in term.factors):
             if _is_level(term) or empty_levels.isdisjoint(term.factors):
@@ -176,6 +193,7 @@ def choose_design(
         scales=np.where(magnitudes > 0, magnitudes, 1.0),
         withheld=frozenset(rare),
         notes=tuple(notes),
+        limits=limits,
     )
 
 

@@ -6,6 +6,7 @@ quadratically near a finite maximum. If the maximum is at infinity, it only fall
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 
@@ -77,12 +78,12 @@ def pack_point(log_likelihood: float, gradient: Floats, information: Floats) -> 
 
 
 def unpack_point(coefficients: Floats, reals: Floats) -> Point:
-    """Return the point from the sum of the sites' reals."""
-    size = len(coefficients)
+    """Return the point from the sum of the sites' reals, without any terms after those of ``coefficients``."""
+    size, free = (math.isqrt(8 * len(reals) + 1) - 3) // 2, len(coefficients)  # the inverse of count_reals
     information = np.empty((size, size))
     rows, columns = np.triu_indices(size)
     information[rows, columns] = information[columns, rows] = reals[1 + size :]
-    return Point(coefficients, float(reals[0]), reals[1 : 1 + size], information)
+    return Point(coefficients, float(reals[0]), reals[1 : 1 + free], information[:free, :free])
 
 
 def sum_products(matrix_PN: Floats, weights_N: Floats) -> Floats:

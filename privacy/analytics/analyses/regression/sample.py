@@ -13,6 +13,7 @@ from .design import Design, Term, TermTotals
 MANY_EXCLUDED = 0.1  # the share of incomplete records that gets a warning
 FEW_AT_LEVEL = 5  # the number of events at a level below which its Wald interval gets a warning
 FEW_PER_TERM = 10  # the number of events per term below which estimates get a warning
+INFINITE = 200.0  # a coefficient at which a level's records add nothing to the likelihood
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -27,6 +28,7 @@ class Sample:
         outcome_totals: The sums of the method's ``_total_outcome``.
         design: The model's terms.
         warnings: Reasons for caution about single sites and terms.
+        num_intercepts: The number of sites with complete records if the model adjusts for the site, or else 1.
     """
 
     num_records: int
@@ -36,6 +38,7 @@ class Sample:
     outcome_totals: list[float]
     design: Design
     warnings: tuple[str, ...]
+    num_intercepts: int
 
 
 def describe_missing(missing: Mapping[str, int]) -> str:
@@ -71,6 +74,28 @@ def find_sparse_levels(
     is_plain = np.array([term.is_plain for term in terms])
     is_sparse |= is_plain & ((totals.zero_events < least) | ((totals.zeros - totals.zero_events < least) & is_binomial))
     return [term.name for term, found in zip(terms, is_binary & is_sparse, strict=True) if found]
+
+
+def find_limits(
+    terms: Sequence[Term], totals: TermTotals, reference: Mapping[str, str], *, is_binomial: bool
+) -> dict[int, float]:
+    """Return the limit of the coefficient of each category with only one outcome, such as a site without events.
+
+    The column must keep two other categories to compare, including its reference level, and be in no interaction.
+    """
+    has_none = (totals.ones > 0) & (totals.one_events == 0)
+    has_all = (totals.ones > 0) & (totals.one_events == totals.ones) & is_binomial
+    limits = INFINITE * has_all - INFINITE * has_none
+    interacting = {name for term in terms if len(term.factors) > 1 for name, _ in term.factors}
+    found = {}
+    for column in sorted({term.factors[0][0] for term in terms} - interacting):
+        levels = [index for index, term in enumerate(terms) if term.factors[0][0] == column and totals.ones[index]]
+        pure = {index: float(limits[index]) for index in levels if limits[index]}
+        if column in reference and f"{column}: {reference[column]}" in [terms[index].name for index in pure]:
+            continue
+        if len(levels) - len(pure) >= 2:
+            found.update(pure)
+    return found
 
 
 def warn_about_terms(

@@ -273,7 +273,7 @@ def separate_but_for_ties(data):
 FAILURES = [
     ("logistic", separate_by_age, "^separation.* by age,"),
     ("logistic", separate_but_for_ties, "^separation.* by age,"),
-    ("logistic", lambda d: {"y": d["y"] * (d["stage"] != 0)}, "^separation.* for stage: I,"),
+    ("logistic", lambda d: {"y": d["y"] * (d["stage"] == 2)}, "^separation.* for stage: I,"),
     ("logistic", lambda d: {"y": np.maximum(d["y"], d["smokes"])}, "^separation.* for smokes,"),
     ("poisson", lambda d: {"y": d["y"] * d["smokes"]}, "^separation.* for smokes,"),
     ("poisson", lambda d: {"age": np.where(d["y"], 0, d["age"])}, "^separation.* by age,"),
