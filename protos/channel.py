@@ -92,9 +92,7 @@ def secure_channel(
     def open_connection(sent_name: str, window_bytes: int) -> grpc.aio.Channel:
         options = {
             **dict(CHANNEL_OPTIONS),
-            # gRPC checks the peer's certificate for the first name in the handshake, and for the second before a call.
-            "grpc.ssl_target_name_override": sent_name,
-            "grpc.default_authority": name,
+            "grpc.ssl_target_name_override": sent_name,  # both sent as the SNI and required in the certificate
             "grpc.http2.lookahead_bytes": window_bytes,
         }
         # With an explicit scheme, a host such as "unix" cannot select another resolver.

@@ -2,6 +2,8 @@
 
 An ingress or a firewall may admit only the host of the server's address, or only ``SERVER_NAME``. gRPC verifies the
 name that it sends, so the host also fails if the server's certificate lacks it, as with a tunnel. Clients try both.
+
+Either name authenticates the server: the federation's CA gives no other member a DNS name outside ``PEER_SUFFIX``.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ def list_server_names(address: str) -> tuple[str, ...]:
     """Return the names to try at an address, starting with the preferred one."""
     host = split_address(address)[0].lower().removesuffix(".")
     if host.endswith(PEER_SUFFIX):
-        return (SERVER_NAME,)
+        return (SERVER_NAME,)  # a site's certificate could match this host
     with suppress(ValueError):
         ipaddress.ip_address(host)
         return (SERVER_NAME,)  # TLS does not allow an IP address as the server name

@@ -21,8 +21,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from ...errors import ConfigError, EnrolmentError, PeerUntrusted
 from .identity import Identity
 
-# Only server certificates carry this DNS name. Clients verify it against the pinned CA whatever address they dialled,
-# so IP addresses, tunnels and NAT all work. It must match the name in ``protos/server_name.py``.
+# Clients accept this name or the dialled host as proof of the server (see ``protos/server_name.py``). No other role may
+# therefore get a DNS name, except a site's ``peer_name``.
 SERVER_NAME: Final = "foedus.server"
 
 BACKDATE_SECONDS: Final = 300.0  # tolerates peers whose clocks are behind
@@ -160,7 +160,7 @@ def issue(
             f"the federation's certificate authority expired on {authority.not_valid_after_utc:%Y-%m-%d}",
             hint="create a new certificate authority and enrol every site again",
         )
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.name)])
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, _format_common_name(identity))])
     issuer_key = authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     builder = (
         _builder(subject, authority.subject, public, now - BACKDATE_SECONDS, end)
@@ -241,6 +241,11 @@ def certifies(cert_pem: bytes, key_pem: bytes) -> bool:
     """Return whether the certificate is for this private key."""
     public = _load_certificate(cert_pem).public_key()
     return isinstance(public, ec.EllipticCurvePublicKey) and _to_der(public) == _to_der(_load_key(key_pem).public_key())
+
+
+def _format_common_name(identity: Identity) -> str:
+    """Return a name that matches no host, because gRPC falls back to it if a certificate has no DNS name."""
+    return f"{identity.role} {identity.name}"[:64]  # the limit of X.509
 
 
 def _builder(

@@ -9,6 +9,7 @@ from foedus.privacy.pki import anonymous
 from foedus.privacy.pki import certificates as c
 from foedus.privacy.pki.identity import Identity
 from foedus.protos import channel as ch
+from foedus.protos.server_name import PEER_SUFFIX, list_server_names, select_server_name
 from foedus.protos.status import from_rpc_error, to_status
 from grpc._cython import cygrpc
 from stream_server import stream_server
@@ -64,9 +65,8 @@ async def serving(credentials, roots):
 
 async def call(address, authority_pem, credentials, request=b"hello"):
     key, certificate = credentials
-    async with ch.secure_channel(
-        address, authority_pem=authority_pem, key_pem=key, certificate_pem=certificate
-    ) as channel:
+    unused = ch.secure_channel(address, authority_pem=authority_pem, key_pem=key, certificate_pem=certificate)
+    async with await select_server_name(unused) as channel:
         return await channel.unary_unary(METHOD)(request, timeout=20)
 
 
@@ -78,6 +78,31 @@ async def refused(*args):
 
 def test_both_sides_mean_the_same_server_name():
     assert ch.SERVER_NAME == c.SERVER_NAME
+    assert c.peer_name("berlin") == f"berlin{PEER_SUFFIX}"
+
+
+def test_only_a_host_name_that_no_site_can_hold_is_sent():
+    assert list_server_names("Fed.Example.:443") == ("fed.example", "foedus.server")
+    for host in ("127.0.0.1", "[::1]", "foedus.server", "berlin.site.foedus", "berlin.SITE.foedus."):
+        assert list_server_names(f"{host}:443") == ("foedus.server",)
+
+
+async def test_the_servers_certificate_need_not_name_the_host(house):
+    async with serving(house.certify("server", "main"), house.pem) as address:
+        assert await call(address.replace("127.0.0.1", "localhost"), house.pem, house.certify("site")) == b"hello"
+
+
+@pytest.mark.adversarial
+@pytest.mark.parametrize("role", ["site", "operator"])
+@pytest.mark.parametrize("released", [False, True])
+async def test_a_member_named_like_the_host_cannot_pose_as_the_server(house, monkeypatch, role, released):
+    if released:  # up to 0.3.0, the common name was the member's name
+        monkeypatch.setattr(c, "_format_common_name", lambda identity: identity.name)
+    else:  # the names alone must stop it
+        monkeypatch.setitem(c._USAGES, role, c._USAGES["site"])
+    async with serving(house.certify(role, "localhost"), house.pem) as address:
+        error = await refused(address.replace("127.0.0.1", "localhost"), house.pem, house.certify("operator"))
+    assert type(error) is PeerUntrusted
 
 
 async def test_a_site_calls_the_server_by_any_address(house):

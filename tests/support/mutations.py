@@ -49,6 +49,12 @@ MUTATIONS = {
         "num_charged <",
         "0 <",
     ),
+    "site-name-as-server-name": Mutation(
+        "list_server_names",
+        "test_only_a_host_name_that_no_site_can_hold_is_sent",
+        "host.endswith(PEER_SUFFIX)",
+        "False",
+    ),
     "unattested-calls": Mutation(
         "AccessControl.require_attestation", "test_an_unattested_site_may_only_enrol_and_attest", "gate is None", "True"
     ),

@@ -140,7 +140,7 @@ def test_nothing_but_the_key_of_a_request_is_believed(authority):
     names = parsed.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert [name.value for name in names] == [identity.uri, "berlin.site.foedus"]
     assert not parsed.extensions.get_extension_for_class(x509.BasicConstraints).value.ca
-    assert parsed.subject.rfc4514_string() == "CN=berlin"
+    assert parsed.subject.rfc4514_string() == "CN=site berlin"
 
 
 @pytest.mark.adversarial
