@@ -35,7 +35,7 @@ from ..privacy.pki.identity import Identity
 from ..privacy.pki.signing_keys import new_signing_key_pem, read_signing_key
 from ..protos.channel import secure_channel
 from ..protos.invitation import Invitation
-from ..protos.locator import SEARCH_SECONDS, ServerLocator, write_addresses
+from ..protos.locator import SEARCH_SECONDS, ServerLocator, read_addresses, write_addresses
 from ..protos.v1 import enrolment_pb2, enrolment_pb2_grpc
 from .config import SiteConfig, TaskEntry, format_site_toml, validate_tasks
 from .devices.choice import Devices
@@ -113,7 +113,7 @@ async def join(
             f"the server certified {identity.role} {identity.name!r}, but "
             f"the invitation is for {invitation.role} {invitation.name!r}"
         )
-    write_addresses(home.other_addresses, invitation.other_addresses)
+    write_addresses(home.other_addresses, _list_other_addresses(invitation, home))
     write(home.certificate, certificate)
     if identity.role == "operator":
         write(home.address, f"{invitation.address}\n")
@@ -124,6 +124,16 @@ async def join(
     if not home.config.exists():
         write(home.config, format_site_toml(identity.name, identity.federation, invitation.address, tasks, devices))
     return identity
+
+
+def _list_other_addresses(invitation: Invitation, home: SiteHome) -> tuple[str, ...]:
+    """Return ``ServerLocator.others``. If a site joins again, its ``site.toml`` may name an earlier address."""
+    if not home.config.exists():
+        return invitation.other_addresses
+    configured = load(SiteConfig, home.config).server
+    if configured == invitation.address:
+        return invitation.other_addresses
+    return tuple(dict.fromkeys((invitation.address, *invitation.other_addresses, configured)))
 
 
 def mark_split_worker(home: SiteHome) -> None:
@@ -211,8 +221,10 @@ def _require_same_member(invitation: Invitation, home: SiteHome, tasks: Mapping[
             raise other
     if home.config.exists():
         configured = load(SiteConfig, home.config)
-        addresses = (invitation.address, *invitation.other_addresses)
-        if configured.name != invitation.name or configured.server not in addresses:
+        if configured.name != invitation.name:
+            raise other
+        known = {configured.server, *read_addresses(home.other_addresses)}
+        if known.isdisjoint((invitation.address, *invitation.other_addresses)):
             raise other
         missing = [name for name, entry in tasks.items() if configured.tasks.get(name) != entry]
         if missing:

@@ -1,6 +1,7 @@
 """Selection of the active server among the addresses of a server and its standbys.
 
-A standby keeps its gRPC port closed, so the server that answers a call is the active one.
+A standby keeps its gRPC port closed, so the server that answers a call is the active one. A server that moves
+announces its next address like that of a standby.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,6 +23,7 @@ from ..core.inputs import read_text
 from ..core.logs import log_event
 from ..errors import ConfigError, ConnectionFailed, FoedusError, PeerUntrusted, ServerUnreachable, StoreError
 from .address import MAX_ADDRESSES, split_address
+from .server_name import select_server_name
 from .status import from_rpc_error
 from .v1 import enrolment_pb2, enrolment_pb2_grpc
 
@@ -62,7 +65,7 @@ class ServerLocator:
     Attributes:
         address: The configured address.
         open_channel: Opens a channel to an address, with the client's current credentials.
-        others: The further addresses.
+        others: The further addresses. After a move, they start with the new address and end with the configured one.
         file: Stores ``others`` when the server reports a change. Without it, ``others`` stays as it is.
         current: The address that answered last, which the next search prefers.
     """
@@ -73,9 +76,12 @@ class ServerLocator:
     file: Path | None = None
     current: str = field(init=False)
     _instance: int = field(init=False, default=0)  # of the server at ``current``; 0 if unknown
+    _is_alone: bool = field(init=False, default=False)  # that server has reported no standby
 
     def __post_init__(self) -> None:
         self.current = self.address
+        if self.address in self.others:
+            self.current = self.others[0]
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -90,15 +96,28 @@ class ServerLocator:
     def learn(self, addresses: Iterable[str], instance: int) -> None:
         """Record what the server at ``current`` reports about itself. Unusable addresses are ignored."""
         self._instance = instance
-        others = tuple(address for address in addresses if address != self.address and _is_valid(address))
-        if self.file is None or (others := others[:MAX_ADDRESSES]) == self.others:
+        if self.file is None:
+            return
+        announced = tuple(dict.fromkeys(filter(_is_valid, addresses)))
+        self._is_alone = len(announced) <= 1
+        others = self._list_others(announced)
+        if others == self.others:
             return
         self.others = others
-        log_event(log, "server_addresses_changed", addresses=", ".join((self.address, *others)))
+        log_event(log, "server_addresses_changed", addresses=", ".join(self.addresses))
         try:
             write_addresses(self.file, others)
         except StoreError as error:  # a read-only home still works with the addresses that it has
             log_event(log, "server_addresses_not_stored", reason=str(error))
+
+    def _list_others(self, announced: tuple[str, ...]) -> tuple[str, ...]:
+        """Return the addresses to store. The one that works is kept, even if the server does not announce it."""
+        others = tuple(address for address in announced if address != self.address)[:MAX_ADDRESSES]
+        if self.current == self.address:
+            return others
+        if self.address in announced:
+            return tuple(dict.fromkeys((*others, self.current)))
+        return tuple(dict.fromkeys((self.current, *others, self.address)))
 
     async def refresh(self, channel: grpc.aio.Channel) -> None:
         """Ask the server on ``channel`` for its addresses. Failures are ignored, as older servers lack the call."""
@@ -112,7 +131,7 @@ class ServerLocator:
             ConnectionFailed: There are several addresses, and no server answered.
         """
         if not self.has_standby:
-            return self.open_channel(self.address)
+            return await select_server_name(self.open_channel(self.address), seconds)
         failures: dict[str, FoedusError] = dict.fromkeys(self.addresses, ServerUnreachable(f"silent for {seconds:g} s"))
         found: asyncio.Future[grpc.aio.Channel] = asyncio.get_running_loop().create_future()
         has_failed = asyncio.Event()
@@ -121,7 +140,7 @@ class ServerLocator:
             with suppress(TimeoutError):
                 await asyncio.wait_for(has_failed.wait(), head_start)
             while not found.done():
-                channel = self.open_channel(address)
+                channel = await select_server_name(self.open_channel(address))
                 try:
                     reply = await _locate(channel, None)
                     if isinstance(reply, ConnectionFailed):
@@ -161,6 +180,8 @@ class ServerLocator:
         aliases: set[str] = set()  # addresses that lead to the current server
         while True:
             await asyncio.sleep(WATCH_SECONDS)
+            if self._is_alone:
+                continue
             for address in self.addresses[1:] if self._instance else ():
                 if address in aliases or isinstance(reply := await self._ask(address, WATCH_CALL_SECONDS), FoedusError):
                     continue
@@ -172,9 +193,10 @@ class ServerLocator:
                     return
 
     async def _ask(self, address: str, seconds: float) -> enrolment_pb2.LocateReply | FoedusError:
+        deadline = time.monotonic() + seconds
         try:
-            async with self.open_channel(address) as channel:
-                return await _locate(channel, seconds)
+            async with await select_server_name(self.open_channel(address), seconds) as channel:
+                return await _locate(channel, deadline - time.monotonic())
         except ConfigError as error:  # the credentials cannot be read at the moment
             return error
 

@@ -57,7 +57,7 @@ class OperatorHome:
 
     @property
     def other_addresses(self) -> Path:
-        """Path of the file that lists the addresses of standbys. The server keeps it up to date."""
+        """Path of the file that lists the addresses of standbys or of a moved server."""
         return self.folder / "other-addresses"
 
     @property
@@ -112,14 +112,14 @@ class OperatorHome:
         )
 
     def channel(self) -> grpc.aio.Channel:
-        """Open a mutual TLS channel to the server's first address as this operator.
+        """Open a mutual TLS channel to the server's preferred address as this operator.
 
         Raises:
             ConfigError: The credentials are missing or malformed.
             CertificateExpired: The operator's certificate has expired.
         """
         locator = self.locate()
-        return locator.open_channel(locator.address)
+        return locator.open_channel(locator.current)
 
     def locate(self) -> ServerLocator:
         """Return a locator that connects to the active server as this operator.

@@ -59,6 +59,44 @@ async def test_enrolled_members_learn_of_a_standby_and_keep_it(tmp_path, address
     assert not operator.other_addresses.exists()
 
 
+async def test_members_keep_the_address_of_a_moved_server(tmp_path, addresses):
+    old, new, _ = addresses
+    async with loopback(tmp_path, listen=old, address=old, other_addresses=[new]) as local:
+        site, operator = await enrolled(local, "a"), OperatorHome(local.home.operator)
+        async with operations(operator):
+            pass
+    async with loopback(tmp_path, listen=new, address=new) as local:
+        operator.address.write_text(old)
+        for _ in range(2):
+            async with serving(local, site), operations(operator) as stub:
+                assert (await stub.Status(operations_pb2.StatusRequest())).sites_connected == 1
+            await until(lambda: not len(local.fed.sessions))
+        assert site.locate(old).addresses == operator.locate().addresses == (new, old)
+
+        await local.operator().ChangeSite(operations_pb2.ChangeSiteRequest(name="a", action="revoke"))
+        site.key.unlink()
+        await enrolled(local, "a", tasks={})
+        assert site.locate(old).addresses == (new, old)
+
+
+def test_stored_addresses_follow_two_moves_and_a_return(tmp_path):
+    home = SiteHome(tmp_path)
+    for reached, announced, expected in [
+        ("a:1", "a:1 b:1", "a:1 b:1"),
+        ("b:1", "a:1 b:1", "a:1 b:1"),
+        ("b:1", "", "b:1 a:1"),
+        ("b:1", "b:1 c:1", "b:1 a:1 c:1"),
+        ("c:1", "c:1 c:1", "c:1 a:1"),
+        ("c:1", "a:1 d:1", "a:1 d:1 c:1"),
+        ("a:1", "", "a:1"),
+    ]:
+        found = home.locate("a:1")
+        found.current = reached
+        found.learn(announced.split(), 1)
+        assert home.locate("a:1").addresses == tuple(expected.split())
+        assert home.locate("edited:1").current == "edited:1"
+
+
 async def test_everything_works_while_the_first_server_is_frozen(tmp_path, addresses, frozen, monkeypatch):
     monkeypatch.setattr(locator, "HEAD_START_SECONDS", 0.01)
     async with loopback(tmp_path, listen=addresses[0], address=frozen, other_addresses=addresses[:1]) as local:
