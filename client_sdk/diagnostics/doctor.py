@@ -24,6 +24,7 @@ from ...privacy.pki.anonymous import anonymous_certificate
 from ...privacy.pki.certificates import certifies, expires, read_identity, starts, verify_issued
 from ...privacy.secagg.crypto.signing import site_id
 from ...protos.address import FOLLOWED, IGNORED, describe_ignored_proxy, is_proxy_set, split_address
+from ...protos.server_name import select_server_name
 from ...protos.status import TIME_KEY, TLS_PROXY_HINT
 from ..analytics.records import read_records
 from ..approval import load_policy
@@ -141,7 +142,7 @@ async def find_active_server(
     locator = home.locate(address, replace(credentials, certificate_pem=anonymous))
     if not locator.has_standby:
         return address, []
-    with suppress(ConnectionFailed):  # the later checks diagnose the configured address
+    with suppress(ConnectionFailed):  # the later checks diagnose the preferred address
         await (await locator.connect(WAIT_SECONDS)).close(None)
     others = ", ".join(locator.addresses[1:])
     return locator.current, [Finding("addresses", True, f"checking {locator.current}; the site also tries {others}")]
@@ -157,18 +158,18 @@ async def examine_connection(home: SiteHome, address: str, credentials: Credenti
     if isinstance(response, FoedusError) and not server.ok:
         cause = await find_cause(response, address, credentials.authority_pem, now)
     certificate = check_certificate(credentials, now - (skew.seconds if skew else 0.0), response)
-    clock_finding, tls = check_clock(credentials.certificate_pem, now, skew), []
+    clock_finding, proxies = check_clock(credentials.certificate_pem, now, skew), []
     if isinstance(response, PeerUntrusted) and response.hint == TLS_PROXY_HINT:  # the server itself noticed the proxy
-        tls = [fail_check("tls", response)]
-    elif cause is not None and cause.check == "tls":
-        tls = [fail_check("tls", cause.error)]
+        proxies = [fail_check("tls", response)]
+    elif cause is not None and cause.check != "clock":
+        proxies = [fail_check(cause.check, cause.error)]
     elif cause is not None:
         clock_finding = fail_check("clock", cause.error)
         certificate = check_certificate(credentials, None)
-    culprit = next((finding for finding in (*tls, certificate, clock_finding) if not finding.ok), None)
-    if culprit is not None and not server.ok and (tls or cause or not isinstance(response, ConnectionFailed)):
+    culprit = next((finding for finding in (*proxies, certificate, clock_finding) if not finding.ok), None)
+    if culprit is not None and not server.ok and (proxies or cause or not isinstance(response, ConnectionFailed)):
         server = Finding("server", False, "no authenticated connection", f"fix the {culprit.name} check first")
-    return [*tls, certificate, clock_finding, server]
+    return [*proxies, certificate, clock_finding, server]
 
 
 async def _ask_renewal_status(home: SiteHome, address: str, clock: Clock) -> tuple[str | FoedusError, Skew | None]:
@@ -437,7 +438,7 @@ async def check_port(address: str) -> Finding:
 async def check_server(address: str, credentials: Credentials, clock: Clock) -> tuple[Finding, Skew | None]:
     """Check mutual TLS and the server's health; also return the clock skew if the server reported its time."""
     try:
-        async with credentials.channel(address) as channel:
+        async with await select_server_name(credentials.channel(address), WAIT_SECONDS) as channel:
             health = channel.unary_unary(_HEALTH, request_serializer=bytes, response_deserializer=bytes)
             with translate_rpc_errors():
                 asked = clock.now()

@@ -7,21 +7,19 @@ probe does not verify the endpoint, so it presents no certificate and the result
 from __future__ import annotations
 
 import asyncio
-import base64
 import ssl
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Literal
-from urllib.parse import SplitResult, unquote
 
 from cryptography import x509
 
 from ...core.output import format_time
 from ...errors import ConnectionFailed, FoedusError, PeerUntrusted, ServerUnreachable
 from ...privacy.pki.certificates import expires, starts, verify_issued
-from ...protos.address import find_proxy, split_address
-from ...protos.channel import SERVER_NAME
+from ...protos.server_name import SERVER_NAME, list_server_names
 from ...protos.status import TLS_PROXY_HINT
+from .http_proxy import open_connection
 
 PROBE_SECONDS: Final = 10.0
 SET_CLOCK: Final = "synchronise the clock, preferably with NTP"
@@ -35,7 +33,7 @@ _REJECTED: Final = ("Socket closed", "reset by peer", "Broken pipe", "http2 head
 class Cause:
     """The diagnosed cause of a failed connection. ``check`` is its name in ``foedus site doctor``."""
 
-    check: Literal["tls", "clock"]
+    check: Literal["proxy", "tls", "clock"]
     error: FoedusError
 
 
@@ -54,8 +52,15 @@ class Endpoint:
 
 async def find_cause(failure: FoedusError, address: str, authority_pem: bytes, now: float) -> Cause | None:
     """Return the cause of a failed call that used an anonymous certificate, if it is a proxy or the clock."""
-    endpoint = await probe(address) if isinstance(failure, ConnectionFailed) else None
-    return None if endpoint is None else diagnose(endpoint, failure, address, authority_pem, now)
+    if not isinstance(failure, ConnectionFailed):
+        return None
+    try:
+        endpoint = await _probe_names(address, authority_pem)
+    except ServerUnreachable as error:
+        return Cause("proxy", error)
+    if endpoint is None:
+        return None
+    return diagnose(endpoint, failure, address, authority_pem, now)
 
 
 async def find_first_cause(
@@ -63,7 +68,8 @@ async def find_first_cause(
 ) -> Cause | None:
     """Apply ``find_cause`` to the addresses of a server and its standbys, and return the first cause."""
     causes = await asyncio.gather(*(find_cause(failure, address, authority_pem, now) for address in addresses))
-    return next(filter(None, causes), None)
+    # A proxy also fails to reach a standby's closed port, so other causes come first.
+    return min(filter(None, causes), key=lambda cause: cause.check == "proxy", default=None)
 
 
 def diagnose(endpoint: Endpoint, failure: FoedusError, address: str, authority_pem: bytes, now: float) -> Cause | None:
@@ -77,7 +83,10 @@ def diagnose(endpoint: Endpoint, failure: FoedusError, address: str, authority_p
             f"the secure connection was refused: {address} presented a certificate from {_name_issuer(certificate)}, "
             "not from this federation; a proxy terminates TLS, or this is another server"
         )
-        hint = f"check that the address leads to a server of the same federation; if it does, {TLS_PROXY_HINT}"
+        hint = (
+            "check that the address leads to a running server of the same federation, and that any ingress routes "
+            f"{list_server_names(address)[0]} to it; if so, {TLS_PROXY_HINT}"
+        )
         return Cause("tls", PeerUntrusted(message, hint=hint))
     if not endpoint.like_server:
         message = f"{address} has a certificate of this federation but is not the server: a proxy terminates TLS"
@@ -99,18 +108,26 @@ def diagnose(endpoint: Endpoint, failure: FoedusError, address: str, authority_p
     return None
 
 
-async def probe(address: str) -> Endpoint | None:
-    """Connect as gRPC does, but without a client certificate. Return None if there is no response to interpret."""
-    host, port = split_address(address)
+async def _probe_names(address: str, authority_pem: bytes) -> Endpoint | None:
+    """Return the response to a server name that leads to the federation, or else to the preferred name."""
+    endpoints = await asyncio.gather(*(probe(address, name) for name in list_server_names(address)))
+    for endpoint in filter(None, endpoints):
+        if verify_issued(endpoint.certificate_pem, authority_pem):
+            return endpoint
+    return endpoints[0]
+
+
+async def probe(address: str, name: str = SERVER_NAME) -> Endpoint | None:
+    """Connect as gRPC does, but without a client certificate. Return None if there is no response to interpret.
+
+    Raises:
+        ServerUnreachable: An HTTP proxy cannot be reached, or opens no tunnel.
+    """
     try:
-        proxy = find_proxy(host)
         async with asyncio.timeout(PROBE_SECONDS):
-            target = (host, port) if proxy is None else (proxy.hostname, proxy.port or 443)
-            reader, writer = await asyncio.open_connection(*target)
+            reader, writer = await open_connection(address)
             try:
-                if proxy is not None:
-                    await _open_tunnel(reader, writer, proxy, address)
-                return await _shake_hands(reader, writer)
+                return await _shake_hands(reader, writer, name)
             finally:
                 writer.transport.abort()
     except ssl.SSLError as error:
@@ -119,25 +136,12 @@ async def probe(address: str) -> Endpoint | None:
         return None
 
 
-async def _open_tunnel(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, proxy: SplitResult, address: str
-) -> None:
-    lines = [f"CONNECT {address} HTTP/1.0", f"Host: {address}"]
-    if proxy.username:
-        user = unquote(proxy.netloc.rpartition("@")[0])
-        lines.append(f"Proxy-Authorization: Basic {base64.b64encode(user.encode()).decode()}")
-    writer.write("\r\n".join([*lines, "", ""]).encode())
-    _, status, *_ = (await reader.readuntil(b"\r\n\r\n")).split()
-    if not status.startswith(b"2"):
-        raise ConnectionRefusedError
-
-
-async def _shake_hands(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Endpoint:
+async def _shake_hands(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, name: str) -> Endpoint:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2", "http/1.1"])
     # In TLS 1.3 the client finishes its handshake before the server notices that a certificate is missing.
-    tls = context.wrap_bio(incoming := ssl.MemoryBIO(), outgoing := ssl.MemoryBIO(), server_hostname=SERVER_NAME)
+    tls = context.wrap_bio(incoming := ssl.MemoryBIO(), outgoing := ssl.MemoryBIO(), server_hostname=name)
     certificate, http2, answered = b"", False, False
     try:
         while True:

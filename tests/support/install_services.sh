@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Install the programs that the tests of storage, monitoring, attestation and the Helm chart start. Existing ones are
-# left alone. PostgreSQL, PgBouncer, Prometheus and the TPM programs come from Debian, Azurite from npm into
-# build/azurite, and the others from conda-forge into build/services.
+# Install the programs that the tests of storage, monitoring, attestation, ingress and the Helm chart start. Existing
+# ones are left alone. PostgreSQL, PgBouncer, Prometheus, nginx and the TPM programs come from Debian, Azurite from npm
+# into build/azurite, and the others from conda-forge into build/services.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -44,18 +44,29 @@ if ! PATH=$PATH:/usr/sbin has pgbouncer; then
     fi
 fi
 
-# The package is only unpacked, into build/prometheus, because installing it would start a service.
+# unpack FOLDER PACKAGE...: for packages whose installation would start a service.
+unpack() (
+    mkdir -p "$1"
+    cd "$1"
+    apt-get -qq download "${@:2}"
+    for package in *.deb; do dpkg-deb --extract "$package" . && rm "$package"; done
+)
+
+if ! PATH=$PWD/build/nginx/usr/sbin:$PATH has nginx; then
+    if can_use_apt; then
+        "${apt[@]}" update
+        unpack build/nginx nginx libnginx-mod-stream
+    else
+        missing "nginx is missing. Put it on PATH, with its stream module."
+    fi
+fi
+
 if ! PATH=$PWD/build/prometheus/usr/bin:$PATH has promtool; then
     if can_use_apt; then
         "${apt[@]}" update
         packages=(prometheus)
         [ -z "$(apt-cache search --names-only '^promtool$')" ] || packages+=(promtool) # separate since Debian 13
-        mkdir -p build/prometheus
-        (
-            cd build/prometheus
-            apt-get -qq download "${packages[@]}"
-            for package in *.deb; do dpkg-deb --extract "$package" . && rm "$package"; done
-        )
+        unpack build/prometheus "${packages[@]}"
     else
         missing "Prometheus is missing. Put prometheus and promtool on PATH."
     fi

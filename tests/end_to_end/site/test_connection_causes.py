@@ -174,9 +174,37 @@ async def test_the_probe_follows_https_proxy(tmp_path, monkeypatch):
         endpoint = await probe(local.address)
         assert (c.read_identity(endpoint.certificate_pem).role, endpoint.like_server) == ("server", True)
         monkeypatch.setenv("https_proxy", f"http://anna:wrong@{address}")
-        assert await probe(local.address) is None
+        with pytest.raises(ConnectionFailed, match="requires a valid user and password"):
+            await probe(local.address)
     monkeypatch.setenv("no_proxy", "example.org, 127.0.0.0/8")
     assert [find_proxy(host) is None for host in ("fed.example.org", "127.0.0.1", "example.com")] == [True, True, False]
+
+
+@pytest.mark.sample("403-8443")
+@pytest.mark.parametrize(("status", "port"), [(403, 8443), (403, 443), (407, 8443), (503, 8443)])
+async def test_doctor_and_join_name_a_proxy_that_opens_no_tunnel(tmp_path, monkeypatch, status, port):
+    async def refuse(reader, writer):
+        with suppress(EOFError, OSError):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.1 %d No\r\n\r\n" % status)
+        writer.close()
+
+    address = f"fed.invalid:{port}"
+    async with loopback(tmp_path) as local, stream_server(refuse) as proxy_port:
+        home = await enrolled(local, "anna")
+        route(home, local, address)
+        reply = await local.operator().Invite(operations_pb2.InviteRequest(name="b", role="site", lifetime_seconds=600))
+        invitation = replace(local.invitation(reply.invitation), address=address)
+        monkeypatch.setenv("https_proxy", f"http://anna:hunter2@127.0.0.1:{proxy_port}")
+        found = await failures(home)
+        with pytest.raises(ConnectionFailed) as refused:
+            await join(invitation, SiteHome(tmp_path / "b"), clock=SystemClock())
+    assert set(found) == {"proxy", "server"}
+    cause = {403: f"refuses connections to {address}", 407: "requires a valid user", 503: "cannot reach"}[status]
+    assert f"the proxy 127.0.0.1:{proxy_port} {cause}" in found["proxy"].detail
+    assert ("only port 443" in found["proxy"].hint) == ((status, port) == (403, 8443))
+    assert (str(refused.value), refused.value.hint) == (found["proxy"].detail, found["proxy"].hint)
+    assert "hunter2" not in repr(found)
 
 
 @pytest.mark.sample("3600-behind")
