@@ -27,7 +27,7 @@ def split_address(address: str) -> tuple[str, int]:
     if not usable or not 0 < int(port) < 65536:
         raise ConfigError(
             f"{address!r:.80} is not the address of a server",
-            hint="write HOST:PORT, such as federation.example.org:8443",
+            hint="write HOST:PORT, such as federation.example.org:443",
         )
     return host.removeprefix("[").removesuffix("]"), int(port)
 

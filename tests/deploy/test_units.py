@@ -21,7 +21,6 @@ HARDENED = {
     "PrivateDevices": "yes",
     "RestrictNamespaces": "yes",
     "LockPersonality": "yes",
-    "CapabilityBoundingSet": "",
     "SystemCallArchitectures": "native",
     "StateDirectory": "foedus",
     "StateDirectoryMode": "0700",
@@ -47,6 +46,8 @@ def unit(name: str) -> dict[str, dict[str, list[str]]]:
 def test_units_are_hardened(name: str) -> None:
     service = unit(name)["Service"]
     assert {key: service.get(key, [None])[-1] for key in HARDENED} == HARDENED
+    capabilities = {"foedus-server": ["CAP_NET_BIND_SERVICE"], "foedus-site": [""]}[name]
+    assert service["CapabilityBoundingSet"] == service["AmbientCapabilities"] == capabilities
     assert service["SystemCallFilter"][0] == "@system-service"
     assert all(value.startswith("~") for value in service["SystemCallFilter"][1:])
     assert unit(name)["Install"]["WantedBy"] == ["multi-user.target"]

@@ -29,9 +29,10 @@ def check_home(home: ServerHome, config: ServerConfig) -> None:
 
 def describe_busy_port(listen: str) -> ConfigError:
     """Return the error for a gRPC address that cannot be bound."""
-    return ConfigError(
-        f"cannot listen on {listen}", hint="stop the process that uses it, or change listen in server.toml"
-    )
+    hint = "stop the process that uses it, or change listen in server.toml"
+    if 0 < int(listen.rpartition(":")[2]) < 1024:
+        hint = f"a port below 1024 needs the capability CAP_NET_BIND_SERVICE; grant it, {hint}"
+    return ConfigError(f"cannot listen on {listen}", hint=hint)
 
 
 def _can_bind(host: str, port: int) -> bool:
