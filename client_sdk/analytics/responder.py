@@ -46,6 +46,7 @@ from ..protection.session.client import SecAggClient
 from ..protection.session.evaluation import mask_metrics
 from ..rounds.budget import PrivacyBudgets
 from ..rounds.task_thread import run_task_code
+from ..studies.findings import record_findings
 from ..tables.registered import TableEntry
 from .analysis_budget import QUERY_DATASET, record_exact_analyses, require_analysis_budget, require_query_budget
 from .records import CountRecords, CountTable, read_records, read_table_records
@@ -201,6 +202,8 @@ class QueryResponder:
                 if not await asyncio.to_thread(self.secagg.store.claim_records, run, answer.records_sha256):
                     raise SiteVeto(CHANGED)
                 log_event(log, "analyses_started", run=run, name=query.name, analyses=len(query.analyses))
+            if answer.sketch is not None:
+                await asyncio.to_thread(record_findings, self.secagg.store, policy, run, source, answer.sketch)
         return np.array(answer.counters, np.int64)
 
     def _admit_step(self, source: TableEntry, question: Question, query: Query, policy: Policy) -> AnswerStep:

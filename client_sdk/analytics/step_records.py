@@ -12,6 +12,7 @@ from pathlib import Path
 from ...core.files import sha256_file
 from ...errors import SiteVeto
 from ...privacy.analytics.analyses.method import Exposure, Records
+from ...privacy.analytics.overlap import QuerySketch, sketch_query
 from ...privacy.analytics.policy import ExposureLimits, measure_first_step, require_people
 from ...privacy.analytics.query import Query
 from ...privacy.analytics.steps import encode_step, measure_step
@@ -27,10 +28,11 @@ CHANGED = "this site's table has changed since the first step of the analysis: s
 
 @dataclass(frozen=True, slots=True)
 class StepAnswer:
-    """A step's counters, and the digest of the records behind them. Both stay at the site."""
+    """A step's counters, the digest of its records and, for a first exact step, their sketch. All stay here."""
 
     counters: list[int] = field(repr=False)
     records_sha256: str = field(repr=False)
+    sketch: QuerySketch | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,11 +103,13 @@ class RecordsCache:
             if call.limits.applies_to_steps(query):
                 call.limits.require(query, index, measure_step(query, loaded.records))
             counters = encode_step(query, loaded.records, bytes.fromhex(call.seed + loaded.sha256))
-            return StepAnswer(counters.tolist(), loaded.sha256)
+            if call.records_sha256 or query.noise:
+                return StepAnswer(counters.tolist(), loaded.sha256)
+            return StepAnswer(counters.tolist(), loaded.sha256, sketch_query(query, loaded.records))
 
     def _load(self, call: AnswerStep, query: Query) -> _Loaded:
         entry, key = TableEntry.model_validate_json(call.entry_json), query.digest
-        version = call.entry_json, _identify_file(call.home / entry.path)
+        version = call.entry_json, identify_file(call.home / entry.path)
         loaded = self._loaded.pop(key, None)
         self._make_room()
         if loaded is None or loaded.version != version:
@@ -151,7 +155,8 @@ def read_analysis_records(entry: TableEntry, home: Path, query: Query, *, previe
     return prepare_records(table, query, None if preview else home)
 
 
-def _identify_file(path: Path) -> tuple[int, ...]:
+def identify_file(path: Path) -> tuple[int, ...]:
+    """Return a value that changes whenever the file does."""
     with suppress(OSError):  # reading reports the error
         status = path.stat()
         return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

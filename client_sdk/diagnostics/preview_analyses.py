@@ -19,6 +19,7 @@ from ..policy import Policy
 from ..rounds.budget import PrivacyBudgets, open_ledger
 from ..storage.secagg_store import SecAggStore
 from ..studies.description import describe_analysis, estimate_query_epsilon
+from ..studies.findings import forecast_findings
 
 RUN = "preview"  # placeholder for the query ID, which the server assigns
 
@@ -58,12 +59,16 @@ def preview_analyses(home: SiteHome, policy: Policy, query: Query) -> dict[str, 
                 "leaves": describe_analysis(query, index, delta),
             }
         )
+    findings: tuple[str, ...] = ()
+    if query.noise is None:
+        findings = forecast_findings(home, policy, query)
     return {
         "query": query.model_dump(mode="json"),
         "num_records": records.num_people,
         "epsilon": estimate_query_epsilon(query, delta) if query.noise else None,
         "delta": delta,
         "analyses": analyses,
+        "findings": list(findings),
     }
 
 
@@ -77,6 +82,7 @@ def format_analyses(preview: dict[str, Any]) -> str:
         verdict = f"REFUSED: {one['refusal']}" if one["refusal"] else "allowed"
         lines += [one["title"], f"  policy:      {verdict}", f"  uses:        {sizes}"]
         lines += [f"  would leave: {one['leaves']}", ""]
+    lines += [f"The query can reveal {finding}." for finding in preview["findings"]]
     if preview["epsilon"] is None:
         lines.append("The results are exact. No ε covers them, and they can reveal single records.")
     else:

@@ -8,21 +8,26 @@ and ``rosters`` the versions seen of the operator's signed list of sites. For co
 the models that sent updates started from, and ``recipients`` the candidates that were given shares. For
 analysis queries, ``steps`` has the request of each step, and ``analysed`` the digest of the records. For exact
 queries, ``scopes`` has the table and columns that each reads, and ``cohorts`` the rows of ``answered`` by scope.
+``sketches`` has the sketch of the records of exact analyses, and what the review says about them.
 """
 
 from __future__ import annotations
 
+import json
 import sqlite3
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from pydantic import TypeAdapter
+
 from ...core.files import private_folder
 from ...errors import SchemaTooNew, StaleRound
 from ...privacy.analytics.differencing import ANY_DATA, Cohort
+from ...privacy.analytics.overlap import QuerySketch
 from ...privacy.analytics.sessions import find_exposed_cohort
 from ...privacy.events import Event, event_from_json, event_to_json
 from ...privacy.secagg.client.model_reuse import ModelUse, find_fixed_cohort
@@ -33,6 +38,8 @@ from ...privacy.secrets import Secret
 from ...protos.messages import Work
 from .database import database_errors, transaction
 
+MAX_SKETCHES: Final = 200  # of earlier queries, with which a new one is compared
+_SKETCH: Final = TypeAdapter(QuerySketch)
 _MIGRATIONS: Final = (
     """
 CREATE TABLE IF NOT EXISTS sums (
@@ -114,6 +121,12 @@ CREATE TABLE IF NOT EXISTS cohorts (
     scope TEXT NOT NULL,
     PRIMARY KEY (cohort, scope)
 ) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS sketches (
+    run TEXT PRIMARY KEY,
+    scope TEXT NOT NULL,
+    sketch BLOB NOT NULL,
+    findings TEXT NOT NULL
+) STRICT;
 """
 # Earlier releases did not record which data a result was about.
 _ADOPT_COHORTS: Final = (
@@ -258,6 +271,27 @@ class SecAggStore:
         """Record that an exact sum of an analysis query is sent. No budget covers it, so ``spent`` omits it."""
         with self._locked(), transaction(self._db):
             self._db.execute("UPDATE analysed SET sent_exact = 1 WHERE run = ? AND NOT sent_exact", (run,))
+
+    def save_sketch(self, run: str, scope: str, sketch: QuerySketch, findings: list[str]) -> None:
+        """Record the sketch of the table ``scope`` for a query, and the findings about it."""
+        row = (run, scope, _SKETCH.dump_json(sketch), json.dumps(findings))
+        with self._locked(), transaction(self._db):
+            self._db.execute("INSERT OR IGNORE INTO sketches VALUES (?, ?, ?, ?)", row)
+
+    def list_sketches(self, *, beside: Collection[str]) -> dict[str, QuerySketch]:
+        """Return the sketches of the latest answered queries, newest first, except those of the tables ``beside``."""
+        query = "SELECT * FROM sketches JOIN analysed USING (run) WHERE sent_exact ORDER BY sketches.rowid DESC LIMIT ?"
+        with self._locked():
+            rows = self._db.execute(query, (MAX_SKETCHES,)).fetchall()
+        return {row["run"]: _SKETCH.validate_json(row["sketch"]) for row in rows if row["scope"] not in beside}
+
+    def list_findings(self, run: str) -> tuple[str, ...]:
+        """Return the findings that ``save_sketch`` has recorded for a query."""
+        with self._locked():
+            row = self._db.execute("SELECT findings FROM sketches WHERE run = ?", (run,)).fetchone()
+        if row is None:
+            return ()
+        return tuple(json.loads(row[0]))
 
     def count_exact_queries(self) -> int:
         """Return the number of queries that ``mark_exact`` has recorded."""

@@ -36,6 +36,7 @@ from .description import (
     scale_epsilon,
 )
 from .entries import Decision, Disclosure, DisclosureKind, Proposal
+from .findings import forecast_findings, read_findings
 from .history import History
 from .intake import check_proposal
 from .messages import SentMessages, summarise_messages
@@ -71,6 +72,8 @@ class Study:
         deviation: Work that the server asked for beyond the plan, and that the policy did not forbid.
         purpose, approval_reference: As stated in the plan.
         columns: The columns that it reads; empty if the task's code chooses them.
+        subgroups, derived_columns: The conditions and the formulas of a query's analyses.
+        findings: What an exact query can reveal about this site or a few of its records.
         outputs: What leaves the site, by the plan. ``disclosures`` has what did leave.
         learns: What each party can learn.
         request: The plan or query; empty if the study ran under an older release.
@@ -109,6 +112,9 @@ class Study:
     code_sha256: str = ""
     dataset: str = ""
     columns: tuple[str, ...] = ()
+    subgroups: tuple[str, ...] = ()
+    derived_columns: tuple[str, ...] = ()
+    findings: tuple[str, ...] = ()
     num_sites: int = 0
     outputs: tuple[str, ...] = ()
     learns: dict[str, str] = field(default_factory=dict, hash=False)
@@ -197,6 +203,8 @@ def list_studies(home: SiteHome) -> list[Study]:
         study = _summarise(history, by_study[id], files)
         if study.sha256 and awaits_consent(history, unique.values()):
             study = replace(study, state="waiting", outcome="", waiting_reason=history.waiting_reason)
+        if study.sha256 and study.kind == "query":
+            study = _describe_query(study, history.proposals[-1], files)
         studies.append(study)
     return sorted(studies, key=lambda study: study.unix_seconds)
 
@@ -358,6 +366,22 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         approved_epsilon=history.approval.epsilon if history.approval else None,
         spent_epsilon=spent,
     )
+
+
+def _describe_query(study: Study, latest: Proposal, files: SiteFiles) -> Study:
+    query = read_terms(latest).query
+    if query is None:
+        return study
+    study = replace(
+        study,
+        subgroups=tuple(f"analysis {number}: {one.where}" for number, one in enumerate(query.analyses, 1) if one.where),
+        derived_columns=tuple(f"{name} = {text}" for name, text in (query.derive or {}).items()),
+    )
+    if query.noise is not None:
+        return study
+    if study.state == "waiting" and not study.objection:
+        return replace(study, findings=forecast_findings(files.home, files.policy, query))
+    return replace(study, findings=read_findings(files.home, latest.run, query))
 
 
 def _find_growth(history: History, latest: Proposal, plan: Plan | None) -> float:
