@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ..client_sdk.tables.options import ReadOptions, check_option_columns
-from ..client_sdk.tables.registered import TableEntry, read_entry
+from ..client_sdk.tables.registered import TableEntry, read_simulated
 from ..core.configuration import read_toml, validate
 from ..errors import ConfigError
 
@@ -36,11 +36,11 @@ class SiteFile:
     def make_entry(self, columns: Sequence[str]) -> TableEntry:
         """Return the entry of a site that has registered these columns of the file."""
         values = {"path": str(self.path), "columns": columns, "person": self.person, "options": self.options}
-        return validate(TableEntry, {**values, "layout": {}}, "the table")
+        return validate(TableEntry, values, "the table")
 
     def read(self, columns: Sequence[str]) -> Table:
         """Return these columns, as a site that has registered the file reads them."""
-        table = read_entry(self.make_entry(columns), Path())
+        table = read_simulated(self.make_entry(columns))
         try:
             check_option_columns(self.options, columns)
         except ConfigError:  # an option may concern a column that is not needed now, but not a misspelt one

@@ -7,20 +7,22 @@ import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from ..client_sdk.tables.options import ReadOptions
 from ..client_sdk.tabular.rows import Rows, read_file
+from ..client_sdk.tabular.statistics import complete_counters
 from ..client_sdk.tabular.task import TabularTask
 from ..core.configuration import validate
 from ..errors import ConfigError
 from ..plan import Plan
+from ..planning.tabular.conventions import compare_conventions
 from ..planning.tabular.plan import TabularPlan
-from ..planning.tabular.preprocessing import Columns
 from ..planning.tabular.recipe import build_run, compute_total_epsilon, describe_privacy, draft_plan
-from ..planning.tabular.statistics import build_event, gather_statistics
-from ..privacy.analytics.answer import Answers
+from ..planning.tabular.statistics import build_convention_checks, build_event, describe_flow, gather_statistics
+from ..privacy.analytics.answer import Answers, Integers
 from ..privacy.analytics.counters import decode, encode
 from ..privacy.analytics.query import Query
 from ..server.api.inputs import PlanSource, load_tabular_plan
@@ -32,6 +34,9 @@ from .history import History
 from .resolution import select_sites
 from .simulation import run
 from .site_files import SiteFiles, resolve_files
+
+if TYPE_CHECKING:
+    from ..client_sdk.tables.table import Table
 
 log = logging.getLogger(__name__)
 
@@ -70,7 +75,9 @@ def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
     admitted = select_sites(validate(Plan, draft_plan(plan, len(sites)), f"the plan {plan.name!r}"), sites)
     check_tabular_plan(plan, len(admitted))
     rng = np.random.default_rng(int.from_bytes(os.urandom(16)) if plan.privacy else plan.seed)
-    tables = [_conform(plan, name, rows) for name, rows in admitted.items()]
+    tables = [_prepare(plan, name, rows) for name, rows in admitted.items()]
+    checks, check_rng = build_convention_checks(plan, list(admitted)), np.random.default_rng(0)  # they read no record
+    conventions = compare_conventions(plan, [(one, _answer_query(one, tables, check_rng)) for one in checks])
     survey = gather_statistics(plan, list(admitted))
     try:
         query = next(survey)
@@ -78,10 +85,12 @@ def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
             query = survey.send(_answer_query(query, tables, rng))
     except StopIteration as finished:
         statistics = finished.value
-    for warning in statistics.warnings:
+    warnings = (*conventions.warnings, *statistics.warnings)
+    for warning in warnings:
         log.warning(warning)
     training, initial = build_run(plan, statistics)
-    notices = [Notice(f"tabular_column_{index}", text) for index, text in enumerate(statistics.warnings)]
+    notices = [Notice(f"tabular_column_{index}", text) for index, text in enumerate(warnings)]
+    notices.append(Notice("tabular_flow", describe_flow(statistics, conventions), "info"))
     tasks = {name: TabularTask(lambda _, rows=rows: rows, initial) for name, rows in sites.items()}  # type: ignore[misc]
     history = run(training, tasks)
     if plan.privacy is not None:  # the run's own statement lacks the statistics
@@ -94,16 +103,20 @@ def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
     return replace(history, notices=(*notices, *history.notices))
 
 
-def _conform(plan: TabularPlan, site: str, rows: Rows) -> Columns:
+def _prepare(plan: TabularPlan, site: str, rows: Rows) -> Table:
     try:
-        return rows.select_columns(plan.used_dictionary)
+        return rows.prepare(plan.used_dictionary or {}, plan.tabular.target, True)
     except ConfigError as error:
         raise ConfigError(f"{site}: {error}", hint=error.hint) from None
 
 
-def _answer_query(query: Query, sites: Sequence[Columns], rng: np.random.Generator) -> Answers:
+def _count_records(query: Query, table: Table) -> Integers:
+    return complete_counters(query, table, encode(query, lambda question: table.values(question.column)))
+
+
+def _answer_query(query: Query, sites: Sequence[Table], rng: np.random.Generator) -> Answers:
     """Sum the sites' counters, and add as much Skellam noise as all of them would."""
-    sum_K = np.sum([encode(query, columns) for columns in sites], axis=0)
+    sum_K = np.sum([_count_records(query, table) for table in sites], axis=0)
     variance = build_event(query).variance * len(sites) / (len(sites) - (query.colluders or 0))
     sum_K += draw_noise(rng, variance, len(sum_K))
     return Answers(decode(query, sum_K, deviation=math.sqrt(variance)), len(sites))

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -24,8 +24,13 @@ from ..isolation.call import Call, Control
 from ..isolation.task_spec import SiteFile
 from ..tables.dictionary.requests import apply_dictionary
 from ..tables.registered import TableEntry, read_entry
+from ..tabular.rows import prepare_rows
+from ..tabular.statistics import complete_counters, find_target
 from ..task import Task
 from ..task_source import load_attribute, require_code
+
+if TYPE_CHECKING:
+    from ..tables.table import Table
 
 _KEPT_LOCAL = "the cause is shown at the site only"
 
@@ -39,6 +44,7 @@ class Records:
         people_R: the person ID of each of the R records; None if every record belongs to a different person.
         rows_R: the number that a spreadsheet shows for each record, if they come from a file.
         select: returns the column for a statistic, in place of ``columns``.
+        training_table: the prepared table, if the query belongs to a tabular plan.
     """
 
     columns: Mapping[str, Values] = field(repr=False)
@@ -46,6 +52,7 @@ class Records:
     person_column: str = "person ID"
     rows_R: Values | None = field(default=None, repr=False)
     select: Callable[[Question], Values] | None = field(default=None, repr=False)
+    training_table: Table | None = field(default=None, repr=False)
 
     @property
     def source(self) -> Columns:
@@ -64,7 +71,10 @@ class Records:
             raise ConfigError("a data dictionary needs a registered table, but these records come from a function")
         if query.noise is not None:
             require_people(query, count_people(query, self.source, self.people_R, self.person_column), min_records)
-        return encode(query, self.source, self.people_R, self.person_column)
+        counters_K = encode(query, self.source, self.people_R, self.person_column)
+        if self.training_table is None:
+            return counters_K
+        return complete_counters(query, self.training_table, counters_K)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,9 +125,14 @@ def read_table_records(
     table = read_entry(entry, home, query.columns, spellings=any(isinstance(one, Top) for one in query.questions))
     from ..tables.dictionary.coerce import coerce_numbers  # needs pyarrow, whose absence ``read_entry`` explains
 
-    if query.dictionary:
-        strict = strict or query.noise is None
-        table = apply_dictionary(table, query.dictionary, None if preview else home, strict=strict)
+    strict, target, training_table = strict or query.noise is None, find_target(query), None
+    counted_home: Path | None = home
+    if preview:
+        counted_home = None
+    if target is not None:
+        table = training_table = prepare_rows(table, query.dictionary or {}, target, counted_home, strict=strict)
+    elif query.dictionary:
+        table = apply_dictionary(table, query.dictionary, counted_home, strict=strict)
 
     def select(question: Question) -> Values:
         name = question.column
@@ -131,7 +146,7 @@ def read_table_records(
             return table.numbers(name)
         return coerce_numbers(table, name)
 
-    return Records({}, table.people, entry.person or "person ID", table.rows, select)
+    return Records({}, table.people, entry.person or "person ID", table.rows, select, training_table)
 
 
 def read_records(entry: RecordsEntry, base_folder: Path, code_sha256: str = "") -> Records:

@@ -306,17 +306,17 @@ def _describe(
     from ..analytics.consent import describe_consent
     from ..policy.profiles import describe_profile, find_profile
     from ..tables.registered import TABULAR_TASK
-    from ..tables.summary import describe_repeated_ids, list_warnings, summarise_column
+    from ..tables.summary import describe_layout, describe_repeated_ids, list_warnings, summarise_column
 
     columns, allows = [summarise_column(table, one) for one in entry.columns], describe_consent(policy, entry)
-    num_people = len(table) if table.people is None else len(set(table.people))
-    notes = [*table.notes, *list_warnings(table)]
+    num_people = table.count_people()
+    notes = [*table.notes, *list_warnings(table), *describe_layout(entry)]
     if repeated := describe_repeated_ids(entry, home):
         notes.append(f"{repeated}; if it identifies people, add the table again with it as --person")
     elif entry.person is None:
         notes.append("each row counts as one person; if people have several rows, add --person COLUMN")
     elif num_people < len(table):
-        use = "training uses the first row of each, unless a data dictionary combines their rows"
+        use = "training takes the features from the first row of each, unless a data dictionary combines their rows"
         notes.append(f"{num_people:,} people in column {entry.person}; {use}")
     report = {
         "name": name,

@@ -62,6 +62,8 @@ class Column:
         missing_as: The spellings that were read as missing.
         labels: The value labels that were read in place of other codes, by code.
         captions: Its header, and its cell in a row of units or its variable label. They may state a unit.
+        has_empty: Whether it may have empty cells, besides those of ``missing_as``.
+        has_time_D: The dates that state a time of day, even if it is midnight.
         input_words: For a derived column, the ``Undecided`` words of its inputs.
         fixed_unit: For a derived column, the unit that follows from headers and options alone.
     """
@@ -77,6 +79,8 @@ class Column:
     missing_as: tuple[str, ...] = ()
     labels: Mapping[str, str] = field(default_factory=dict)
     captions: tuple[str, ...] = ()
+    has_empty: bool = True
+    has_time_D: Mask | None = None
     input_words: tuple[tuple[str, str, str], ...] = ()
     fixed_unit: str = ""
 
@@ -106,7 +110,7 @@ class _Draft:
     implied_marks: set[str] = field(default_factory=set)
 
 
-def infer_kind(cells: Cells) -> Kind:
+def infer_kind(cells: Cells, kept: Collection[str] = ()) -> Kind:
     """Return the type that most cells have. Numbers that would lose leading zeros or digits make a column text."""
     present = ~(cells.missing_D | cells.unknown_D)
     if not present.any():
@@ -118,7 +122,8 @@ def infer_kind(cells: Cells) -> Kind:
         if evident and words <= BOOLEANS.keys() and not cells.unknown_D.any():
             return "boolean"
     sample = Counter(cells.sample(present))
-    if 2 * sum(num for cell, num in sample.items() if looks_like_date(cell)) > sample.total():
+    num_kept = sum(sample[word] for word in kept)  # among dates, these are unknown dates
+    if 2 * sum(num for cell, num in sample.items() if looks_like_date(cell)) > sample.total() - num_kept:
         return "date"
     numeric = [num for cell, num in sample.items() if looks_numeric(cell)]
     # Many different numbers beside one frequent phrase, such as "not weighed", are still a column of numbers.
@@ -168,12 +173,14 @@ def convert_columns(
 def _convert_alone(cells: Cells, options: ReadOptions, delimiter: str, spellings: bool) -> _Draft:
     """Convert a column as far as that does not depend on the others."""
     _refuse_error_cells(cells, options)
-    kind = get_setting(options.types, cells.name) or infer_kind(cells)
+    kept = collect_spellings(options.keep, cells.name)
+    kind = get_setting(options.types, cells.name) or infer_kind(cells, kept)
     if kind == "text":
         return _Draft(cells.name, cells)
     if kind == "date":
-        dates = convert_dates(cells, options.date_format, collect_spellings(options.keep, cells.name))
-        return _Draft(cells.name, _make_column("date", cells, text=dates))
+        has_time_D = find_matches(cells.text_D, ":")
+        dates = convert_dates(cells, options.date_format, kept)
+        return _Draft(cells.name, replace(_make_column("date", cells, text=dates), has_time_D=has_time_D))
     if kind == "boolean":
         return _Draft(cells.name, _make_column("boolean", cells, _convert_booleans(cells), cells.text_D))
     numbers, doubt, implied = prepare_numbers(cells, options), None, False
@@ -195,10 +202,13 @@ def describe_column(column: Column) -> str:
 
 def _make_column(kind: Kind, cells: Cells, numbers: Floats | None = None, text: Strings | None = None) -> Column:
     missing = cells.missing_D if kind == "text" else cells.missing_D | cells.unknown_D
-    spelled = pc.unique(select(cells.text_D, missing & find_filled(cells.text_D))).to_pylist()
+    filled = find_filled(cells.text_D)
+    spelled = pc.unique(select(cells.text_D, missing & filled)).to_pylist()
     if text is not None and missing.any():
         text = pc.if_else(missing, pa.scalar(None, pa.string()), text)
-    return Column(kind, cells.position, cells.codes_R, numbers, text, missing_as=tuple(spelled))
+    return Column(
+        kind, cells.position, cells.codes_R, numbers, text, missing_as=tuple(spelled), has_empty=not filled.all()
+    )
 
 
 def _finish_numbers(numbers: NumberCells, mark: str, options: ReadOptions, spellings: bool) -> Column:

@@ -83,7 +83,8 @@ def _make_column(result: Result) -> Column:
         return Column("number", NOT_IN_FILE, None, result.values_R)
     encoded = pa.array(result.values_R, from_pandas=True).dictionary_encode(null_encoding="encode")
     text_D = pa.array(map(_format_instant, encoded.dictionary.to_pylist()), pa.string())
-    return Column("date", NOT_IN_FILE, encoded.indices.to_numpy(), text_D=text_D)
+    has_time_D = encoded.dictionary.to_numpy(zero_copy_only=False) % 1 > 0
+    return Column("date", NOT_IN_FILE, encoded.indices.to_numpy(), text_D=text_D, has_time_D=has_time_D)
 
 
 def _state_unit(name: str, expression: Expression, table: Table) -> tuple[str, ...]:

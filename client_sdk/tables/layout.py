@@ -32,7 +32,9 @@ class ColumnLayout(Settings):
 
     def describe(self) -> str:
         """Describe the patterns in one line."""
-        parts = [f"has {word!r}" for word in self.undecided]
+        parts = [f"has {word!r}" for word in self.undecided if word]
+        if "" in self.undecided:
+            parts.append("has empty cells and at most one value")
         if self.rows:
             parts.append(f"a person's rows {self.rows}")
         if self.codes:

@@ -108,6 +108,8 @@ def list_settings(by_column: Mapping[str, V], column: str) -> list[V]:
 
 def get_setting(by_column: Mapping[str, V], column: str) -> V | None:
     """Return the value of an option for a column, or None."""
+    if column in by_column:
+        return by_column[column]
     return next(iter(list_settings(by_column, column)), None)
 
 

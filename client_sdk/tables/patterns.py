@@ -1,19 +1,19 @@
 """Find the layout of a table that is being registered.
 
-Shape suffixes: R rows, P people, V rows that have a value.
+Shape suffixes: R rows.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Literal
 
 import numpy as np
 
-from .dictionary.combine import count_varying
 from .layout import MAX_CODE, MIN_PEOPLE, ColumnLayout
 from .table import Table
-from .undecided import BLANK, Undecided, list_undecided
+from .undecided import BLANK, Undecided, list_words, marks_only_events
 
 _MIN_CODED_SHARE = 0.95
 _MAX_STATES = 10  # a column with more different values is not an event
@@ -21,6 +21,8 @@ _MAX_STATES = 10  # a column with more different values is not an event
 
 def find_layout(table: Table, word_counts: Mapping[Undecided, int]) -> dict[str, ColumnLayout]:
     """Return the layout of each column that has one. ``word_counts`` gives the people who have each undecided word."""
+    if table.people is not None:
+        table = replace(table, people=table.index_people())  # numbers are faster to count than IDs
     layouts = {
         name: ColumnLayout(
             rows=_compare_rows(table, name),
@@ -33,22 +35,21 @@ def find_layout(table: Table, word_counts: Mapping[Undecided, int]) -> dict[str,
 
 
 def _list_frequent_words(table: Table, name: str, word_counts: Mapping[Undecided, int]) -> tuple[str, ...]:
-    words = set()
-    for one in list_undecided(table, name):
-        count = word_counts.get(one, 0)
-        if one.word == BLANK:
-            present_R = table.find_present(name)
-            count = min(table.count_people(present_R), table.count_people(~present_R))
-        if count >= MIN_PEOPLE:
-            words.add(one.word)
-    return tuple(sorted(words))
+    words = {one.word for one in list_words(table, name) if word_counts.get(one, 0) >= MIN_PEOPLE}
+    if words:
+        return tuple(sorted(words))
+    if table.count_people(~table.find_present(name)) < MIN_PEOPLE:
+        return ()
+    if marks_only_events(table, name):
+        return (BLANK,)
+    return ()
 
 
 def _compare_rows(table: Table, name: str) -> Literal["differ", "repeat"] | None:
     person_R = table.index_people()
     if person_R is None:
         return None
-    num_varying = count_varying(table, name)
+    num_varying = table.find_varying(name).sum()
     if num_varying >= MIN_PEOPLE:
         return "differ"
     present_R = table.find_present(name)

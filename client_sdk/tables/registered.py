@@ -211,6 +211,14 @@ def _count_words(entry: TableEntry, table: Table) -> dict[Undecided, int]:
     return {one: cells.count_people(cells.values(one.column) == one.word) for one in words}
 
 
+def read_simulated(entry: TableEntry) -> Table:
+    """Read a simulated site's file with its layout. That lacks words, because a simulation checks every cell."""
+    table = read_entry(entry, Path())
+    from .patterns import find_layout  # needs pyarrow, whose absence ``read_entry`` explains
+
+    return replace(table, layout={fold_name(name): one for name, one in find_layout(table, {}).items()})
+
+
 def read_unregistered(path: Path, columns: Sequence[str], person: str | None, options: ReadOptions) -> Table:
     """Read a file as ``describe_file`` does, by default with all columns but the person ID."""
     from .reader import list_columns

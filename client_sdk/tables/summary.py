@@ -77,7 +77,7 @@ def list_warnings(table: Table) -> list[str]:
             warnings.append(f"{name} differs between the rows of a person (people affected: {num_varying:,})")
         undecided = list_undecided(table, name)
         if undecided:
-            warnings.append(f"{name} cannot be an outcome yet, because {explain_all(undecided)}")
+            warnings.append(f"{name} needs a decision before it is used as an outcome; {explain_all(undecided)}")
         if column.kind == "text" and column.text_D is not None:
             distinct = pc.unique(pc.drop_null(column.text_D))
             if len(pc.unique(pc.utf8_lower(distinct))) < len(distinct):
@@ -95,6 +95,16 @@ def list_warnings(table: Table) -> list[str]:
                 if far and (values == code).any():
                     warnings.append(f"if {code} in {name} means missing, add --missing '{name}:{code}'")
     return warnings
+
+
+def describe_layout(entry: TableEntry) -> list[str]:
+    """Say what the server may learn from a table's registered layout."""
+    if entry.layout is None:
+        return ["add the table again, so that this site refuses noisy studies that would misread its outcomes"]
+    if not entry.layout:
+        return []
+    columns = "; ".join(f"{name}: {layout.describe()}" for name, layout in entry.layout.items())
+    return [f"the server may learn this layout without noise, unless you remove it from policy.toml; {columns}"]
 
 
 def describe_repeated_ids(entry: TableEntry, home: Path) -> str:

@@ -1,6 +1,6 @@
 """A table that has been read.
 
-Shape suffixes: R rows, D distinct cells.
+Shape suffixes: R rows, D distinct cells, P people, V rows that have a value.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ from .vocabulary import BOOLEANS, MISSING_UNLESS_TEXT
 
 if TYPE_CHECKING:
     import pandas
+
+_AFTER_MIDNIGHT = 1e-9  # days; less than the millisecond to which durations are rounded
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -141,9 +143,12 @@ class Table:
         return _expand(column, dates_D.cast(pa.int32()).cast(pa.float64()).to_numpy(zero_copy_only=False))
 
     def instants(self, name: str) -> Floats:
-        """Return ``days`` with the time of day as a fraction. Times that have a zone are converted to UTC."""
+        """Return ``days`` with the time of day as a fraction, in UTC if it has a zone. Only a plain date is whole."""
         column = self.get_column(name)
-        return _expand(column, np.array([*map(_to_instant, _to_objects(column.text_D))], np.float64))
+        days_D = np.array([*map(_to_instant, _to_objects(column.text_D))], np.float64)
+        if column.has_time_D is not None:
+            days_D[column.has_time_D & (days_D % 1 == 0)] += _AFTER_MIDNIGHT
+        return _expand(column, days_D)
 
     def find_present(self, name: str) -> Mask:
         """Mark the records that have a value in a column."""
@@ -195,7 +200,7 @@ class Table:
         """Number each record's person from 0, in the order of their first records. Return None without person IDs."""
         if self.people is None:
             return None
-        return np.asarray(pa.array(self.people, pa.large_string()).dictionary_encode().indices.to_numpy())
+        return np.asarray(self._encode_people().dictionary_encode().indices.to_numpy())
 
     def count_people(self, marked: Mask | None = None) -> int:
         """Return the number of people, or of those who have a marked record."""
@@ -203,7 +208,18 @@ class Table:
             marked = np.ones(len(self), np.bool_)
         if self.people is None:
             return int(marked.sum())
-        return len(set(self.people[marked].tolist()))
+        return len(pc.unique(self._encode_people().filter(marked)))
+
+    def find_varying(self, name: str) -> Mask:
+        """Mark the people whose rows have different values in a column."""
+        person_R = self.index_people()
+        if person_R is None:
+            return np.zeros(len(self), np.bool_)
+        rows_V = np.flatnonzero(self.find_present(name))
+        values_V, person_V = self.values(name)[rows_V], person_R[rows_V]
+        example_P = np.zeros(person_R.max() + 1, values_V.dtype)
+        example_P[person_V] = values_V
+        return np.bincount(person_V[values_V != example_P[person_V]], minlength=len(example_P)) > 0
 
     def find_first_records(self) -> Mask:
         """Mark the first record of each person."""
@@ -246,6 +262,12 @@ class Table:
         with use_threads(8 * len(self) * len(self.columns)):
             data = dict(zip(self.columns, map_in_threads(convert, self.columns.values()), strict=True))
         return pandas.DataFrame(data, index=self.rows, copy=False)
+
+    def _encode_people(self) -> pa.Array:
+        assert self.people is not None  # noqa: S101
+        if self.people.dtype.kind == "i":
+            return pa.array(self.people)
+        return pa.array(self.people, pa.large_string())
 
 
 def _to_instant(text: str | None) -> float:

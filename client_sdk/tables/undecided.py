@@ -15,6 +15,7 @@ from .table import Table
 from .vocabulary import BOOLEANS, MISSING_UNLESS_TEXT, WRITTEN_FOR_EMPTY
 
 BLANK = ""
+_UNKNOWN = MISSING_UNLESS_TEXT - {"none"}
 _FALSE = {to_key(0), *(word for word, truth in BOOLEANS.items() if not truth)}
 
 
@@ -59,11 +60,14 @@ def list_undecided(table: Table, name: str) -> list[Undecided]:
     words, column = list_words(table, name), table.get_column(name)
     if words:
         return words
-    if not _marks_only_events(table, name):
+    if not table.find_present(name).any():
+        return []
+    if not marks_only_events(table, name):
         return []
     if column.is_derived:
         return [Undecided(name, "derived", BLANK)]
-    return [Undecided(name, column.kind, BLANK)]
+    written = [word for word in column.missing_as if word.lower() not in _list_decided(table, name)]
+    return [Undecided(name, column.kind, word) for word in written or [BLANK]]
 
 
 def explain_all(words: Sequence[Undecided]) -> str:
@@ -77,17 +81,26 @@ def _list_decided(table: Table, name: str) -> set[str]:
     return {word.lower() for word in words}
 
 
-def _marks_only_events(table: Table, name: str) -> bool:
+def marks_only_events(table: Table, name: str) -> bool:
+    """Return whether a column has undecided empty cells, and at most one value, which is not a "no"."""
     if table.get_kind(name) == "date":
         return False
-    if BLANK in _list_decided(table, name):
+    column, decided = table.get_column(name), _list_decided(table, name)
+    if BLANK in decided:
+        return False
+    gaps = {word.lower() for word in column.missing_as}
+    if column.has_empty or not gaps:
+        gaps.add(BLANK)
+    if gaps <= decided:
         return False
     present = table.find_present(name)
     if present.all():
         return False
     keys = set()
     for value in set(table.values(name)[present].tolist()):
+        if to_key(value) in _UNKNOWN:
+            continue
         keys.add(to_key(value))
         if len(keys) > 1:
             return False
-    return bool(keys - _FALSE)
+    return keys.isdisjoint(_FALSE)

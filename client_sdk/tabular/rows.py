@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,11 +15,12 @@ from ...core.configuration import read_toml, validate
 from ...errors import ConfigError
 from ...planning.tabular.preprocessing import Columns
 from ...privacy.analytics.dictionary import Variable
+from ...privacy.analytics.roles import Roles
 from ..home import SiteHome
 from ..ledger.settings import DatasetSettings
 from ..tables.dictionary.requests import apply_dictionary
 from ..tables.options import ReadOptions
-from ..tables.registered import TableEntry, find_table, keep_first_records, read_entry
+from ..tables.registered import TableEntry, find_table, keep_first_records, read_entry, read_simulated
 from .split import Mask, split_rows
 
 if TYPE_CHECKING:
@@ -30,26 +31,37 @@ if TYPE_CHECKING:
 class Rows:
     """Columns of a table with one row per person, the rows that are held out, and a digest of those.
 
-    Unless the table ``names_people``, one person may have several of the rows. ``conform`` returns the columns of the
-    same rows as a data dictionary defines them.
+    Unless the table ``names_people``, one person may have several of the rows. ``prepare`` returns the same
+    people from ``prepare_rows``.
     """
 
     columns: Columns
     held_out_R: Mask
     split: str
-    names_people: bool = False
-    conform: Callable[[Mapping[str, Variable], bool], Columns] | None = None
+    names_people: bool
+    prepare: Callable[[Mapping[str, Variable], str | None, bool], Table]
 
-    def select_columns(self, dictionary: Mapping[str, Variable] | None, *, strict: bool = True) -> Columns:
-        """Return the columns under a dictionary, if there is one. A site with a privacy budget is never ``strict``.
+    def select_columns(
+        self, dictionary: Mapping[str, Variable] | None, *, strict: bool = True, target: str | None = None
+    ) -> Columns:
+        """Return the columns as ``prepare_rows`` does. A site with a privacy budget is never ``strict``."""
+        table = self.prepare(dictionary or {}, target, strict)
+        return {name: table.values(name) for name in self.columns}
 
-        See ``apply_dictionary`` for that argument and for the errors.
-        """
-        if not dictionary:
-            return self.columns
-        if self.conform is None:
-            raise ConfigError("a data dictionary needs rows that were read from a file")
-        return self.conform(dictionary, strict)
+
+def prepare_rows(
+    table: Table, dictionary: Mapping[str, Variable], target: str | None, home: Path | None, *, strict: bool
+) -> Table:
+    """Call ``apply_dictionary`` with the target as the outcome.
+
+    Without a dictionary, the features come from each person's first row, as they do for a prediction.
+    """
+    outcomes = tuple(filter(None, [target]))
+    prepared = apply_dictionary(table, dictionary, home, strict=strict, roles=Roles(outcomes))
+    if dictionary:
+        return prepared
+    columns = {**keep_first_records(table).columns, **prepared.select_columns(outcomes).columns}
+    return replace(prepared, columns=columns)
 
 
 class RegisteredRows:
@@ -84,7 +96,7 @@ def read_file(path: Path, columns: Sequence[str], person: str | None, options: R
     """Return the rows of a file as if it were registered with these columns; raise ConfigError if it cannot be read."""
     values = {"path": str(path), "columns": columns, "person": person, "options": options}
     try:
-        return _select_rows(read_entry(validate(TableEntry, values, "the table"), Path()), columns, None)
+        return _select_rows(read_simulated(validate(TableEntry, values, "the table")), columns, None)
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}", hint=error.hint) from None
 
@@ -100,10 +112,9 @@ def _select_rows(table: Table, columns: Sequence[str], home: Path | None) -> Row
     """Split by person ID, or else by all registered columns, so that no plan or dictionary affects the split."""
     chosen = table.select_columns(columns)
 
-    def conform(dictionary: Mapping[str, Variable], strict: bool) -> Columns:
-        combined = apply_dictionary(chosen, dictionary, home, strict=strict and not _has_budget(home))
-        return {name: combined.values(name) for name in columns}
+    def prepare(dictionary: Mapping[str, Variable], target: str | None, strict: bool) -> Table:
+        return prepare_rows(chosen, dictionary, target, home, strict=strict and not _has_budget(home))
 
     table = keep_first_records(table)
     keys = [table.values(name) for name in sorted(table.columns)] if table.people is None else [table.people]
-    return Rows({name: table.values(name) for name in columns}, *split_rows(keys), table.people is not None, conform)
+    return Rows({name: table.values(name) for name in columns}, *split_rows(keys), table.people is not None, prepare)

@@ -183,7 +183,7 @@ class TabularTask:
             raise ConfigError("the model has another data dictionary than the plan")
         rows = self._read(columns)
         if self._encoded is None or self._encoded[:2] != (rows, preprocessing) or (strict and not self._is_checked):
-            values = rows.select_columns(preprocessing.dictionary, strict=strict)
+            values = rows.select_columns(preprocessing.dictionary, strict=strict, target=columns[0])
             encoded = preprocessing.encode_features(values), preprocessing.encode_target(values)
             self._encoded, self._is_checked = (rows, preprocessing, *encoded), strict
         inputs_RI, targets_R = self._encoded[2:]

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Generator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import starmap
 
 import numpy as np
 
 from ...errors import ConfigError
 from ...privacy.analytics.answer import TWO_SIDED_95_PERCENT, Answer, Answers
+from ...privacy.analytics.flow import Flow, tabulate_flow
 from ...privacy.analytics.misfits import CHECK_HINT, describe_misfits
 from ...privacy.analytics.profile import find_buckets, find_categories
 from ...privacy.analytics.query import (
@@ -34,6 +35,7 @@ from ...privacy.events import SkellamSum
 from ...privacy.mechanisms.discrete import MAX_DEVIATION
 from ...privacy.secagg.parameters.colluders import MIN_HONEST, default_colluders
 from .budget import find_multiplier, find_total_multiplier
+from .conventions import CONVENTIONS, Conventions, profile_conventions
 from .histograms import (
     MAGNITUDES,
     SIGNIFICANT,
@@ -50,6 +52,7 @@ from .histograms import (
 from .plan import MAX_CLASSES, Tabular, TabularPlan
 from .preprocessing import NUM_BUCKETS, Categorical, Classes, Numeric, Preprocessing
 
+STATISTICS_NAME = "tabular statistics"  # starts the name of each query
 STAGE_SHARES = (0.12, 0.08, 0.02, 0.02)  # of the Rényi divergence that the target ε allows
 MAX_CATEGORIES = 100  # inputs per categorical column
 MAX_ROWS = 100_000_000  # per site
@@ -66,6 +69,7 @@ _SYNONYMS = (
     "positive pos +",
     "negative neg",
 )
+_COLUMNS_PER_CHECK = 100
 _COLUMNS_WITHOUT_DP = 16  # per query; each query has the least noise that sites accept, which grows with its columns
 
 
@@ -78,6 +82,7 @@ class Statistics:
         events: The privacy events that the queries were charged as.
         warnings: Findings about the columns, for the operator. They follow from the noisy answers alone.
         class_counts: The noisy, positive number of rows of each class.
+        flow: The noisy numbers of people who are filtered out, lack a usable target, or are used.
     """
 
     preprocessing: Preprocessing
@@ -86,6 +91,7 @@ class Statistics:
     events: tuple[SkellamSum, ...]
     warnings: tuple[str, ...]
     class_counts: tuple[float, ...] = ()
+    flow: Flow | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,11 +170,13 @@ def gather_statistics(plan: TabularPlan, sites: Sequence[str]) -> Generator[Quer
     names = (tabular.target, *tabular.features)
     # This stage does not depend on the model or the classes, so a mistake in them can be corrected at no cost.
     profiles = [_profile_magnitudes(plan, name) for name in names]
-    labels, *counts = yield from survey.ask(0, [_profile_categories(tabular.target, MAX_CLASSES), *profiles])
+    labels, *counts = yield from survey.ask(0, [profile_labels(tabular.target), *profiles])
     first, deviation = dict(zip(names, counts, strict=True)), labels.deviation
     warnings += _check_misfits(first)
     bins = {name: find_magnitudes(one.bins, one.deviation) for name, one in first.items() if name not in tabular.ranges}
-    class_counts, num_rows = _count_target(tabular, first[tabular.target], labels, bins.get(tabular.target), warnings)
+    class_counts, num_rows, flow = _count_target(
+        tabular, first[tabular.target], labels, bins.get(tabular.target), warnings
+    )
     declared = {*tabular.categorical, *(name for name, one in plan.dictionary.items() if one.categories)}
     text = [
         name
@@ -200,7 +208,34 @@ def gather_statistics(plan: TabularPlan, sites: Sequence[str]) -> Generator[Quer
     preprocessing = Preprocessing.model_validate(
         {"features": features, "target": target, "dictionary": plan.used_dictionary}
     )
-    return Statistics(preprocessing, num_rows, len(sites), tuple(survey.events), tuple(warnings), class_counts)
+    return Statistics(preprocessing, num_rows, len(sites), tuple(survey.events), tuple(warnings), class_counts, flow)
+
+
+def describe_flow(statistics: Statistics, conventions: Conventions) -> str:
+    """State the record flow in one line. The people who are used include those who are held out."""
+    flow = statistics.flow or Flow(used=statistics.num_rows)
+    flow = replace(flow, filtering_sites=conventions.filtering_sites, assuming_sites=conventions.assuming_sites)
+    if not conventions.filtering_sites:
+        flow = replace(flow, filtered=None)
+    counts = (f"{str(label).lower()}: {count}" for label, count, *_ in tabulate_flow(flow, 0).rows)
+    margin = TWO_SIDED_95_PERCENT * flow.deviation
+    return f"record flow, with noise of about ±{margin:.0f} people; {'; '.join(counts)}"
+
+
+def profile_labels(target: str) -> Profile:
+    """Return the first question. Its count of missing cells includes the people whom the sites filter out."""
+    return _profile_categories(target, MAX_CLASSES)
+
+
+def build_convention_checks(plan: TabularPlan, sites: Sequence[str]) -> list[Query]:
+    """Return the queries of negligible cost that ``compare_conventions`` reads. They precede the statistics."""
+    features, queries = plan.tabular.features, []
+    for start in range(0, len(features), _COLUMNS_PER_CHECK):
+        names = (plan.tabular.target, *features[start : start + _COLUMNS_PER_CHECK])
+        multiplier = max(1000.0, 1000 * find_total_multiplier(plan.privacy))
+        multiplier = min(multiplier, MAX_DEVIATION / math.sqrt(len(names)))
+        queries.append(_build_query(plan, sites, tuple(map(profile_conventions, names)), multiplier, (), CONVENTIONS))
+    return queries
 
 
 def build_budget_check(plan: TabularPlan, sites: Sequence[str], statistics: Statistics) -> Query:
@@ -222,6 +257,7 @@ def _build_query(
     profiles: tuple[Profile, ...],
     multiplier: float,
     spent: Sequence[SkellamSum],
+    prefix: str = STATISTICS_NAME,
 ) -> Query:
     """Build a query that is named after its content, and that reserves the rest of the plan's ε."""
     stated = plan.secure.get("colluders")  # its type is checked with the training plan
@@ -240,7 +276,7 @@ def _build_query(
         noise=Noise(multiplier=math.ceil(multiplier * 1000) / 1000),
     )
     reserve = find_multiplier(plan.privacy, spent, build_reserve_event) if plan.privacy else 0.0
-    return query.model_copy(update={"name": f"tabular statistics {query.digest.hex()[:20]}", "reserve": reserve})
+    return query.model_copy(update={"name": f"{prefix} {query.digest.hex()[:20]}", "reserve": reserve})
 
 
 def _refine(
@@ -304,8 +340,8 @@ def _batch_profiles(profiles: Sequence[Profile], max_columns: int) -> list[tuple
 
 def _count_target(
     tabular: Tabular, numbers: _Counts, labels: _Counts, bins: Sequence[Bin] | None, warnings: list[str]
-) -> tuple[tuple[float, ...], float]:
-    """Check that the target's values suit the model. Return a positive count per class, and the number of rows."""
+) -> tuple[tuple[float, ...], float, Flow]:
+    """Check that the target's values suit the model. Return a positive count per class, the rows and their flow."""
     name, counts_C = repr(tabular.target), np.zeros(len(tabular.labels))
     if tabular.labels:
         cells = np.array([*tabular.labels, 0, 1], object)  # "no" and "yes" may have been read as numbers
@@ -344,10 +380,16 @@ def _count_target(
     missing = numbers.missing if numbers.is_significant(numbers.missing) else 0.0
     if (share := missing / (usable + other + missing)) > MISSING_SHARE:
         warnings.append(
-            f"the target {name} is missing in about {share:.0%} of the rows, which are not used; if it is on a later "
-            "row of each person, add a [dictionary] to the plan, which combines their rows"
+            f"the target {name} is missing in about {share:.0%} of the rows, which are not used; if it differs "
+            "between a person's rows, set its combine in the [dictionary]"
         )
-    return tuple(np.maximum(counts_C, labels.deviation).tolist()), usable + other + missing
+    flow = Flow(
+        filtered=labels.missing - numbers.missing,
+        missing=numbers.missing + other,
+        used=usable,
+        deviation=math.sqrt(2) * labels.deviation,  # most of these combine two counts
+    )
+    return tuple(np.maximum(counts_C, labels.deviation).tolist()), usable + other + missing, flow
 
 
 def _is_categorical(name: str, counts: _Counts, bins: Sequence[Bin] | None, warnings: list[str]) -> bool:

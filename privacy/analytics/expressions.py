@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import date
 from functools import partial, reduce
 from itertools import pairwise
@@ -36,6 +36,7 @@ class Source(Protocol):
     def values(self, name: str) -> npt.NDArray[Any]: ...
     def numbers(self, name: str) -> Floats: ...
     def days(self, name: str) -> Floats: ...
+    def instants(self, name: str) -> Floats: ...
     def find_present(self, name: str) -> npt.NDArray[np.bool_]: ...
     def index_people(self) -> npt.NDArray[np.integer[Any]] | None: ...
 
@@ -55,6 +56,7 @@ class _Scope:
     match: Match
     shared: dict[Formula, Result] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
+    reads_whole_days: bool = False
 
 
 Formula = Callable[[_Scope], Result]
@@ -62,6 +64,7 @@ Formula = Callable[[_Scope], Result]
 MAX_LENGTH = 300  # characters
 MAX_DEPTH = 150  # nested operations
 _EPOCH = date(1970, 1, 1)
+_MILLISECONDS_PER_DAY = 86_400_000
 _MAX_DAYS = 44_000  # 120 years
 _ARITHMETIC: dict[type[ast.AST], Callable[..., Any]] = {
     ast.Add: np.add,
@@ -266,7 +269,7 @@ def _share(formula: Formula, scope: _Scope) -> Result:
 
 
 def _drop_time_of_day(formula: Formula, scope: _Scope) -> Result:
-    values_R, is_date = formula(scope)
+    values_R, is_date = formula(replace(scope, reads_whole_days=True))
     return Result(np.floor(values_R), is_date)
 
 
@@ -295,9 +298,11 @@ def _refuse_codes(table: Source, name: str, values: Sequence[str]) -> None:
 
 
 def _read_column(name: str, scope: _Scope) -> Result:
-    if scope.table.get_kind(name) == "date":
+    if scope.table.get_kind(name) != "date":
+        return Result(scope.table.numbers(name))
+    if scope.reads_whole_days:
         return Result(scope.table.days(name), is_date=True)
-    return Result(scope.table.numbers(name))
+    return Result(scope.table.instants(name), is_date=True)
 
 
 def _read_numbers(formula: Formula, scope: _Scope) -> Floats:
@@ -326,7 +331,16 @@ def _calculate(function: Callable[..., Any], formulas: list[Formula], scope: _Sc
 
 
 def _compare(function: Callable[..., Any], formulas: list[Formula], scope: _Scope) -> Result:
-    return _apply(function, _read_alike(formulas, scope)[0])
+    inputs, is_date = _read_alike(formulas, scope)
+    if is_date:
+        inputs = _match_precision(inputs)
+    return _apply(function, inputs)
+
+
+def _match_precision(dates: list[Floats]) -> list[Floats]:
+    """Drop the time of day in the rows where one of the dates has none."""
+    lacks_time_R = np.any([days_R % 1 == 0 for days_R in dates], axis=0)
+    return [np.where(lacks_time_R, np.floor(days_R), days_R) for days_R in dates]
 
 
 def _select(function: Callable[[Floats, Floats], Floats], formulas: list[Formula], scope: _Scope) -> Result:
@@ -352,7 +366,7 @@ def _find_members(name: str, values: list[str], negate: bool, scope: _Scope) -> 
     _refuse_codes(table, name, values)
     if table.get_kind(name) == "date":
         try:
-            is_member_R = np.isin(np.floor(table.days(name)), [*map(_parse_date, values)])
+            is_member_R = np.isin(table.days(name), [*map(_parse_date, values)])
         except ValueError:
             raise _refuse(f"{name} holds dates; write a date as '2024-12-31', and test for none with missing") from None
     else:
@@ -371,7 +385,9 @@ def _count_days(texts: list[str], formulas: list[Formula], scope: _Scope) -> Res
             column = text if text.isidentifier() else "COLUMN"
             raise _refuse(f"{text} does not hold dates; add --type {column}:date and --date-format")
         ends.append(result.values_R)
-    days_R, call = ends[1] - ends[0], f"days({', '.join(texts)})"
+    start_R, end_R = _match_precision(ends)
+    days_R = np.round((end_R - start_R) * _MILLISECONDS_PER_DAY) / _MILLISECONDS_PER_DAY
+    call = f"days({', '.join(texts)})"
     if num_negative := int((days_R < 0).sum()):
         scope.notes.append(
             f"{call} is negative in {num_negative:,} rows; check the order of day and month, and two-digit years"

@@ -21,9 +21,16 @@ from ...plan import MIN_MASKED_SITES, Cohort, Plan
 from ...planning.amendment import AMENDED_TABLES, NOTICE_PREFIX
 from ...planning.check.verdict import resolve_or_suggest
 from ...planning.tabular import TASK_NAME
+from ...planning.tabular.conventions import Conventions, compare_conventions
 from ...planning.tabular.plan import TabularPlan
 from ...planning.tabular.recipe import build_run, describe_privacy, draft_plan
-from ...planning.tabular.statistics import Statistics, build_budget_check, gather_statistics
+from ...planning.tabular.statistics import (
+    Statistics,
+    build_budget_check,
+    build_convention_checks,
+    describe_flow,
+    gather_statistics,
+)
 from ...privacy.analytics.query import Query
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
 from . import operator
@@ -73,7 +80,13 @@ async def submit_tabular(
         RoundFailed, TooFewSites: Sites are missing.
     """
     sites = await find_tabular_sites(stub, plan, wait_seconds, warn)
-    statistics, query_ids, reused = await _gather(stub, plan, sites, note)
+    listed = (await stub.ListQueries(operations_pb2.ListQueriesRequest())).queries
+    reusable = [one for one in reversed(listed) if one.state != "failed" and plan.tabular.reuse_statistics]
+    conventions, check_ids = await _compare_sites(stub, plan, sites, reusable, note)
+    for warning in conventions.warnings:
+        warn(warning)
+    statistics, query_ids, reused = await _gather(stub, plan, sites, reusable, note)
+    note(describe_flow(statistics, conventions))
     for warning in statistics.warnings:
         warn(warning)
     training, model = await asyncio.to_thread(build_run, plan, statistics, query_ids)
@@ -87,7 +100,8 @@ async def submit_tabular(
         if reused:  # no query has asked whether the sites' budgets still cover the training
             check = await _ask(stub, plan, build_budget_check(plan, sites, statistics), None, note)
             operator.read_answers(check)
-            training, model = await asyncio.to_thread(build_run, plan, statistics, [*query_ids, check.id])
+            check_ids.append(check.id)
+    training, model = await asyncio.to_thread(build_run, plan, statistics, [*query_ids, *check_ids])
     with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
         initial = write_model(Path(scratch) / "initial", model, durable=False).path
         return await operator.submit(stub, training, initial, tabular_json=_dump(plan))
@@ -137,10 +151,28 @@ async def _wait_for_sites(stub: Stub, cohort: Cohort, seconds: float, warn: Repo
     return ready
 
 
-async def _gather(stub: Stub, plan: TabularPlan, sites: list[str], note: Report) -> tuple[Statistics, list[str], bool]:
+async def _compare_sites(
+    stub: Stub, plan: TabularPlan, sites: list[str], earlier: list[operations_pb2.Query], note: Report
+) -> tuple[Conventions, list[str]]:
+    """Return the sites' conventions and the IDs of their queries. Reused statistics keep their earlier comparison."""
+    is_repeated = await find_same_query(stub, next(gather_statistics(plan, sites)), earlier) is not None
+    answered, ids = [], []
+    for query in build_convention_checks(plan, sites):
+        earlier_id = None
+        if is_repeated:  # a new query would reserve the whole ε again
+            earlier_id = await find_same_query(stub, query, earlier)
+            if earlier_id is None:
+                return Conventions(), []
+        shown = await _ask(stub, plan, query, earlier_id, note)
+        answered.append((query, operator.read_answers(shown)))
+        ids.append(shown.id)
+    return compare_conventions(plan, answered), ids
+
+
+async def _gather(
+    stub: Stub, plan: TabularPlan, sites: list[str], earlier: list[operations_pb2.Query], note: Report
+) -> tuple[Statistics, list[str], bool]:
     """Return the statistics, the IDs of their queries, and whether all of those were asked earlier."""
-    listed = (await stub.ListQueries(operations_pb2.ListQueriesRequest())).queries
-    earlier = [one for one in reversed(listed) if one.state != "failed" and plan.tabular.reuse_statistics]
     survey, ids = gather_statistics(plan, sites), []
     try:
         query = next(survey)
@@ -191,6 +223,6 @@ async def find_unfinished(stub: Stub, plan: Plan) -> operations_pb2.Run | None:
                 one.model_dump(exclude=ignored) for one in (Plan.model_validate_json(shown.plan_json), plan)
             )
             asked, needed = (set(one["training"].get("parameters", {}).pop(STATISTICS, ())) for one in (stored, wanted))
-            if stored == wanted and asked >= needed:  # the run may also list a budget check
+            if stored == wanted and asked >= needed:  # the run may also list checks
                 return shown
     return None

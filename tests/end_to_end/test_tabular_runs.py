@@ -7,6 +7,7 @@ from importlib.util import find_spec
 from types import SimpleNamespace
 
 import foedus
+import pandas as pd
 import pytest
 from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -113,7 +114,7 @@ async def test_misfitting_column_stops_the_plan_before_training(tmp_path):
         with pytest.raises(ConfigError, match="'year' does not fit the data dictionary in about") as stopped:
             await submit(1)
         assert "site data check" in stopped.value.hint
-        assert [[use["purpose"] for use in list_uses(home)] for home in trial.homes] == [["answer"]] * 3
+        assert [[use["purpose"] for use in list_uses(home)] for home in trial.homes] == [["answer"] * 2] * 3
         checked = CliRunner().invoke(root, ["site", "data", "check", "--home", str(trial.homes[2].path)])
         assert checked.exit_code == 1
         assert "outside 2000 to 2015: 2016, 2017" in checked.output
@@ -122,6 +123,33 @@ async def test_misfitting_column_stops_the_plan_before_training(tmp_path):
         shown = await trial.local.ended(run.id)
         assert (shown.state, shown.reason) == ("finished", "")
         assert len(list_studies(trial.homes[0])) == 2
+
+
+async def test_other_codes_and_an_undecided_target_leave_the_whole_budget(tmp_path):
+    def register(index, *options, **changes):
+        file = tmp_path / f"site-{index}.csv"
+        pd.read_csv(file).assign(**changes).to_csv(file, index=False)
+        options += ("--columns", ",".join([*FEATURES, "readmitted"]), "--home", str(trial.homes[index].path))
+        assert CliRunner().invoke(root, ["site", "data", "add", str(file), *options]).exit_code == 0
+
+    plan, notes = make_plan("readmitted", "logistic", 8, rounds=2), []
+    async with federation(tmp_path) as trial:
+        register(0, smoker=lambda frame: 1 + (frame.smoker == "yes"))
+        register(1, readmitted=lambda frame: frame.readmitted.replace("no", "none"))
+        register(2, "--where", "year < 2022")
+        with pytest.raises(FoedusError, match="the outcome 'readmitted' depends on cells"):
+            await trial.submit(plan)
+        assert [list_uses(home) for home in trial.homes] == [[]] * 3
+        register(1, "--replace", "readmitted:none=no")
+        with pytest.raises(ConfigError, match="'smoker' has the codes 0 to 1 at some sites, and 1 to 2"):
+            await trial.submit(plan)
+        register(0, "--replace", "smoker:1=0", "--replace", "smoker:2=1")
+        run = await submit_tabular(trial.local.operator(), TabularPlan.model_validate(plan), note=notes.append)
+        assert (await trial.local.ended(run.id)).state == "finished"
+    (line,) = (note for note in notes if note.startswith("record flow"))
+    flow = dict(part.split(": ") for part in line.split("; ")[1:])
+    assert int(flow["removed by a site's filter"]) == pytest.approx((make_patients(3000).year >= 2022).sum(), abs=60)
+    assert flow["sites with a filter"] == "1"
 
 
 async def test_noisy_query_reports_the_values_that_do_not_fit(tmp_path):
@@ -171,7 +199,7 @@ async def test_repeated_submission_spends_nothing_twice(tmp_path):
         for model in ("logistic", "linear"):  # the classes are forgotten
             with pytest.raises(ConfigError, match="the target 'outcome'"):
                 await trial.submit(make_plan("outcome", model, 8))
-        assert len(list_uses(home)) == 1
+        assert len(list_uses(home)) == 2  # the comparison of the sites, and the first statistics
         plan = make_plan("outcome", "logistic", 8, {"classes": ["home", "=ward", "intensive care"]}, rounds=8)
         run = await trial.submit(plan)
         await local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run.id, action="pause"))

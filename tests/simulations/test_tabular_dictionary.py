@@ -158,7 +158,8 @@ def test_predict_replaces_only_the_registered_headers_that_the_file_lacks(model,
     [
         (in_pounds, "'weight' has two groups of values"),
         (in_words, "'sex' seems to have both 'male' and 'm'"),
-        (with_follow_up, "the target 'event' is missing in about 25%"),
+        (lambda frame: frame.assign(event=frame.event[:10]), "the target 'event' is missing in about 2"),
+        (with_follow_up, None),
         (lambda frame: frame, None),
     ],
 )
@@ -182,3 +183,19 @@ def test_predict_converts_to_the_registered_unit_without_a_dictionary(tmp_path):
     (tmp_path / "policy.toml").write_text(f"[data.tables.t]\n{entry}\n")
     expected, found = (foedus.predict(model, file, home=tmp_path) for file in (files[0], files[-1]))
     np.testing.assert_allclose(found.columns["probability_1"], expected.columns["probability_1"], atol=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (lambda frame: frame.assign(sex=frame.sex + 1), "'sex' has the codes 0 to 1 at some sites, and 1 to 2"),
+        (lambda frame: frame.assign(event=frame.event + 1), "'event' has the codes"),
+        (lambda frame: frame.assign(weight=frame.weight.str.replace("kg", "lb")), "different units for 'weight'"),
+        (lambda frame: pd.concat([frame.assign(event=0), frame]), "'event' differs between the rows"),
+    ],
+)
+def test_a_small_site_with_other_conventions_stops_the_plan(tmp_path, change, message):
+    frames = [one.assign(sex=1 * (one.sex == "M"), weight=one.weight.astype(str) + " kg") for one in SITES]
+    files = save(tmp_path, *frames[:3], change(frames[3][:60]))
+    with pytest.raises(ConfigError, match=message):
+        foedus.simulate_tabular({"name": "t", "tabular": TABULAR}, files, person="id")

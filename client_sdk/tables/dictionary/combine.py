@@ -65,19 +65,7 @@ def find_lost_values(table: Table, combined: Table, name: str, wrong_R: Mask) ->
 
 def count_varying(table: Table, name: str) -> int:
     """Return the number of people whose rows have different values in a column."""
-    return int(find_varying(table, name).sum())
-
-
-def find_varying(table: Table, name: str) -> Mask:
-    """Mark the people whose rows have different values in a column."""
-    person_R = table.index_people()
-    if person_R is None:
-        return np.zeros(len(table), np.bool_)
-    rows_V = np.flatnonzero(table.find_present(name))
-    values_V, person_V = table.values(name)[rows_V], person_R[rows_V]
-    example_P = np.zeros(person_R.max() + 1, values_V.dtype)
-    example_P[person_V] = values_V
-    return np.bincount(person_V[values_V != example_P[person_V]], minlength=len(example_P)) > 0
+    return int(table.find_varying(name).sum())
 
 
 def _combine_column(table: Table, name: str, rule: Combine, first_P: Indices, person_R: Indices) -> Column:

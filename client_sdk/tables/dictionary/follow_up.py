@@ -53,9 +53,10 @@ def combine_follow_up(
     if is_undated:
         raise _explain_undated(follow_up)
     times_P = np.where(has_event_P, first_P, last_P)
-    is_unchecked = not strict and table.layout is None  # an earlier release registered the table
-    if is_unchecked and rule in ("max", "last", "sum"):
-        times_P = np.where(is_repeated_P, last_P, times_P)
+    if not strict and table.get_layout(event).rows != "differ":
+        # Nothing shows that the status belongs to a visit, so only a stated rule can date a repeated event.
+        stated_P = {"min": first_P, "max": last_P, "last": last_P, "sum": last_P}.get(rule, np.nan)
+        times_P = np.where(is_repeated_P, stated_P, times_P)
 
     # Each person's status comes from an event if they have one, or else from their last visit with a status.
     order_R = np.lexsort((np.nan_to_num(times_R, nan=-np.inf), is_known_R, is_event_R, person_R))

@@ -12,7 +12,7 @@ from ....privacy.analytics.cells import to_key
 from ....privacy.analytics.dictionary import Variable
 from ....privacy.analytics.roles import Roles
 from ..table import Table
-from ..undecided import explain_all, list_undecided
+from ..undecided import Undecided, explain_all, list_undecided
 from .combine import count_varying, get_rule
 
 REGISTER_AGAIN = "if the file has been corrected, add it again with 'foedus site data add'"
@@ -31,10 +31,11 @@ def refuse_undecided(table: Table, defined: Mapping[str, Variable], roles: Roles
         if not strict:
             words = [word for word in table.get_layout(name).undecided if to_key(word) not in categories]
         if words:
+            registered = [Undecided(name, table.get_kind(name), word) for word in words]
             raise ConfigError(
                 f"the outcome {name!r} depends on cells that may or may not mean a missing value: the site must state "
-                "their meaning, as 'foedus site data show' explains",
-                hint=explain_all(found) or REGISTER_AGAIN,
+                "their meaning, or the dictionary must list them as categories",
+                hint=explain_all(found) or f"{explain_all(registered)}; {REGISTER_AGAIN}",
             )
 
 

@@ -14,7 +14,7 @@ from ....privacy.analytics.roles import Roles, find_time_unit
 from ..grid import Mask
 from ..table import Table
 from .coerce import coerce_column
-from .combine import clear_cells, combine_rows, find_lost_values, find_varying
+from .combine import clear_cells, combine_rows, find_lost_values
 from .conform import conform_column, convert_defined
 from .follow_up import combine_follow_up
 from .outcomes import list_without_rule, refuse_differing, refuse_undecided
@@ -37,7 +37,7 @@ def prepare_table(table: Table, defined: Mapping[str, Variable], roles: Roles, *
     for name in list_without_rule(defined, roles):
         refuse_differing(converted, name, strict=strict)
         if not strict:
-            differs_P = find_varying(converted, name)
+            differs_P = converted.find_varying(name)
             columns[name] = clear_cells(combined, name, differs_P)
             misfits[name] = differs_P | misfits.get(name, False)
     flow = replace(

@@ -7,18 +7,21 @@ from pathlib import Path
 
 from pydantic import ConfigDict
 
-from ....core.configuration import Settings, load
+from ....core.configuration import Settings, load, read_toml
 from ....errors import ConfigError
+from ....planning.tabular.plan import TabularPlan
 from ....privacy.analytics.dictionary import Dictionary, Variable
+from ....privacy.analytics.query import Query
+from ....privacy.analytics.roles import NO_ROLES, Roles
 from ..grid import flag
 from ..options import fold_name
-from ..registered import load_data_settings, read_entry
+from ..registered import TableEntry, load_data_settings, read_entry
 from ..table import Table
 from ..units.conversion import are_same
 from .coerce import coerce_column
 from .combine import count_varying
-from .conform import conform_column, find_variable
-from .requests import list_definitions
+from .conform import conform_column, match_definitions
+from .requests import apply_dictionary, list_definitions
 
 
 class _DictionaryFile(Settings):
@@ -47,22 +50,53 @@ def check_tables(home: Path, file: Path | None) -> list[Finding]:
         ConfigError: there is no dictionary, or a table cannot be read.
     """
     tables = load_data_settings(home).tables
+    registered, roles = {fold_name(name) for entry in tables.values() for name in entry.columns}, NO_ROLES
     if file is not None:
-        dictionary = load(_DictionaryFile, file).dictionary
+        dictionary, roles = load(_DictionaryFile, file).dictionary, _read_roles(file)
     else:
-        registered = {fold_name(name) for entry in tables.values() for name in entry.columns}
         dictionary = {name: known[-1] for name, known in list_definitions(home).items() if name in registered}
     if not dictionary:
         raise ConfigError("there is no data dictionary to check against", hint="name a plan that has one")
     findings = [
         Finding(None, name, variable.describe(), False, "no registered table allows this column")
         for name, variable in dictionary.items()
-        if not any(entry.has_columns([name]) for entry in tables.values())
+        if fold_name(name) not in registered
     ]
     for name, entry in tables.items():
-        if defined := {column: one for column in entry.columns if (one := find_variable(dictionary, column))}:
+        defined = match_definitions(dictionary, entry.columns)
+        if defined:
             table = read_entry(entry, home)
-            findings += [_check_column(name, table, column, variable) for column, variable in defined.items()]
+            findings += [_check_column(name, table, column, one, roles) for column, one in defined.items()]
+            findings += _check_outcomes(name, entry, table, dictionary, roles)
+    return findings
+
+
+def _read_roles(file: Path) -> Roles:
+    keys = read_toml(file).keys()
+    if "tabular" in keys:
+        return Roles((load(TabularPlan, file).tabular.target,))
+    if keys & {"analysis", "analyses"}:
+        return load(Query, file).list_roles()
+    return NO_ROLES
+
+
+def _check_outcomes(name: str, entry: TableEntry, table: Table, dictionary: Dictionary, roles: Roles) -> list[Finding]:
+    """Return a finding for each outcome that an exact or a noisy study would be refused for."""
+    single: dict[tuple[str, ...], Roles] = {(one.time, one.event): Roles(follow_ups=(one,)) for one in roles.follow_ups}
+    single |= {(one,): Roles(times=(one,)) for one in roles.times}
+    for column in (*roles.outcomes, *roles.inputs):
+        if column not in roles.paired:
+            single[column,] = replace(single.get((column,), NO_ROLES), outcomes=(column,))
+    findings = []
+    for columns, own in single.items():
+        if not entry.has_columns(columns):
+            continue
+        try:
+            for strict in (True, False):
+                apply_dictionary(table.select_columns(columns), dictionary, None, strict=strict, roles=own)
+        except ConfigError as error:
+            detail = "; ".join(filter(None, (str(error), error.hint)))
+            findings.append(Finding(name, " and ".join(columns), "as an outcome", False, detail))
     return findings
 
 
@@ -81,7 +115,7 @@ def describe_misfit(table: Table, name: str, variable: Variable) -> str:
     )
 
 
-def _check_column(table_name: str, table: Table, name: str, variable: Variable) -> Finding:
+def _check_column(table_name: str, table: Table, name: str, variable: Variable, roles: Roles) -> Finding:
     if problem := describe_misfit(table, name, variable):
         return Finding(table_name, name, variable.describe(), False, problem)
     converted = replace(table, columns={name: conform_column(table, name, variable)})
@@ -91,6 +125,7 @@ def _check_column(table_name: str, table: Table, name: str, variable: Variable) 
         details.append(f"the table states no unit, so its numbers are taken as {variable.unit}")
     elif variable.unit and not are_same(unit, variable.unit):
         details.append(f"converted from {unit}")
-    if variable.combine == "first" and (num_varying := count_varying(converted, name)):
+    is_outcome = name in (*roles.paired, *roles.outcomes)
+    if variable.combine == "first" and not is_outcome and (num_varying := count_varying(converted, name)):
         details.append(f"the first value is used where a person's rows differ (people affected: {num_varying:,})")
     return Finding(table_name, name, variable.describe(), True, "; ".join(details))

@@ -201,7 +201,8 @@ def test_draft_fits_its_table_and_copies_no_value_of_few_people(tmp_path):
     result = CliRunner().invoke(root, arguments, catch_exceptions=False)
     dictionary = tomllib.loads(result.stdout)["dictionary"]
     assert list(dictionary) == ["weight", "ward", "diagnosis", "heavy"]
-    assert dictionary["weight"] == {"type": "number", "unit": "kg", "range": [30, 130], "combine": "first"}
+    assert dictionary["weight"] == {"type": "number", "unit": "kg", "range": [30, 130]}
+    assert dictionary["heavy"] == {"type": "boolean"}
     assert "combine" not in dictionary["diagnosis"]
     assert "'weight' differs between the rows of a person" in result.stderr
     assert not any(value in result.output for value in ("kuru", "NameA", "1951"))

@@ -33,7 +33,8 @@ def make_run(features=("x",), **training):
 
 def make_task(tmp_path, **columns):
     pd.DataFrame(columns).to_csv(tmp_path / "t.csv", index=False)
-    rows = read_file(tmp_path / "t.csv", ["y", "x"], "id" if "id" in columns else None, ReadOptions())
+    options = ReadOptions(missing={"y": [""]})
+    rows = read_file(tmp_path / "t.csv", ["y", "x"], "id" if "id" in columns else None, options)
     return TabularTask(lambda _: rows), rows
 
 

@@ -1,0 +1,131 @@
+"""Compare the sites' units, codes and filters before a tabular plan spends its budget.
+
+These follow from headers and registered settings, so the answer depends on no record. The query is a profile with so
+much noise that it costs almost nothing. A site marks a bucket by adding ``Query.most_per_site``, which dwarfs both that
+noise and the ordinary counts with which a site of an earlier release answers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import combinations
+
+import numpy as np
+
+from ...errors import ConfigError
+from ...privacy.analytics.answer import Answers
+from ...privacy.analytics.profile import find_categories
+from ...privacy.analytics.query import Profile, Query
+from .plan import TabularPlan
+
+CONVENTIONS = "tabular conventions"  # starts the query's name
+_ANSWERED, _HAS_LAYOUT, _FILTERS, _ASSUMES, _FIRST_CODES = range(5)
+_FIRST_UNIT = _FIRST_CODES + 100
+NUM_BUCKETS = 1024
+_UNSPENT = "no statistics were gathered"
+
+
+@dataclass(frozen=True, slots=True)
+class Conventions:
+    """The numbers of sites that filter rows or assume a unit, or None if a site has not said, and warnings."""
+
+    filtering_sites: int | None = None
+    assuming_sites: int | None = None
+    warnings: tuple[str, ...] = ()
+
+
+def profile_conventions(column: str) -> Profile:
+    """Return the question about one column."""
+    return Profile(kind="profile", column=column, buckets=NUM_BUCKETS, k=16)
+
+
+def mark_table(*, has_layout: bool, has_filter: bool, assumes_unit: bool) -> list[int]:
+    """Return the buckets that a site marks for every column."""
+    marks = {_ANSWERED: True, _HAS_LAYOUT: has_layout, _FILTERS: has_filter, _ASSUMES: assumes_unit}
+    return [bucket for bucket, is_marked in marks.items() if is_marked]
+
+
+def mark_column(codes: tuple[int, int] | None, unit: str) -> list[int]:
+    """Return the buckets for a column's lowest and highest code, and for a unit that is not converted."""
+    buckets = []
+    if codes:
+        buckets.append(_FIRST_CODES + 10 * codes[0] + codes[1])
+    if unit:
+        digest = hashlib.sha256(b"foedus/unit/" + unit.encode()).digest()
+        buckets.append(_FIRST_UNIT + int.from_bytes(digest[:8]) % (NUM_BUCKETS - _FIRST_UNIT))
+    return buckets
+
+
+def compare_conventions(plan: TabularPlan, answered: Sequence[tuple[Query, Answers]]) -> Conventions:
+    """Read the answers to the queries of ``build_convention_checks``.
+
+    Raises:
+        ConfigError: Sites differ in the unit or the codes of a column, and the dictionary does not settle that.
+    """
+    marks = _count_marks(answered)
+    problems, warnings = [], []
+    for name, sites in marks.items():
+        if sum(bucket >= _FIRST_UNIT for bucket in sites) > 1:
+            problems.append(f"the sites state different units for {name!r}")
+        shift = _describe_shift(plan, name, sites)
+        if not shift:
+            continue
+        if _admits_all(plan, name, sites):
+            warnings.append(f"{shift}; check that each number means the same at all sites")
+        else:
+            problems.append(shift)
+    if problems:
+        raise ConfigError(
+            "; ".join([*problems, _UNSPENT]),
+            hint="define each such column in [dictionary], with its unit or all its valid codes; a site maps other "
+            "codes with --replace COLUMN:OLD=NEW",
+        )
+    table, num_sites = marks[plan.tabular.target], answered[0][1].num_sites
+    num_unchecked = num_sites - table.get(_HAS_LAYOUT, 0)
+    if num_unchecked:
+        warnings.append(
+            f"the codes and outcomes of {num_unchecked} of the sites were not checked, because an earlier release "
+            "registered their tables; they can upgrade and run 'foedus site data add' again"
+        )
+    if table.get(_ANSWERED, 0) < num_sites:
+        return Conventions(warnings=tuple(warnings))
+    return Conventions(table.get(_FILTERS, 0), table.get(_ASSUMES, 0), tuple(warnings))
+
+
+def _count_marks(answered: Sequence[tuple[Query, Answers]]) -> dict[str, dict[int, int]]:
+    """Return, for each column, the number of sites in each marked bucket."""
+    marks = {}
+    for query, answers in answered:
+        for answer in answers.answers:
+            counts = {int(one.label[1:]): round((one.value or 0) / query.most_per_site) for one in answer.estimates[1:]}
+            marks[answer.column] = {bucket: count for bucket, count in counts.items() if count > 0}
+    return marks
+
+
+def _list_codes(sites: Mapping[int, int]) -> list[tuple[int, int]]:
+    return sorted(divmod(bucket - _FIRST_CODES, 10) for bucket in sites if _FIRST_CODES <= bucket < _FIRST_UNIT)
+
+
+def _describe_shift(plan: TabularPlan, name: str, sites: Mapping[int, int]) -> str:
+    """Describe two sites that have equally many codes but start at different numbers."""
+    codes = _list_codes(sites)
+    ends = {str(code) for pair in codes for code in pair}
+    if name == plan.tabular.target and ends <= set(plan.tabular.labels):
+        return ""
+    for (low, high), (other_low, other_high) in combinations(codes, 2):
+        if high - low == other_high - other_low:
+            return f"{name!r} has the codes {low} to {high} at some sites, and {other_low} to {other_high} at others"
+    return ""
+
+
+def _admits_all(plan: TabularPlan, name: str, sites: Mapping[int, int]) -> bool:
+    """Return whether a column's definition allows the lowest and the highest code of every site."""
+    if name not in plan.dictionary:
+        return False
+    variable, ends = plan.dictionary[name], {code for pair in _list_codes(sites) for code in pair}
+    if variable.categories:
+        spellings = list(variable.index_spellings())
+        return bool((find_categories(np.array(sorted(ends)), spellings) >= 0).all())
+    return variable.type == "number"
