@@ -46,9 +46,9 @@ from ..protection.session.client import SecAggClient
 from ..protection.session.evaluation import mask_metrics
 from ..rounds.budget import PrivacyBudgets
 from ..rounds.task_thread import run_task_code
-from ..studies.findings import record_findings
 from ..tables.registered import TableEntry
 from .analysis_budget import QUERY_DATASET, record_exact_analyses, require_analysis_budget, require_query_budget
+from .findings import record_findings
 from .records import CountRecords, CountTable, read_records, read_table_records
 from .step_records import CHANGED, AnswerStep, RecordsCache
 

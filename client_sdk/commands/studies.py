@@ -36,11 +36,11 @@ def studies(context: click.Context, home: Path, as_json: bool) -> None:
         if as_json or context.get_parameter_source("home") is ParameterSource.COMMANDLINE:
             raise click.UsageError(f"give the options after '{context.invoked_subcommand}'")
         return
+    from ..analytics.findings import review_studies
     from ..home import SiteHome
     from ..studies.display import format_state
-    from ..studies.overview import list_studies
 
-    found = list_studies(SiteHome(home))
+    found = review_studies(SiteHome(home))
     rows = [
         (one.id, one.name or "-", format_state(one), one.requester, one.dataset or "records", _format_share(one))
         for one in found
@@ -134,10 +134,11 @@ def withdraw(study: str, reason: str, home: Path, as_json: bool) -> None:
 
 
 def _find(home: Path, key: str, prefer: State = "waiting") -> tuple[SiteHome, Study]:
+    from ..analytics.findings import review_studies
     from ..home import SiteHome
-    from ..studies.overview import find_study, list_studies
+    from ..studies.overview import find_study
 
-    return SiteHome(home), find_study(list_studies(SiteHome(home)), key, prefer)
+    return SiteHome(home), find_study(review_studies(SiteHome(home)), key, prefer)
 
 
 def _format_study(study: Study) -> str:

@@ -11,6 +11,7 @@ from ...errors import PolicyRefused
 from ...privacy.analytics.policy import measure_first_step, require_people
 from ...privacy.analytics.query import Query, Step
 from ..analytics.analysis_budget import require_analysis_budget
+from ..analytics.findings import forecast_findings
 from ..analytics.responder import choose_source
 from ..analytics.step_records import read_analysis_records
 from ..config import SiteConfig
@@ -19,7 +20,6 @@ from ..policy import Policy
 from ..rounds.budget import PrivacyBudgets, open_ledger
 from ..storage.secagg_store import SecAggStore
 from ..studies.description import describe_analysis, estimate_query_epsilon
-from ..studies.findings import forecast_findings
 
 RUN = "preview"  # placeholder for the query ID, which the server assigns
 

@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...core.configuration import load
+from ..analytics.findings import review_studies
 from ..config import SiteConfig
 from ..home import SiteHome
 from ..ledger.ledger import open_ledger
 from ..policy import Policy
 from ..studies.messages import SentMessages
-from ..studies.overview import Budget, Study, list_budgets, list_other_messages, list_studies, read_record_sha256
+from ..studies.overview import Budget, Study, list_budgets, list_other_messages, read_record_sha256
 
 _ATTEMPTS = 3  # to read the files without a running site appending to them
 
@@ -43,7 +44,7 @@ def read_snapshot(home: SiteHome) -> Snapshot:
         Corrupt: The record or the ledger was modified.
     """
     for _ in range(_ATTEMPTS):
-        revision, studies, budgets = read_revision(home), list_studies(home), list_budgets(home)
+        revision, studies, budgets = read_revision(home), review_studies(home), list_budgets(home)
         messages, record_sha256 = list_other_messages(home), read_record_sha256(home)
         if read_revision(home) == revision:
             break

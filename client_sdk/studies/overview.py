@@ -36,7 +36,6 @@ from .description import (
     scale_epsilon,
 )
 from .entries import Decision, Disclosure, DisclosureKind, Proposal
-from .findings import forecast_findings, read_findings
 from .history import History
 from .intake import check_proposal
 from .messages import SentMessages, summarise_messages
@@ -73,7 +72,7 @@ class Study:
         purpose, approval_reference: As stated in the plan.
         columns: The columns that it reads; empty if the task's code chooses them.
         subgroups, derived_columns: The conditions and the formulas of a query's analyses.
-        findings: What an exact query can reveal about this site or a few of its records.
+        findings: What an exact query can reveal about this site or a few of its records. ``review_studies`` adds them.
         outputs: What leaves the site, by the plan. ``disclosures`` has what did leave.
         learns: What each party can learn.
         request: The plan or query; empty if the study ran under an older release.
@@ -203,8 +202,6 @@ def list_studies(home: SiteHome) -> list[Study]:
         study = _summarise(history, by_study[id], files)
         if study.sha256 and awaits_consent(history, unique.values()):
             study = replace(study, state="waiting", outcome="", waiting_reason=history.waiting_reason)
-        if study.sha256 and study.kind == "query":
-            study = _describe_query(study, history.proposals[-1], files)
         studies.append(study)
     return sorted(studies, key=lambda study: study.unix_seconds)
 
@@ -354,6 +351,8 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         task=latest.task,
         code_sha256=latest.code_sha256,
         columns=list_columns(terms),
+        subgroups=_list_subgroups(terms),
+        derived_columns=_list_derived(terms),
         num_sites=latest.num_sites,
         outputs=tuple(list_outputs(terms, limits.delta, outlook.metrics)),
         learns=describe_learning(terms, latest.num_sites),
@@ -368,20 +367,16 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     )
 
 
-def _describe_query(study: Study, latest: Proposal, files: SiteFiles) -> Study:
-    query = read_terms(latest).query
-    if query is None:
-        return study
-    study = replace(
-        study,
-        subgroups=tuple(f"analysis {number}: {one.where}" for number, one in enumerate(query.analyses, 1) if one.where),
-        derived_columns=tuple(f"{name} = {text}" for name, text in (query.derive or {}).items()),
-    )
-    if query.noise is not None:
-        return study
-    if study.state == "waiting" and not study.objection:
-        return replace(study, findings=forecast_findings(files.home, files.policy, query))
-    return replace(study, findings=read_findings(files.home, latest.run, query))
+def _list_subgroups(terms: Terms) -> tuple[str, ...]:
+    if terms.query is None:
+        return ()
+    return tuple(f"analysis {number}: {one.where}" for number, one in enumerate(terms.query.analyses, 1) if one.where)
+
+
+def _list_derived(terms: Terms) -> tuple[str, ...]:
+    if terms.query is None or terms.query.derive is None:
+        return ()
+    return tuple(f"{name} = {text}" for name, text in terms.query.derive.items())
 
 
 def _find_growth(history: History, latest: Proposal, plan: Plan | None) -> float:

@@ -6,7 +6,8 @@ from contextlib import closing
 import numpy as np
 import pytest
 from analysis_site import LINEAR, TABLE, AnalysisSite, make_query
-from foedus.client_sdk.studies.overview import find_study, list_studies
+from foedus.client_sdk.analytics.findings import review_studies
+from foedus.client_sdk.studies.overview import find_study
 from foedus.privacy.analytics.analyses.method import Records
 from foedus.privacy.analytics.overlap import list_findings, sketch_query
 
@@ -72,7 +73,7 @@ def site(tmp_path):
 
 
 def find(site, run):
-    return find_study(list_studies(site.home), run)
+    return find_study(review_studies(site.home), run)
 
 
 async def test_a_rerun_after_one_deletion_is_shown_before_and_after_its_approval(site):

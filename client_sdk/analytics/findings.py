@@ -5,19 +5,23 @@ The findings depend on the records, so they are never sent and cause no refusal.
 
 from __future__ import annotations
 
+import json
 from contextlib import closing
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
 from ...errors import FoedusError
 from ...privacy.analytics.overlap import QuerySketch, list_findings, sketch_query
 from ...privacy.analytics.query import Query
-from ..analytics.step_records import identify_file, read_analysis_records
+from ..approval import load_policy
 from ..home import SiteHome
 from ..policy import Policy
 from ..storage.secagg_store import SecAggStore
+from ..studies.overview import Study, list_studies
+from ..studies.scopes import identify_table
 from ..tables.registered import TableEntry
-from .scopes import identify_table
+from .step_records import identify_file, read_analysis_records
 
 QUESTION_FINDINGS = (
     "this site's own counts, if no other site has one of its categories or bins",
@@ -30,14 +34,26 @@ def record_findings(store: SecAggStore, policy: Policy, run: str, entry: TableEn
     store.save_sketch(run, identify_table(entry), sketch, _compare(store, policy, entry, sketch))
 
 
-def read_findings(home: SiteHome, run: str, query: Query) -> tuple[str, ...]:
-    """Return the findings from when the site read its table for an exact query."""
+def review_studies(home: SiteHome) -> list[Study]:
+    """Return ``list_studies`` with the findings. This reads the table of each exact analysis that awaits approval."""
+    policy = load_policy(home, keep_copies=False)
+    return [replace(study, findings=_review_study(home, policy, study)) for study in list_studies(home)]
+
+
+def _review_study(home: SiteHome, policy: Policy, study: Study) -> tuple[str, ...]:
+    if study.kind != "query" or not study.request:
+        return ()
+    query = Query.model_validate_json(json.dumps(study.request))
+    if query.noise is not None:
+        return ()
+    if study.state == "waiting" and not study.objection:
+        return forecast_findings(home, policy, query)
     if query.questions:
         return QUESTION_FINDINGS
     if not home.sums.exists():
         return ()
     with closing(SecAggStore.open(home.sums)) as store:
-        return store.list_findings(run)
+        return store.list_findings(study.id)
 
 
 def forecast_findings(home: SiteHome, policy: Policy, query: Query) -> tuple[str, ...]:
