@@ -416,6 +416,37 @@ MUTATIONS = {
         "np.full_like(norms_N, clip_norm)",
     ),
     "no-distributed-noise": Mutation("noise.add_noise", "test_a_mean_under_masks_has_the_noise_that_the_plan_says"),
+    "cohort-unchecked": Mutation("SecAggSteps._check_cohort", "test_a_late_site_is_included_once_every_site_consents"),
+    "cohort-checked-after-masking": Mutation(
+        "guard_against_differencing",
+        "test_a_late_site_is_included_once_every_site_consents",
+        "Stage.DELIVERED: state.dealers, ",
+        "",
+    ),
+    "cohort-cleared-by-another-table": Mutation(
+        "find_scoped_risk", "test_a_cohort_is_not_cleared_by_its_use_on_another_table", "[*scopes, ", "["
+    ),
+    "cohort-of-replaced-table-forgotten": Mutation(
+        "select_cohorts", "test_no_name_escapes_the_earlier_results_of_a_table", " or scope not in separate", ""
+    ),
+    "cohort-of-release-forgotten": Mutation(
+        "SecAggStore.open",
+        "test_the_cohorts_of_a_released_store_apply_to_every_table",
+        "db.execute(_ADOPT_COHORTS, (ANY_DATA,))",
+        "pass",
+    ),
+    "cohort-consent-unbound": Mutation(
+        "cohorts.has_consent",
+        "test_a_consent_covers_one_table_and_cohort_until_it_is_withdrawn",
+        "is_same_request(one, request)",
+        "True",
+    ),
+    "cohort-announced-once-used-twice": Mutation(
+        "cohorts.is_announced",
+        "test_an_announced_change_allows_one_cohort_of_the_announced_size",
+        "approved ==",
+        "approved[:1] ==",
+    ),
     "step-of-another-query": Mutation("gate._admit_step", "test_only_steps_of_the_proposed_query_are_answered"),
     "step-with-two-requests": Mutation(
         "SecAggStore.claim_step", "test_a_step_has_one_request_also_after_a_restart", "tuple(found) == row", "True"
