@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import runpy
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import foedus
 import numpy as np
 import pandas as pd
 import pytest
+from foedus.client_sdk.policy import Policy
 from foedus.examples.templates.cli import create_project
 from foedus.simulations.local import free_port
 from readme_commands import run_readme
@@ -34,10 +36,10 @@ def find_blocks(text, language):
     return re.findall(rf"^```{language}(?: [^\n]*)?\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
 
 
-def read_pooled(folder):
+def read_pooled(folder, sites=SITES):
     pooled = pd.read_csv(folder / "data" / "pooled.csv")
     pooled["treatment"] = pd.Categorical(pooled.treatment, ["standard", "new"])
-    return pooled
+    return pooled[pooled.site.isin(sites)]
 
 
 def read_estimates(path):
@@ -84,22 +86,33 @@ def check_survival(report, pooled):
     assert pd.read_csv(report / "3-kaplan-meier-test.csv").p_value[0] == pytest.approx(test.p_value, rel=1e-9, abs=0)
 
 
-def check_hazard_ratios(report, pooled):
+def check_hazard_ratios(report, pooled, number=4, predictors=("treatment", "age", "sex", "diabetes", "stage")):
     from lifelines import CoxPHFitter
 
-    design = make_design(pooled, ["treatment", "age", "sex", "diabetes", "stage"])
+    design = make_design(pooled, predictors)
     data, precise = design.join(pooled[["months", "died", "site"]]), {"precision": 1e-12, "r_precision": 1e-15}
     fit = CoxPHFitter().fit(data, "months", "died", strata="site", fit_options=precise)
     expected = fit.summary[["exp(coef)", "exp(coef) lower 95%", "exp(coef) upper 95%", "p"]]
-    np.testing.assert_allclose(read_estimates(report / "4-cox-hazard-ratios.csv"), expected, rtol=1e-5)
+    np.testing.assert_allclose(read_estimates(report / f"{number}-cox-hazard-ratios.csv"), expected, rtol=1e-5)
 
 
-def check_report(folder):
-    report, pooled = folder / "report", read_pooled(folder)
+def check_subgroup(report, pooled):
+    import statsmodels.api as sm
+
+    older = pooled[pooled.age >= 65]
+    design = make_design(older.assign(weight=np.log(older.weight)), ["treatment", "age", "weight", "site"])
+    fit = sm.Logit(older.complication, sm.add_constant(design), missing="drop").fit(disp=False, tol=1e-12)
+    expected = np.column_stack([np.exp(fit.params), np.exp(fit.conf_int()), fit.pvalues])[1:4]
+    np.testing.assert_allclose(read_estimates(report / "1-logistic-odds-ratios.csv"), expected, rtol=1e-6)
+    check_hazard_ratios(report, older, 2, ["treatment", "age"])
+
+
+def check_report(folder, name="", sites=SITES):
+    report, pooled = folder / "report" / name, read_pooled(folder, sites)
     for check in check_table_one, check_odds_ratios, check_survival, check_hazard_ratios:
         check(report, pooled)
     page = (report / "report.html").read_text()
-    assert "From 4 sites" in page
+    assert f"From {len(sites)} sites" in page
     assert page.count('role="img"') == len(list(report.glob("*.svg"))) == 5
 
 
@@ -128,6 +141,16 @@ def test_the_readmes_local_federation_prints_the_results_of_its_simulation(tmp_p
     simulated, local = (output.partition("from 4 sites")[0] for output in run_readme(tmp_path))
     assert simulated == local
     check_report(tmp_path)
+
+
+def test_a_study_with_a_subgroup_and_a_late_site_equals_the_pooled_analyses(tmp_path):
+    create_project(tmp_path, "statistics")
+    assert not Policy.model_validate(runpy.run_path(tmp_path / "study.py")["POLICY"]).relaxed
+    output = run("python study.py", tmp_path)
+    assert output.count("reviews and approves") == 5
+    check_report(tmp_path, "main")
+    check_subgroup(tmp_path / "report" / "subgroup", read_pooled(tmp_path))
+    check_report(tmp_path, "five-sites", (*SITES, "central"))
 
 
 def test_the_guides_python_example_runs(tmp_path):

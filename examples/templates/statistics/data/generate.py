@@ -72,14 +72,26 @@ def write_west(patients):
     visits.to_parquet(HERE / "west.parquet", index=False)
 
 
+def write_central(patients):
+    """A registry's CSV file, newest row first. It repeats each death in its final check at 60 months."""
+    patients = patients.assign(patient=[f"C{number:03}" for number in range(len(patients))])
+    baseline = patients.assign(months=0, complication=0, died=0)
+    last = patients[["patient", "complication", "months", "died"]]
+    final = last[(last.died == 1) & (last.months < 60)].assign(months=60)
+    visits = pd.concat([final, last, baseline]).sort_values("patient", kind="stable")
+    visits.to_csv(HERE / "central.csv", index=False, float_format="%g")
+
+
 if __name__ == "__main__":
     rng = np.random.default_rng(0)
     north, east = draw_patients(rng, 820, 66, 0.008), draw_patients(rng, 540, 62, 0.010)
     south, west = draw_patients(rng, 190, 70, 0.012), draw_patients(rng, 350, 64, 0.007)
+    central = draw_patients(rng, 70, 68, 0.011)
     east["weight"] = (east.weight / KG_PER_LB).round(1) * KG_PER_LB  # its scales show tenths of a pound
     write_north(north)
     write_east(east)
     write_south(south)
     write_west(west)
-    pooled = pd.concat({"north": north, "east": east, "south": south, "west": west}, names=["site"])
+    write_central(central)
+    pooled = pd.concat({"north": north, "east": east, "south": south, "west": west, "central": central}, names=["site"])
     pooled.reset_index("site").to_csv(HERE / "pooled.csv", index=False, float_format="%.12g")
