@@ -41,7 +41,8 @@ def prepare_records(table: Table, query: Query, home: Path | None = None) -> Rec
     table = table.select_columns(query.columns)
     combined = apply_dictionary(table, dictionary, home, strict=strict, roles=roles)
     query.require_size(len(combined))
-    names, overrides = [], {}
+    names: list[str] = []
+    overrides = {}
     for index in range(len(query.analyses)):
         names += query.list_inputs(index)
         follow_up = query.find_follow_up(index)

@@ -113,7 +113,8 @@ def add(
 def allow_exact(methods: tuple[str, ...], loosen: bool, home: Path, as_json: bool, **limits: float | None) -> None:
     """Allow exact analyses of the registered tables.
 
-    METHODS are summary, crosstab, kaplan-meier, linear, logistic, poisson, cox and boosted-trees; by default all.
+    METHODS are summary, crosstab, kaplan-meier, linear, logistic, poisson, cox, boosted-trees and expressions; by
+    default all. "expressions" lets the other methods use a query's subgroups and derived columns.
     Exact results have no differential privacy and can reveal single records. The privacy budget remains for other work.
     """
     from ..analytics import consent

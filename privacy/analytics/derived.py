@@ -162,7 +162,7 @@ class _Source:
             raise ConfigError(f"{name} is not a number", hint=f"name its categories, as in {name} == {categories[0]!r}")
         return np.append(numbers, np.nan)[np.nan_to_num(self.columns[name], nan=-1).astype(np.int64)]
 
-    values = days = numbers
+    values = days = instants = numbers
 
     def find_present(self, name: str) -> Mask:
         return ~np.isnan(self.columns[name])

@@ -82,7 +82,7 @@ def tabulate_flow(flow: Flow, withhold_below: int, num_omitted: int = 0) -> Tabl
     return Table(name="flow", title="Record flow", headings=_HEADINGS, rows=tuple(cells.items()), notes=tuple(notes))
 
 
-def warn_about_flow(flow: Flow, outcome: str = "") -> list[str]:
+def warn_about_flow(flow: Flow, outcome: str = "the outcome") -> list[str]:
     """Return the reasons to doubt that the people who are used represent the sites."""
     warnings = []
     if flow.filtering_sites:
@@ -91,8 +91,8 @@ def warn_about_flow(flow: Flow, outcome: str = "") -> list[str]:
         )
     if flow.one_outcome_sites:
         warnings.append(
-            f"At {flow.one_outcome_sites} of the sites, everyone who is used has the same {outcome or 'outcome'}. If "
-            "the other outcome is left blank there, the results are biased."
+            f"At {flow.one_outcome_sites} of the sites, everyone who is used has the same value in {outcome}. "
+            "If the other value is left blank there, the results are biased."
         )
     if (flow.undecided or 0) > max(flow.used / 10, MIN_SIGNAL * flow.deviation):
         warnings.append("Many people are left out because they lack a value that the subgroup's condition needs.")

@@ -645,7 +645,8 @@ class Query(Settings):
 
     def list_roles(self) -> Roles:
         """Return the columns of a site's table that are outcomes, or from which one is derived."""
-        derive, follow_ups, named = self.derive or {}, [], []
+        derive, follow_ups = self.derive or {}, []
+        named: list[str] = []
         for index, analysis in enumerate(self.analyses):
             follow_up = self.find_follow_up(index)
             if follow_up is not None:

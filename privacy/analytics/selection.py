@@ -74,28 +74,30 @@ def count_flow(query: Query, index: int, records: Records) -> dict[Key, int]:
 
 
 def _select(query: Query, index: int, records: Records) -> Selection:
-    columns, condition_R, is_undefined_R = _evaluate(query, index, records)
+    columns = {**records.columns, **records.overrides.get(index, {})}
+    condition_R, is_undefined_R = _evaluate(query, index, columns)
     is_member_R = condition_R == 1
     selected = {name: columns[name] for name in query.analyses[index].list_columns()}
     if query.analyses[index].where is not None:
         selected = {name: values_R[is_member_R] for name, values_R in selected.items()}
     differences = {}
     for other in query.list_earlier_subgroups(index):
-        _, other_R, _ = _evaluate(query, other, records)
+        other_R, _ = _evaluate(query, other, columns)
         differences[other] = int((is_member_R != (other_R == 1)).sum())
     num_undecided, num_undefined = int(np.isnan(condition_R).sum()), int(is_undefined_R[is_member_R].sum())
     return Selection(Records(selected), is_member_R, num_undecided, num_undefined, differences)
 
 
-def _evaluate(query: Query, index: int, records: Records) -> tuple[dict[str, Floats], Floats, Mask]:
-    """Return an analysis's columns, its condition, and the records with an undefined derived value."""
-    columns, variables = {**records.columns, **records.overrides.get(index, {})}, query.context.variables
-    is_undefined_R = np.zeros(records.num_people, np.bool_)
+def _evaluate(query: Query, index: int, columns: dict[str, Floats]) -> tuple[Floats, Mask]:
+    """Add an analysis's derived columns. Return its condition, and the records with an undefined derived value."""
+    variables, size = query.context.variables, Records(columns).num_people
+    is_undefined_R = np.zeros(size, np.bool_)
     for name, text in query.list_derived(index).items():
-        columns[name] = conform_values(evaluate(text, columns, variables), variables[name])
+        if name not in columns:
+            columns[name] = conform_values(evaluate(text, columns, variables), variables[name])
         lacks_input_R = np.any([np.isnan(columns[one]) for one in set(parse(text).columns)], axis=0)
         is_undefined_R |= np.isnan(columns[name]) & ~lacks_input_R
     where = query.analyses[index].where
     if where is None:
-        return columns, np.ones(records.num_people), is_undefined_R
-    return columns, evaluate(where, columns, variables), is_undefined_R
+        return np.ones(size), is_undefined_R
+    return evaluate(where, columns, variables), is_undefined_R

@@ -42,6 +42,32 @@ class Mutation:
 
 
 MUTATIONS = {
+    "expressions-without-consent": Mutation(
+        "QueryPolicy._check_expressions",
+        "test_exact_expressions_need_consent_and_allowed_inputs",
+        "not has_expressions",
+        "True",
+    ),
+    "similar-subgroups": Mutation("flow_checks.check_flow", "test_subgroups_that_differ_by_one_person_are_refused"),
+    "small-subgroup-difference": Mutation(
+        "policy.measure_request", "test_subgroups_that_differ_by_one_person_are_refused", "cells=cells, ", ""
+    ),
+    "unaccounted-flow": Mutation(
+        "FlowCounters.extend_shape",
+        "test_one_person_changes_a_noisy_flow_within_its_sensitivity",
+        "math.hypot(own.l2, weight)",
+        "own.l2",
+    ),
+    "rows-in-noisy-flow": Mutation(
+        "FlowCounters._list_weights",
+        "test_one_person_changes_a_noisy_flow_within_its_sensitivity",
+        "not self.noise_multiplier",
+        "True",
+    ),
+    "unnamed-event": Mutation("submission._require_event", "test_the_event_is_named"),
+    "unchecked-expression": Mutation(
+        "derived._check_expression", "test_a_wrong_condition_is_refused_before_any_record_is_read"
+    ),
     "onnx-not-verified": Mutation("verification.verify_graph", "test_an_onnx_graph_with_other_outputs_leaves_no_file"),
     "unlimited-gossip-evaluations": Mutation(
         "has_evaluation_left",

@@ -60,7 +60,8 @@ async def test_three_sites_equal_the_pooled_analysis(tmp_path):
     for result in results.results:
         assert_pooled(result, range(3))
         assert dict(result.table("flow").rows)["People"] == 1690
-    assert results.finished and json.loads(results.query_json)["name"] == "stroke"
+    assert results.finished
+    assert json.loads(results.query_json)["name"] == "stroke"
     assert (results.sites, results.epsilon) == (("site-0", "site-1", "site-2"), None)
     (warning,) = results.warnings
     assert "does not define 'pressure'" in warning

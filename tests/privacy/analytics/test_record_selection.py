@@ -89,7 +89,8 @@ def test_a_subgroup_equals_filtered_files_even_if_a_site_has_nobody_in_it(people
     result = run(query, people)
     assert_same(result, run(make_query(method), kept))
     assert dict(result.table("flow").rows)["Used"] == len(kept)
-    assert "where 55 <= age" in result.title and "where 55 <= age" in describe_analysis(query, 0, 1e-6)
+    assert "where 55 <= age" in result.title
+    assert "where 55 <= age" in describe_analysis(query, 0, 1e-6)
     ExposureLimits(min_records=5).require(query, 0, measure_first_step(query, 0, split(people)["0.0"]))
 
 
@@ -120,7 +121,8 @@ def test_a_released_query_keeps_its_text():
     values["analyses"][0]["predictors"] = ["log(age)"]
     step = omit_flow(next(run_analyses(Query.model_validate(values))))
     assert not re.search("where|derive|event_value|adjust|flow", step.model_dump_json())
-    assert "log(age)" in step.columns and "centre" not in step.columns
+    assert "log(age)" in step.columns
+    assert "centre" not in step.columns
 
 
 @pytest.mark.parametrize("keys", [{"adjust_for_site": True}, {"predictors": ["age", "sex", "centre"]}])
@@ -234,7 +236,9 @@ def test_the_report_follows_visit_rows_to_the_records_used(people, tmp_path):
     lost = [filtered, sum(kept.age >= 70), sum(kept.age.isna()), sum(members.sex.isna())]
     assert results.results[0].table("flow").column("count") == [*totals, *lost, members.sex.count(), 1, 4, 1]
     page = foedus.write_report(results, tmp_path / "report").read_text()
-    assert "Purpose: &lt;i&gt;Why" in page and "Date: " in page and "one of female, male" in page
+    assert "Purpose: &lt;i&gt;Why" in page
+    assert "Date: " in page
+    assert "one of female, male" in page
     shown = html.unescape(re.search(r"(?s)<pre[^>]*>(.*)</pre>", page)[1])
     assert load_query(tomllib.loads(shown)).digest == query.digest
 
