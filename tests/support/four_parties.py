@@ -60,7 +60,7 @@ def share_rows(values_ND, width):
 
 
 def run_members(
-    program, tamper=lambda sender, receiver, index, data: data, keys=None, on_step=lambda member: None, protocol_1=False
+    program, tamper=lambda sender, receiver, index, data: data, keys=None, on_step=lambda member: None, **options
 ):
     """Run ``program(member)`` at all four members and return them."""
     keys = keys or [os.urandom(32) for _ in range(4)]
@@ -69,7 +69,7 @@ def run_members(
     def run(position):
         member = Member(position, queues, tamper)
         own = {share: key for share, key in enumerate(keys) if share != position}
-        member.party = Party(position, own, member, protocol_1=protocol_1, on_step=lambda: on_step(member))
+        member.party = Party(position, own, member, on_step=lambda: on_step(member), **options)
         try:
             member.result = program(member)
         except (Conflict, Stopped) as error:

@@ -2,6 +2,7 @@
 
 Values become two halves of 48 bits, which determine their squared differences modulo 2^49. That suffices for the sum
 over a chunk of values, so only the chunks' sums are extended to 64 bits. They stay shared until they have been added.
+From protocol 3 on, narrower values have narrower halves. They use the same arrays, whose higher bits are then ignored.
 
 A *packed* array holds four 48-bit integers in three words, as N x 48 x G. Value i < 48 of a group is in the low bits
 of word i. Value 48 + k is in the top 16 bits of the words k, 16 + k and 32 + k.
@@ -16,17 +17,19 @@ from itertools import groupby
 from typing import Final, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
 from ....aggregators.decision import Middle
 from . import compiled
-from .circuits import Circuits
+from .circuits import SHALLOW, Circuits, sum_width
 from .distances import to_integers
-from .halves import HALVES, MIXED_PAIRS, count_split_bits, split
+from .halves import HALVES, MIXED_PAIRS, list_split_bits, split
 from .messenger import Transfer
 from .party import BITS, INTEGERS, JointInput, Party
 from .planes import GROUP, WORD, Words, count_groups, pack, planes_to_words
-from .steps import Steps, finish, interleave
+from .steps import BLOCKS_IN_FLIGHT, Steps, interleave
 from .stored_halves import StoredHalves
+from .weighted import WEIGHT_BITS
 
 HALF_BITS: Final = 48
 SUM_BITS: Final = HALF_BITS + 1  # since (x + 2^48)² = x² modulo 2^49
@@ -41,6 +44,7 @@ EXTENDED_SUMS: Final = 1 << 14  # sums that are extended together
 
 # All members together send about this many bits to extend one sum.
 _EXTENSION_BITS: Final = 6000
+_NARROW_BITS: Final = 32  # of a half that is this narrow, only these bits are sent
 _TERMS: Final = (*HALVES, *MIXED_PAIRS)
 _LOW: Final = np.uint64((1 << HALF_BITS) - 1)
 _PIECE_SHIFTS: Final = np.array([0, 16, 32], WORD)[:, None, None]
@@ -71,11 +75,55 @@ def list_chunks(sizes: Sequence[int], shifts: Sequence[int], num_rows: int) -> l
     return chunks
 
 
-def count_chunked_bits(chunks: Sequence[Chunk], width: int, num_rows: int) -> int:
-    """Estimate the bits that all members send in ``ChunkedDistances.reveal``."""
+def count_half_bits(width: int, num_rows: int, *, adapts: bool) -> int:
+    """Return the width of the halves, which must hold a chunk's squared differences and a weighted sum."""
+    if not adapts:
+        return HALF_BITS
+    return max(HALF_BITS - 2 * (MAX_WIDTH - width), WEIGHT_BITS + sum_width(width, num_rows))
+
+
+def list_chunked_steps(width: int, half_bits: int, num_rows: int, *, has_origin: bool) -> list[int]:
+    """Return the bits per value that all members send in each step of a block."""
+    shared_bits = _NARROW_BITS if half_bits <= _NARROW_BITS else HALF_BITS
+    steps = [(num_rows - has_origin) * bits for bits in list_split_bits(width, half_bits)]
+    return [*steps, (num_rows - 1) * len(HALVES) * shared_bits]
+
+
+def count_chunked_bits(chunks: Sequence[Chunk], steps: Sequence[int], num_rows: int) -> int:
+    """Estimate the bits that all members send in ``ChunkedDistances.reveal``, given ``list_chunked_steps``."""
     num_values = GROUP * sum(len(chunk.groups) for chunk in chunks)
-    converted = num_values * (num_rows * count_split_bits(width, HALF_BITS) + (num_rows - 1) * len(HALVES) * HALF_BITS)
-    return converted + len(chunks) * num_rows * (num_rows - 1) // 2 * _EXTENSION_BITS
+    return num_values * sum(steps) + len(chunks) * num_rows * (num_rows - 1) // 2 * _EXTENSION_BITS
+
+
+def list_blocks(chunks: Sequence[Chunk], num_rows: int, num_in_flight: int, *, adapts: bool) -> list[list[Chunk]]:
+    """Split the chunks into blocks. With ``adapts``, their number is a multiple of ``num_in_flight`` if it can be."""
+    if not adapts:
+        return list(_batch(chunks, num_rows, BLOCK_GROUPS))
+    sizes = [_measure(chunk, num_rows) for chunk in chunks]
+    total, start = sum(sizes), 0
+    num_blocks = -(-total // (BLOCK_GROUPS * BLOCKS_IN_FLIGHT)) * num_in_flight
+    blocks: dict[int, list[Chunk]] = {}
+    for chunk, size in zip(chunks, sizes, strict=True):
+        blocks.setdefault((start + size // 2) * num_blocks // total, []).append(chunk)
+        start += size
+    return list(blocks.values())
+
+
+def _batch(chunks: Sequence[Chunk], num_rows: int, max_groups: int) -> Iterator[list[Chunk]]:
+    batch: list[Chunk] = []
+    num_groups = 0
+    for chunk in chunks:
+        size = _measure(chunk, num_rows)
+        if batch and num_groups + size > max_groups:
+            yield batch
+            batch, num_groups = [], 0
+        batch.append(chunk)
+        num_groups += size
+    yield batch
+
+
+def _measure(chunk: Chunk, num_rows: int) -> int:
+    return num_rows * max(len(chunk.groups), num_rows)  # a short chunk has as many sums as any
 
 
 class ChunkedDistances:
@@ -84,42 +132,41 @@ class ChunkedDistances:
     Args:
         read: Returns the member's shares of a range of groups, as S x N x B x G.
         keep: Receives this member's halves.
+        has_origin: Whether the last row is a public zero in offset binary, which protocol 3 does not convert.
     """
 
     def __init__(
-        self, party: Party, num_rows: int, read: Callable[[range], Words], keep: StoredHalves | None = None
+        self,
+        party: Party,
+        num_rows: int,
+        read: Callable[[range], Words],
+        keep: StoredHalves | None = None,
+        *,
+        width: int = MAX_WIDTH,
+        has_origin: bool = False,
     ) -> None:
         self._party, self._num_rows, self._read, self._keep = party, num_rows, read, keep
+        self._half_bits = count_half_bits(width, num_rows, adapts=party.adapts)
+        self._skips_origin = has_origin and party.adapts
         self._total_SP = np.zeros((len(party.shares), num_rows * (num_rows - 1) // 2), WORD)
         # For each chunk whose sums await their extension, its shift and this member's terms of the sums.
         self._pending: list[tuple[int, dict[frozenset[int], Words]]] = []
 
-    def reveal(self, chunks: Sequence[Chunk]) -> Words:
+    def reveal(self, chunks: Sequence[Chunk], num_in_flight: int = BLOCKS_IN_FLIGHT) -> Steps[Words]:
         """Open the N x N squared distances, modulo 2^64, to all members."""
-        for _ in interleave(map(self._add_block, self._batch(chunks, BLOCK_GROUPS))):
-            pass
+        adapts, step_groups = self._party.adapts, STEP_GROUPS * BLOCKS_IN_FLIGHT // num_in_flight
+        blocks = enumerate(list_blocks(chunks, self._num_rows, num_in_flight, adapts=adapts))
+        yield from interleave((self._add_block(block, step_groups, k * adapts) for k, block in blocks), num_in_flight)
         if self._pending:
-            finish(self._extend())
+            yield from self._extend()
         distances_NN = np.zeros((self._num_rows, self._num_rows), WORD)
-        opened_P = finish(self._party.reveal(self._total_SP, INTEGERS))
+        opened_P = yield from self._party.reveal(self._total_SP, INTEGERS)
         distances_NN[np.triu_indices(self._num_rows, 1)] = np.asarray(opened_P)
         return distances_NN + distances_NN.T
 
-    def _batch(self, chunks: Sequence[Chunk], max_groups: int) -> Iterator[list[Chunk]]:
-        batch: list[Chunk] = []
-        num_groups = 0
-        for chunk in chunks:
-            size = self._num_rows * max(len(chunk.groups), self._num_rows)  # a short chunk has as many sums as any
-            if batch and num_groups + size > max_groups:
-                yield batch
-                batch, num_groups = [], 0
-            batch.append(chunk)
-            num_groups += size
-        yield batch
-
-    def _add_block(self, block: Sequence[Chunk]) -> Steps[None]:
-        half_NWG = yield from split(self._party, self._read_chunks(block), HALF_BITS)
-        for turn, chunks in enumerate(self._batch(block, STEP_GROUPS)):
+    def _add_block(self, block: Sequence[Chunk], step_groups: int, first_turn: int) -> Steps[None]:
+        half_NWG = yield from split(self._party, self._read_chunks(block), self._half_bits, self._skips_origin)
+        for turn, chunks in enumerate(_batch(block, self._num_rows, step_groups), first_turn):
             *halves, half_NWG = np.split(half_NWG, np.cumsum([len(chunk.groups) for chunk in chunks]), axis=2)
             yield from self._add_chunks(chunks, halves, turn % 2)
         del half_NWG, halves
@@ -149,13 +196,14 @@ class ChunkedDistances:
             turn: Which member of each pair is the receiver. Taking turns balances their traffic.
         """
         party, side = self._party, self._party.position // 2
-        size = sum(half_NWG[1:].size for half_NWG in halves)
+        sizes = [(self._num_rows - 1) * HALF_BITS * half_NWG.shape[2] for half_NWG in halves]
+        size = sum(sizes)
         (padded, sent), (other_padded, other_sent) = ((HALVES[k][turn], HALVES[k][1 - turn]) for k in (side, 1 - side))
         # As in `Party.add_inputs`, the pad is the share that the receiver lacks.
         pad, rest = party.draw(padded, (size,)), np.empty(size, WORD)
         is_receiver = party.position == other_padded
         other = np.zeros(size, WORD) if is_receiver else party.draw(other_padded, (size,))
-        bounds = np.cumsum([half_NWG[1:].size for half_NWG in halves[:-1]], dtype=int)
+        bounds = np.cumsum(sizes[:-1], dtype=int)
         parts = [
             [part.reshape(self._num_rows - 1, HALF_BITS, -1) for part in arrays]
             for arrays in zip(*(np.split(array, bounds) for array in (pad, rest, other)), strict=True)
@@ -164,35 +212,44 @@ class ChunkedDistances:
             _subtract(half_NWG, pad_NWG, out=rest_NWG)
             if self._keep is not None:
                 self._keep.add(chunk.start, chunk.stop, half_NWG)
+        is_narrow = self._half_bits <= _NARROW_BITS
+        if is_narrow:
+            rest = np.concatenate([_narrow(rest_NWG).ravel() for _, rest_NWG, _ in parts])
+            other = np.zeros_like(rest)
         transfers = [Transfer(padded, sent, rest), *([Transfer(other_padded, other_sent, other)] * is_receiver)]
         yield from party.exchange(transfers)
+        if is_narrow and is_receiver:
+            for narrow, (_, _, other_NWG) in zip(
+                np.split(other, bounds * _NARROW_BITS // HALF_BITS), parts, strict=True
+            ):
+                _widen(narrow.reshape(len(other_NWG), _NARROW_BITS, -1), out=other_NWG)
 
         other_share = other_sent if is_receiver else other_padded
         terms = [frozenset(pair) for pair in ((padded, sent), (padded, other_share), (sent, other_share))]
         for chunk, arrays in zip(chunks, parts, strict=True):
             sums_KP = sum_products(*arrays)
             sums_KP[1:] *= np.uint64(2**64 - 2)  # (s - r)² = s² + r² - 2 s r
-            sums_KP &= np.uint64((1 << SUM_BITS) - 1)
+            sums_KP &= np.uint64((2 << self._half_bits) - 1)
             self._pending.append((chunk.shift, dict(zip(terms, sums_KP, strict=True))))
 
     def _extend(self) -> Steps[None]:
-        """Add the six terms of each pending sum modulo 2^49 on bit planes, and add the results to the total."""
-        party, circuits = self._party, Circuits(self._party.multiply, shallow=True)
+        """Add the six terms of each pending sum on bit planes, and add the results to the total."""
+        party, circuits, width = self._party, Circuits.of(self._party, SHALLOW), self._half_bits + 1
         pending, self._pending = self._pending, []
         num_sums = len(pending) * self._total_SP.shape[1]
 
         def to_planes(pair: tuple[int, int]) -> Words:
             sums_K = np.concatenate([terms[frozenset(pair)] for _, terms in pending])
-            return pack(sums_K, SUM_BITS).reshape(-1, SUM_BITS).T
+            return pack(sums_K, width).reshape(-1, width).T
 
-        terms_SNBG = np.zeros((len(party.shares), len(_TERMS), SUM_BITS, count_groups(num_sums)), WORD)
+        terms_SNBG = np.zeros((len(party.shares), len(_TERMS), width, count_groups(num_sums)), WORD)
         inputs = [
             JointInput(*pair, party.by_share(terms_SNBG[:, row]), partial(to_planes, pair))
             for row, pair in enumerate(_TERMS)
         ]
         yield from party.add_inputs(inputs, BITS)
         sums_SBG = yield from circuits.sum_kept(terms_SNBG, Middle(0))
-        sums_SNK = yield from to_integers(party, circuits, sums_SBG[:, None, :SUM_BITS])
+        sums_SNK = yield from to_integers(party, circuits, sums_SBG[:, None, :width])
         weights = np.array([4**shift % 2**64 for shift, _ in pending], WORD)
         self._total_SP += weights @ sums_SNK[:, 0, :num_sums].reshape(len(party.shares), len(pending), -1)
 
@@ -236,3 +293,22 @@ def _join_tops(packed: Words) -> Words:
     pieces <<= _PIECE_SHIFTS
     tops: Words = np.bitwise_or.reduce(pieces, axis=-3)
     return tops
+
+
+def _narrow(packed_NWG: Words) -> Words:
+    """Return the low 32 bits of the values of a packed array. Its third 16 words move into gaps of the first 32."""
+    narrow_NWG = packed_NWG[:, :32].copy()
+    source, target = _view_quarters(packed_NWG), _view_quarters(narrow_NWG)
+    target[:, :16, :, 2], target[:, 16:, :, 2] = source[:, 32:, :, 0], source[:, 32:, :, 1]
+    return narrow_NWG
+
+
+def _widen(narrow_NWG: Words, out: Words) -> None:
+    """Invert ``_narrow``, modulo 2^32."""
+    out[:, :32] = narrow_NWG
+    source, target = _view_quarters(narrow_NWG), _view_quarters(out)
+    target[:, 32:, :, 0], target[:, 32:, :, 1] = source[:, :16, :, 2], source[:, 16:, :, 2]
+
+
+def _view_quarters(words: Words) -> npt.NDArray[np.uint16]:
+    return words.view("<u2").reshape(*words.shape, 4)

@@ -6,22 +6,42 @@ G groups of 64 values.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import reduce
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
 from ....aggregators.decision import Closest, Middle
 from .networks import Comparator, Layers, plan_largest, plan_sort, plan_trim
-from .planes import WORD, Words
-from .steps import Steps
+from .party import Party
+from .planes import GROUP, WORD, Words, pack
+from .ranking import Multiply, find_ranks, select_rows
+from .steps import Steps, gather
 
-# Large rows are swapped a few planes at a time, which keeps the messages and temporary arrays small.
-PLANES_PER_STEP: Final = 2
-PROTOCOL_1_PLANES_PER_STEP: Final = 4
+WHOLE: Final = 64  # no value has more bits
+
+
+class Shape(NamedTuple):
+    """A trade of traffic for steps. All shapes compute the same results.
+
+    Attributes:
+        num_segments: A comparison handles this many parts of the values at once, with up to three times the gates.
+        planes_per_step: Rows are swapped and added this many planes at a time. Few keep the temporary arrays small.
+        prefix_adders: Whether to propagate carries in log2(B) + 1 steps instead of B, with up to five times the gates.
+        ranks: Whether to compare all pairs of rows at once, instead of using a comparison network.
+    """
+
+    num_segments: int
+    planes_per_step: int
+    prefix_adders: bool = False
+    ranks: bool = False
+
+
+DEEP: Final = Shape(1, 2)
+SHALLOW: Final = Shape(WHOLE, WHOLE, prefix_adders=True)
 
 
 def count_kept(statistic: Middle | Closest, num_rows: int) -> int:
@@ -43,13 +63,19 @@ class Circuits:
 
     Attributes:
         multiply: Bitwise AND of two shared arrays, with broadcasting.
-        shallow: Whether to propagate carries in log2(B) + 1 steps instead of B, with up to five times the gates.
+        one_S: This member's shares of a word whose bits are all set.
         protocol_1: See ``Party``.
     """
 
-    multiply: Callable[[Words, Words], Steps[Words]]
-    shallow: bool = False
+    multiply: Multiply
+    one_S: Words
+    shape: Shape
     protocol_1: bool = False
+
+    @staticmethod
+    def of(party: Party, shape: Shape, *, protocol_1: bool = False) -> Circuits:
+        """Return a member's circuits."""
+        return Circuits(party.multiply, party.share_public(~np.zeros((), WORD)), shape, protocol_1)
 
     def sum_kept(self, rows_SNBG: Words, statistic: Middle | Closest) -> Steps[Words]:
         """Return the sum of the values that ``statistic`` keeps, as S x B x G with ``sum_width`` bits."""
@@ -57,18 +83,29 @@ class Circuits:
         count = count_kept(statistic, num_rows)
         if isinstance(statistic, Middle) or count == num_rows or (count == 1 and num_rows % 2):
             drop = (num_rows - count) // 2
-            yield from self.apply_network(rows_SNBG, plan_trim(num_rows, drop, self.protocol_1))
-            kept_SKBG = rows_SNBG[:, drop : num_rows - drop]
+            layers = plan_trim(num_rows, drop, self.protocol_1)
+            kept_SKBG = yield from self._keep_ranks(rows_SNBG, slice(drop, num_rows - drop), layers)
         else:
             kept_SKBG = yield from self._keep_closest(rows_SNBG, count)
         return (yield from self._sum_rows(kept_SKBG))
 
-    def find_range(self, rows_SNBG: Words, rank: int, margins_SKBG: Words) -> Steps[Words]:
-        """Return the (rank + 1)-th largest value and K more bits: whether any value exceeds it by over each margin."""
-        yield from self.apply_network(rows_SNBG, plan_largest(rows_SNBG.shape[1], rank))
-        ranked_SBG, width = rows_SNBG[:, -1 - rank], rows_SNBG.shape[2] + 1
-        limits_SKBG = yield from self.add(ranked_SBG[:, None], margins_SKBG, width)
-        exceeded_SKG = yield from self.less(limits_SKBG, _widen(rows_SNBG[:, -1:], width))
+    def find_range(self, rows_SNBG: Words, rank: int, headroom: int) -> Steps[Words]:
+        """Return the (rank + 1)-th largest value, and whether any value exceeds it by over 0 … ``headroom``."""
+        num_shares, num_rows, width, num_groups = rows_SNBG.shape
+        margins_KBG = pack(np.arange(headroom + 1).repeat(GROUP), width).reshape(-1, width, 1)
+        margins_SKBG = self.one_S[:, None, None, None] & margins_KBG
+        if self.shape.ranks:  # adding the margins to every row does not have to wait for the ranks
+            adding = self.add(rows_SNBG[:, :, None], margins_SKBG[:, None], width + 1)
+            ranks_SNCG, limits_SNKBG = yield from gather([self._find_ranks(rows_SNBG), adding])
+            joined_SNBG = limits_SNKBG.reshape(num_shares, num_rows, -1, num_groups)
+            both = yield from select_rows(self.multiply, joined_SNBG, ranks_SNCG[:, :, [-1 - rank, -1]])
+            limits_SKBG = both[:, 0].reshape(num_shares, -1, width + 1, num_groups)
+            ranked_SBG, largest_SBG = both[:, 0, :width], both[:, 1, :width]
+        else:
+            yield from self.apply_network(rows_SNBG, plan_largest(num_rows, rank))
+            ranked_SBG, largest_SBG = rows_SNBG[:, -1 - rank], rows_SNBG[:, -1]
+            limits_SKBG = yield from self.add(ranked_SBG[:, None], margins_SKBG, width + 1)
+        exceeded_SKG = yield from self.less(limits_SKBG, _widen(largest_SBG[:, None], width + 1))
         return np.concatenate([ranked_SBG, exceeded_SKG], axis=1)
 
     def apply_network(self, rows_SNBG: Words, layers: Layers) -> Steps[None]:
@@ -84,14 +121,7 @@ class Circuits:
 
     def less(self, a: Words, b: Words) -> Steps[Words]:
         """Return the bit a < b. The last two axes of the arguments are B x G, and the result has no axis B."""
-        if not self.shallow:
-            borrow = np.zeros_like(a[..., 0, :])
-            for bit in range(a.shape[-2]):
-                borrow ^= yield from self.multiply(a[..., bit, :] ^ b[..., bit, :], b[..., bit, :] ^ borrow)
-            return borrow
-        # A bit position generates a borrow if it has a = 0 and b = 1, and propagates one if a = b.
-        differ = a ^ b
-        smaller = yield from self.multiply(differ, b)
+        smaller, differ = yield from self._compare_segments(a, b)
         while (num_pairs := differ.shape[-2] // 2) > 0:
             low, high, rest = slice(0, 2 * num_pairs, 2), slice(1, 2 * num_pairs, 2), slice(2 * num_pairs, None)
             both = np.stack([smaller, differ], axis=1)
@@ -105,7 +135,7 @@ class Circuits:
         """Return a + b modulo 2^width. The last two axes of the arguments are B x G."""
         a, b = _widen(a, width), _widen(b, width)
         total = a ^ b
-        if self.shallow:
+        if self.shape.prefix_adders:
             total[..., 1:, :] ^= yield from self._prefix_carries(a[..., :-1, :], b[..., :-1, :])
             return total
         carry = np.zeros_like(total[..., 0, :])
@@ -114,18 +144,45 @@ class Circuits:
             total[..., bit + 1, :] ^= carry
         return total
 
-    @property
-    def _planes_per_step(self) -> int:
-        return PROTOCOL_1_PLANES_PER_STEP if self.protocol_1 else PLANES_PER_STEP
+    def _compare_segments(self, a: Words, b: Words) -> Steps[tuple[Words, Words]]:
+        """Return whether each segment of a is less than that of b and, for all but the lowest, whether they differ."""
+        span = -(-a.shape[-2] // self.shape.num_segments)
+        count = -(-a.shape[-2] // span)
+        a, b = np.broadcast_arrays(_widen(a, count * span), _widen(b, count * span))
+        # A bit position generates a borrow if it has a = 0 and b = 1, and propagates one if a = b.
+        differ = a[..., ::span, :] ^ b[..., ::span, :]
+        smaller = yield from self.multiply(differ, b[..., ::span, :])
+        for bit in range(1, span):
+            here = a[..., bit::span, :] ^ b[..., bit::span, :]
+            products = yield from self.multiply(
+                np.concatenate([here, here[..., 1:, :]], axis=-2),
+                np.concatenate([b[..., bit::span, :] ^ smaller, differ[..., 1:, :]], axis=-2),
+            )
+            smaller ^= products[..., :count, :]
+            differ[..., 1:, :] ^= here[..., 1:, :] ^ products[..., count:, :]
+        return smaller, differ
+
+    def _find_ranks(self, rows_SNBG: Words) -> Steps[Words]:
+        i_P, j_P = np.triu_indices(rows_SNBG.shape[1], 1)
+        swapped_SPG = yield from self.less(rows_SNBG[:, j_P], rows_SNBG[:, i_P])
+        return (yield from find_ranks(self.multiply, swapped_SPG, rows_SNBG.shape[1], self.one_S))
+
+    def _keep_ranks(self, rows_SNBG: Words, ranks: slice, layers: Layers) -> Steps[Words]:
+        """Return the values with these ranks. ``layers`` is a network that moves them to the rows of those indices."""
+        if self.shape.ranks and layers:
+            ranks_SNCG = yield from self._find_ranks(rows_SNBG)
+            return (yield from select_rows(self.multiply, rows_SNBG, ranks_SNCG[:, :, ranks]))
+        yield from self.apply_network(rows_SNBG, layers)
+        return rows_SNBG[:, ranks]
 
     def _split_planes(self, rows_SNBG: Words) -> list[Words]:
         width = rows_SNBG.shape[2]
-        size = width if self.shallow else self._planes_per_step
+        size = self.shape.planes_per_step
         return [rows_SNBG[:, :, start : start + size] for start in range(0, width, size)]
 
     def _find_swaps(self, rows_SNBG: Words, layer: tuple[Comparator, ...]) -> Steps[Words]:
         """Return, for each comparator, whether its second row is less than its first."""
-        if self.shallow:
+        if self.shape.num_segments > 1:
             low_K, high_K = np.array(layer).T
             return (yield from self.less(rows_SNBG[:, high_K], rows_SNBG[:, low_K]))
         # As in `less`, but reading one plane at a time avoids a copy of all rows.
@@ -165,7 +222,9 @@ class Circuits:
         """
         width = len(columns)
         # As many gates per step as in a layer of swaps, so that the allocator can reuse those buffers.
-        size = num_rows * width if self.shallow else self._planes_per_step * (num_rows // 2)
+        size = self.shape.planes_per_step * (num_rows // 2)
+        if self.shape.planes_per_step == WHOLE:
+            size = num_rows * width
         while adders := [
             (bit, column.pop(), column.pop(), column.pop())
             for bit, column in enumerate(columns)
@@ -182,7 +241,7 @@ class Circuits:
     def _add_columns(self, columns: list[list[Words]]) -> Steps[Words]:
         """Add at most two planes per bit position, modulo 2^B."""
         zero_SG = np.zeros_like(columns[0][0])
-        if self.shallow:
+        if self.shape.prefix_adders:
             a, b = (np.stack([[*column, zero_SG, zero_SG][row] for column in columns], axis=1) for row in range(2))
             return (yield from self.add(a, b, len(columns)))
         for column, following in pairwise(columns):
@@ -214,7 +273,7 @@ class Circuits:
         is, if the sum of the two is less than twice the median.
         """
         num_rows, width = rows_SNBG.shape[1:3]
-        yield from self.apply_network(rows_SNBG, plan_sort(num_rows))
+        rows_SNBG = yield from self._keep_ranks(rows_SNBG, slice(None), plan_sort(num_rows))
         moves = [(k, k + count) for k in range(num_rows - count)]
         low_K, high_K = np.array([*moves, ((num_rows - 1) // 2, num_rows // 2)]).T
         if num_rows % 2:

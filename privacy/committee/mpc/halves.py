@@ -19,21 +19,29 @@ MIXED_PAIRS: Final = ((0, 2), (2, 1), (1, 3), (3, 0))
 HALVES: Final = ((2, 3), (0, 1))
 
 
-def split(party: Party, rows_SNBG: Words, width: int) -> Steps[Words]:
+def split(party: Party, rows_SNBG: Words, width: int, has_origin: bool = False) -> Steps[Words]:
     """Return the half that this member knows, modulo 2^width, as N x W x G bit planes. It takes ``width - 1`` steps.
 
     The sum x + r = s is computed bit by bit, and r is chosen on the way. With the shared carry t, the next bits have
     to satisfy r XOR s = x XOR t. Shares 0 and 1 of x XOR t therefore define r, and shares 2 and 3 define s. Nothing is
     opened: a member's half is a function of its own shares. The next carry is t XOR ((x XOR t) AND (r XOR t)).
+
+    Args:
+        has_origin: Whether the last row is public, with only its top plane set. Its halves are then s = 0 and r = -x.
     """
     _, num_rows, num_bits, num_groups = rows_SNBG.shape
     half_NWG = np.empty((num_rows, width, num_groups), WORD)
+    if has_origin:
+        half_NWG[-1] = 0
+        if party.position >= 2:  # a public value is in share 0
+            half_NWG[-1, num_bits - 1 :] = rows_SNBG[0, -1, -1]
+        rows_SNBG, num_rows = rows_SNBG[:, :-1], num_rows - 1
     carry_SNG, r_SNG = (np.zeros_like(rows_SNBG[:, :, 0], order="C") for _ in range(2))
     first, second = (party.shares.index(share) for share in HALVES[party.position // 2])
     num_r = sum(share < 2 for share in party.shares)
     for bit in range(width):
         y_SNG = rows_SNBG[:, :, bit] ^ carry_SNG if bit < num_bits else carry_SNG
-        np.bitwise_xor(y_SNG[first], y_SNG[second], out=half_NWG[:, bit])
+        np.bitwise_xor(y_SNG[first], y_SNG[second], out=half_NWG[:num_rows, bit])
         if bit == width - 1:
             break
         if bit == num_bits:
@@ -49,6 +57,6 @@ def split(party: Party, rows_SNBG: Words, width: int) -> Steps[Words]:
     return half_NWG
 
 
-def count_split_bits(num_bits: int, width: int) -> int:
-    """Return the bits that all members send in ``split`` for one value of ``num_bits`` bits."""
-    return sum(len(PAIRS if 0 < bit < num_bits else MIXED_PAIRS) for bit in range(width - 1))
+def list_split_bits(num_bits: int, width: int) -> list[int]:
+    """Return the bits that all members send in each step of ``split``, for one value of ``num_bits`` bits."""
+    return [len(PAIRS if 0 < bit < num_bits else MIXED_PAIRS) for bit in range(width - 1)]

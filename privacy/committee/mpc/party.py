@@ -38,6 +38,8 @@ INTEGERS: Final = Ring(np.add, np.subtract)
 
 # The six pairs of shares, each as (receiver, outsider) of its cross term.
 PAIRS: Final = ((0, 1), (1, 2), (2, 3), (3, 0), (0, 2), (1, 3))
+# With those, members 0 and 1 receive twice as much as the others. From protocol 3 on, every other step uses these.
+_MIRRORED_PAIRS: Final = (*PAIRS[:4], (2, 0), (3, 1))
 
 
 class JointInput(NamedTuple):
@@ -64,6 +66,8 @@ class Party:
         keys: For each other position g, a 32-byte key that is fresh for this job and known to all members but g. The
             caller must have confirmed that the three holders have the same key.
         protocol_1: Whether to send the same messages as release 0.2.0, which are more and smaller.
+        step_bytes: The bytes that a member can send while one message is under way. None selects the fixed circuits
+            of protocols 1 and 2.
         on_step: Called before each step. It may raise ``Stopped`` to cancel the computation.
 
     Attributes:
@@ -77,15 +81,21 @@ class Party:
         channel: Channel,
         *,
         protocol_1: bool = False,
+        step_bytes: int | None = None,
         lane: int = 1,
         on_step: Callable[[], None] = lambda: None,
     ) -> None:
-        self.position, self.protocol_1 = position, protocol_1
+        self.position, self.protocol_1, self.step_bytes = position, protocol_1, step_bytes
         self.shares = tuple(share for share in range(NUM_MEMBERS) if share != position)
         if sorted(keys) != list(self.shares):
             raise ValueError(f"member {position} was given the keys {sorted(keys)}, expected {list(self.shares)}")
         self._pads = {share: Keystream(derive_key(key, b"pads")) for share, key in keys.items()}
         self._messenger = Messenger(position, keys, channel, lane, on_step)
+
+    @property
+    def adapts(self) -> bool:
+        """Whether the messages are those of protocol 3, which depend on ``step_bytes``."""
+        return self.step_bytes is not None
 
     @property
     def bytes_sent(self) -> int:
@@ -133,6 +143,8 @@ class Party:
         Args:
             pairs: The cross terms to include. The others must be zero for every input.
         """
+        if self.adapts and pairs == PAIRS:
+            pairs = (PAIRS, _MIRRORED_PAIRS)[self.num_steps % 2]
         shape, slots = np.broadcast_shapes(x_S.shape, y_S.shape)[1:], self.by_share(range(len(self.shares)))
         known = [(g, h) for g, h in pairs if g != self.position]
         pads = draw_rows([self._pads[g] for g, _ in known], math.prod(shape)).reshape(len(known), *shape)

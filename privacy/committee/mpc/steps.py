@@ -7,8 +7,7 @@ ordered link per peer and one sequential keystream per key serve a whole job.
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
@@ -17,28 +16,49 @@ Steps: TypeAlias = Generator[None, None, T]
 
 # Blocks that are interleaved, so that one block's computation overlaps with the others' transfers.
 BLOCKS_IN_FLIGHT: Final = 2
+MAX_BLOCKS_IN_FLIGHT: Final = 4  # of one section
 
 
-def interleave(computations: Iterable[Steps[T]]) -> Iterator[T]:
-    """Advance up to ``BLOCKS_IN_FLIGHT`` computations in turn, and yield their results as they finish.
+def interleave(
+    computations: Iterable[Steps[T]], num_in_flight: int, take: Callable[[T], object] = lambda _: None
+) -> Steps[None]:
+    """Advance up to ``num_in_flight`` computations in turn, and pass their results to ``take`` as they finish.
 
-    Computations that have the same number of steps finish in their original order.
+    Computations that have the same number of steps finish in their original order. None may have sent anything yet.
     """
     waiting = iter(computations)
-    running = deque(islice(waiting, BLOCKS_IN_FLIGHT))
+    running = list(islice(waiting, num_in_flight))
     while running:
-        steps = running.popleft()
-        try:
-            next(steps)
-        except StopIteration as finished:
-            result: T = finished.value
+        turn, running = running, []
+        for steps in turn:
+            try:
+                next(steps)
+            except StopIteration as finished:
+                take(finished.value)
+            else:
+                running.append(steps)
+                continue
             running.extend(islice(waiting, 1))
-        else:
-            running.append(steps)
-            continue
-        yield result
+        if running:
+            yield
+
+
+def gather(computations: Sequence[Steps[T]]) -> Steps[list[T]]:
+    """Advance all computations together, and return their results in the original order."""
+    results: dict[int, T] = {}
+
+    def run(index: int) -> Steps[None]:
+        results[index] = yield from computations[index]
+
+    yield from interleave(map(run, range(len(computations))), len(computations))
+    return [results[index] for index in sorted(results)]
 
 
 def finish(steps: Steps[T]) -> T:
     """Run one computation to its end."""
-    return next(interleave([steps]))
+    while True:
+        try:
+            next(steps)
+        except StopIteration as finished:
+            result: T = finished.value
+            return result

@@ -5,6 +5,7 @@ Shape suffixes: S shares, N rows, B and W bit positions, G groups of 64 values.
 
 from __future__ import annotations
 
+import math
 import os
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -14,7 +15,7 @@ import numpy as np
 
 from ....aggregators.decision import Middle
 from ....errors import Corrupt
-from .circuits import Circuits, sum_width
+from .circuits import DEEP, Circuits, Shape, sum_width
 from .halves import HALVES
 from .keystream import read_keystream
 from .party import BITS, PAIRS, JointInput, Party
@@ -58,7 +59,9 @@ class StoredHalves:
         self._size += self._file.write(encrypted_NWG.data)
         self._records.insert(bisect_right(self._records, record), record)
 
-    def add_weighted(self, party: Party, groups: range, bits: int, weights: Sequence[int]) -> Steps[Words]:
+    def add_weighted(
+        self, party: Party, groups: range, bits: int, weights: Sequence[int], shape: Shape = DEEP
+    ) -> Steps[Words]:
         """Return the result of ``weighted.add_weighted`` for these groups of rows that have ``bits`` bits.
 
         Each pair of members sums its half locally. The two sums are joint inputs of one adder.
@@ -67,14 +70,16 @@ class StoredHalves:
         constant = ((units * UNIT_WEIGHT - sum(weights)) << bits - 1) + UNIT_WEIGHT // 2
         # Members 2 and 3 know r of x = s - r.
         factors, constant = (weights, constant) if party.position < 2 else ([-weight for weight in weights], 0)
-        own_BG = self._sum_locally(groups, factors, constant, width)
+        num_skipped = count_zero_bits(weights) * party.adapts
+        own_BG = self._sum_locally(groups, factors, constant, width)[num_skipped:]
+        width -= num_skipped
         terms_SNBG = np.zeros((len(party.shares), len(HALVES), width, len(groups)), WORD)
         inputs = [JointInput(*pair, party.by_share(terms_SNBG[:, row]), own_BG.view) for row, pair in enumerate(HALVES)]
         steps = party.add_inputs(inputs, BITS)
         del inputs, own_BG
         yield from steps
-        total_SBG = yield from Circuits(party.multiply).sum_kept(terms_SNBG, Middle(0))
-        return total_SBG[:, WEIGHT_BITS:width]
+        total_SBG = yield from Circuits.of(party, shape).sum_kept(terms_SNBG, Middle(0))
+        return total_SBG[:, WEIGHT_BITS - num_skipped : width]
 
     def _sum_locally(self, groups: range, factors: Sequence[int], constant: int, width: int) -> Words:
         sums_BG = np.zeros((width, len(groups)), WORD)
@@ -112,6 +117,11 @@ def count_total_bits(bits: int, weights: Sequence[int]) -> int:
     return WEIGHT_BITS + sum_width(bits, count_units(weights))
 
 
-def count_stored_bits(bits: int, weights: Sequence[int]) -> int:
+def count_zero_bits(weights: Sequence[int]) -> int:
+    """Return the number of low bits that are zero in every weight. No carry can come from those bits of the sums."""
+    return math.gcd(UNIT_WEIGHT, *weights).bit_length() - 1
+
+
+def count_stored_bits(bits: int, weights: Sequence[int], num_skipped: int) -> int:
     """Return the bits per value that all members send in ``StoredHalves.add_weighted``."""
-    return count_total_bits(bits, weights) * (len(HALVES) + len(PAIRS))
+    return (count_total_bits(bits, weights) - num_skipped) * (len(HALVES) + len(PAIRS))

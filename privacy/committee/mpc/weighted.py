@@ -28,7 +28,7 @@ def count_terms(weights: Sequence[int]) -> int:
     return sum(1 for weight in weights for _ in _list_signed_digits(weight))
 
 
-def add_weighted(circuits: Circuits, rows_SNBG: Words, weights: Sequence[int], one_S: Words) -> Steps[Words]:
+def add_weighted(circuits: Circuits, rows_SNBG: Words, weights: Sequence[int]) -> Steps[Words]:
     """Return Σ w_i x_i / ``UNIT_WEIGHT``, rounded to the nearest integer, for signed values x in offset binary.
 
     The result has the width and the offset of a plain sum of ``count_units(weights)`` rows. The fractional bits are
@@ -36,11 +36,10 @@ def add_weighted(circuits: Circuits, rows_SNBG: Words, weights: Sequence[int], o
 
     Args:
         weights: One per row, from 0 to ``UNIT_WEIGHT``.
-        one_S: This member's shares of a word whose bits are all set.
     """
     bits, units = rows_SNBG.shape[2], count_units(weights)
     columns: list[list[Words]] = [[] for _ in range(WEIGHT_BITS + sum_width(bits, units))]
-    one_SG = np.repeat(one_S[:, None], rows_SNBG.shape[3], axis=1)
+    one_SG = np.repeat(circuits.one_S[:, None], rows_SNBG.shape[3], axis=1)
     constant = ((units * UNIT_WEIGHT - sum(weights)) << bits - 1) + UNIT_WEIGHT // 2
     for row, weight in enumerate(weights):
         for shift, is_negative in _list_signed_digits(weight):

@@ -18,21 +18,22 @@ from ...secagg.crypto.keys import public_key
 from ...secrets import Secret
 from ..limits import count_tolerated
 from ..mpc.channel import Channel, Conflict, Stopped
-from ..mpc.evaluate import Section, find_ranges, reveal_distances, sum_kept, sum_weighted
+from ..mpc.evaluate import Section, Write, find_ranges, start_distances, start_sum, start_weighted_sum
 from ..mpc.party import BITS, Party
 from ..mpc.planes import as_words, unpack
-from ..mpc.steps import finish
+from ..mpc.schedule import list_batches
+from ..mpc.steps import Steps, finish, gather
 from ..mpc.stored_halves import StoredHalves
 from ..roster import NUM_MEMBERS
 from .admission import Admission, Disagreement, StageLock
 from .contribution import contribution_bytes
 from .descriptor import Stage
 from .header import ContributionHeader
-from .job import CommitteeJob
+from .job import WIDE_AREA_VERSION, CommitteeJob
 from .quantise import MAX_HEADROOM, smallest_exponent
 from .ranges import RANGE_BITS, decode_ranges, encode_ranges_record
 from .report import MemberReport, Outcome
-from .selection import Selection, select
+from .selection import Circuit, Selection, select
 from .shares import SharedUpload, derive_mask_key, list_parts, open_section, released_share
 from .weights import IntegerWeights
 
@@ -167,7 +168,10 @@ class _Member:
             self._lock_signature = keys.signer.sign(job.describe_lock(self._locked))
         uploads = [self._share(index, files[index], seeds) for index, seeds in admission.repair(agreement).items()]
         job_keys = {g: key.reveal_bytes() for g, key in agreement.keys.items()}
-        self._party = Party(self._position, job_keys, self.channel, protocol_1=not job.is_checked)
+        step_bytes = job.step_bytes if job.version >= WIDE_AREA_VERSION else None
+        self._party = Party(
+            self._position, job_keys, self.channel, protocol_1=not job.is_checked, step_bytes=step_bytes
+        )
         output = _OutputShares(self._party, out)
         sections = [open_section(part, uploads, self._party) for part in list_parts(job.descriptor)]
         if job.descriptor.is_weighted:
@@ -178,12 +182,11 @@ class _Member:
         if job.descriptor.stage is Stage.RANGES:
             self._find_ranges(self._party, sections[0], len(uploads), output, locks.ranges)
         else:
-            for section, tensors in zip(sections[:-1], job.descriptor.group_slices, strict=True):
-                distances += self._reveal_distances(self._party, section, tensors, len(uploads))
+            distances = self._reveal_distances(self._party, sections[:-1], len(uploads))
             selection = select(job, self._dropped, distances)
             if weights := selection.integers:
                 admission.confirm_weights(weights)
-            _combine(self._party, sections, selection, output)
+            _combine(self._party, sections, selection, len(uploads) + job.num_missing, output)
         admission.finish()
         digests = tuple(digest.digest() for digest in output.hashes)
         report = self.report(Outcome.DONE)
@@ -205,17 +208,22 @@ class _Member:
         if job.is_checked:
             lock.bind(self._open_ranges(party, shares))
 
-    def _reveal_distances(self, party: Party, trainable: Section, tensors: slice, count: int) -> tuple[int, ...]:
-        """Return one group's part of ``MemberReport.distances``."""
+    def _reveal_distances(self, party: Party, groups: Sequence[Section], count: int) -> tuple[int, ...]:
+        """Return ``MemberReport.distances``."""
         descriptor = self._job.descriptor
         if not descriptor.uses_distances or descriptor.exponents is None:
             return ()
-        sizes, exponents = descriptor.trainable_sizes[tensors], descriptor.exponents[tensors]
-        floor = smallest_exponent(sizes, exponents)
-        shifts = [exponent - floor if size else 0 for size, exponent in zip(sizes, exponents, strict=True)]
-        rows = range(count + descriptor.uses_norms)  # the row after the uploads is zero
-        squared_NN = reveal_distances(party, trainable, rows, sizes, shifts)
-        return tuple(squared_NN[np.triu_indices(len(rows), 1)].tolist())
+        rows, computations = range(count + descriptor.uses_norms), []  # the row after the uploads is zero
+        for section, tensors in zip(groups, descriptor.group_slices, strict=True):
+            sizes, exponents = descriptor.trainable_sizes[tensors], descriptor.exponents[tensors]
+            floor = smallest_exponent(sizes, exponents)
+            shifts = [exponent - floor if size else 0 for size, exponent in zip(sizes, exponents, strict=True)]
+            computations.append(start_distances(party, section, rows, sizes, shifts, has_origin=descriptor.uses_norms))
+        distances = []
+        for batch in list_batches([section.num_values for section in groups], len(rows), party.step_bytes):
+            for squared_NN in finish(gather([computations[index] for index in batch])):
+                distances += squared_NN[np.triu_indices(len(rows), 1)].tolist()
+        return tuple(distances)
 
     def _open_ranges(self, party: Party, shares: Sequence[memoryview]) -> bytes:
         """Reveal the ranges to all members, and return the record to store."""
@@ -227,14 +235,27 @@ class _Member:
         return encode_ranges_record(job.descriptor, ranges.exponents, sites)
 
 
-def _combine(party: Party, sections: Sequence[Section], selection: Selection, output: _OutputShares) -> None:
-    for section, circuit in zip(sections, (*selection.trainable, selection.buffers), strict=True):
-        if not section.num_values:
-            continue
-        if isinstance(circuit, IntegerWeights):
-            sum_weighted(party, section, circuit.integers, output.write)
-        else:
-            sum_kept(party, section, circuit.taken, circuit.statistic, output.write)
+def _combine(
+    party: Party, sections: Sequence[Section], selection: Selection, num_rows: int, output: _OutputShares
+) -> None:
+    circuits = (*selection.trainable, selection.buffers)
+    for first, *small in list_batches([section.num_values for section in sections], num_rows, party.step_bytes):
+        # The output has the order of the sections, so the small ones hold theirs back.
+        held: dict[int, list[list[memoryview]]] = {index: [] for index in small}
+        others = [_evaluate(party, sections[index], circuits[index], held[index].append) for index in small]
+        finish(gather([_evaluate(party, sections[first], circuits[first], output.write), *others]))
+        for blocks in held.values():
+            for shares in blocks:
+                output.write(shares)
+
+
+def _evaluate(party: Party, section: Section, circuit: Circuit, write: Write) -> Steps[None]:
+    if not section.num_values:
+        return
+    if isinstance(circuit, IntegerWeights):
+        yield from start_weighted_sum(party, section, circuit.integers, write)
+    else:
+        yield from start_sum(party, section, circuit.taken, circuit.statistic, write)
 
 
 def _require_intact(file: BinaryIO, header: ContributionHeader, size: int) -> None:

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from foedus.aggregators.decision import Middle
 from foedus.errors import ProtocolError
-from foedus.privacy.committee.mpc import evaluate
+from foedus.privacy.committee.mpc import schedule
 from foedus.privacy.committee.mpc.blame import MAX_CLAIMS, MAX_EVIDENCE_BYTES, Dispute, Evidence, Route, narrow
 from foedus.privacy.committee.mpc.channel import Conflict, Stopped
 from foedus.privacy.committee.mpc.evaluate import reveal_distances, sum_kept
@@ -45,7 +45,7 @@ FAULTS = {
 @pytest.fixture
 def five_blocks(monkeypatch):
     for name in ("BLOCK_BYTES", "INTEGER_BLOCK_BYTES", "MIN_BLOCK_BYTES"):
-        monkeypatch.setattr(evaluate, name, 1)
+        monkeypatch.setattr(schedule, name, 1)
 
 
 def run(cheater=None, when=None, fault=None, shares=None, **options):

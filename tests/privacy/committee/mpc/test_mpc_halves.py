@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from foedus.privacy.committee.mpc import chunked_distances, compiled, evaluate
+from foedus.privacy.committee.mpc import chunked_distances, compiled, evaluate, schedule
 from foedus.privacy.committee.mpc.blame import MAX_CLAIMS, Evidence, narrow
 from foedus.privacy.committee.mpc.channel import Conflict
 from foedus.privacy.committee.mpc.chunked_distances import ChunkedDistances, list_chunks
@@ -18,7 +18,7 @@ from foedus.privacy.committee.mpc.evaluate import (
     sum_weighted,
 )
 from foedus.privacy.committee.mpc.halves import split
-from foedus.privacy.committee.mpc.planes import to_values
+from foedus.privacy.committee.mpc.planes import pack, to_values
 from foedus.privacy.committee.mpc.steps import finish
 from foedus.privacy.committee.mpc.stored_halves import StoredHalves
 from four_parties import open_output, run_members, share_rows
@@ -37,7 +37,7 @@ def run_chunked(shares, sizes=SIZES, shifts=SHIFTS, **options):
     def program(member):
         planes, num_rows = read_planes(member, shares), shares.shape[1]
         distances = ChunkedDistances(member.party, num_rows, lambda groups: planes[..., groups])
-        return distances.reveal(list_chunks(sizes, shifts, num_rows)).tolist()
+        return finish(distances.reveal(list_chunks(sizes, shifts, num_rows))).tolist()
 
     return run_members(program, **options)
 
@@ -106,6 +106,47 @@ def test_large_inputs_take_half_the_traffic_except_in_protocol_1():
     assert sent[False] < sent[True] / 2
 
 
+def force_halves(monkeypatch, num_in_flight=2):
+    def choose(scheduler, chunks, has_origin):
+        return scheduler._schedule_chunks(chunks, num_in_flight, has_origin)
+
+    monkeypatch.setattr(schedule.Scheduler, "schedule_distances", choose)
+
+
+@pytest.mark.parametrize(("width", "has_origin"), [(2, True), (8, False), (9, True), (10, True), (17, True)])
+def test_narrow_halves_give_exact_distances_and_sums(small_blocks, monkeypatch, width, has_origin):
+    force_halves(monkeypatch, 4)
+    monkeypatch.setattr(evaluate, "add_weighted", None)
+    values, d, zero = draw_values(4) >> WIDTH - width, sum(SIZES), 1 << width - 1
+    weights, shares = [683 << 8, 341 << 8, 1 << 18], share_rows(values, width)
+    if has_origin:
+        values[-1], shares[:, -1] = zero, 0
+        shares[0, -1] = pack(values[-1], width)
+
+    def program(member):
+        section = replace(member.section(shares, d, width), halves=StoredHalves(io.BytesIO()))
+        steps = evaluate.start_distances(member.party, section, range(4), SIZES, SHIFTS, has_origin=has_origin)
+        distances = finish(steps).tolist()
+        sum_weighted(member.party, section, weights, member.write)
+        return distances
+
+    members = run_members(program, step_bytes=500_000)
+    assert [member.result for member in members] == [compute_distances(values)] * 4
+    signed = (np.array(weights) @ (values[:3, :d] - zero) + 2**17) >> 18
+    assert np.array_equal(open_output(members, width + 1, d), signed + 2 * zero)
+
+
+@pytest.mark.parametrize("width", [9, 12])
+def test_the_largest_narrow_differences_do_not_overflow(monkeypatch, width):
+    force_halves(monkeypatch)
+    d, top = 70_000, 2**width - 1
+    shares = share_rows(np.array([[0] * d, [top] * d]), width)
+    members = run_members(
+        lambda m: reveal_distances(m.party, m.section(shares, d, width), range(2), [d], [0]), step_bytes=0
+    )
+    assert members[0].result[0, 1] == d * top**2
+
+
 def run_weighted(shares, weights, sizes, shifts, files=None, **options):
     """Compute distances and then a weighted sum. A member's result is what it sent for the sum."""
 
@@ -124,8 +165,8 @@ def run_weighted(shares, weights, sizes, shifts, files=None, **options):
     ("weights", "width"), [([87_381, 0, 174_763], 17), ([2**18, 2**18 - 3, 199_999], 19), ([1365, 43_690], 17)], ids=str
 )
 def test_a_weighted_sum_of_stored_halves_is_exact(small_blocks, monkeypatch, weights, width):
-    monkeypatch.setattr(evaluate, "_prefers_chunks", lambda *_: True)
-    monkeypatch.setattr(evaluate, "BLOCK_BYTES", 4000)
+    force_halves(monkeypatch)
+    monkeypatch.setattr(schedule, "BLOCK_BYTES", 4000)
     monkeypatch.setattr(evaluate, "add_weighted", None)
     values, d = draw_values(3), sum(SIZES)
     members = run_weighted(share_rows(values, WIDTH), weights, SIZES, SHIFTS)
@@ -152,7 +193,7 @@ def test_a_member_that_alters_its_stored_half_gets_no_output(monkeypatch, cheate
         def read(self, size):
             return bytes(len(super().read(size)))
 
-    monkeypatch.setattr(evaluate, "_prefers_chunks", lambda *_: True)
+    force_halves(monkeypatch)
     files = [Altered() if position == cheater else io.BytesIO() for position in range(4)]
     members = run_weighted(share_rows(draw_values(2), WIDTH), [87_381, 174_763], [512], [0], files)
     assert not any(member.output for member in members)
@@ -161,7 +202,7 @@ def test_a_member_that_alters_its_stored_half_gets_no_output(monkeypatch, cheate
 
 
 def test_many_tiny_tensors_are_not_chunked(monkeypatch):
-    monkeypatch.setattr(evaluate, "MIN_HALVES_BYTES", 0)
+    monkeypatch.setattr(schedule, "MIN_HALVES_BYTES", 0)
     monkeypatch.setattr(evaluate, "ChunkedDistances", None)
     values, sizes, shifts = draw_values(3), [1] * 512, [0, 1] * 256
     shares = share_rows(values, WIDTH)
@@ -204,7 +245,7 @@ def test_a_member_that_inputs_a_wrong_sum_is_among_two_suspects(cheater):
 
     def program(member):
         planes, kind = read_planes(member, shares), Cheater if member.position == cheater else ChunkedDistances
-        return kind(member.party, 2, lambda groups: planes[..., groups]).reveal(list_chunks(SIZES, SHIFTS, 2))
+        return finish(kind(member.party, 2, lambda groups: planes[..., groups]).reveal(list_chunks(SIZES, SHIFTS, 2)))
 
     members = run_members(program)
     assert all(member.result is None for member in members)

@@ -1,13 +1,16 @@
-"""Members of release 0.2.0 share jobs with current ones, so protocol 1 must keep every byte of its messages."""
+"""Released members share jobs with current ones, so protocols 1 and 2 must keep every byte of their messages."""
 
 import hashlib
+import io
+from dataclasses import replace
 
 import numpy as np
 import pytest
 from foedus.aggregators.decision import Closest, Middle
-from foedus.privacy.committee.mpc.evaluate import reveal_distances, sum_kept
+from foedus.privacy.committee.mpc.evaluate import find_ranges, reveal_distances, sum_kept, sum_weighted
 from foedus.privacy.committee.mpc.keystream import read_keystream
 from foedus.privacy.committee.mpc.planes import packed_bytes
+from foedus.privacy.committee.mpc.stored_halves import StoredHalves
 from four_parties import run_members
 
 
@@ -18,6 +21,12 @@ def hash_messages(statistic, d, **options):
 
     def program(member):
         section = member.section(shares, d, 17)
+        if statistic == "ranges":
+            return find_ranges(member.party, section, range(5), 1, 3, member.write)
+        if statistic == "weighted":
+            section = replace(section, halves=StoredHalves(io.BytesIO()))
+            reveal_distances(member.party, section, range(5), [d - 70, 70], [0, 2])
+            return sum_weighted(member.party, section, [683 << 8, 341 << 8, 1 << 18, 0, 915 << 7], member.write)
         if statistic is None:
             return reveal_distances(member.party, section, range(5), [d], [0])
         return sum_kept(member.party, section, range(5), statistic, member.write)
@@ -43,3 +52,24 @@ def hash_messages(statistic, d, **options):
 )
 def test_the_messages_are_those_of_the_release(statistic, d, expected):
     assert hash_messages(statistic, d, protocol_1=True) == expected
+
+
+# These come from the engine of release 0.3.0.
+@pytest.mark.parametrize(
+    ("statistic", "d", "expected"),
+    [
+        ("ranges", 100, "94c4e47f0e1f2ce2"),
+        (Middle(drop=1), 100, "feae61dcae4b9ab2"),
+        (Closest(count=2), 100, "4cfe8ce9d4861b15"),
+        (Middle(drop=1), 10000, "008cebdc7d5a6270"),
+        ("weighted", 100, "f29446aa449f6d29"),
+        ("weighted", 10000, "b05be9f71e5466b4"),
+        ("weighted", 110000, "56ee01657e2f0312"),
+        pytest.param("weighted", 3500000, "b22d66a1ab50fc41", marks=pytest.mark.slow),
+        pytest.param(Closest(count=2), 2100000, "ffc7e098a6d3c653", marks=pytest.mark.slow),
+        pytest.param(Middle(drop=0), 300000, "7078958056b04eab", marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+def test_the_messages_of_protocol_2_are_those_of_the_release(statistic, d, expected):
+    assert hash_messages(statistic, d) == expected

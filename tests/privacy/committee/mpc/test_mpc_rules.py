@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from foedus.aggregators import rule
 from foedus.aggregators.decision import Closest, Middle
-from foedus.privacy.committee.mpc import evaluate
+from foedus.privacy.committee.mpc import schedule
 from foedus.privacy.committee.mpc.channel import MAX_BUFFERED_BYTES, MAX_MESSAGE_BYTES
 from foedus.privacy.committee.mpc.evaluate import (
     count_kept,
@@ -55,7 +55,7 @@ def expected_distances(values, sizes, shifts):
 
 @pytest.fixture(params=["shallow", "deep"])
 def depth(request, monkeypatch):
-    monkeypatch.setattr(evaluate, "SHALLOW_BYTES", 1 << 30 if request.param == "shallow" else 0)
+    monkeypatch.setattr(schedule, "SHALLOW_BYTES", 1 << 30 if request.param == "shallow" else 0)
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_many_blocks_overlap_and_keep_their_order(monkeypatch):
     values = draw_values(3, 64 * 11 + 5, 8)
     single = run_sum(values, 8, Middle(1))[1][0].round_trips
     for name in ("BLOCK_BYTES", "INTEGER_BLOCK_BYTES"):
-        monkeypatch.setattr(evaluate, name, 1)
+        monkeypatch.setattr(schedule, name, 1)
     sums, members = run_sum(values, 8, Middle(1))
     assert sums == expected_sums(values, Middle(1))
     assert len(members[0].output) == 12
