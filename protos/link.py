@@ -39,7 +39,7 @@ class TransferTimer:
 
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._monotonic = monotonic
-        self._latency_seconds = math.inf
+        self.latency_seconds = math.inf
         self._latest: TimedTransfer | None = None
 
     @contextmanager
@@ -51,13 +51,13 @@ class TransferTimer:
             nonlocal first_bytes, num_bytes, seconds
             seconds, num_bytes = self._monotonic() - requested, num_bytes + chunk_bytes
             if not first_bytes:
-                first_bytes, self._latency_seconds = chunk_bytes, min(self._latency_seconds, seconds)
+                first_bytes, self.latency_seconds = chunk_bytes, min(self.latency_seconds, seconds)
 
         try:
             yield count
         finally:
             if num_bytes >= MIN_TIMED_BYTES and num_bytes > first_bytes:
-                seconds = max(seconds - self._latency_seconds, MIN_TRANSFER_SECONDS)
+                seconds = max(seconds - self.latency_seconds, MIN_TRANSFER_SECONDS)
                 self._latest = TimedTransfer(num_bytes - first_bytes, seconds)
 
     def take(self) -> TimedTransfer | None:

@@ -68,7 +68,9 @@ COMMITTEE_ROUND: Final = {
     "trainable_sizes": "are compared with the site's model",
     "buffer_sizes": "are compared with the site's model",
     "groups": "are compared with the site's model",
-    "exponents": "are the result of the first stage, which the members check",
+    "exponents": "are the result of the first stage, which the members check, or follow from the noise step",
+    "noise_step": "is compared with the assignment",
+    "has_public_ranges": "the site sends no update that exceeds them",
     "staleness": "the site's own weight is compared with the assignment, and the others are limited by the policy",
     "scores": "come from earlier rounds, and no privacy claim depends on them",
 }

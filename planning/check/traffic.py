@@ -10,14 +10,19 @@ from ...algorithms.compression.downloads import max_patch_bytes
 from ...algorithms.compression.uploads import UpdateCompressor, shrink_layout
 from ...algorithms.extras import build_update_layout, list_downloads
 from ...models.modelfile import round_bytes
-from ...plan import Gossip
+from ...models.structure import count_group_values
+from ...plan import AGREEMENT, Gossip
+from ...privacy.committee.network import TYPICAL_LINK, SiteLink
 from ...privacy.committee.protocol.descriptor import tensor_sizes
-from ...privacy.committee.protocol.traffic import estimate_traffic
+from ...privacy.committee.protocol.traffic import Traffic, estimate_traffic
 from ...privacy.committee.roster import NUM_MEMBERS
 from ...privacy.homomorphic.files import count_model_bytes, count_upload_bytes
 from ...privacy.secagg.frozen.protocol.share_sizes import max_share_bytes, proof_width, shared_length
 from ...privacy.secagg.frozen.sharing.field import ELEMENT_BYTES
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
+from ...protos.messages import Phase, Work
+from ..assignments import plan_assignment
+from ..noise_step import find_noise_step
 from ..outline import RoundOutline
 
 
@@ -40,8 +45,8 @@ class RoundTraffic:
     member_receives: int = 0
 
 
-def estimate_round_traffic(outline: RoundOutline) -> RoundTraffic:
-    """Return the traffic of a round in which every invited site takes part."""
+def estimate_round_traffic(outline: RoundOutline, link: SiteLink = TYPICAL_LINK) -> RoundTraffic:
+    """Return the traffic of a round in which every invited site takes part. A committee's depends on ``link``."""
     plan, layout, n = outline.plan, outline.layout, outline.num_invited
     if not plan.trains:
         return RoundTraffic(0, round_bytes(layout), n * round_bytes(layout))
@@ -56,14 +61,26 @@ def estimate_round_traffic(outline: RoundOutline) -> RoundTraffic:
     model += sum(4 * extra.size for extra in list_downloads(plan.algorithm, layout))
     sent = build_update_layout(plan.algorithm, layout)
     if plan.protection == "committee":
-        trainable, buffers = tensor_sizes(shrink_layout(sent, plan.upload_compression), plan.aggregator)
-        found = estimate_traffic(plan.aggregator, n, sum(trainable), sum(buffers), len(trainable) + len(buffers))
+        found = estimate_committee_traffic(outline, link)
         sends, receives = found.member_sent + found.member_output, found.member_sent + found.member_download
         total = n * (found.site_upload + model) + NUM_MEMBERS * (sends + receives)
         return RoundTraffic(found.site_upload, model, total, sends, receives)
     plain = sent.update_bytes if compressor is None else compressor.max_bytes(sent)
     sends, receives = (plain, 0) if outline.session is None else _estimate_session(outline.session)
     return RoundTraffic(sends, receives + model, n * (sends + receives + model))
+
+
+def estimate_committee_traffic(outline: RoundOutline, link: SiteLink) -> Traffic:
+    """Return the details of a committee's round."""
+    plan = outline.plan
+    sent = shrink_layout(build_update_layout(plan.algorithm, outline.layout), plan.upload_compression)
+    trainable, buffers = tensor_sizes(sent, plan.aggregator)
+    groups = count_group_values(outline.layout) if plan.aggregator.name == AGREEMENT else ()
+    noise_step = find_noise_step(plan_assignment(plan, Work("", plan.rounds, Phase.TRAIN)))
+    sizes = sum(trainable), sum(buffers), len(trainable) + len(buffers)
+    return estimate_traffic(
+        plan.aggregator, outline.num_invited, *sizes, groups=groups, link=link, has_noise_step=noise_step is not None
+    )
 
 
 def _estimate_session(session: SessionDescriptor) -> tuple[int, int]:

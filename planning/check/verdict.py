@@ -12,10 +12,12 @@ from ...core.notice import Notice
 from ...errors import ConfigError, Objection
 from ...models.layout import Layout
 from ...plan import Plan
+from ...privacy.committee.network import TYPICAL_LINK, SiteLink
 from ..outline import NOMINAL_LAYOUT, RoundOutline
 from ..resolver import RunSpec, resolve
 from ..review import review_as_strict_site
 from .disclosure import count_strict_uploads, describe_disclosure
+from .duration import estimate_round_seconds
 from .nearest import NearestPlan, find_nearest
 from .tolerance import Tolerance, find_tolerance
 from .traffic import RoundTraffic, estimate_round_traffic
@@ -35,6 +37,7 @@ class Runnable:
         privacy: The privacy statement, or "" without differential privacy.
         strict_uploads: The updates that a committee round needs if such a site takes part, where that is more than
             ``tolerance`` assumes.
+        seconds: The time of a round without training and evaluation, if it can be estimated.
     """
 
     outline: RoundOutline
@@ -45,6 +48,7 @@ class Runnable:
     notices: tuple[Notice, ...]
     privacy: str = ""
     strict_uploads: int | None = None
+    seconds: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,13 +66,16 @@ class Blocked:
     nearest: NearestPlan | None
 
 
-def check_plan(values: Mapping[str, Any], num_sites: int, layout: Layout = NOMINAL_LAYOUT) -> Runnable | Blocked:
+def check_plan(
+    values: Mapping[str, Any], num_sites: int, layout: Layout = NOMINAL_LAYOUT, link: SiteLink = TYPICAL_LINK
+) -> Runnable | Blocked:
     """Check whether a plan can run among ``num_sites`` sites with default policies.
 
     Args:
         values: The plan's TOML values.
         num_sites: Number of sites that train.
         layout: The model's layout.
+        link: The slowest site's link.
 
     Raises:
         ConfigError: The values are not a well-formed plan.
@@ -85,11 +92,12 @@ def check_plan(values: Mapping[str, Any], num_sites: int, layout: Layout = NOMIN
         outline,
         describe_disclosure(outline),
         find_tolerance(outline),
-        estimate_round_traffic(outline),
+        estimate_round_traffic(outline, link),
         "; ".join(str(each) for each in objections if each.scope == "study") or None,
         (*spec.notices, *_warn_of_metrics(objections)),
         spec.privacy,
         count_strict_uploads(outline),
+        estimate_round_seconds(outline, link),
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import textwrap
 from dataclasses import asdict
@@ -38,12 +39,29 @@ def plan() -> None:
 @click.option("--sites", type=click.IntRange(1, MAX_SITES), required=True, help="Number of sites that train.")
 @click.option("--model", type=click.Path(path_type=Path), help="Initial model. Overrides model in the plan.")
 @click.option("--values", type=click.IntRange(1, 1 << 39), help="Number of trainable values, instead of a model file.")
+@click.option(
+    "--mbit",
+    type=click.FloatRange(0.01, 1e6),
+    default=100,
+    show_default=True,
+    help="The slowest site's bandwidth, in Mbit/s.",
+)
+@click.option(
+    "--rtt-ms",
+    type=click.FloatRange(0, 10_000),
+    default=40,
+    show_default=True,
+    help="Its round-trip time to the server, in ms.",
+)
 @json_option
-def check(path: Path, sites: int, model: Path | None, values: int | None, as_json: bool) -> None:
+def check(
+    path: Path, sites: int, model: Path | None, values: int | None, as_json: bool, mbit: float = 100, rtt_ms: float = 40
+) -> None:
     """Check whether PLAN can run among sites with default policies. No server is needed.
 
-    Shows who learns what, how many attackers and dropouts a round tolerates, and its traffic. Without a model file or
-    --values, traffic is given per value. If the plan cannot run, shows the nearest plan that can and exits with 1.
+    Shows who learns what, how many attackers and dropouts a round tolerates, and its traffic and time. Without a model
+    file or --values, traffic is given per value. If the plan cannot run, shows the nearest plan that can and exits
+    with 1.
     """
     from ...algorithms.description import list_needing_consent
     from ...algorithms.registry import algorithm_for
@@ -53,7 +71,10 @@ def check(path: Path, sites: int, model: Path | None, values: int | None, as_jso
     from ...planning.outline import NOMINAL_LAYOUT
     from ...planning.tabular.plan import TabularPlan
     from ...planning.tabular.recipe import draft_plan
+    from ...privacy.committee.network import SiteLink
 
+    if math.isnan(mbit + rtt_ms):
+        raise click.UsageError("--mbit and --rtt-ms must be numbers")
     if model is not None and values is not None:
         raise click.UsageError("give --model or --values, not both")
     stated = read_toml(path)
@@ -62,7 +83,7 @@ def check(path: Path, sites: int, model: Path | None, values: int | None, as_jso
         stated = draft_plan(tabular, sites)
     parsed = validate(Plan, stated, str(path))
     layout = _find_layout(parsed, path.parent, model, values)
-    result = check_plan(stated, sites, layout or NOMINAL_LAYOUT)
+    result = check_plan(stated, sites, layout or NOMINAL_LAYOUT, SiteLink(mbit * 1e6 / 8, rtt_ms / 1000))
     data = {"name": parsed.name, "sites": sites, "coordinator": parsed.coordinator, "rule": parsed.aggregator.name}
     data |= {"protection": parsed.protection, "auto": parsed.protection_is_auto}
     data |= {"algorithm": parsed.algorithm.name if parsed.algorithm else "fedavg"}
@@ -71,6 +92,7 @@ def check(path: Path, sites: int, model: Path | None, values: int | None, as_jso
         emit(data, _format_blocked(data), as_json=as_json)
         sys.exit(EXIT_FAILED)
     data |= _describe_runnable(result, sized=layout is not None)
+    data["link"] = {"mbit": mbit, "rtt_ms": rtt_ms}
     data["rule"] = result.outline.plan.aggregator.name  # "robust" is resolved
     algorithm = algorithm_for(result.outline.plan.algorithm)
     data["algorithm_needs_consent"] = algorithm is not None and bool(list_needing_consent(algorithm))
@@ -129,6 +151,7 @@ def _describe_runnable(result: Runnable, *, sized: bool) -> dict[str, Any]:
         "privacy": result.privacy,
         "model_values": num_values if sized else None,
         "bytes_per_round": traffic if sized else None,
+        "seconds_per_round": result.seconds if sized else None,
         "bytes_per_value": {key: round(size / num_values, 2) for key, size in traffic.items()},
         "notices": describe_notices(result.notices),
     }
@@ -158,6 +181,7 @@ def _format_runnable(data: dict[str, Any]) -> str:
         ("", f"{_count(tolerates['offline'], 'site')} offline when a round starts"),
         *(("", text) for text in _format_members(tolerates)),
         *(("" if row else "traffic", text) for row, text in enumerate(_format_traffic(data))),
+        *_format_time(data),
         ("policies", _describe_consent(data)),
         ("", f"sites that require secure aggregation {_describe_strict_sites(data)}"),
     ]
@@ -210,6 +234,17 @@ def _format_traffic(data: dict[str, Any]) -> list[str]:
         lines.append(f"a member also sends {sizes['member_sends']} and receives {sizes['member_receives']}")
     relays = data["protection"] == "committee" or data["coordinator"] == "gossip"
     return [*lines, f"the server moves {sizes['server_total']}" + ", less with direct links between sites" * relays]
+
+
+def _format_time(data: dict[str, Any]) -> list[tuple[str, str]]:
+    seconds, link = data["seconds_per_round"], data["link"]
+    if seconds is None:
+        return []
+    duration = f"{seconds:.2g} s"
+    if seconds >= 99:
+        duration = f"{seconds / 60:,.1f} min"
+    links = f"{link['mbit']:g} Mbit/s and {link['rtt_ms']:g} ms (--mbit, --rtt-ms)"
+    return [("time", f"about {duration} per round at {links}, plus training and evaluation")]
 
 
 def _format_rows(rows: list[tuple[str, str]]) -> list[str]:

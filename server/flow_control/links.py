@@ -5,6 +5,7 @@ The server times uploads. Downloads end in the receiver's buffers, so sites time
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -53,6 +54,13 @@ class LinkMonitor:
     def list_throughputs(self, site: str, direction: Direction) -> list[float]:
         """Return the bytes per second of a site's latest transfers, oldest first."""
         return list(self._throughputs.get((site, direction), ()))
+
+    def get_round_trip(self, site: str) -> float | None:
+        """Return the shortest time between the request for an upload's chunks and the first one, if there was any."""
+        seconds = self._timers[site].latency_seconds
+        if math.isinf(seconds):
+            return None
+        return seconds
 
     def map_latest(self) -> dict[tuple[str, Direction], float]:
         """Return the bytes per second of the latest transfer of each site and direction that has been measured."""

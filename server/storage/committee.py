@@ -13,7 +13,7 @@ from functools import lru_cache
 
 from ...core.clock import Clock
 from ...errors import InvalidUpdate, NotFound
-from ...privacy.committee.protocol.descriptor import RoundDescriptor
+from ...privacy.committee.protocol.descriptor import RoundDescriptor, Stage
 from ...privacy.committee.protocol.header import ContributionHeader
 from ...protos.messages import Phase, Work
 from .audit_log import append_event
@@ -39,7 +39,7 @@ class CommitteeStage:
         uploads: The header of each upload that the committee computes on, by site, or None while they are collected.
         num_rejected: Number of further uploads that were invalid when ``uploads`` was fixed.
         ranged: The sites whose updates determined the quantisation ranges, once these are known.
-        version: ``CommitteeJob.version`` of the stage's jobs.
+        version: The lowest ``CommitteeJob.version`` of the stage's jobs.
         range_attempt: How often the first stage has been repeated.
     """
 
@@ -51,6 +51,12 @@ class CommitteeStage:
     ranged: frozenset[str]
     version: int
     range_attempt: int
+
+    def list_in_range(self, sites: Collection[str]) -> Collection[str]:
+        """Return those of the contributing sites whose updates the ranges allow for."""
+        if self.descriptor.stage is Stage.RANGES or self.descriptor.has_public_ranges:
+            return sites
+        return self.ranged.intersection(sites)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,10 +12,12 @@ from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.ledger.entries import Charge
 from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.plan import Plan
+from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import operations
 from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run
+from foedus.server.protection.committee import substitution
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -39,6 +41,13 @@ async def submit_signed(world, **keys):
 
 async def test_four_strict_sites_withstand_the_informed_attacker(tmp_path, monkeypatch):
     monkeypatch.setattr(committee_task, "ENTRY", f"{tuning_site.ENTRY}_unequal")
+    stages, run_job = [], substitution.run_job
+
+    def record(fed, job, *arguments):
+        stages.append(job.descriptor.stage)
+        return run_job(fed, job, *arguments)
+
+    monkeypatch.setattr(substitution, "run_job", record)
     async with Consortium(tmp_path) as world:
         await world.set_up(4, range(4), arguments={2: {"attacks": True}}, policies=dict.fromkeys(range(4), STRICT))
         run = await submit_signed(world)
@@ -47,6 +56,8 @@ async def test_four_strict_sites_withstand_the_informed_attacker(tmp_path, monke
         plan = world.fed.runs.find(run).plan
         assert (plan.protection, plan.aggregator.name) == ("committee", "agreement")
         assert not world.notices(run).keys() & {"signature_mismatch", "rule_on_weights", "committee_zero_result"}
+        assert stages == [Stage.RANGES, *[Stage.UPDATE] * 6]  # the noise level is known from round 2 on
+        assert not world.notices(run).keys() & {"committee_rounding", "committee_joined_late", "committee_failed"}
         parts = world.parts(run, 2)
         assert min(parts, key=lambda site: parts[site].weight) == "s2"
         for home in world.homes.values():

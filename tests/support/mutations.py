@@ -344,6 +344,19 @@ MUTATIONS = {
     "committee-downgrade": Mutation(
         "checks.require_unchecked_round", "test_claim_of_an_old_release_does_not_strip_a_strict_site"
     ),
+    "unchecked-noise-step": Mutation(
+        "checks.require_same_work",
+        "test_descriptor_must_name_the_sites_own_work",
+        "find_noise_step(assignment)",
+        "descriptor.noise_step",
+    ),
+    "chosen-public-ranges": Mutation("RoundDescriptor._validate_noise", "test_the_server_cannot_choose_public_ranges"),
+    "clamped-to-public-ranges": Mutation(
+        "contribution.contribute",
+        "test_an_update_beyond_a_public_range_is_not_sent",
+        "descriptor.has_public_ranges",
+        "False",
+    ),
     "unnoised-extras": Mutation(
         "checks.require_same_work", "test_descriptor_must_name_the_sites_own_work", "extra.noised and", "True and"
     ),

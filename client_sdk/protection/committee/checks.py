@@ -8,6 +8,7 @@ from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout, list_uploads
 from ....errors import SiteVeto
 from ....models.layout import Layout
+from ....planning.noise_step import find_noise_step
 from ....privacy.committee.limits import (
     count_fewest_sites,
     count_tolerated,
@@ -48,6 +49,8 @@ def require_same_work(descriptor: RoundDescriptor, assignment: Assignment, layou
         ("model architecture", descriptor.matches(layout, sent) and layout.digest == assignment.layout_sha256),
         ("training configuration", descriptor.training_digest.hex() == training_sha256(assignment)),
         ("treatment of buffers", not (assignment.local_buffers and len(descriptor.buffer_sizes) > len(sent.extras))),
+        ("noise level", descriptor.noise_step in (None, find_noise_step(assignment))),
+        ("range of buffers", not (descriptor.has_public_ranges and len(descriptor.buffer_sizes) > len(sent.extras))),
         ("coordinator", bool(descriptor.staleness) == bool(assignment.staleness)),
     ):
         if not matches:

@@ -34,9 +34,9 @@ from . import checks
 from .contributor import build_contribution_header, share_update
 
 PAYLOAD = (
-    f"this site's update in {quantise.TRAINABLE_BITS} bits per value ({quantise.DISTANCE_BITS} under a distance rule) "
-    f"and its floating-point buffers and extra vectors in {quantise.BUFFER_BITS}, masked with one seed per candidate; "
-    "each candidate can decrypt all seeds but one"
+    f"this site's update in {quantise.TRAINABLE_BITS} bits per value ({quantise.DISTANCE_BITS} under a distance rule, "
+    f"up to {quantise.PUBLIC_BITS} with automatic DP-SGD settings) and its floating-point buffers and extra vectors in "
+    f"{quantise.BUFFER_BITS}, masked with one seed per candidate; each candidate can decrypt all seeds but one"
 )
 _RANGES = "the largest magnitude in each tensor, rounded up to a power of two and masked like the update"
 

@@ -60,7 +60,7 @@ def contribute(
         limits: See ``ContributionHeader.limits``.
 
     Raises:
-        InvalidUpdate: A value is not finite, or values are missing.
+        InvalidUpdate: A value is not finite or exceeds a public range, or values are missing.
         PolicyRefused: Fewer than four candidates are allowed, or the descriptor does not admit this site.
     """
     site = site_id(signer.public_key().public_bytes_raw())
@@ -81,6 +81,12 @@ def contribute(
         out.write(words.data)
         digest.update(words.data)
         num_saturated += saturated
+    if num_saturated and descriptor.has_public_ranges:
+        # Nothing bounds the number of sites that exceed such ranges, and clamped values would hide no other update.
+        raise InvalidUpdate(
+            f"{num_saturated} values of the update exceed the range that follows from the noise of DP-SGD",
+            hint="check that only the optimizer changes the model's parameters",
+        )
     return Contribution(create_header(descriptor, signer, digest.digest(), seeds, accepted, limits), num_saturated)
 
 
@@ -98,7 +104,7 @@ def _encode(
     parts = []
     for tensors in descriptor.group_slices:
         blocks = _read_blocks(read, sum(trainable[: tensors.start]), trainable[tensors], discount)
-        parts.append((blocks, descriptor.exponents[tensors], descriptor.trainable_bits))
+        parts.append((blocks, descriptor.exponents[tensors], descriptor.count_bits(tensors)))
     parts.append((buffer_blocks, descriptor.exponents[len(trainable) :], BUFFER_BITS))
     for blocks, exponents, bits in parts:
         steps_T = compute_steps(exponents, bits)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum
 from functools import cached_property
 from itertools import accumulate, pairwise
@@ -33,9 +33,20 @@ from ..limits import DISTANCE_RULES, find_unsupported, is_weighted, opens_norms
 from ..roster import MAX_CANDIDATES, NUM_MEMBERS, CommitteeRoster
 from ..upload_limits import MAX_UPLOADS as MAX_UPLOADS
 from .encoding import LABEL, decoding, encode_blob, read_blob, read_count
-from .quantise import MAX_DISTANCE_WEIGHT, MAX_EXPONENT, MIN_EXPONENT, count_trainable_bits, sum_distance_weights
+from .quantise import (
+    MAX_DISTANCE_WEIGHT,
+    MAX_EXPONENT,
+    MAX_PUBLIC_VALUES,
+    MIN_EXPONENT,
+    PUBLIC_BITS,
+    PUBLIC_EXTRAS_EXPONENT,
+    count_noisy_bits,
+    count_trainable_bits,
+    sum_distance_weights,
+)
 
 VERSION: Final = 1
+NOISY_VERSION: Final = 2  # of a descriptor with ``noise_step``
 MIN_UPLOADS: Final = 2
 MAX_GROUPS: Final = 3
 MAX_SCORE: Final = 1e12
@@ -68,6 +79,8 @@ class RoundDescriptor:
         groups: For the rule "agreement", the number of trainable tensors in each group (see ``group_tensors``).
         scores: For that rule, (site id, score from earlier rounds), sorted by id. Other sites have the score 0. Nobody
             can verify them, so no privacy claim depends on them.
+        noise_step: If set, DP-SGD's noise makes steps below 2^noise_step useless, so trainable values get fewer bits.
+        has_public_ranges: Whether the exponents follow from ``noise_step``, so that the round has no stage RANGES.
 
     Raises:
         ConfigError: A field is out of range, or the committee cannot evaluate the aggregator.
@@ -90,6 +103,8 @@ class RoundDescriptor:
     staleness: tuple[tuple[bytes, int], ...] = ()
     groups: tuple[int, ...] = ()
     scores: tuple[tuple[bytes, float], ...] = ()
+    noise_step: int | None = None
+    has_public_ranges: bool = False
 
     def __post_init__(self) -> None:
         digests = (self.model_digest, self.layout_digest, self.training_digest, self.roster_digest)
@@ -117,6 +132,21 @@ class RoundDescriptor:
         aggregator_for(self.aggregator)
         self._validate_exponents()
         self._validate_agreement()
+        self._validate_noise()
+
+    def _validate_noise(self) -> None:
+        if self.noise_step is not None and not MIN_EXPONENT <= self.noise_step <= 0:
+            raise ConfigError(f"a round descriptor needs a noise step from {MIN_EXPONENT} to 0")
+        if not self.has_public_ranges:
+            return
+        if not self.allows_public_ranges:
+            raise ConfigError(f"public ranges need a noise step and at most {MAX_PUBLIC_VALUES} trainable values")
+        if self.exponents != self._list_public_exponents():
+            raise ConfigError("the round descriptor's public ranges do not follow from its noise step")
+
+    def _list_public_exponents(self) -> tuple[int, ...]:
+        trainable = (self.noise_step or 0) + PUBLIC_BITS - 1
+        return (trainable,) * len(self.trainable_sizes) + (PUBLIC_EXTRAS_EXPONENT,) * len(self.buffer_sizes)
 
     def _validate_agreement(self) -> None:
         if self.aggregator.name != AGREEMENT:
@@ -158,9 +188,21 @@ class RoundDescriptor:
         return tuple(tensors for tensors in slices if sum(self.trainable_sizes[tensors]))
 
     @property
-    def trainable_bits(self) -> int:
-        """Width of a quantised trainable value."""
-        return count_trainable_bits(self.uses_distances)
+    def allows_public_ranges(self) -> bool:
+        """Whether ``with_public_ranges`` is possible."""
+        return self.noise_step is not None and sum(self.trainable_sizes) <= MAX_PUBLIC_VALUES
+
+    def with_public_ranges(self) -> RoundDescriptor:
+        """Return the descriptor of stage UPDATE of a round without stage RANGES."""
+        return replace(self, stage=Stage.UPDATE, exponents=self._list_public_exponents(), has_public_ranges=True)
+
+    def count_bits(self, group: slice) -> int:
+        """Return the width of a quantised value in one of ``group_slices``."""
+        if self.has_public_ranges:
+            return PUBLIC_BITS
+        if self.noise_step is None or self.exponents is None:
+            return count_trainable_bits(self.uses_distances)
+        return count_noisy_bits(self.exponents[group], self.noise_step, self.uses_distances)
 
     @property
     def uses_distances(self) -> bool:
@@ -194,7 +236,7 @@ class RoundDescriptor:
         digests = self.model_digest + self.layout_digest + self.training_digest
         parts = (self.trainable_sizes, self.buffer_sizes)
         sizes = b"".join(encode_list(encode_uint(size, 8) for size in part) for part in parts)
-        rule = encode_blob(_encode_aggregator(self.aggregator))
+        rule = encode_blob(_encode_aggregator(self.aggregator)) + self._encode_noise()
         return hashlib.sha256(LABEL + b"work\0" + names + digests + sizes + rule).digest()
 
     def discount(self, site: bytes) -> float | None:
@@ -233,9 +275,10 @@ class RoundDescriptor:
     def to_bytes(self) -> bytes:
         """Encode a version byte and the fields in order. The aggregator is canonical JSON without default values."""
         exponents = self.exponents or ()
+        version = VERSION if self.noise_step is None else NOISY_VERSION
         return b"".join(
             (
-                encode_uint(VERSION, 1) + encode_text(self.federation) + encode_text(self.run),
+                encode_uint(version, 1) + self._encode_noise() + encode_text(self.federation) + encode_text(self.run),
                 encode_uint(self.round, 8) + encode_uint(self.stage, 1),
                 self.model_digest + self.layout_digest + self.training_digest + self.roster_digest,
                 encode_list(encode_uint(size, 8) for size in self.trainable_sizes),
@@ -248,6 +291,11 @@ class RoundDescriptor:
             )
         )
 
+    def _encode_noise(self) -> bytes:
+        if self.noise_step is None:
+            return b""
+        return struct.pack(">h?", self.noise_step, self.has_public_ranges)
+
     def _encode_agreement(self) -> bytes:
         """Other rules omit these fields, so that earlier releases can read their descriptors."""
         if not self.groups:
@@ -259,9 +307,14 @@ class RoundDescriptor:
     def from_bytes(data: bytes) -> RoundDescriptor:
         """Decode a descriptor without verifying it, or raise ``ProtocolError``."""
         with decoding(data, "a round descriptor", MAX_DESCRIPTOR_BYTES) as reader:
-            if (version := reader.number(1)) != VERSION:
-                raise ValueError(f"it has version {version}, expected {VERSION}; upgrade foedus")
+            version, noise_step, has_public_ranges = reader.number(1), None, False
+            if version == NOISY_VERSION:
+                noise_step, has_public_ranges = struct.unpack(">h?", reader.take(3))
+            elif version != VERSION:
+                raise ValueError(f"it has version {version}, expected {VERSION} or {NOISY_VERSION}; upgrade foedus")
             descriptor = RoundDescriptor(
+                noise_step=noise_step,
+                has_public_ranges=has_public_ranges,
                 federation=reader.text(),
                 run=reader.text(),
                 round=reader.number(8),

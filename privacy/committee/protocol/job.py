@@ -78,7 +78,9 @@ class CommitteeJob:
 
     @property
     def needs_ranges(self) -> bool:
-        """Whether the members must confirm the descriptor's ranges."""
+        """Whether the members must confirm the descriptor's ranges. Each site checks public ones itself."""
+        if self.descriptor.has_public_ranges:
+            return False
         return self.is_checked and self.descriptor.stage is Stage.UPDATE
 
     @property

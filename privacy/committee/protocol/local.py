@@ -28,12 +28,13 @@ from ...peers.records import PeerRecord, sign_peer_record
 from ...secagg.crypto.keys import generate_secret, public_key
 from ...secagg.crypto.roster import create_roster
 from ..mpc.channel import Channel, Stopped
+from ..network import TYPICAL_LINK, SiteLink
 from ..roster import NUM_MEMBERS, Candidate, create_committee_roster
 from ..upload_limits import UploadLimits
 from .contribution import contribute
 from .descriptor import RoundDescriptor, Stage, group_tensors, tensor_sizes
 from .header import ContributionHeader
-from .job import NONCE_BYTES, CommitteeJob
+from .job import NONCE_BYTES, WIDE_AREA_VERSION, CommitteeJob
 from .member import MemberKeys, MemberLocks, run_member
 from .output import CommitteeAggregate, combine_ranges, combine_update
 from .ranges import Ranges
@@ -128,7 +129,7 @@ class JobRun:
 class LocalCommittee:
     """The keys, rosters, uploads and locks of a federation whose first parties are the candidates."""
 
-    def __init__(self, num_sites: int, num_candidates: int = NUM_MEMBERS) -> None:
+    def __init__(self, num_sites: int, num_candidates: int = NUM_MEMBERS, link: SiteLink = TYPICAL_LINK) -> None:
         operator = Ed25519PrivateKey.generate()
         self.signers = [Ed25519PrivateKey.generate() for _ in range(max(num_sites, num_candidates))]
         keys = tuple(signer.public_key().public_bytes_raw() for signer in self.signers)
@@ -143,7 +144,7 @@ class LocalCommittee:
         self.uploads: dict[bytes, bytes] = {}
         self.locks: dict[tuple[int, int, int], MemoryLock] = {}  # by candidate, round and slot
         self.ranges: dict[tuple[int, int, int], MemoryLock] = {}
-        self._num_sites = num_sites
+        self._num_sites, self._link = num_sites, link
 
     def describe(self, aggregator: AggregatorPlan, layout: Layout) -> RoundDescriptor:
         """Return the descriptor of stage RANGES of round 0, which requires all sites."""
@@ -191,6 +192,8 @@ class LocalCommittee:
             members=tuple(members),
             nonce=os.urandom(NONCE_BYTES),
             headers=tuple(headers),
+            version=WIDE_AREA_VERSION,
+            step_bytes=self._link.step_bytes,
         )
 
     def run(self, job: CommitteeJob, wrap: WrapChannel = lambda _, channel: channel) -> JobRun:

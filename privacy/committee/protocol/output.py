@@ -114,10 +114,15 @@ def combine_update(
     if selection.integers != agreed.weights:
         raise blame(job, range(NUM_MEMBERS), "the server computes other weights than the members: install one release")
     trainable, buffers = descriptor.trainable_sizes, descriptor.buffer_sizes
-    exponents, bits = descriptor.exponents[: len(trainable)], descriptor.trainable_bits
-    estimate = RoundingEstimate(compute_steps(exponents, bits), *max(map(_describe_noise, selection.trainable)))
+    exponents, steps_T = descriptor.exponents[: len(trainable)], np.zeros(len(trainable))
+    for tensors in descriptor.group_slices:
+        steps_T[tensors] = compute_steps(exponents[tensors], descriptor.count_bits(tensors))
+    if descriptor.noise_step is not None:  # such errors vanish in the noise
+        steps_T[steps_T <= 2.0**descriptor.noise_step] = 0
+    estimate = RoundingEstimate(steps_T, *max(map(_describe_noise, selection.trainable)))
     with _open_verified(job, reports, open_output) as files:
         for tensors, circuit in zip(descriptor.group_slices, selection.trainable, strict=True):
+            bits = descriptor.count_bits(tensors)
             for mean_C, counts_T in _decode(files, trainable[tensors], exponents[tensors], bits, circuit):
                 out.write(mean_C.data)
                 estimate.add(mean_C, np.pad(counts_T, (tensors.start, len(trainable) - tensors.stop)))
@@ -135,7 +140,7 @@ def combine_update(
     floor = MIN_EXPONENT + MAX_HEADROOM  # the widest range of a tensor that is zero at all but f sites
     if descriptor.uses_distances and estimate.norm:
         floor = max(floor, smallest_exponent(trainable, exponents))
-    zeroed = tuple(t for t in estimate.list_zero() if exponents[t] > floor)
+    zeroed = tuple(t for t in estimate.list_zero() if steps_T[t] and exponents[t] > floor)
     return CommitteeAggregate(
         decision, agreed.dropped, estimate.norm, estimate.list_errors(), selection.is_capped, zeroed
     )

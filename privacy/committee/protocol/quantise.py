@@ -24,12 +24,22 @@ MIN_EXPONENT: Final = -127  # of an all-zero tensor
 MAX_EXPONENT: Final = 128  # 2^128 exceeds every float32
 # Weights up to this total keep a weighted sum of squared differences below 2^64.
 MAX_DISTANCE_WEIGHT: Final = 1 << 64 - 2 * DISTANCE_BITS
+# Public ranges must leave room for any signal. That many bits pay off, and fit a distance, only in a small model.
+PUBLIC_BITS: Final = 24
+MAX_PUBLIC_VALUES: Final = 1 << 15
+PUBLIC_EXTRAS_EXPONENT: Final = 10
+_MIN_BITS: Final = 2
 _FLOAT32_MAX: Final = float(np.finfo(np.float32).max)
 
 
 def count_trainable_bits(uses_distances: bool) -> int:
     """Return the width of a quantised trainable value."""
     return DISTANCE_BITS if uses_distances else TRAINABLE_BITS
+
+
+def count_noisy_bits(exponents: Sequence[int], noise_step: int, uses_distances: bool) -> int:
+    """Return the width at which the widest of these ranges has the step 2^noise_step, but at most the usual width."""
+    return min(max(max(exponents) - noise_step + 1, _MIN_BITS), count_trainable_bits(uses_distances))
 
 
 def encode_magnitude(magnitude: float) -> int:

@@ -13,7 +13,7 @@ from ...secagg.crypto.encoding import DIGEST_BYTES, SITE_ID_BYTES, encode_uint
 from .descriptor import RoundDescriptor
 from .encoding import LABEL
 from .job import CommitteeJob
-from .quantise import CODE_BITS, MAX_HEADROOM, MIN_EXPONENT, choose_exponent, raise_to_floor
+from .quantise import CODE_BITS, MAX_HEADROOM, MIN_EXPONENT, choose_exponent, count_noisy_bits, raise_to_floor
 
 RANGE_BITS: Final = CODE_BITS + MAX_HEADROOM + 1
 _COARSE_BITS: Final = 8
@@ -47,7 +47,7 @@ def decode_ranges(descriptor: RoundDescriptor, results: Sequence[int], dropped: 
         choose_exponent(code, excess, size, descriptor.uses_distances, descriptor.is_weighted)
         for code, excess, size in zip(codes, excesses, sizes, strict=True)
     )
-    exponents = wanted
+    exponents = wanted = _raise_to_noise(descriptor, wanted)
     if descriptor.uses_distances:
         exponents = raise_to_floor(descriptor.trainable_sizes, wanted[:num_trainable]) + wanted[num_trainable:]
 
@@ -58,6 +58,17 @@ def decode_ranges(descriptor: RoundDescriptor, results: Sequence[int], dropped: 
     tensors = [t for t, size in enumerate(sizes) if size]
     coarse = tuple(t for t in tensors if codes[t] and exponents[t] - wanted[t] > _COARSE_BITS)
     return Ranges(exponents, tuple(filter(is_saturated, tensors)), coarse, dropped)
+
+
+def _raise_to_noise(descriptor: RoundDescriptor, exponents: tuple[int, ...]) -> tuple[int, ...]:
+    """Widen the ranges whose steps, at the width of their group, would be finer than the noise needs."""
+    if descriptor.noise_step is None:
+        return exponents
+    raised = list(exponents)
+    for group in descriptor.group_slices:
+        bits = count_noisy_bits(exponents[group], descriptor.noise_step, descriptor.uses_distances)
+        raised[group] = [max(exponent, descriptor.noise_step + bits - 1) for exponent in exponents[group]]
+    return tuple(raised)
 
 
 def encode_ranges_record(descriptor: RoundDescriptor, exponents: Sequence[int], sites: Collection[bytes]) -> bytes:

@@ -24,7 +24,7 @@ from ...secagg.parameters.descriptor import FRESH_WEIGHT
 from .descriptor import RoundDescriptor
 from .header import ContributionHeader
 from .job import CommitteeJob
-from .quantise import DISTANCE_BITS, smallest_exponent
+from .quantise import smallest_exponent
 from .weights import IntegerWeights, cap_weights, round_weights
 
 Circuit: TypeAlias = Coordinatewise | IntegerWeights
@@ -84,7 +84,8 @@ def _decode_distances(descriptor: RoundDescriptor, count: int, distances: Sequen
         floor = smallest_exponent(descriptor.trainable_sizes[tensors], descriptor.exponents[tensors])
         squared_PP = np.zeros((count + 1, count + 1))
         squared_PP[np.triu_indices(count + descriptor.uses_norms, 1)] = opened
-        geometries.append(Geometry(np.ldexp(squared_PP + squared_PP.T, 2 * (floor - DISTANCE_BITS + 1))))
+        step = floor - descriptor.count_bits(tensors) + 1
+        geometries.append(Geometry(np.ldexp(squared_PP + squared_PP.T, 2 * step)))
     return geometries
 
 

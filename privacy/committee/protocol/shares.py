@@ -46,7 +46,7 @@ def list_parts(descriptor: RoundDescriptor) -> tuple[Part, ...]:
         return (Part(0, len(descriptor.sizes), CODE_BITS),)
     parts, offset = [], 0
     for tensors in descriptor.group_slices:
-        parts.append(Part(offset, sum(descriptor.trainable_sizes[tensors]), descriptor.trainable_bits))
+        parts.append(Part(offset, sum(descriptor.trainable_sizes[tensors]), descriptor.count_bits(tensors)))
         offset = parts[-1].end
     return (*parts, Part(offset, sum(descriptor.buffer_sizes), BUFFER_BITS))
 

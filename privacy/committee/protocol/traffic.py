@@ -1,22 +1,30 @@
-"""Estimates of a round's traffic, without hashes, headers and framing."""
+"""Estimates of a round's traffic, without hashes, headers and framing, and of the time of the members' exchange."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Final
 
 import numpy as np
 
 from ....aggregators.decision import Coordinatewise, Middle
 from ....aggregators.geometry import Geometry
 from ....aggregators.registry import aggregator_for
-from ....plan import AggregatorPlan
-from ..limits import DISTANCE_RULES, is_weighted, opens_norms
-from ..mpc.evaluate import count_kept, estimate_distance_bytes, estimate_sum_bytes, estimate_weighted_bytes, sum_width
+from ....plan import AGREEMENT, AggregatorPlan
+from ..limits import DISTANCE_RULES, count_tolerated, is_weighted, opens_norms
+from ..mpc.chunked_distances import list_chunks
+from ..mpc.circuits import count_kept, sum_width
 from ..mpc.planes import packed_bytes
+from ..mpc.schedule import MESSAGE_COST_BYTES, Cost, Schedule, Scheduler, list_batches
 from ..mpc.weighted import count_units
-from .quantise import BUFFER_BITS, CODE_BITS, DISTANCE_BITS, count_trainable_bits
+from ..network import TYPICAL_LINK, SiteLink
+from .quantise import BUFFER_BITS, CODE_BITS, MAX_HEADROOM, MAX_PUBLIC_VALUES, PUBLIC_BITS, count_trainable_bits
 from .selection import Circuit, decide
 from .weights import IntegerWeights, round_weights
+
+_CONTROL_STEPS: Final = 4  # of a job: votes, confirmation, repair and end
+_TYPICAL_NOISY_BITS: Final = 9
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,43 +36,95 @@ class Traffic:
         member_download: The uploads, which each member fetches from the server.
         member_sent: Sent by the busiest member to the other three. A member receives about as much.
         member_output: Sent by each member to the server.
+        exchange_seconds: The time from the members' first to their last message, summed over the stages.
     """
 
     site_upload: int
     member_download: int
     member_sent: int
     member_output: int
+    exchange_seconds: float
+    num_stages: int
 
 
 def estimate_traffic(
-    aggregator: AggregatorPlan, num_sites: int, num_values: int, num_buffers: int = 0, num_tensors: int = 1
+    aggregator: AggregatorPlan,
+    num_sites: int,
+    num_values: int,
+    num_buffers: int = 0,
+    num_tensors: int = 1,
+    *,
+    groups: Sequence[int] = (),
+    link: SiteLink = TYPICAL_LINK,
+    has_noise_step: bool = False,
 ) -> Traffic:
-    """Estimate one round without failures. The members' traffic omits stage RANGES, which is small.
+    """Estimate one round without failures.
 
-    A weighted rule is assumed to give every site another weight. Equal weights cost less.
-
-    ``num_buffers`` counts the uploaded values, as in ``RoundDescriptor.buffer_sizes``.
+    Args:
+        num_buffers: The uploaded values, as in ``RoundDescriptor.buffer_sizes``.
+        groups: The number of values in each group of trainable tensors, if the rule has groups.
 
     Raises:
         TooFewUpdates: The rule needs more sites.
     """
-    circuits = _choose_circuits(aggregator, num_sites)
-    upload, sent, output = packed_bytes(num_tensors, CODE_BITS), 0, 0
-    if uses_distances := aggregator.name in DISTANCE_RULES:
-        sent += estimate_distance_bytes(num_values, DISTANCE_BITS, num_sites + opens_norms(aggregator))
-    widths = (count_trainable_bits(uses_distances), BUFFER_BITS)
-    for count, bits, circuit in zip((num_values, num_buffers), widths, circuits, strict=True):
-        if not count:
-            continue
-        if isinstance(circuit, IntegerWeights):
-            sent += estimate_weighted_bytes(count, bits, circuit.integers, after_distances=uses_distances)
-            num_added = count_units(circuit.integers)
-        else:
-            sent += estimate_sum_bytes(count, bits, len(circuit.taken), circuit.statistic)
-            num_added = count_kept(circuit.statistic, len(circuit.taken))
-        upload += packed_bytes(count, bits)
-        output += packed_bytes(count, sum_width(bits, num_added))
-    return Traffic(upload, num_sites * upload, sent, output)
+    uses_distances, step_bytes = aggregator.name in DISTANCE_RULES, link.step_bytes
+    groups = [size for size in groups or [num_values] if size]
+    bits, num_stages = count_trainable_bits(uses_distances), 2
+    if has_noise_step and num_values <= MAX_PUBLIC_VALUES:
+        bits, num_stages = PUBLIC_BITS, 1
+    elif has_noise_step:
+        bits = _TYPICAL_NOISY_BITS
+    upload, output, costs, converted = 0, 0, [], []
+    if num_stages == 2:
+        ranges = Scheduler(num_tensors, CODE_BITS, num_sites, step_bytes)
+        costs.append(ranges.schedule_range(count_tolerated(aggregator, num_sites), MAX_HEADROOM).cost)
+        upload += packed_bytes(num_tensors, CODE_BITS)
+    if uses_distances:
+        has_origin = opens_norms(aggregator)
+        num_rows = num_sites + has_origin
+        for size in groups:
+            chunks = list_chunks([size], [0], num_rows)
+            converted.append(
+                Scheduler(size, bits, num_rows, step_bytes).schedule_distances(chunks, has_origin=has_origin)
+            )
+        costs += _join(converted, list_batches(groups, num_rows, step_bytes))
+    trainable, buffers = _choose_circuits(aggregator, num_sites)
+    sums, largest = [], groups.index(max(groups))
+    parts = [*((size, bits, trainable) for size in groups), (num_buffers, BUFFER_BITS, buffers)]
+    for index, (size, width, circuit) in enumerate(parts):
+        has_halves = uses_distances and index == largest and converted[index].uses_halves
+        schedule, num_added = _schedule_circuit(circuit, size, width, step_bytes, has_halves)
+        sums.append(schedule)
+        upload += packed_bytes(size, width)
+        output += packed_bytes(size, sum_width(width, num_added))
+    costs += _join(sums, list_batches([*groups, num_buffers], num_sites, step_bytes))
+    # Opening the ranges and comparing the weights take one more step each.
+    num_steps = num_stages * _CONTROL_STEPS + (num_stages - 1) + is_weighted(aggregator)
+    time = sum(cost.time for cost in costs) + num_steps * (step_bytes + MESSAGE_COST_BYTES)
+    return Traffic(
+        upload, num_sites * upload, sum(cost.sent for cost in costs), output, time / link.member_rate, num_stages
+    )
+
+
+def _schedule_circuit(
+    circuit: Circuit, size: int, width: int, step_bytes: int, has_halves: bool
+) -> tuple[Schedule, int]:
+    """Return a circuit's schedule, and the number of rows whose sum is as wide as its result."""
+    if isinstance(circuit, IntegerWeights):
+        scheduler = Scheduler(size, width, len(circuit.integers), step_bytes)
+        return scheduler.schedule_weighted(circuit.integers, has_halves=has_halves), count_units(circuit.integers)
+    schedule = Scheduler(size, width, len(circuit.taken), step_bytes).schedule_sum(circuit.statistic)
+    return schedule, count_kept(circuit.statistic, len(circuit.taken))
+
+
+def _join(schedules: Sequence[Schedule], batches: Sequence[Sequence[int]]) -> list[Cost]:
+    """Return each batch's cost. Its sections wait together, but share the link."""
+    joined = []
+    for batch in batches:
+        costs = [schedules[index].cost for index in batch]
+        sent = sum(cost.sent for cost in costs)
+        joined.append(Cost(sent, sent + max(cost.time - cost.sent for cost in costs)))
+    return joined
 
 
 def _choose_circuits(aggregator: AggregatorPlan, num_sites: int) -> tuple[Circuit, Circuit]:
@@ -75,5 +135,7 @@ def _choose_circuits(aggregator: AggregatorPlan, num_sites: int) -> tuple[Circui
         return selection.trainable[0], selection.buffers
     rule.require(num_sites)
     weights = round_weights(np.sqrt(np.linspace(0.3, 1, num_sites)))
+    if aggregator.name == AGREEMENT:  # most sites keep the full weight
+        weights = round_weights(np.append(np.ones(num_sites - 1), 0.7))
     median = Coordinatewise(Middle((num_sites - 1) // 2), tuple(range(num_sites)))
     return weights, weights if aggregator.f == 0 else median

@@ -2,6 +2,8 @@
 
     collect exponents -> compute ranges -> collect updates -> CLOSED -> compute the aggregate -> COMMITTED
 
+A round with public ranges starts with the updates.
+
 Each stage collects one contribution per site and then fixes its set of uploads. From then on only the committee can
 fail, and substitutes reuse the same uploads.
 
@@ -131,7 +133,7 @@ async def _collect_stage(
     num_rejected = _count_rejected(fed, round, stage)
     wanted = max(collection.quorum, round.quorum - num_rejected)
     uploads, excluded = _choose_uploads(fed, round, descriptor, contributions, wanted, collection.quorum)
-    unmet = find_unmet_limits(fed, stage, uploads, uploads if descriptor.stage is Stage.RANGES else stage.ranged)
+    unmet = find_unmet_limits(fed, stage, uploads, stage.list_in_range(uploads))
     if len(uploads) - len(unmet) < collection.quorum:
         is_cure = len(uploads) - len(find_unmet_limits(fed, stage, uploads, uploads)) >= collection.quorum
         if is_cure and (restarted := restart_ranges(fed, stage)):  # so that the sites that joined late count

@@ -93,7 +93,10 @@ class CommitteeProtection(ServerProtection):
         aggregate = await aggregate_by_committee(self.fed, round)
         uploads = stage.uploads or {}
         num_missing = stage.descriptor.min_updates - len(uploads) - stage.num_rejected
-        notices = (*check_ranged(uploads, stage.ranged), *check_missing(round.run.plan, uploads, num_missing))
+        notices = (
+            *check_ranged(uploads, stage.list_in_range(uploads)),
+            *check_missing(round.run.plan, uploads, num_missing),
+        )
         return replace(aggregate, notices=(*aggregate.notices, *notices))
 
     async def recover(self, run: Run, round: Round, error: FoedusError) -> Round:

@@ -8,25 +8,27 @@ from dataclasses import replace
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
 from ....plan import AggregatorPlan
+from ....planning.noise_step import find_noise_step, fits_public_ranges
 from ....privacy.committee.protocol.descriptor import MAX_UPLOADS, RoundDescriptor, Stage, group_tensors, tensor_sizes
 from ....privacy.committee.protocol.header import ContributionHeader
-from ....privacy.committee.protocol.job import CHECKED_VERSION, MAX_RANGE_ATTEMPTS, NUM_WITNESSES
+from ....privacy.committee.protocol.job import CHECKED_VERSION, MAX_RANGE_ATTEMPTS, NUM_WITNESSES, WIDE_AREA_VERSION
 from ....privacy.committee.protocol.suspects import choose_uploads
 from ....privacy.committee.roster import NUM_MEMBERS, Candidate
 from ....privacy.committee.upload_limits import Inputs
 from ....privacy.peers.records import SERVER_NAME, PeerRecord
 from ....privacy.secagg.crypto.signing import site_id
 from ....protos.config_digest import training_sha256
-from ....protos.messages import Phase
+from ....protos.messages import Assignment, Phase
 from ...federation import Federation
 from ...notices import record_notice
-from ...rounds.assignments import build_assignment
+from ...rounds.assignments import build_assignment, find_algorithm_state
 from ...rounds.buffer import weigh_by_staleness
 from ...rounds.site_scores import load_scores
 from ...storage.committee import CommitteeStage
 from ...storage.records import Notice, Round, Run
 from .candidates import find_record, list_records
 from .key_rotation import holds_key
+from .network import support_wide_area
 from .substitution import list_connected
 from .uploads import find_lowest_version, is_outdated
 
@@ -55,31 +57,50 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
     sent = shrink_layout(build_update_layout(run.plan.algorithm, layout), run.plan.upload_compression)
     trainable_sizes, buffer_sizes = tensor_sizes(sent, run.plan.aggregator)
     weights = weigh_by_staleness(fed, run, round)
+    assignment, noise_step = build_assignment(fed, run, round, Phase.TRAIN), None
+    if support_wide_area(fed, [*round.available, *(record.site for record in usable)]):
+        noise_step = find_noise_step(assignment)
     descriptor = RoundDescriptor(
         federation=fed.config.federation,
         run=run.id,
         round=round.number,
-        stage=stage.descriptor.stage if stage else Stage.RANGES,
+        stage=Stage.RANGES,
         model_digest=bytes.fromhex(round.base_sha256),
         layout_digest=bytes.fromhex(layout.digest),
-        training_digest=bytes.fromhex(training_sha256(build_assignment(fed, run, round, Phase.TRAIN))),
+        training_digest=bytes.fromhex(training_sha256(assignment)),
         roster_digest=committee.digest,
         trainable_sizes=trainable_sizes,
         buffer_sizes=buffer_sizes,
         aggregator=run.plan.aggregator,
         min_updates=round.quorum,
         candidates=usable,
-        exponents=stage.descriptor.exponents if stage else None,
+        noise_step=noise_step,
         staleness=tuple(sorted((site_id(keys[site]), weight) for site, weight in weights.items() if site in keys)),
         groups=group_tensors(layout, run.plan.aggregator),
         scores=_encode_scores(load_scores(fed, run, round.number), keys),
     )
+    if stage and not stage.descriptor.has_public_ranges:
+        descriptor = replace(descriptor, stage=stage.descriptor.stage, exponents=stage.descriptor.exponents)
+    elif len(buffer_sizes) == len(sent.extras):  # the noise says nothing about a model's own buffers
+        descriptor = _skip_ranges(fed, run, round, assignment, descriptor)
     text = f"Roster {committee.roster_version} names these committee candidates: {', '.join(committee.names)}."
     record_notice(fed, run.id, Notice(f"committee_roster_{committee.roster_version}", text, "info"))
     range_attempt = stage.range_attempt if stage else 0
     if stage and version == CHECKED_VERSION and _can_restart(stage) and not _can_confirm(stage, descriptor):
         descriptor, range_attempt = replace(descriptor, stage=Stage.RANGES, exponents=None), range_attempt + 1
     return fed.committee.open(descriptor, committee.roster_version, round.attempt, version, range_attempt)
+
+
+def _skip_ranges(
+    fed: Federation, run: Run, round: Round, assignment: Assignment, descriptor: RoundDescriptor
+) -> RoundDescriptor:
+    """Give the descriptor public ranges if the updates will fit them."""
+    if not descriptor.allows_public_ranges:
+        return descriptor
+    state = find_algorithm_state(fed, run, round)
+    if state is None or not fits_public_ranges(assignment, state.read()):
+        return descriptor
+    return descriptor.with_public_ranges()
 
 
 def _encode_scores(scores: Mapping[str, float], keys: Mapping[str, bytes]) -> tuple[tuple[bytes, float], ...]:
@@ -97,6 +118,8 @@ def restart_ranges(fed: Federation, stage: CommitteeStage) -> CommitteeStage | N
 
 
 def _can_restart(stage: CommitteeStage) -> bool:
+    if stage.descriptor.has_public_ranges:
+        return False
     return stage.descriptor.stage is Stage.UPDATE and stage.range_attempt + 1 < MAX_RANGE_ATTEMPTS
 
 
@@ -117,7 +140,7 @@ def _can_confirm(stage: CommitteeStage, descriptor: RoundDescriptor) -> bool:
 def _get_version(fed: Federation, record: PeerRecord) -> int | None:
     """Return the highest version of the protocol that a candidate runs, or None if it is offline."""
     if record.site == SERVER_NAME:
-        return CHECKED_VERSION
+        return WIDE_AREA_VERSION
     session = fed.sessions.get(record.site)
     return None if session is None else session.hello.committee_version
 
@@ -140,6 +163,14 @@ def _list_usable(
     return tuple(record for record in current if (_get_version(fed, record) or version) >= version)
 
 
+def _list_readers(fed: Federation, records: Sequence[PeerRecord], stage: CommitteeStage) -> tuple[PeerRecord, ...]:
+    """Return the candidates that can serve in an open stage."""
+    version = stage.version
+    if stage.descriptor.noise_step is not None:
+        version = WIDE_AREA_VERSION
+    return _list_usable(fed, records, version, stage.descriptor.aggregator)
+
+
 def _describe_unchecked(fed: Federation, records: Sequence[PeerRecord]) -> str:
     old = ", ".join(record.site for record in records if record not in _list_usable(fed, records, CHECKED_VERSION))
     return (
@@ -160,7 +191,7 @@ def renew_exchange_keys(fed: Federation, stage: CommitteeStage) -> CommitteeStag
     committee = fed.rosters.committee(stage.roster_version)
     if committee is None or not sum(same) < NUM_MEMBERS <= len(same):
         return None
-    records = _list_usable(fed, list_records(fed, committee, earlier), stage.version, stage.descriptor.aggregator)
+    records = _list_readers(fed, list_records(fed, committee, earlier), stage)
     descriptor = replace(stage.descriptor, candidates=records)
     return fed.committee.open(descriptor, stage.roster_version, stage.attempt, stage.version, stage.range_attempt)
 
@@ -168,11 +199,7 @@ def renew_exchange_keys(fed: Federation, stage: CommitteeStage) -> CommitteeStag
 def build_update_descriptor(fed: Federation, stage: CommitteeStage, exponents: tuple[int, ...]) -> RoundDescriptor:
     """Return the descriptor that follows a range stage. It adds the candidates that have connected since."""
     committee, earlier = fed.rosters.committee(stage.roster_version), stage.descriptor.candidates
-    records = (
-        _list_usable(fed, list_records(fed, committee, earlier), stage.version, stage.descriptor.aggregator)
-        if committee
-        else ()
-    )
+    records = _list_readers(fed, list_records(fed, committee, earlier), stage) if committee else ()
     candidates = records if len(records) >= NUM_MEMBERS else earlier
     return replace(stage.descriptor, stage=Stage.UPDATE, exponents=exponents, candidates=candidates)
 

@@ -19,7 +19,7 @@ from ....errors import Corrupt, QuorumNotMet
 from ....privacy.committee.protocol.admission import settle
 from ....privacy.committee.protocol.descriptor import RoundDescriptor
 from ....privacy.committee.protocol.header import ContributionHeader
-from ....privacy.committee.protocol.job import CHECKED_VERSION, NONCE_BYTES, WIDE_AREA_VERSION, CommitteeJob
+from ....privacy.committee.protocol.job import NONCE_BYTES, CommitteeJob
 from ....privacy.committee.protocol.report import MemberReport
 from ....privacy.committee.protocol.suspects import Failure, JobFailed, blame, choose_committee
 from ....privacy.committee.roster import NUM_MEMBERS
@@ -33,6 +33,7 @@ from .candidates import explain_absence, find_record, list_allowed
 from .jobs import run_job
 from .key_rotation import rotate_used_keys
 from .lost_members import CommitteeLost, describe_loss
+from .network import fit_to_network
 
 POLL_SECONDS = 1.0  # a revocation or a new roster changes no session
 
@@ -150,10 +151,10 @@ async def _run_committee(
         nonce=secrets.token_bytes(NONCE_BYTES),
         headers=tuple(stage.uploads.values()),
         num_rejected=stage.num_rejected,
-        version=_choose_job_version(fed, stage, members),
+        version=stage.version,
         range_attempt=stage.range_attempt,
     )
-    job = settle(job, locked)
+    job = settle(fit_to_network(fed, job), locked)
     files = {header.sha256.hex(): _find_upload(fed, descriptor, site) for site, header in stage.uploads.items()}
     names, what = [record.site for record in job.records], descriptor.stage.name.lower()
     fed.feed.publish("committee_started", run=run.id, round=descriptor.round, detail=f"{what}: {', '.join(names)}")
@@ -176,17 +177,6 @@ async def _run_committee(
     fed.committee.audit_job(descriptor, names, None)
     fed.runs.set_reason(run.id, "")
     return result
-
-
-def _choose_job_version(fed: Federation, stage: CommitteeStage, members: Sequence[int]) -> int:
-    """Return protocol 3 if the stage and all members allow it."""
-    if stage.version < CHECKED_VERSION:
-        return stage.version
-    for index in members:
-        session = fed.sessions.get(stage.descriptor.candidates[index].site)
-        if session is not None and session.hello.committee_version < WIDE_AREA_VERSION:
-            return stage.version
-    return WIDE_AREA_VERSION
 
 
 def _find_upload(fed: Federation, descriptor: RoundDescriptor, site: str) -> Path:

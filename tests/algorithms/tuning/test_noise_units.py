@@ -11,7 +11,10 @@ from foedus.algorithms.registry import algorithm_for
 from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.task import TrainingJob
 from foedus.plan import Plan
+from foedus.planning.assignments import plan_assignment
+from foedus.planning.noise_step import find_noise_step, find_upload_noise, fits_public_ranges
 from foedus.planning.resolver import resolve
+from foedus.protos.messages import Phase, Work
 
 VALUES = {"name": "t", "task": "t", "rounds": 6, "privacy": {"tune": "auto", "target_epsilon": 8}}
 SETTINGS = np.r_[0.3, 5.0, 2.0, 0.1, np.full(4, 7.0)].astype(np.float32)  # two clip norms and steps, and a centre
@@ -94,3 +97,24 @@ def test_a_bound_on_the_norm_still_refers_to_the_weights(keys):
     spec = resolve(make_plan(**keys), 5)
     assert "units" not in spec.plan.algorithm.options
     assert "rule_on_weights" in [one.code for one in spec.notices]
+
+
+def assign(plan, round=2):
+    return plan_assignment(plan, Work("r", round, Phase.TRAIN))
+
+
+@pytest.mark.parametrize(("round", "num_records"), [(2, 20), (6, 20), (6, 1500)])
+def test_the_committees_step_follows_the_real_noise(round, num_records):
+    plan = resolve(make_plan(protection="auto"), 5).plan
+    result, assignment = train_round(plan, num_records, round)[1], assign(plan, round)
+    noise = result.update_D.std()
+    assert 0.95 < noise / find_upload_noise(assignment) < 1.3
+    assert 0.01 < 2.0 ** find_noise_step(assignment) / 12**0.5 / noise < 0.04
+    assert fits_public_ranges(assignment, {"noise": result.extras["noise"][1:]})
+
+
+def test_the_committee_finds_ranges_unless_the_noise_gives_a_scale():
+    for plan in (make_plan("krum"), make_plan(training={"warmup_steps": 2})):
+        assert find_noise_step(assign(resolve(plan, 5).plan)) is None
+    assignment = assign(resolve(make_plan(), 5).plan)
+    assert not any(fits_public_ranges(assignment, state) for state in ({}, {"noise": [1e-5]}, {"noise": [50.0]}))

@@ -38,6 +38,7 @@ async def test_descriptor_must_name_the_sites_own_work(tmp_path):
         ("model architecture", {"layout_digest": other}),
         ("model architecture", {"trainable_sizes": (3, 700)}),
         ("training configuration", {"training_digest": other}),
+        ("noise level", {"noise_step": -3}),
     ]
     async with CommitteeSite(tmp_path).running() as site:
         for _ in ("before training", "before the upload"):

@@ -1,0 +1,70 @@
+"""The quantisation step that DP-SGD's noise allows a committee. The server and every site derive it separately."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from ..algorithms.interface import Vector
+from ..algorithms.tuning.algorithm import NOISE, AutoTune
+from ..algorithms.tuning.length import MAX_DOUBLINGS
+from ..privacy.committee.protocol.quantise import PUBLIC_BITS
+from ..protos.messages import Assignment
+from .learning_rate import learning_rate
+
+# Rounding then adds an error of at most 1 / (8 √12) = 3.6% of the noise to an upload.
+STEPS_PER_DEVIATION = 8
+_MAX_NOISE_LEVEL = 1.0  # of the median site; the public range of the extras has room for a thousand times more
+_POINTS = 256  # at which a round's part of the schedule is evaluated
+
+
+def find_noise_step(assignment: Assignment) -> int | None:
+    """Return the step as a power of two, or None if the noise in the uploads is not public."""
+    deviation = find_upload_noise(assignment)
+    if deviation is None:
+        return None
+    # Rounding first keeps machines whose logarithms differ in the last bit from disagreeing at a power of two.
+    return math.floor(round(math.log2(deviation / STEPS_PER_DEVIATION), 6))
+
+
+def find_upload_noise(assignment: Assignment) -> float | None:
+    """Return a lower bound on the deviation of the noise that every site adds to each value of its upload.
+
+    In the units "noise" of ``AutoTune``, all rounds together have the deviation 1 at the peak learning rate.
+    """
+    algorithm, training = assignment.algorithm, assignment.training
+    if algorithm is None or algorithm.name != AutoTune.name or algorithm.options.get("units") != "noise":
+        return None
+    if assignment.privacy is None or assignment.staleness or assignment.compression is not None:
+        return None
+    if training.optimizer != "sgd" or training.warmup_steps or training.max_seconds:  # they depend on the site
+        return None
+    num_rounds = max(1, assignment.rounds - 1)  # round 1 only measures
+    first, total = 0, _POINTS
+    if training.schedule_span == "run":
+        earlier = min(max(1, assignment.work.round - 1), num_rounds) - 1
+        first, total = earlier * _POINTS, num_rounds * _POINTS
+    # Schedules do not rise, so the ends of the intervals bound the rates of a site with any number of steps.
+    unit = training.model_copy(update={"learning_rate": 1.0})
+    squares = sum(learning_rate(unit, first + 1 + point, total) ** 2 for point in range(_POINTS))
+    return math.sqrt(squares / _POINTS / num_rounds) or None
+
+
+def fits_public_ranges(assignment: Assignment, state: Mapping[str, Vector]) -> bool:
+    """Return whether the longest update that clipping allows a site of median size fits the public ranges.
+
+    Args:
+        state: The state of ``AutoTune``, which is empty before the first measurement.
+    """
+    privacy, training = assignment.privacy, assignment.training
+    if NOISE not in state or privacy is None or not training.steps:
+        return False
+    level = float(state[NOISE][0])
+    if level > _MAX_NOISE_LEVEL:
+        return False
+    longest = training.steps / (1 - training.momentum) / level
+    if privacy.lengthens:
+        longest *= 2**MAX_DOUBLINGS
+    # The learning rate scales the update and its noise alike.
+    deviations = longest * math.sqrt(max(1, assignment.rounds - 1))
+    return deviations * 2 * STEPS_PER_DEVIATION <= 1 << PUBLIC_BITS - 1

@@ -1,0 +1,31 @@
+"""The speed of the network between the members, as the choice of circuits and the estimates of time use it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+MEMBER_BYTES_PER_SECOND: Final = 40e6  # about the rate at which one core computes and encrypts a member's messages
+HANDLING_SECONDS: Final = 0.002  # of a message at its sender, the relay and its receiver
+MAX_ROUND_TRIP_SECONDS: Final = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class SiteLink:
+    """A site's link to the server. A relayed message crosses two links, and so takes one round trip."""
+
+    bytes_per_second: float = 100e6 / 8
+    round_trip_seconds: float = 0.04
+
+    @property
+    def member_rate(self) -> float:
+        """The bytes per second that a member can send."""
+        return min(self.bytes_per_second, MEMBER_BYTES_PER_SECOND)
+
+    @property
+    def step_bytes(self) -> int:
+        """See ``CommitteeJob.step_bytes``."""
+        return round(self.member_rate * (min(self.round_trip_seconds, MAX_ROUND_TRIP_SECONDS) + HANDLING_SECONDS))
+
+
+TYPICAL_LINK: Final = SiteLink()
