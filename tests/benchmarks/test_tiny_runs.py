@@ -122,10 +122,10 @@ def test_files_are_measured_against_memory() -> None:
 
 def test_committee_rounds_are_measured_through_a_proxy() -> None:
     (row,) = rows(
-        "committee_network", "--sites", "3", "--values", "999", "--rounds", "1", "--round-trips", "9"
+        "wide_area", "--sites=3", "--mb=0.004", "--rounds=1", "--rtt-ms=9", "--tasks=transfer", "--modes=trimmed-mean"
     ).values()
-    assert row["jobs"] == 2
-    assert min(row["relayed_mb"], row["peak_mb"], row["server_peak_mb"]) > 0
+    assert (row["failed_jobs"], row["sessions"]) == (0, 3)
+    assert min(row["server_mb"], row["site_mb"], row["peak_mb"], row["predicted_seconds"]) > 0
 
 
 def test_compressed_runs_are_counted_on_the_wire() -> None:
