@@ -103,7 +103,7 @@ def assign(plan, round=2):
     return plan_assignment(plan, Work("r", round, Phase.TRAIN))
 
 
-@pytest.mark.parametrize(("round", "num_records"), [(2, 20), (6, 20), (6, 1500)])
+@pytest.mark.parametrize(("round", "num_records"), [(3, 20), (6, 20), (6, 1500)])
 def test_the_committees_step_follows_the_real_noise(round, num_records):
     plan = resolve(make_plan(protection="auto"), 5).plan
     result, assignment = train_round(plan, num_records, round)[1], assign(plan, round)
