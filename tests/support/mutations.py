@@ -81,6 +81,22 @@ MUTATIONS = {
         "host.endswith(PEER_SUFFIX)",
         "False",
     ),
+    "unbounded-replay-buffer": Mutation(
+        "ReplayBuffer.has_room", "test_withheld_acknowledgements_stop_the_sender_at_the_window", "WINDOW_BYTES", "1e99"
+    ),
+    "forged-acknowledgement": Mutation(
+        "ReplayBuffer._acknowledge",
+        "test_a_packet_with_impossible_numbers_is_refused",
+        "self._num_acknowledged <= count <= num_sent",
+        "True",
+    ),
+    "restarted-member-rejoins": Mutation(
+        "RunningJob.attach", "test_a_restarted_member_cannot_rejoin_its_job", "instance != member.instance", "False"
+    ),
+    "endless-reconnection": Mutation("jobs._drop_disconnected", "test_only_a_member_that_stays_disconnected_is_absent"),
+    "replaced-link-keeps-frames": Mutation(
+        "RunningJob._replace_pipe", "test_a_replaced_link_breaks_at_the_peer_and_keeps_no_frames", ".abort(", ".close("
+    ),
     "unattested-calls": Mutation(
         "AccessControl.require_attestation", "test_an_unattested_site_may_only_enrol_and_attest", "gate is None", "True"
     ),

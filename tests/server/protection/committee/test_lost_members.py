@@ -7,7 +7,7 @@ from committee_federation import make_plan
 from committee_task import assert_close, follow
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.v1 import operations_pb2
-from foedus.server.protection.committee import substitution
+from foedus.server.protection.committee import jobs, substitution
 from real_sites import sign_roster
 
 pytestmark = pytest.mark.slow
@@ -61,7 +61,8 @@ async def test_run_continues_once_the_server_replaces_a_revoked_member(world, be
     assert "s3 (revoked)" in world.notices(run)["committee_lost"].text
 
 
-async def test_run_waits_for_an_offline_member_until_the_roster_replaces_it(world, before_job):
+async def test_run_waits_for_an_offline_member_until_the_roster_replaces_it(world, before_job, monkeypatch):
+    monkeypatch.setattr(jobs, "RECONNECT_SECONDS", 0.5)
     await world.set_up(6, range(4))
     before_job[Stage.UPDATE] = lambda: world.stop(3)
     run = await world.submit(make_plan(**UNEVALUATED))
