@@ -136,7 +136,7 @@ async def test_a_site_without_consent_is_named_once(tmp_path):
 async def test_a_refusing_site_is_never_dropped_silently(tmp_path):
     async with analysis_trial(tmp_path, 4, policies={1: ONLY_LINEAR}) as trial, serving(trial.local, *trial.homes):
         stub = trial.local.operator()
-        with pytest.raises(PolicyRefused, match=r"lacks site-1 \(SiteVeto: .*set min_sites = 3, but later exact"):
+        with pytest.raises(PolicyRefused, match=r"lacks site-1 \(SiteVeto: .*set min_sites = 3, but the sites"):
             await analyse_query(stub, make_query(LOGISTIC))
         results = await analyse_query(stub, make_query(LOGISTIC, min_sites=3))
     assert_pooled(results.results[0], (0, 2, 3))
@@ -176,7 +176,7 @@ async def test_a_site_without_the_record_flow_answers_released_queries(tmp_path)
     for result in results.results:
         assert_pooled(result, range(3))
         assert "flow" not in [table.name for table in result.tables]
-    assert "no record flow" in results.warnings[-1]
+    assert "no record flow" in results.warnings[0]
 
 
 @pytest.mark.slow
