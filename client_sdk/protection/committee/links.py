@@ -34,13 +34,28 @@ _ACCEPTED: Final = b"\1"  # a listener's first frame
 
 
 @contextmanager
+def keep_cancellation() -> Iterator[None]:
+    """Restore a cancellation that gRPC or ``asyncio.gather`` has replaced by a simultaneous error.
+
+    A caller that handles the error would otherwise go on after its job has ended.
+    """
+    try:
+        yield
+    except FoedusError:
+        task = asyncio.current_task()
+        if task is not None and task.cancelling():
+            raise asyncio.CancelledError from None
+        raise
+
+
+@contextmanager
 def translate_stream_errors() -> Iterator[None]:
     """Like ``translate_rpc_errors``, but also for a write to a call that has ended."""
-    try:
-        with translate_rpc_errors():
+    with keep_cancellation(), translate_rpc_errors():
+        try:
             yield
-    except asyncio.InvalidStateError:
-        raise ConnectionFailed("the call has ended") from None
+        except asyncio.InvalidStateError:
+            raise ConnectionFailed("the call has ended") from None
 
 
 def open_stream(channel: grpc.aio.Channel, method: str, decode: Callable[[bytes], object]) -> Any:
@@ -82,8 +97,8 @@ class RpcLink:
         try:
             with translate_stream_errors():
                 message = await self._call.read()
-            if message is grpc.aio.EOF:  # type: ignore[attr-defined]  # missing from the type stubs
-                raise ConnectionFailed("the link was closed")
+                if message is grpc.aio.EOF:  # type: ignore[attr-defined]  # missing from the type stubs
+                    raise ConnectionFailed("the link was closed")
             return read_frame(message)
         except FoedusError:
             self._on_break()

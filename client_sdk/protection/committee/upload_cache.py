@@ -22,6 +22,7 @@ from ...peers.inbox import forget_rounds
 from ...transport.backoff import Backoff
 from ...transport.transfer import Connect, ProgressCallback, download
 from .contribution_files import HEADER, UPLOAD, ContributionFiles
+from .links import keep_cancellation
 
 PARALLEL_DOWNLOADS: Final = 4
 PARALLEL_SMALL_DOWNLOADS: Final = 16  # with four jobs, still within the server's default limit on open calls
@@ -107,7 +108,8 @@ async def fetch_uploads(job: CommitteeJob, folder: Path, connect: Connect, moved
     digests = sorted({header.sha256.hex() for header in job.headers})
     tasks = [asyncio.create_task(fetch(index, sha256)) for index, sha256 in enumerate(digests)]
     try:
-        return dict(zip(digests, await asyncio.gather(*tasks), strict=True))
+        with keep_cancellation():
+            return dict(zip(digests, await asyncio.gather(*tasks), strict=True))
     finally:
         for task in tasks:
             task.cancel()
@@ -120,7 +122,8 @@ async def _download(
     backoff, attempts_left = Backoff(), _MAX_ATTEMPTS
     while True:
         try:
-            return await download(connect, folder, sha256, num_bytes, moved, kept=None)
+            with keep_cancellation():
+                return await download(connect, folder, sha256, num_bytes, moved, kept=None)
         except (RateLimited, CorruptTransfer):
             attempts_left -= 1
             if not attempts_left:

@@ -149,6 +149,7 @@ async def test_member_that_dies_in_a_job(world, monkeypatch, count):
     run = await world.submit(make_plan(evaluation={"every": 0}))
     if count == 4:
         await world.waits(run, "waiting for committee candidates s0 (not connected)")
+        await asyncio.wrap_future(deaths[0])
         await world.start([0])
     await check(world, run, count)
     assert [job["suspects"] for job in world.events("committee_job_failed")] == [["s0"]]

@@ -1,0 +1,23 @@
+"""A member's downloads end with its job."""
+
+import asyncio
+from types import SimpleNamespace
+
+from foedus.client_sdk.protection.committee import upload_cache
+from foedus.errors import AccessDenied
+
+
+async def test_a_download_that_fails_as_the_job_is_cancelled_keeps_the_cancellation(tmp_path, monkeypatch):
+    async def download(connect, folder, sha256, *args, **options):
+        if sha256 != "00":
+            await asyncio.Event().wait()
+        asyncio.get_running_loop().call_soon(task.cancel)
+        raise AccessDenied("the job is over")
+
+    monkeypatch.setattr(upload_cache, "download", download)
+    monkeypatch.setattr(upload_cache, "contribution_bytes", lambda _: 1)
+    headers = [SimpleNamespace(sha256=bytes([index])) for index in range(2)]
+    job = SimpleNamespace(descriptor=None, headers=headers, resumes_links=True)
+    task = asyncio.create_task(upload_cache.fetch_uploads(job, tmp_path, None, None))
+    await asyncio.wait({task})
+    assert task.cancelled()
