@@ -456,6 +456,10 @@ MUTATIONS = {
     ),
     "no-dpsgd-clipping": Mutation("clip_factors", "test_one_bound_holds_over_all_tensors", "max=1", "min=1, max=1"),
     "no-tabular-noise": Mutation("training._add_noise", "test_noise_and_reported_figures_are_those_of_the_plan"),
+    "undecided-outcome": Mutation("refuse_undecided", "test_words_in_an_outcome_need_a_decision"),
+    "cells-refuse-a-noisy-outcome": Mutation(
+        "refuse_differing", "test_no_cell_makes_a_site_refuse_a_noisy_outcome", "if strict:", "if True:"
+    ),
     "no-definition-limit": Mutation("_record_definitions", "test_a_server_can_try_only_a_few_definitions"),
     "refusal-names-hidden-column": Mutation(
         "registered.read_entry",
