@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from ..algorithms.interface import Vector
 from ..algorithms.tuning.algorithm import NOISE, AutoTune
 from ..algorithms.tuning.length import MAX_DOUBLINGS
+from ..plan import AggregatorPlan
+from ..privacy.committee.limits import COORDINATE_RULES, count_tolerated
 from ..privacy.committee.protocol.quantise import PUBLIC_BITS
 from ..protos.messages import Assignment
 from .learning_rate import learning_rate
@@ -25,6 +27,13 @@ def find_noise_step(assignment: Assignment) -> int | None:
         return None
     # Rounding first keeps machines whose logarithms differ in the last bit from disagreeing at a power of two.
     return math.floor(round(math.log2(deviation / STEPS_PER_DEVIATION), 6))
+
+
+def averages_rounding(rule: AggregatorPlan, num_updates: int) -> bool:
+    """Return whether a rule reduces rounding errors about as much as the noise. A median reduces only the noise."""
+    if rule.name == "median":
+        return False
+    return rule.name not in COORDINATE_RULES or 4 * count_tolerated(rule, num_updates) <= num_updates
 
 
 def find_upload_noise(assignment: Assignment) -> float | None:

@@ -22,7 +22,7 @@ from ...privacy.secagg.frozen.sharing.field import ELEMENT_BYTES
 from ...privacy.secagg.parameters.descriptor import Mode, SessionDescriptor
 from ...protos.messages import Phase, Work
 from ..assignments import plan_assignment
-from ..noise_step import find_noise_step
+from ..noise_step import averages_rounding, find_noise_step
 from ..outline import RoundOutline
 
 
@@ -77,6 +77,8 @@ def estimate_committee_traffic(outline: RoundOutline, link: SiteLink) -> Traffic
     trainable, buffers = tensor_sizes(sent, plan.aggregator)
     groups = count_group_values(outline.layout) if plan.aggregator.name == AGREEMENT else ()
     noise_step = find_noise_step(plan_assignment(plan, Work("", plan.rounds, Phase.TRAIN)))
+    if not averages_rounding(plan.aggregator, outline.quorum):
+        noise_step = None
     sizes = sum(trainable), sum(buffers), len(trainable) + len(buffers)
     return estimate_traffic(
         plan.aggregator, outline.num_invited, *sizes, groups=groups, link=link, has_noise_step=noise_step is not None

@@ -103,6 +103,9 @@ class CommitteeRecords:
             if before is not None and before.version < version:  # strict sites refuse the earlier version
                 sql = "UPDATE participations SET verdict = 'asked', code = '', reason = '' WHERE run = ? AND round = ? "
                 db.execute(sql + "AND phase = 'train' AND verdict = 'refused'", (run, number))
+            if before is not None and before.descriptor.has_public_ranges:  # other ranges may fit those updates
+                sql = "UPDATE participations SET verdict = 'asked', code = '', reason = '' WHERE run = ? AND round = ? "
+                db.execute(sql + "AND phase = 'train' AND code = ?", (run, number, InvalidUpdate.__name__))
             if before is None or (before.descriptor.digest, before.version) != (descriptor.digest, version):
                 self._request_contributions(db, descriptor)
         return self.current(run, number)

@@ -12,6 +12,7 @@ from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.ledger.entries import Charge
 from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.plan import Plan
+from foedus.privacy.committee.protocol import descriptor
 from foedus.privacy.committee.protocol.descriptor import Stage
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import operations
@@ -64,6 +65,22 @@ async def test_four_strict_sites_withstand_the_informed_attacker(tmp_path, monke
             charges = [one for one in open_ledger(home, LedgerSettings()).chain.entries() if isinstance(one, Charge)]
             assert len(charges) == 6
             assert 7.9 < charges[-1].epsilon <= 8
+
+
+async def test_updates_beyond_the_public_ranges_still_count_and_are_charged_once(tmp_path, monkeypatch, caplog):
+    caplog.set_level("INFO")
+    monkeypatch.setattr(committee_task, "ENTRY", f"{tuning_site.ENTRY}_unequal")
+    monkeypatch.setattr(descriptor, "PUBLIC_BITS", 7)
+    async with Consortium(tmp_path) as world:
+        await world.set_up(4, range(4), policies=dict.fromkeys(range(4), STRICT))
+        run = await submit_signed(world, rounds=3)
+        await world.until(lambda: world.fed.runs.find(run).state not in ("queued", "running"), seconds=200)
+        assert tuning_site.score((await world.finished(run)).arrays()) > 0.88
+        assert "work_refused" in caplog.messages
+        assert all(part.weight for part in world.parts(run, 2).values())
+        assert not any("exceed the range" in notice.text for notice in world.notices(run).values())
+        for home in world.homes.values():
+            assert sum(isinstance(one, Charge) for one in open_ledger(home, LedgerSettings()).chain.entries()) == 3
 
 
 @pytest.mark.parametrize(

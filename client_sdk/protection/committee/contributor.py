@@ -134,6 +134,8 @@ class Contributor:
                 offer, trained, payload = await self._prepare(job)
             except FoedusError:
                 job.check()  # a release deletes the update
+                if job.times_assigned != times_assigned:  # the server would take the refusal for one of its new offer
+                    continue
                 raise
             await asyncio.to_thread(self.budgets.disclose_upload, payload.header, "secret shares", trained.sha256)
             try:

@@ -38,6 +38,8 @@ SMALL_VALUES: Final = 1 << 17
 MAX_STEP_BYTES: Final = 6 << 20
 # The processing of a block's messages in one step takes as long as sending this much.
 MESSAGE_COST_BYTES: Final = 16 << 10
+# The temporary arrays of a step do not shrink with the width, so blocks of narrower values are sized as for this one.
+MIN_BLOCK_WIDTH: Final = 12
 MAX_RANKED_ROWS: Final = 17
 _EXTENSION_STEPS: Final = 22  # of ``ChunkedDistances`` after its last block
 
@@ -130,10 +132,14 @@ class Scheduler:
         adder_bits = (num_terms - 1) * self.width * len(PAIRS)
         if has_halves and count_stored_bits(self.width, weights, num_skipped) < adder_bits:
             width = count_total_bits(self.width, weights) - num_skipped
-            found = self._choose(partial(_list_stored_steps, width), _ADDING_SHAPES, DEEP, 2 * width, BLOCK_BYTES // 2)
+            bits = 2 * (width + num_skipped)
+            found = self._choose(partial(_list_stored_steps, width), _ADDING_SHAPES, DEEP, bits, BLOCK_BYTES // 2)
             return Schedule(found.shape, found.blocks, found.num_in_flight, found.cost, uses_halves=True)
         used = tuple(weight for weight in weights if weight)
-        list_steps, bits = partial(_list_weighted_steps, self.width, used), (len(used) + num_terms + 1) * self.width
+        list_steps, bits = (
+            partial(_list_weighted_steps, self.width, used),
+            (len(used) + num_terms + 1) * self._block_width,
+        )
         return self._choose(list_steps, _ADDING_SHAPES, self._choose_by_size(num_terms + 1), bits, BLOCK_BYTES)
 
     def schedule_distances(self, chunks: Sequence[Chunk], *, has_origin: bool = False) -> Schedule:
@@ -153,7 +159,13 @@ class Scheduler:
 
     @property
     def _row_bits(self) -> int:
-        return self.num_rows * self.width
+        return self.num_rows * self._block_width
+
+    @property
+    def _block_width(self) -> int:
+        if self.step_bytes is None:
+            return self.width
+        return max(self.width, MIN_BLOCK_WIDTH)
 
     def _allows_halves(self) -> bool:
         if self.protocol_1 or self.width > MAX_WIDTH or self.num_rows < 2:

@@ -84,7 +84,7 @@ def contribute(
     if num_saturated and descriptor.has_public_ranges:
         # Nothing bounds the number of sites that exceed such ranges, and clamped values would hide no other update.
         raise InvalidUpdate(
-            f"{num_saturated} values of the update exceed the range that follows from the noise of DP-SGD",
+            "values of the update exceed the range that follows from the noise of DP-SGD",
             hint="check that only the optimizer changes the model's parameters",
         )
     return Contribution(create_header(descriptor, signer, digest.digest(), seeds, accepted, limits), num_saturated)

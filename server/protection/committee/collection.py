@@ -46,6 +46,7 @@ from .lost_members import CommitteeLost, abort_round
 from .stages import (
     build_update_descriptor,
     find_unmet_limits,
+    leave_public_ranges,
     open_stage,
     renew_exchange_keys,
     restart_ranges,
@@ -121,6 +122,9 @@ async def _collect_stage(
             limit.count = collection.quorum
 
     decision = await fed.collector.collect(work, collection, turn=lower_quorum)
+    reopened = leave_public_ranges(fed, stage)
+    if reopened is not None:
+        return reopened
     absent = explain_pending(fed, run, collection, decision)
     if decision.state is CollectionState.MET:  # after a restart, the candidates may still be reconnecting
         await wait_for_sites(fed, run, round.number, lambda: describe_unavailable(fed, descriptor))

@@ -7,8 +7,9 @@ from dataclasses import replace
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
+from ....errors import InvalidUpdate
 from ....plan import AggregatorPlan
-from ....planning.noise_step import find_noise_step, fits_public_ranges
+from ....planning.noise_step import averages_rounding, find_noise_step, fits_public_ranges
 from ....privacy.committee.protocol.descriptor import MAX_UPLOADS, RoundDescriptor, Stage, group_tensors, tensor_sizes
 from ....privacy.committee.protocol.header import ContributionHeader
 from ....privacy.committee.protocol.job import CHECKED_VERSION, MAX_RANGE_ATTEMPTS, NUM_WITNESSES, WIDE_AREA_VERSION
@@ -58,7 +59,7 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
     trainable_sizes, buffer_sizes = tensor_sizes(sent, run.plan.aggregator)
     weights = weigh_by_staleness(fed, run, round)
     assignment, noise_step = build_assignment(fed, run, round, Phase.TRAIN), None
-    if support_wide_area(fed, [*round.available, *(record.site for record in usable)]):
+    if _allows_noise_step(fed, run, round, stage, usable):
         noise_step = find_noise_step(assignment)
     descriptor = RoundDescriptor(
         federation=fed.config.federation,
@@ -89,6 +90,28 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
     if stage and version == CHECKED_VERSION and _can_restart(stage) and not _can_confirm(stage, descriptor):
         descriptor, range_attempt = replace(descriptor, stage=Stage.RANGES, exponents=None), range_attempt + 1
     return fed.committee.open(descriptor, committee.roster_version, round.attempt, version, range_attempt)
+
+
+def _allows_noise_step(
+    fed: Federation, run: Run, round: Round, stage: CommitteeStage | None, candidates: Sequence[PeerRecord]
+) -> bool:
+    if stage is not None and stage.descriptor.noise_step is None:  # an older candidate may just be offline
+        return False
+    if not averages_rounding(run.plan.aggregator, round.quorum):
+        return False
+    return support_wide_area(fed, [*round.available, *(record.site for record in candidates)])
+
+
+def leave_public_ranges(fed: Federation, stage: CommitteeStage) -> CommitteeStage | None:
+    """Open the first stage if an update may have exceeded the public ranges. Return None if the stage can go on."""
+    descriptor = stage.descriptor
+    if not descriptor.has_public_ranges:
+        return None
+    parts = fed.participations.in_phase(descriptor.run, descriptor.round, Phase.TRAIN)
+    if all(part.code != InvalidUpdate.__name__ for part in parts):
+        return None
+    descriptor = replace(descriptor, stage=Stage.RANGES, exponents=None, has_public_ranges=False)
+    return fed.committee.open(descriptor, stage.roster_version, stage.attempt, stage.version, stage.range_attempt)
 
 
 def _skip_ranges(

@@ -68,9 +68,10 @@ def test_the_members_receive_equal_amounts():
 
 
 @pytest.mark.parametrize("num_values", [10**4, 10**6, 25 * 10**6])
-def test_no_claimed_latency_makes_a_step_too_large(num_values):
-    found = Scheduler(num_values, 16, 7, 2**32 - 1).schedule_sum(Middle(1))
-    bits = max(schedule._list_sum_steps(7, 16, Middle(1), found.shape))
+@pytest.mark.parametrize("width", [2, 16])
+def test_no_claimed_latency_makes_a_step_too_large(num_values, width):
+    found = Scheduler(num_values, width, 7, 2**32 - 1).schedule_sum(Middle(1))
+    bits = max(schedule._list_sum_steps(7, width, Middle(1), found.shape))
     assert found.num_in_flight * len(found.blocks[0]) * 8 * bits / 4 < MAX_MESSAGE_BYTES / 2
 
 
