@@ -186,7 +186,7 @@ async def test_a_tampering_relay_stops_the_job(tmp_path, monkeypatch, edit):
         async def send(self, frame):
             self.count += 1
             edits = {"alter": [bytes(frame[:-1]) + bytes([frame[-1] ^ 1])], "repeat": [frame, frame], "drop": []}
-            for edited in edits[edit] if self.count == 20 else [frame]:
+            for edited in edits[edit] if self.count == 5 else [frame]:
                 await self.link.send(edited)
 
     def claim_link(self, member, peer):

@@ -29,7 +29,7 @@ POINTS = {  # a function, and the number of its call before which the connection
     "request": (upload_cache, "download", 1),
     "download": (Attendance, "count_download", 2),
     "start": (RunningJob, "mark_prepared", 4),
-    "messages": (FrameCipher, "decrypt", 100),
+    "messages": (FrameCipher, "decrypt", 60),
     "computed": (Attendance, "deliver", 1),
     "output": (CommitteeService, "_write_output", 1),
     "report": (RunningJob, "accept_report", 2),
