@@ -1,5 +1,6 @@
 """Sites and the operator of release 0.2.0 work with the current server, and current sites with a 0.2.0 server."""
 
+import json
 from contextlib import closing
 
 import foedus
@@ -122,7 +123,7 @@ def test_released_sites_make_a_classifier_report_averages(federation, monkeypatc
     plan.write_text(f'name = "wards"\nrounds = 2\nprivacy = {{ target_epsilon = 2.0 }}\n{tabular}\n')
     shown = federation.finish(federation.json("run", "submit", plan)["id"])
     assert "accuracy" in shown.rounds[-1].evaluation_metrics
-    assert not shown.rounds[-1].pooled_json
+    assert json.loads(shown.rounds[-1].pooled_json)["metrics"] == []  # averages also have standard errors
     notices = {one.code: one.text for one in shown.notices}
     assert "from site-0, site-2, site-3." in notices.get("metrics_not_pooled", ""), notices
 
