@@ -19,6 +19,7 @@ from ...privacy.analytics.dictionary import Variable
 from ...privacy.analytics.query import Query
 from ...privacy.analytics.roles import Roles
 from ..tables.dictionary.coerce import coerce_numbers
+from ..tables.dictionary.combine import get_rule
 from ..tables.dictionary.requests import apply_dictionary
 from ..tables.table import Table
 
@@ -41,6 +42,14 @@ def prepare_records(table: Table, query: Query, home: Path | None = None) -> Rec
     table = table.select_columns(query.columns)
     combined = apply_dictionary(table, dictionary, home, strict=strict, roles=roles)
     query.require_size(len(combined))
+    # Outside its survival analysis, a time or an event follows its own rule if it has one.
+    ruled = [name for name in roles.paired if name in roles.outcomes or get_rule(dictionary, name) != "first"]
+    if ruled:
+        events = [one.event for one in roles.follow_ups if one.event in ruled]
+        unpaired = Roles(outcomes=(*roles.outcomes, *events), times=roles.all_times)
+        alone = apply_dictionary(table, dictionary, None, strict=strict, roles=unpaired)
+        combined = replace(combined, columns={**combined.columns, **alone.select_columns(ruled).columns})
+    shared = [name for name in roles.paired if roles.paired.count(name) > 1]  # such as one visit time for two events
     names: list[str] = []
     overrides = {}
     for index in range(len(query.analyses)):
@@ -49,7 +58,7 @@ def prepare_records(table: Table, query: Query, home: Path | None = None) -> Rec
         if follow_up is None:
             continue
         pair = follow_up.time, follow_up.event
-        if any(roles.paired.count(name) > 1 for name in pair):  # as for a relapse and a death with one visit time
+        if {*pair} & {*ruled, *shared}:
             own = apply_dictionary(
                 table.select_columns(pair), dictionary, None, strict=strict, roles=Roles(follow_ups=(follow_up,))
             )
@@ -65,6 +74,7 @@ def _count_source(table: Table) -> SourceCounts:
         has_filter=table.flow.has_filter,
         assumed_units=frozenset(table.flow.assumed_units),
         units=table.flow.units,
+        has_layout=table.layout is not None,
     )
 
 

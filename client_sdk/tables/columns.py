@@ -40,7 +40,7 @@ from .strings import (
     list_slices,
     select,
 )
-from .vocabulary import BOOLEAN_PAIRS, BOOLEANS, PEERS_OF_NA
+from .vocabulary import BOOLEAN_PAIRS, BOOLEANS, PEERS_OF_NA, WRITTEN_FOR_EMPTY
 
 _MIN_DIFFERENT_NUMBERS = 8
 NOT_IN_FILE = -1  # the position of a derived column
@@ -60,11 +60,13 @@ class Column:
         borrowed_mark: Whether only a column that was not requested shows it.
         unit: The unit that was removed from its numbers, or "".
         missing_as: The spellings that were read as missing.
+        spelling_D: Each cell's place in ``missing_as``, counting from 1, or 0; None if all stand for empty cells.
         labels: The value labels that were read in place of other codes, by code.
         captions: Its header, and its cell in a row of units or its variable label. They may state a unit.
         has_empty: Whether it may have empty cells, besides those of ``missing_as``.
         has_time_D: The dates that state a time of day, even if it is midnight.
         input_words: For a derived column, the ``Undecided`` words of its inputs.
+        is_undecided_D: For a derived number, the values that were computed although an input had such a word.
         fixed_unit: For a derived column, the unit that follows from headers and options alone.
     """
 
@@ -83,6 +85,8 @@ class Column:
     has_time_D: Mask | None = None
     input_words: tuple[tuple[str, str, str], ...] = ()
     fixed_unit: str = ""
+    spelling_D: Indices | None = None
+    is_undecided_D: Mask | None = None
 
     @property
     def is_derived(self) -> bool:
@@ -206,9 +210,13 @@ def _make_column(kind: Kind, cells: Cells, numbers: Floats | None = None, text: 
     spelled = pc.unique(select(cells.text_D, missing & filled)).to_pylist()
     if text is not None and missing.any():
         text = pc.if_else(missing, pa.scalar(None, pa.string()), text)
-    return Column(
+    column = Column(
         kind, cells.position, cells.codes_R, numbers, text, missing_as=tuple(spelled), has_empty=not filled.all()
     )
+    if WRITTEN_FOR_EMPTY.issuperset(map(str.lower, spelled)):
+        return column
+    places_D = pc.index_in(cells.text_D, pa.array(spelled, cells.text_D.type)).fill_null(-1).to_numpy() + 1
+    return replace(column, spelling_D=places_D.astype(np.min_scalar_type(len(spelled))))
 
 
 def _finish_numbers(numbers: NumberCells, mark: str, options: ReadOptions, spellings: bool) -> Column:

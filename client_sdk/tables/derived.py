@@ -35,10 +35,12 @@ def apply_expressions(table: Table, columns: Sequence[str] | None, options: Read
         if fold_name(name) in needed:
             expression = Expression(text)
             result, remarks = expression.evaluate(table)
+            words = _list_input_words(text, table)
             column = replace(
                 _make_column(result),
                 captions=_state_unit(name, expression, table),
-                input_words=_list_input_words(text, table),
+                input_words=words,
+                is_undecided_D=_mark_undecided(result, words, table),
                 fixed_unit=min(expression.list_units(table.find_fixed_unit), default=""),  # "" if an input has none
             )
             others = {key: one for key, one in table.columns.items() if fold_name(key) != fold_name(name)}
@@ -67,6 +69,13 @@ def _list_input_words(text: str, table: Table) -> tuple[Undecided, ...]:
     quoted = text.lower().replace("'", '"')
     words = (one for name in dict.fromkeys(Expression(text).columns) for one in list_words(table, name))
     return tuple(dict.fromkeys(one for one in words if f'"{one.word.lower()}"' not in quoted))
+
+
+def _mark_undecided(result: Result, words: Sequence[Undecided], table: Table) -> Mask | None:
+    if result.is_date or not words:
+        return None
+    has_word_R = np.any([table.find_word(one.column, one.word) for one in words], axis=0)
+    return np.asarray(has_word_R & ~np.isnan(result.values_R))
 
 
 def _format_instant(days: float | None) -> str | None:

@@ -5,37 +5,40 @@ Shape suffixes: R rows.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
 
 import numpy as np
 
 from .layout import MAX_CODE, MIN_PEOPLE, ColumnLayout
+from .options import fold_name
 from .table import Table
-from .undecided import BLANK, Undecided, list_words, marks_only_events
+from .undecided import BLANK, list_words, marks_only_events
 
 _MIN_CODED_SHARE = 0.95
 _MAX_STATES = 10  # a column with more different values is not an event
 
 
-def find_layout(table: Table, word_counts: Mapping[Undecided, int]) -> dict[str, ColumnLayout]:
-    """Return the layout of each column that has one. ``word_counts`` gives the people who have each undecided word."""
+def find_layout(table: Table, columns: Sequence[str]) -> dict[str, ColumnLayout]:
+    """Return the layout of each of these columns that has one. Words count only in inputs that the table holds."""
     if table.people is not None:
         table = replace(table, people=table.index_people())  # numbers are faster to count than IDs
     layouts = {
         name: ColumnLayout(
             rows=_compare_rows(table, name),
-            undecided=_list_frequent_words(table, name, word_counts),
+            undecided=_list_frequent_words(table, name),
             codes=_find_codes(table, name),
         )
-        for name in table.columns
+        for name in columns
     }
     return {name: layout for name, layout in layouts.items() if layout != ColumnLayout()}
 
 
-def _list_frequent_words(table: Table, name: str, word_counts: Mapping[Undecided, int]) -> tuple[str, ...]:
-    words = {one.word for one in list_words(table, name) if word_counts.get(one, 0) >= MIN_PEOPLE}
+def _list_frequent_words(table: Table, name: str) -> tuple[str, ...]:
+    held = set(map(fold_name, table.columns))
+    found = [one for one in list_words(table, name) if fold_name(one.column) in held]
+    words = {one.word for one in found if table.count_people(table.find_word(one.column, one.word)) >= MIN_PEOPLE}
     if words:
         return tuple(sorted(words))
     if table.count_people(~table.find_present(name)) < MIN_PEOPLE:

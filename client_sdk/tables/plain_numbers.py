@@ -134,8 +134,14 @@ def complete_columns(columns: Mapping[str, Column], reduced: Mapping[str, Reduce
         if column.kind != "number" or column.unit or (raw.has_point and not (only_points and column.mark == ".")):
             raise TextNeeded
         assert column.numbers_D is not None  # noqa: S101
-        raw.values_R[raw.find_text()] = column.numbers_D if column.codes_R is None else column.numbers_D[column.codes_R]
-        complete[name] = replace(column, codes_R=None, numbers_D=raw.values_R)
+        rows, codes, spelling_R = raw.find_text(), column.codes_R, None
+        if codes is None:
+            codes = np.arange(len(column.numbers_D))
+        raw.values_R[rows] = column.numbers_D[codes]
+        if column.spelling_D is not None:
+            spelling_R = np.zeros(len(raw.values_R), column.spelling_D.dtype)
+            spelling_R[rows] = column.spelling_D[codes]
+        complete[name] = replace(column, codes_R=None, numbers_D=raw.values_R, spelling_D=spelling_R)
     return complete
 
 

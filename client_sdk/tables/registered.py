@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -19,12 +18,10 @@ from ...planning.tabular import TASK_NAME
 from ...privacy.analytics.query import Column
 from ..home import SiteHome
 from .layout import ColumnLayout
-from .options import EVERY_COLUMN, ReadOptions, check_option_columns, fold_name, list_inputs, list_sources
-from .vocabulary import MISSING
+from .options import ReadOptions, check_option_columns, fold_name, list_inputs
 
 if TYPE_CHECKING:
     from .table import Table
-    from .undecided import Undecided
 
 TABULAR_TASK = TASK_NAME  # the built-in task that trains on registered tables
 
@@ -190,33 +187,17 @@ def describe_file(
     sha256 = sha256_file(path) if options.skip_rows else None
     from .patterns import find_layout  # needs pyarrow, whose absence ``_read_columns`` explains
 
+    layout = find_layout(table, columns)
     table = table.select_columns(columns)
-    layout = find_layout(table, _count_words(entry, table))
     return entry.model_copy(update={"options": options, "sha256": sha256, "layout": layout}), table
 
 
-def _count_words(entry: TableEntry, table: Table) -> dict[Undecided, int]:
-    """Count the people who have each undecided word. The table has lost those cells, so they are read again."""
-    from .undecided import list_words
-
-    words = [one for name in table.columns for one in list_words(table, name)]
-    if not words:
-        return {}
-    # All columns are read, because their headers identify the sheet and the header row.
-    sources = list_sources(entry.options, entry.columns)
-    kept = ("NA", *MISSING, *(one.word for one in words), *chain.from_iterable(entry.options.keep.values()))
-    as_text = {"types": {EVERY_COLUMN: "text"}, "keep": {EVERY_COLUMN: kept}, "derive": {}, "where": ()}
-    text_entry = entry.model_copy(update={"columns": sources, "options": entry.options.model_copy(update=as_text)})
-    cells = _read_columns(text_entry, Path(entry.path), spellings=False, isolated=True)
-    return {one: cells.count_people(cells.values(one.column) == one.word) for one in words}
-
-
 def read_simulated(entry: TableEntry) -> Table:
-    """Read a simulated site's file with its layout. That lacks words, because a simulation checks every cell."""
+    """Read a simulated site's file with its layout."""
     table = read_entry(entry, Path())
     from .patterns import find_layout  # needs pyarrow, whose absence ``read_entry`` explains
 
-    return replace(table, layout={fold_name(name): one for name, one in find_layout(table, {}).items()})
+    return replace(table, layout={fold_name(name): one for name, one in find_layout(table, entry.columns).items()})
 
 
 def read_unregistered(path: Path, columns: Sequence[str], person: str | None, options: ReadOptions) -> Table:

@@ -157,6 +157,20 @@ class Table:
             return _expand(column, ~np.isnan(column.numbers_D))
         return _expand(column, to_mask(pc.is_valid(column.text_D)))
 
+    def find_word(self, name: str, word: str) -> Mask:
+        """Mark the records in which a column of the file has a word, even if that was read as missing."""
+        column = self.get_column(name)
+        if column.spelling_D is not None and word in column.missing_as:
+            return _expand(column, column.spelling_D == column.missing_as.index(word) + 1)
+        return np.asarray(self.values(name) == word)
+
+    def find_undecided(self, name: str) -> Mask:
+        """Mark the records whose derived number rests on a word such as "unknown"."""
+        column = self.get_column(name)
+        if column.is_undecided_D is None:
+            return np.zeros(len(self), np.bool_)
+        return _expand(column, column.is_undecided_D)
+
     def spell_as(self, name: str, categories: Sequence[str]) -> npt.NDArray[Any]:
         """Return ``values``, but with a number or boolean replaced by the category that spells it.
 

@@ -72,6 +72,11 @@ def _list_warnings(query: Query, index: int, counts: Mapping[Key, int], outcome:
     warnings = []
     if counts.get("sparse_sites"):
         warnings.append(f"At {counts['sparse_sites']} of the sites, most people have no value in {outcome}.")
+    if outcome and counts.get("unchecked_sites"):
+        warnings.append(
+            f"At {counts['unchecked_sites']} of the sites, {outcome} was not checked for ambiguous cells, which count "
+            "as missing. A site enables that check by running 'foedus site data add' again."
+        )
     if counts.get("empty_sites"):
         warnings.append(f"At {counts['empty_sites']} of the sites, nobody is in the subgroup.")
     if counts.get("undefined"):

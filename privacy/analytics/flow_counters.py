@@ -74,6 +74,8 @@ class FlowCounters:
 
     def _list_weights(self) -> dict[Key, int]:
         flags: list[Key] = ["filtering_sites", "assuming_sites", *(("assumed", name) for name in self.numbers)]
+        if self.noise_multiplier:
+            flags.append("unchecked_sites")
         for name in self.unitless:
             flags += flag_unit(name, "")
         weights: dict[Key, int] = dict.fromkeys(PEOPLE, self.person_weight)

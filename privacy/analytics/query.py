@@ -32,7 +32,7 @@ from .analyses.methods.registry import Analysis
 from .derived import MAX_DERIVED, check_condition, check_derived, define_columns, list_needed, parse
 from .dictionary import Dictionary, Variable
 from .flow_counters import FlowCounters
-from .roles import FollowUp, Roles
+from .roles import TIME_UNITS, FollowUp, Roles
 from .shape import MAX_COUNTERS as MAX_COUNTERS
 from .shape import MAX_STEPS, Shape
 
@@ -646,16 +646,18 @@ class Query(Settings):
     def list_roles(self) -> Roles:
         """Return the columns of a site's table that are outcomes, or from which one is derived."""
         derive, follow_ups = self.derive or {}, []
+        exposures = [getattr(analysis, "exposure", None) for analysis in self.analyses]
         named: list[str] = []
         for index, analysis in enumerate(self.analyses):
             follow_up = self.find_follow_up(index)
             if follow_up is not None:
                 follow_ups.append(follow_up)
             elif isinstance(analysis, OutcomeMethod):
-                named += filter(None, (analysis.outcome_column, getattr(analysis, "exposure", None)))
+                named += filter(None, (analysis.outcome_column, exposures[index]))
         outcomes = tuple(name for name in list_needed(named, derive) if name not in derive)
-        inputs = tuple(name for name in outcomes if name not in named)
-        return Roles(outcomes=outcomes, follow_ups=tuple(dict.fromkeys(follow_ups)), inputs=inputs)
+        units = {name: variable.unit for name, variable in (self.dictionary or {}).items()}
+        times = tuple(name for name in outcomes if units.get(name) in TIME_UNITS and name in exposures)
+        return Roles(outcomes=outcomes, follow_ups=tuple(dict.fromkeys(follow_ups)), times=times)
 
     def describe_analysis(self, index: int) -> str:
         """Return the name of an analysis, with its subgroup and its derived columns."""

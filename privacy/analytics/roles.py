@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from .dictionary import Variable
 
-_TIME_UNITS = ("minutes", "hours", "days", "weeks", "months", "years")
+TIME_UNITS = ("minutes", "hours", "days", "weeks", "months", "years")
 _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+|\d+")
 
 
@@ -29,16 +29,14 @@ class Roles:
     """The columns that are more than predictors.
 
     Attributes:
-        outcomes: The outcomes that have no time.
+        outcomes: The outcomes that have no time, and the columns from which a query derives one.
         follow_ups: The time-to-event outcomes. If two share a column, the first determines it.
         times: Other durations that need a unit.
-        inputs: The columns from which a query derives any of these.
     """
 
     outcomes: tuple[str, ...] = ()
     follow_ups: tuple[FollowUp, ...] = ()
     times: tuple[str, ...] = ()
-    inputs: tuple[str, ...] = ()
 
     @property
     def all_times(self) -> tuple[str, ...]:
@@ -61,7 +59,7 @@ def find_time_unit(name: str, variable: Variable | None = None) -> str:
     words = [word.lower() for word in _WORD.findall(name)]
     if any(word.isdigit() for word in words):  # survival_5_years may be in any unit
         return ""
-    units = [unit for unit in _TIME_UNITS if unit in words or words == [unit.removesuffix("s")]]
+    units = [unit for unit in TIME_UNITS if unit in words or words == [unit.removesuffix("s")]]
     if len(units) != 1:
         return ""
     return units[0]

@@ -60,6 +60,7 @@ def count_flow(query: Query, index: int, records: Records) -> dict[Key, int]:
         "undefined": selection.num_undefined,
         "filtering_sites": source.has_filter,
         "assuming_sites": bool(assumed),
+        "unchecked_sites": not source.has_layout,
         "empty_sites": num_members == 0,
     }
     counts.update({("assumed", name): 1 for name in assumed})

@@ -52,7 +52,8 @@ def clear_cells(table: Table, name: str, marked_R: Mask) -> Column:
     column, values_R = table.columns[name], table.values(name)
     if column.numbers_D is None:
         return replace(column, codes_R=None, text_D=pa.array(values_R, pa.string(), mask=marked_R))
-    return replace(column, codes_R=None, numbers_D=np.where(marked_R, np.nan, values_R), text_D=None)
+    values_R[marked_R] = np.nan
+    return replace(column, codes_R=None, numbers_D=values_R, text_D=None, is_undecided_D=None)
 
 
 def find_lost_values(table: Table, combined: Table, name: str, wrong_R: Mask) -> Mask:

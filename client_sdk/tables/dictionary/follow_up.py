@@ -59,7 +59,10 @@ def combine_follow_up(
         times_P = np.where(is_repeated_P, stated_P, times_P)
 
     # Each person's status comes from an event if they have one, or else from their last visit with a status.
-    order_R = np.lexsort((np.nan_to_num(times_R, nan=-np.inf), is_known_R, is_event_R, person_R))
+    keys = [np.nan_to_num(times_R, nan=-np.inf), is_known_R, is_event_R]
+    if defined[event].type == "number":  # the analysis must see any other code, since 1 may then mean censored
+        keys.append(is_known_R & ~np.isin(table.numbers(event), (0, 1)))
+    order_R = np.lexsort((*keys, person_R))
     chosen_P = order_R[np.cumsum(np.bincount(person_R)) - 1]
     return {
         time: replace(table.columns[time], codes_R=None, numbers_D=times_P, text_D=None),

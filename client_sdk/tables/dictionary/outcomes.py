@@ -6,6 +6,9 @@ A strict check reads the cells. Any other reads only the registered layout. Mess
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
+
+import numpy as np
 
 from ....errors import ConfigError
 from ....privacy.analytics.cells import to_key
@@ -13,18 +16,16 @@ from ....privacy.analytics.dictionary import Variable
 from ....privacy.analytics.roles import Roles
 from ..table import Table
 from ..undecided import Undecided, explain_all, list_undecided
-from .combine import count_varying, get_rule
+from .combine import clear_cells, count_varying, get_rule
 
 REGISTER_AGAIN = "if the file has been corrected, add it again with 'foedus site data add'"
 
 
 def refuse_undecided(table: Table, defined: Mapping[str, Variable], roles: Roles, *, strict: bool) -> None:
     """Raise ``ConfigError`` if an outcome of an unconverted table has words that only the site can interpret."""
-    events = [one.event for one in roles.follow_ups]
-    derived_times = [name for name in roles.all_times if table.get_column(name).is_derived]
-    for name in (*roles.outcomes, *events, *roles.inputs, *derived_times):
+    for name in _list_outcomes(table, roles):
         categories = {}
-        if name in defined:
+        if name in defined and not table.get_column(name).is_derived:
             categories = defined[name].index_spellings()
         found = [one for one in list_undecided(table, name) if to_key(one.word) not in categories]
         words = [one.word for one in found]
@@ -39,10 +40,27 @@ def refuse_undecided(table: Table, defined: Mapping[str, Variable], roles: Roles
             )
 
 
+def clear_undecided(table: Table, roles: Roles) -> Table:
+    """Remove a derived outcome from each person who has an undecided word in its inputs."""
+    columns, person_R = dict(table.columns), table.index_people()
+    for name in _list_outcomes(table, roles):
+        marked_R = table.find_undecided(name)
+        if not marked_R.any():
+            continue
+        if person_R is not None:  # person_max copies a value to the other rows
+            marked_R = np.bincount(person_R, marked_R)[person_R] > 0
+        columns[name] = clear_cells(table, name, marked_R)
+    return replace(table, columns=columns)
+
+
+def _list_outcomes(table: Table, roles: Roles) -> list[str]:
+    derived_times = [name for name in roles.all_times if table.get_column(name).is_derived]
+    return [*roles.outcomes, *(one.event for one in roles.follow_ups), *derived_times]
+
+
 def list_without_rule(defined: Mapping[str, Variable], roles: Roles) -> list[str]:
     """Return the outcomes for which nothing says how to combine a person's rows."""
-    unpaired = [name for name in (*roles.outcomes, *roles.inputs) if name not in roles.paired]
-    return [name for name in unpaired if get_rule(defined, name) == "first"]
+    return [name for name in roles.outcomes if get_rule(defined, name) == "first"]
 
 
 def refuse_differing(table: Table, name: str, *, strict: bool) -> None:

@@ -17,7 +17,7 @@ from .coerce import coerce_column
 from .combine import clear_cells, combine_rows, find_lost_values
 from .conform import conform_column, convert_defined
 from .follow_up import combine_follow_up
-from .outcomes import list_without_rule, refuse_differing, refuse_undecided
+from .outcomes import clear_undecided, list_without_rule, refuse_differing, refuse_undecided
 from .stated_units import list_assumed_units, list_unconverted_units, require_time_unit
 
 
@@ -27,7 +27,7 @@ def prepare_table(table: Table, defined: Mapping[str, Variable], roles: Roles, *
     for name in roles.all_times:
         require_time_unit(table, name, defined[name], strict=strict)
     refuse_undecided(table, defined, roles, strict=strict)
-    converted, wrong = _convert(table, defined, strict)
+    converted, wrong = _convert(clear_undecided(table, roles), defined, strict)
     combined = combine_rows(converted, defined)
     columns = dict(combined.columns)
     for follow_up in reversed(roles.follow_ups):

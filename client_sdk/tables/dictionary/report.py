@@ -84,9 +84,8 @@ def _check_outcomes(name: str, entry: TableEntry, table: Table, dictionary: Dict
     """Return a finding for each outcome that an exact or a noisy study would be refused for."""
     single: dict[tuple[str, ...], Roles] = {(one.time, one.event): Roles(follow_ups=(one,)) for one in roles.follow_ups}
     single |= {(one,): Roles(times=(one,)) for one in roles.times}
-    for column in (*roles.outcomes, *roles.inputs):
-        if column not in roles.paired:
-            single[column,] = replace(single.get((column,), NO_ROLES), outcomes=(column,))
+    for column in roles.outcomes:
+        single[column,] = replace(single.get((column,), NO_ROLES), outcomes=(column,))
     findings = []
     for columns, own in single.items():
         if not entry.has_columns(columns):

@@ -44,7 +44,7 @@ def list_assumed_units(table: Table, defined: Mapping[str, Variable], roles: Rol
         if not variable.unit and name not in roles.all_times:
             continue
         target = variable.unit or ""
-        named = [*_find_named_units(table, name), find_suggested_unit(table.columns[name].captions, target)]
+        named = [*_find_named_units(table, name), find_suggested_unit(_list_names(table, name), target)]
         if any(unit and are_same(unit, target) for unit in named):
             continue
         if not _find_unit(table, name, strict):
@@ -68,11 +68,13 @@ def _find_unit(table: Table, name: str, strict: bool) -> str:
 
 def _find_named_units(table: Table, name: str) -> list[str]:
     """Return the units of time that the site's own names for a column mention, as in "years_to_event"."""
-    column = table.columns[name]
-    captions = column.captions
-    if column.is_derived:
-        captions = (name,)
-    return [unit for unit in map(find_time_unit, captions) if unit]
+    return [unit for unit in map(find_time_unit, _list_names(table, name)) if unit]
+
+
+def _list_names(table: Table, name: str) -> tuple[str, ...]:
+    if table.columns[name].is_derived:  # its caption can come from a cell
+        return (name,)
+    return table.columns[name].captions
 
 
 def _has_agreed_header(table: Table, name: str) -> bool:

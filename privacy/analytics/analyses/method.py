@@ -71,7 +71,7 @@ class Context:
 
 @dataclass(frozen=True, slots=True)
 class SourceCounts:
-    """How a site's file became its records. No record may affect the last three, which no noise protects.
+    """How a site's file became its records. No record may affect the last four, which no noise protects.
 
     Attributes:
         num_rows: The rows in the file, or 0 without a file.
@@ -80,6 +80,7 @@ class SourceCounts:
         has_filter: Whether the site has a filter.
         assumed_units: The columns that are taken to be in the dictionary's unit.
         units: The site's unit of each column that has none in the dictionary.
+        has_layout: Whether registration has recorded the layout, against which a noisy study is checked.
     """
 
     num_rows: int = 0
@@ -88,6 +89,7 @@ class SourceCounts:
     has_filter: bool = False
     assumed_units: frozenset[str] = frozenset()
     units: Mapping[str, str] = field(default_factory=dict)
+    has_layout: bool = True
 
 
 @dataclass(frozen=True, slots=True, eq=False)

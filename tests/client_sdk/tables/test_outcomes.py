@@ -132,6 +132,21 @@ def test_an_unknown_date_of_death_needs_a_decision(register, prepare, strict):
         assert_allclose(table.numbers("time")[:3] * 365.25 / 12, [10, 20, 20])
 
 
+@pytest.mark.parametrize(
+    ("cells", "event"),
+    [
+        (["2020-01-11", "", "unknown"], "not missing(died)"),
+        (["2020", "NA", "?"], "person_max(not missing(died))"),
+        (["dead", "alive", "Unknown"], "died == 'dead'"),
+    ],
+)
+@pytest.mark.parametrize("roles", [SURVIVAL, OUTCOME])
+def test_with_noise_a_rare_unknown_input_makes_the_outcome_missing(register, prepare, cells, event, roles):
+    data = {"id": [0, 1, 2, 3, 3], "time": range(5), "died": [cells[0], *cells, cells[1]]}
+    entry = register(data, derive={"event": event}, where=["time > 0"])
+    assert_array_equal(prepare(entry, roles, strict=False).numbers("event"), [1, 0, NAN])
+
+
 def test_no_cell_makes_a_site_refuse_a_noisy_outcome(register, prepare):
     entry = register({"time": 1, "event": [0, 1] * 20})
     visits = make_visits()

@@ -221,6 +221,13 @@ def test_sites_that_state_different_units_get_no_result(people, top):
         assert ("different units" in simulate_records(query, sites).results[0].problem) == (unit == "month")
 
 
+def test_a_noisy_result_warns_of_a_table_without_a_layout(people):
+    sites = split(people)
+    sites["1.0"] = replace(sites["1.0"], source=SourceCounts(has_layout=False))
+    results = simulate_records(make_query("kaplan-meier", {"noise": {"multiplier": 2}}), sites)
+    assert "At 1 of the sites, died was not checked" in results.results[0].warnings[-1]
+
+
 def test_the_report_follows_visit_rows_to_the_records_used(people, tmp_path):
     people = people.assign(sex=np.where(people.sex, "male", "female"), id=people.index)
     people.loc[::20, "age"], people.loc[::9, "sex"] = np.nan, None
@@ -255,6 +262,42 @@ def test_two_events_share_the_time_of_visits(tmp_path):
     relapse, died = foedus.simulate_analysis(query, [tmp_path / "t.csv"] * 3, person="id").results
     assert relapse.table("survival").column("survival") == pytest.approx([1, 0.5, 0.5])
     assert died.table("survival").column("survival") == pytest.approx([1, 1, 0.8])
+
+
+def analyse_visits(folder, analyses, dictionary, codes=(0, 1), **options):
+    """Return the last result for 30 people with 24 months of visits, half of whom have two infections."""
+    rows = (f"{id},{id % 2},{month},{codes[month < 24 and id < 5]}\n" for id in range(10) for month in (6, 12, 24))
+    (folder / "t.csv").write_text("id,arm,months,infected\n" + "".join(rows))
+    files = {site: {"path": folder / "t.csv", **options} for site in "abc"}
+    query = {"name": "q", "analyses": analyses, "dictionary": dictionary}
+    return foedus.simulate_analysis(query, files, person="id").results[-1]
+
+
+CURVE = {"method": "kaplan-meier", "time": "months", "event": "infected", "times": [6, 24]}
+RATE = {"method": "poisson", "outcome": "infected", "exposure": "months", "predictors": ["arm"]}
+TOTAL, LAST_VISIT = {"type": "number", "combine": "sum"}, {"type": "number", "unit": "months", "combine": "max"}
+
+
+def test_a_survival_analysis_does_not_change_the_outcome_of_another(tmp_path):
+    dictionary = {"infected": TOTAL, "months": LAST_VISIT}
+    rate = analyse_visits(tmp_path, [CURVE, RATE], dictionary)
+    assert np.exp(rate.table("coefficients").column("coefficient")) == pytest.approx([6 / 120, 4 / 6])
+    curve = analyse_visits(tmp_path, [RATE, CURVE], dictionary)
+    assert curve.table("survival").column("survival") == pytest.approx([1, 0.5, 0.5])
+    with pytest.raises(ConfigError, match="'months' differs between the rows"):
+        analyse_visits(tmp_path, [CURVE, RATE], {"infected": TOTAL})
+
+
+def test_an_exposure_time_needs_its_unit(tmp_path):
+    study = [RATE | {"exposure": "time"}], {"infected": TOTAL, "time": LAST_VISIT | {"unit": "years"}}
+    with pytest.raises(ConfigError, match="'time' may not be in years"):
+        analyse_visits(tmp_path, *study, rename={"time": "months"})
+    rate = analyse_visits(tmp_path, *study, rename={"time": "months"}, units={"time": "months"})
+    assert np.exp(rate.table("coefficients").column("coefficient")[0]) == pytest.approx(6 / 10)
+
+
+def test_visits_do_not_hide_a_status_that_is_coded_1_and_2(tmp_path):
+    assert "other codes" in analyse_visits(tmp_path, [CURVE], {"months": LAST_VISIT}, codes=(1, 2)).problem
 
 
 def test_nested_comparisons_read_a_column_once(monkeypatch):
