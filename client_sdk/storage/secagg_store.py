@@ -229,6 +229,10 @@ class SecAggStore:
         with self._locked():
             return self._load_scopes(run)
 
+    def answered(self) -> list[Cohort]:
+        """Return the cohorts of all scopes."""
+        return list(frozenset[Cohort]().union(*self.list_cohorts().values()))
+
     def list_cohorts(self) -> dict[str, frozenset[Cohort]]:
         """Return, by scope, the cohorts for which an exact query result may have been unmasked."""
         found: dict[str, frozenset[Cohort]] = {}

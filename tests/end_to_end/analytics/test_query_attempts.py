@@ -130,7 +130,7 @@ async def test_an_answer_leaves_no_secret_at_the_sites_and_no_words_at_the_serve
             state = store.find(shown.id, 1)
             assert (state.stage, state.held, state.answers, state.masked) == (Stage.REVEALED, (), (), None)
             assert not any(secret for secret in (state.seed, state.rounding, state.seal_key, state.mask_key))
-            assert store.list_cohorts() == {"any data": {frozenset(state.descriptor.participants)}}
+            assert store.answered() == [frozenset(state.descriptor.participants)]
             store.close()
         assert trial.local.fed.queries.store.query("SELECT * FROM secure_messages") == []
 
