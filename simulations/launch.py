@@ -107,12 +107,16 @@ class RunningFederation(LocalFederation):
         self, files: Mapping[str, SiteFile], columns: Sequence[str], policy: Mapping[str, Any] | None, allow_exact: bool
     ) -> None:
         from ..client_sdk.analytics.consent import Consent, register_table
+        from ..client_sdk.analytics.consent import allow_exact as allow_methods
         from ..client_sdk.tables.registered import describe_file
 
         consent = Consent(allow_exact=allow_exact or None)
         for name, file in files.items():
             entry, _ = describe_file(file.path, list(columns), file.person, file.options)
-            register_table(self.add_host(name, policy=policy), "table", entry, consent, ())
+            home = self.add_host(name, policy=policy)
+            register_table(home, "table", entry, consent, ())
+            if allow_exact:
+                allow_methods(home, ["expressions"], {})
             self.start_site(name)
 
     def _wait_for_sites(self) -> None:
@@ -159,7 +163,7 @@ def local_federation(
             privacy budget. Each site runs in its own process.
         columns: The columns of ``tables`` that may be used.
         person: The column of ``tables`` with the person ID.
-        allow_exact: Whether the sites allow exact analyses of ``tables``, such as regressions.
+        allow_exact: Whether the sites allow exact analyses of ``tables``, such as regressions, also of subgroups.
         folder: A new or empty folder in which to keep the homes and logs. By default they are deleted on closing.
         policy: Top-level keys for each site's ``policy.toml``, such as ``{"protections": ["masks"]}``. Gossip needs
             ``{"peers": {"*": "any"}}``.

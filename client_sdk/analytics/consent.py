@@ -19,7 +19,7 @@ from ...core.files import lock_folder, private_folder
 from ...core.inputs import read_text
 from ...core.toml_parser import parse_toml
 from ...errors import ConfigError
-from ...privacy.analytics.policy import METHODS, NOISY_METHODS
+from ...privacy.analytics.policy import METHODS, NOISY_METHODS, PERMISSIONS
 from ..config import SiteConfig, format_toml_value
 from ..home import SiteHome
 from ..policy import ANY_CODE, Policy
@@ -135,13 +135,19 @@ def deny_exact(home: SiteHome, methods: Collection[str]) -> Policy:
 
 def describe_exact(policy: Policy) -> str:
     """Describe in one line which exact analyses the policy allows."""
-    methods = ", ".join(policy.analytics.exact_methods)
+    methods = ", ".join(name for name in policy.analytics.exact_methods if name in METHODS)
     if not methods:
         return "no exact analyses, such as regressions; 'foedus site data allow-exact' allows them"
     for table in ("analytics", "secure"):
         if getattr(policy, table).min_noise_multiplier:
             return f"no exact analyses, because {table}.min_noise_multiplier in policy.toml requires noise"
-    return f"EXACT analyses by {methods}: no ε covers their results, which can reveal single records"
+    line = f"EXACT analyses by {methods}: no ε covers their results, which can reveal single records"
+    if "expressions" not in policy.analytics.exact_methods:
+        return line
+    line += "; with subgroups and derived columns, an analyst can read a chosen person's values"
+    if not policy.approve_studies:
+        line += ", and you review no query unless you set approve_studies = true in policy.toml"
+    return line
 
 
 def unregister_table(home: SiteHome, name: str) -> Policy:
@@ -261,8 +267,10 @@ def _set_limits(document: Document, policy: Policy, consent: Consent) -> None:
 def _set_exact(document: Document, policy: Policy, consent: Consent) -> None:
     allowed, is_set = consent.allow_exact, "exact_methods" in policy.analytics.model_fields_set
     had_no_budget = "data" in policy.model_fields_set and policy.limits_of(policy.data.dataset).max_epsilon is None
-    if allowed is not None:
-        _write_methods(document, METHODS if allowed else ())
+    if allowed:
+        _write_methods(document, {*METHODS, *policy.analytics.exact_methods})
+    elif allowed is not None:
+        _write_methods(document, ())
     elif consent.max_epsilon == math.inf and not is_set:
         _write_methods(document, METHODS)
     elif consent.max_epsilon not in (None, math.inf) and had_no_budget and is_set:
@@ -271,7 +279,7 @@ def _set_exact(document: Document, policy: Policy, consent: Consent) -> None:
 
 def _write_methods(document: Document, methods: Collection[str]) -> None:
     """Name each method, so that one that a later release adds is not allowed."""
-    _get_table(document, "analytics")["exact_methods"] = [method for method in METHODS if method in methods]
+    _get_table(document, "analytics")["exact_methods"] = [method for method in PERMISSIONS if method in methods]
 
 
 def _set_training(document: Document, policy: Policy, training: bool | None) -> None:

@@ -88,12 +88,14 @@ def add(
     from ..analytics.consent import Consent, register_table
     from ..tables.registered import describe_file
 
-    site_home, _ = _open_home(home)
+    site_home, before = _open_home(home)
     columns = [one.strip() for one in (*",".join(listed).split(","), *single) if one.strip()]
     entry, table = describe_file(file, columns, person, options)
     name = name or _make_name(file.stem if options.sheet is None else f"{file.stem}-{options.sheet}")
     policy, replaced = register_table(site_home, name, entry, Consent(**limits), replaces)
     report, lines = _describe(name, entry, table, policy, home)
+    if any((before.data.tables[old].layout or {}) != entry.layout for old in replaced):
+        print_warning("the table's layout has changed, and the server may learn it; review it in policy.toml")
     if replaced:
         lines.append(f"This replaces {', '.join(replaced)}. Privacy budget that has been spent stays spent.")
     emit(report | {"replaced": replaced}, "\n".join(lines), as_json=as_json)
@@ -113,14 +115,16 @@ def add(
 def allow_exact(methods: tuple[str, ...], loosen: bool, home: Path, as_json: bool, **limits: float | None) -> None:
     """Allow exact analyses of the registered tables.
 
-    METHODS are summary, crosstab, kaplan-meier, linear, logistic, poisson, cox, boosted-trees and expressions; by
-    default all. "expressions" lets the other methods use a query's subgroups and derived columns.
+    METHODS are summary, crosstab, kaplan-meier, linear, logistic, poisson, cox and boosted-trees; by default all.
+    Name "expressions" to let them use a query's subgroups and derived columns, which can single out a person.
     Exact results have no differential privacy and can reveal single records. The privacy budget remains for other work.
     """
+    from ...privacy.analytics.policy import METHODS
     from ..analytics import consent
 
+    methods = _parse_methods(methods) or METHODS
     given = {key: value for key, value in limits.items() if value is not None}
-    _emit_exact(consent.allow_exact(_open_home(home)[0], _parse_methods(methods), given, loosen=loosen), as_json)
+    _emit_exact(consent.allow_exact(_open_home(home)[0], methods, given, loosen=loosen), as_json)
 
 
 @data.command("deny-exact")
@@ -132,18 +136,19 @@ def deny_exact(methods: tuple[str, ...], home: Path, as_json: bool) -> None:
 
     METHODS are those of 'allow-exact'; by default all. An analysis that is running is refused from its next step.
     """
+    from ...privacy.analytics.policy import PERMISSIONS
     from ..analytics import consent
 
-    _emit_exact(consent.deny_exact(_open_home(home)[0], _parse_methods(methods)), as_json)
+    _emit_exact(consent.deny_exact(_open_home(home)[0], _parse_methods(methods) or PERMISSIONS), as_json)
 
 
 def _parse_methods(methods: tuple[str, ...]) -> tuple[str, ...]:
-    from ...privacy.analytics.policy import METHODS
+    from ...privacy.analytics.policy import PERMISSIONS
 
     for method in methods:
-        if method not in METHODS:
-            raise ConfigError(f"there is no method {method!r}", hint=f"the methods are {', '.join(METHODS)}")
-    return methods or METHODS
+        if method not in PERMISSIONS:
+            raise ConfigError(f"there is no method {method!r}", hint=f"the methods are {', '.join(PERMISSIONS)}")
+    return methods
 
 
 def _emit_exact(policy: Policy, as_json: bool) -> None:

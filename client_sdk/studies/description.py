@@ -56,6 +56,8 @@ def list_properties(terms: Terms, metrics: str = "") -> set[When]:
         found.add(When.NOISY_QUERY)
     elif terms.query is not None:
         found.add(When.EXACT_QUERY)
+        if terms.query.has_expressions:
+            found.add(When.EXACT_SUBGROUP)
     if _list_definitions(terms):
         found.add(When.NOISY_DICTIONARY if _is_noisy(terms) else When.EXACT_DICTIONARY)
     if plan is None:

@@ -44,6 +44,7 @@ class When(Enum):
     ACCOUNTED = "DP-SGD or private evaluation"
     EXACT_QUERY = "a query without noise"
     NOISY_QUERY = "a query with noise"
+    EXACT_SUBGROUP = "a subgroup or a derived column without noise"
     EXACT_DICTIONARY = "a data dictionary without noise"
     NOISY_DICTIONARY = "a data dictionary with noise"
 
@@ -121,6 +122,8 @@ FIT = (
     *_exact("whether all cells of a column fit its definition", When.EXACT_DICTIONARY, detail="dictionary"),
     *_exact("whether a column's unit suits its definition", When.NOISY_DICTIONARY, detail="dictionary"),
 )
+LAYOUT = _exact("a table's registered layout and units, and whether it has a filter", When.NOISY_QUERY)
+SUBGROUP = _exact("whether the site has only a few people in a subgroup", When.EXACT_SUBGROUP)
 EPSILON = (
     *_exact("the ε spent", When.DP_SGD, When.SIZE_SENT),
     *_exact("the ε spent, rounded up so that it shows only the site's approximate size", When.DP_SGD, When.SIZE_KEPT),
@@ -152,7 +155,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("TimedActivity", "kind started_seconds_ago ended_seconds_ago", TIMING),
     ("TimedTransfer", "num_bytes seconds", TIMING),
     ("Refusal", "code", REFUSAL),
-    ("Refusal", "reason", (*REFUSAL, *FIT)),
+    ("Refusal", "reason", (*REFUSAL, *FIT, *LAYOUT, *SUBGROUP)),
     ("Objection", "rule reason key fix remedy sites_needed scope code", REFUSAL),
     ("StudyReview", "run sha256", CONTROL),
     ("StudyReview", "has_budget sites_needed", POLICY),
@@ -194,11 +197,11 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("ResultRequest", "run best", CONTROL),
     # Masks. The kind of a signed message declares its body.
     ("SecureMessage", "body", CONTROL),
-    ("SecureMessage", "words", (*ANSWER, *METRICS)),
+    ("SecureMessage", "words", (*ANSWER, *LAYOUT, *METRICS)),
     ("SignedMessage", "kind sid sender body signature", CONTROL),
     ("Kind", "KEYS SHARES UNMASK", KEYS),
     ("Kind", "COMPLAINT ACK READY CONFIRM", CONTROL),
-    ("Kind", "MASKED", (*MASKED_UPDATE, *ANSWER, *METRICS)),
+    ("Kind", "MASKED", (*MASKED_UPDATE, *ANSWER, *LAYOUT, *METRICS)),
     ("Kind", "VOTE", MASKED_UPDATE),
     ("Kind", "DEAL AGREE PRODUCTS SUM", SHARED_UPDATE),
     ("Trailer", "total_weight", SUMMED_SIZE),

@@ -8,6 +8,7 @@ Shape suffixes: R records.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -38,6 +39,19 @@ def list_needed(names: Iterable[str], derive: Mapping[str, str]) -> list[str]:
         if name in needed:
             needed.update(dict.fromkeys(parse(derive[name]).columns))
     return list(needed)
+
+
+def list_formulas(derive: Mapping[str, str], dictionary: Mapping[str, Variable]) -> tuple[str, ...]:
+    """Return the derived columns that could single out a person, as ``weight * (age == 97)`` does.
+
+    Arithmetic or a definition's range can do so too, so only a plain logarithm or root of a table's column is exempt.
+    """
+    names = []
+    for name, text in derive.items():
+        call = re.fullmatch(r"(?:log|sqrt)\((\w+)\)", text, re.ASCII)
+        if call is None or call[1] in derive or name in dictionary:
+            names.append(name)
+    return tuple(names)
 
 
 def define_columns(derive: Mapping[str, str], dictionary: Mapping[str, Variable]) -> dict[str, Variable]:

@@ -14,14 +14,19 @@ from .flow_counters import Key, have_same_unit
 from .query import Query
 
 
-def check_flow(query: Query, index: int, counts: Mapping[Key, int]) -> None:
-    """Raise ``AnalysisFailed`` if the sites' units differ, or an exact subgroup would single out people."""
+def check_units(query: Query, index: int, counts: Mapping[Key, int]) -> None:
+    """Raise ``AnalysisFailed`` if the sites' units differ. ``counts`` may be those of an earlier analysis."""
     for name in query.list_unitless(index):
         if not have_same_unit(name, counts):
             raise AnalysisFailed(
                 f"the sites state different units for {name}",
                 hint="give it a unit in [dictionary], to which they then convert",
             )
+
+
+def check_flow(query: Query, index: int, counts: Mapping[Key, int]) -> None:
+    """Raise ``AnalysisFailed`` if the sites' units differ, or an exact subgroup would single out people."""
+    check_units(query, index, counts)
     if query.noise is not None or query.analyses[index].where is None:
         return
     if counts["used"] + counts["missing"] == 0:

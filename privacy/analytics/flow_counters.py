@@ -33,7 +33,7 @@ class FlowCounters:
         shape: The shape of the analysis's own counters.
         noise_multiplier: The query's, or 0.
         numbers: The numeric columns, whose unit a site may assume.
-        unitless: Those without an agreed unit, for which the sites' own units are compared.
+        unitless: The columns of this and later analyses for which the sites' own units are compared.
         earlier: The earlier analyses with whose subgroups this one's is compared.
     """
 

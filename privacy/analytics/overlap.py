@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from .analyses.method import Records
+from .derived import list_formulas
 from .query import Query
 from .selection import select_records
 
@@ -48,10 +49,11 @@ class AnalysisSketch:
 
 @dataclass(frozen=True, slots=True)
 class QuerySketch:
-    """The size of a site's table, and the records of each analysis of a query."""
+    """The size of a site's table, the records of each analysis of a query, and its ``list_formulas``."""
 
     num_records: int
     analyses: tuple[AnalysisSketch, ...]
+    formulas: tuple[str, ...] = ()
 
 
 def sketch_query(query: Query, records: Records) -> QuerySketch:
@@ -69,7 +71,7 @@ def sketch_query(query: Query, records: Records) -> QuerySketch:
                 site_columns=_list_site_columns(query, index, records),
             )
         )
-    return QuerySketch(records.num_people, tuple(analyses))
+    return QuerySketch(records.num_people, tuple(analyses), list_formulas(query.derive or {}, query.dictionary or {}))
 
 
 def list_findings(sketch: QuerySketch, earlier: Mapping[str, QuerySketch]) -> list[str]:
@@ -78,6 +80,7 @@ def list_findings(sketch: QuerySketch, earlier: Mapping[str, QuerySketch]) -> li
         f"this site's own sums, if no other site has its values of {name}"
         for name in dict.fromkeys(name for analysis in sketch.analyses for name in analysis.site_columns)
     ]
+    findings += [f"single people, if the formula of {name} sets them apart" for name in sketch.formulas]
     others: dict[str, AnalysisSketch] = {}
     for id, query in earlier.items():
         others |= {f"analysis {number} of study {id}": one for number, one in enumerate(query.analyses, 1)}

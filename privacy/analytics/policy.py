@@ -11,6 +11,7 @@ import numpy as np
 
 from ...errors import SiteVeto
 from .analyses.method import Exposure, Records, Request
+from .derived import list_formulas
 from .misfits import make_misfit_count
 from .query import KINDS, MIN_QUERY_NOISE, Quantile, Query, Question, compute_shape
 from .selection import select_records
@@ -19,7 +20,8 @@ NoisyMethod = Literal["summary", "crosstab", "kaplan-meier"]
 # With "expressions", the other exact methods may use a query's subgroups and derived columns.
 MethodName = Literal[NoisyMethod, "linear", "logistic", "poisson", "cox", "boosted-trees", "expressions"]
 NOISY_METHODS: tuple[NoisyMethod, ...] = get_args(NoisyMethod)
-METHODS: tuple[MethodName, ...] = get_args(MethodName)
+PERMISSIONS: tuple[MethodName, ...] = get_args(MethodName)
+METHODS = tuple(name for name in PERMISSIONS if name != "expressions")
 
 # The server parses this refusal, also from older sites, so its wording must not change.
 _COUNTER_LIMIT = re.compile(r"without noise there are \d+ counters of .*, this site expects at most (\d{1,9})$")
@@ -107,9 +109,8 @@ class QueryPolicy:
         return is_allowed, f"this site does not allow exact analyses by {names}, which no ε covers: {fix}", ""
 
     def _check_expressions(self, query: Query) -> tuple[bool, str, str]:
-        has_expressions = query.derive or any(one.where is not None for one in query.analyses)
         return (
-            not has_expressions or query.noise is not None or "expressions" in self.exact_methods,
+            not query.has_expressions or query.noise is not None or "expressions" in self.exact_methods,
             "this site does not allow subgroups or derived columns in exact analyses, since they can single out a "
             "person: its administrator can run 'foedus site data allow-exact expressions'",
             "",
@@ -163,6 +164,11 @@ class ExposureLimits:
         cells, ratio = exposure.cells, self.max_parameter_ratio
         if query.noise is not None:
             return  # a refusal is exact, so it would reveal what the noise hides
+        if self.min_cell_size > 1 and list_formulas(query.list_derived(index), query.dictionary or {}):
+            raise SiteVeto(
+                f"for analysis {index + 1}, this site's min_cell_size rules out derived columns but a plain log or "
+                "sqrt, since a formula can single out a person: ask the sites to register the column with --derive"
+            )
         if not exposure.has_members:
             return  # the site adds only zeros
         if exposure.num_records < self.min_records:

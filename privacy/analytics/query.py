@@ -574,11 +574,12 @@ class Query(Settings):
         shape = Shape(count_counters(*analysis.count_values(self.step.request, context)), MAX_STEPS, math.inf, math.inf)
         if self.noise:
             shape = analysis.compute_sensitivity(context) or shape
+        unitless = [name for later in range(index, len(self.analyses)) for name in self.list_unitless(later)]
         return FlowCounters(
             shape=shape,
             noise_multiplier=context.noise_multiplier,
             numbers=tuple(name for name in self.list_inputs(index) if context.variables[name].type == "number"),
-            unitless=self.list_unitless(index),
+            unitless=tuple(dict.fromkeys(unitless)),
             earlier=self.list_earlier_subgroups(index),
         )
 
@@ -604,6 +605,11 @@ class Query(Settings):
     def is_extended(self) -> bool:
         """Whether the query uses a key that sites without the record flow reject."""
         return self.derive is not None or any(analysis.is_extended for analysis in self.analyses)
+
+    @property
+    def has_expressions(self) -> bool:
+        """Whether the query has a subgroup or a derived column."""
+        return bool(self.derive) or any(analysis.where is not None for analysis in self.analyses)
 
     def list_inputs(self, index: int) -> tuple[str, ...]:
         """Return the columns of a site's table that an analysis reads."""

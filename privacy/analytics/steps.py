@@ -17,11 +17,13 @@ from .analyses.encoding import decode_sums, encode_sums
 from .analyses.method import Exposure, Records, Sums
 from .analyses.results import Result, Results
 from .answer import Integers
-from .flow_checks import add_flow, check_flow
+from .flow_checks import add_flow, check_flow, check_units
+from .flow_counters import Key
 from .policy import measure_request
 from .query import DELTA, Query, Step
 from .selection import count_flow, select_records
 from .shape import MAX_COUNTERS
+from .submission import warn_of_undefined
 
 
 def fit_to_sites(query: Query, num_sites: int) -> Query:
@@ -42,9 +44,10 @@ def run_analyses(query: Query) -> Generator[Query, Sums, tuple[Result, ...]]:
     generator if a step has no sum.
     """
     results = []
+    latest_flow: dict[Key, int] = {}
     for index, analysis in enumerate(query.analyses):
         try:
-            result = yield from _run_analysis(query, index)
+            result = yield from _run_analysis(query, index, latest_flow)
         except AnalysisFailed as error:
             title, problem = analysis.title or analysis.describe(), "; ".join(filter(None, (str(error), error.hint)))
             result = Result(method=analysis.model_dump()["method"], title=title, problem=problem)
@@ -52,10 +55,13 @@ def run_analyses(query: Query) -> Generator[Query, Sums, tuple[Result, ...]]:
     return tuple(results)
 
 
-def _run_analysis(query: Query, index: int) -> Generator[Query, Sums, Result]:
+def _run_analysis(query: Query, index: int, latest_flow: dict[Key, int]) -> Generator[Query, Sums, Result]:
+    if latest_flow:  # before this analysis is charged
+        check_units(query, index, latest_flow)
     fit = query.analyses[index].fit(query.context)
     first = sums = yield _move_to(query, Step(analysis=index, number=0, request=next(fit), flow=True))
     if first.flow:
+        latest_flow.update(first.flow)
         check_flow(query, index, first.flow)
     try:
         for number in count(1):
@@ -91,17 +97,11 @@ def build_results(
     warnings: Iterable[str] = (),
 ) -> Results:
     """Combine the analyses' results. ``events`` has the privacy event of each sum, and is ignored without noise."""
-    warnings = list(warnings)
-    if undefined := [column for column in query.columns if column not in (query.dictionary or ())]:
-        warnings.append(
-            f"the dictionary does not define {', '.join(map(repr, undefined))}, so nothing checks that all sites use "
-            "the same units and codes; add each to [dictionary]"
-        )
     return Results(
         name=query.name,
         results=tuple(results),
         sites=tuple(sites),
-        warnings=tuple(warnings),
+        warnings=(*warnings, *warn_of_undefined(query)),
         epsilon=epsilon(events, DELTA) if query.noise else None,
         delta=DELTA if query.noise else None,
     )

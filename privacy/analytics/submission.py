@@ -5,7 +5,7 @@ from __future__ import annotations
 from ...core.booleans import BOOLEANS
 from ...errors import ConfigError
 from .analyses.method import Context, OutcomeMethod
-from .query import Query
+from .query import Count, Profile, Query, Top
 from .roles import find_time_unit
 
 _IS_EVENT = {
@@ -27,6 +27,20 @@ def check_submission(query: Query) -> None:
                 f"the time {follow_up.time!r} has no unit, so one site's days could be pooled with another's months",
                 hint='define it in [dictionary], such as with { type = "number", unit = "months" }',
             )
+
+
+def warn_of_undefined(query: Query) -> list[str]:
+    """Return a warning if the query pools numbers that its dictionary does not define."""
+    names = list(query.columns)
+    if query.questions:
+        names = [one.column for one in query.questions if not isinstance(one, Count | Top | Profile)]
+    undefined = [name for name in dict.fromkeys(names) if name not in (query.dictionary or ())]
+    if not undefined:
+        return []
+    return [
+        f"the dictionary does not define {', '.join(map(repr, undefined))}, so nothing checks that all sites use "
+        "the same units and codes; add each to [dictionary]"
+    ]
 
 
 def omit_default_events(query: Query) -> Query:

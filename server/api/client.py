@@ -22,6 +22,7 @@ from ...planning.tabular.plan import TabularPlan
 from ...privacy.analytics.analyses.results import Results
 from ...privacy.analytics.answer import Answers
 from ...privacy.analytics.policy import fit_quantiles
+from ...privacy.analytics.submission import warn_of_undefined
 from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
 from . import operator
@@ -594,6 +595,9 @@ class Client:
                 )
                 message = self.call(lambda stub: operator.run_query(stub, coarser, note=warn))
             operator.require_answered(message)
+        if requested.questions:  # the results of analyses hold this warning
+            for warning in warn_of_undefined(requested):
+                warn(warning)
         return message
 
     async def _follow(

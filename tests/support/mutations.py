@@ -45,9 +45,10 @@ MUTATIONS = {
     "expressions-without-consent": Mutation(
         "QueryPolicy._check_expressions",
         "test_exact_expressions_need_consent_and_allowed_inputs",
-        "not has_expressions",
+        "not query.has_expressions",
         "True",
     ),
+    "formula-evades-cell-size": Mutation("derived.list_formulas", "test_min_cell_size_rules_out_a_formula"),
     "similar-subgroups": Mutation("flow_checks.check_flow", "test_subgroups_that_differ_by_one_person_are_refused"),
     "small-subgroup-difference": Mutation(
         "policy.measure_request", "test_subgroups_that_differ_by_one_person_are_refused", "cells=cells, ", ""

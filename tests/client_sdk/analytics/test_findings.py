@@ -98,3 +98,29 @@ def test_the_review_shows_subgroups_and_derived_columns_as_text(site):
     shown = site.run("site", "studies", "show", "q1")
     assert re.search(r"subgroup: +analysis 1: age >= 50\n +derived column: +tens\S+2J = age / 10", shown)
     assert "\x1b" not in shown
+
+
+def test_expressions_need_a_consent_of_their_own(site):
+    site.run("site", "data", "allow-exact")
+    assert "expressions" not in site.policy.analytics.exact_methods
+    assert "chosen person's values, and you review no query" in site.run("site", "data", "allow-exact", "expressions")
+    site.add("--allow-exact")
+    site.home.policy.write_text("approve_studies = true\n" + site.home.policy.read_text())
+    derive = {"x": "age * (age == 97)"}
+    site.propose(make_query(LINEAR | {"predictors": ["x"]}, derive=derive, dictionary={"age": {"type": "number"}}))
+    assert find(site, "q1").findings == ("single people, if the formula of x sets them apart",)
+    site.run("site", "data", "deny-exact")
+    assert not site.policy.analytics.exact_methods
+
+
+def test_the_layout_is_declared_and_changes_only_with_a_warning(site, monkeypatch):
+    warnings = []
+    monkeypatch.setattr("foedus.client_sdk.commands.data.print_warning", warnings.append)
+    site.add()
+    assert not warnings
+    site.file.write_text(re.sub(r"(?m)^(p1\d),[^,]*", r"\1,unknown", TABLE))
+    site.add()
+    assert "layout has changed" in warnings[0]
+    summary = {"method": "summary", "columns": ["died"]}
+    site.propose(make_query(summary, dictionary={"died": {"type": "boolean"}}, noise={"multiplier": 2}))
+    assert re.search(r"registered\s+layout", site.run("site", "studies", "show", "q1"))

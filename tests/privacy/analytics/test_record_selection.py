@@ -17,7 +17,7 @@ from foedus.privacy.analytics.analyses.method import Records, SourceCounts
 from foedus.privacy.analytics.policy import ExposureLimits, QueryPolicy, measure_first_step
 from foedus.privacy.analytics.query import Query
 from foedus.privacy.analytics.steps import encode_step, omit_flow, run_analyses
-from foedus.privacy.analytics.submission import check_submission
+from foedus.privacy.analytics.submission import check_submission, warn_of_undefined
 from foedus.server.api.inputs import load_query
 from foedus.simulations.analytics import simulate_records
 
@@ -195,6 +195,16 @@ def test_subgroups_that_differ_by_one_person_are_refused(people):
             ExposureLimits(min_cell_size=3).require(query, index, measure_first_step(query, index, to_records(people)))
 
 
+def test_min_cell_size_rules_out_a_formula(people):
+    def require(text):
+        query = make_query("summary", {"derive": {"x": text}}, columns=["x"])
+        ExposureLimits(min_cell_size=5).require(query, 0, measure_first_step(query, 0, to_records(people)))
+
+    require("log(age)")
+    with pytest.raises(SiteVeto, match="rules out derived columns"):
+        require("months * (age == 97)")
+
+
 def test_the_flow_gives_away_no_small_count(people):
     for sex in (np.nan, 1):
         people["sex"] = np.where(people.index < 2, sex, 0)
@@ -219,6 +229,23 @@ def test_sites_that_state_different_units_get_no_result(people, top):
     for site, unit in zip(sites, ("year", "year", "month"), strict=False):
         sites[site] = replace(sites[site], source=SourceCounts(units={"age": unit}))
         assert ("different units" in simulate_records(query, sites).results[0].problem) == (unit == "month")
+
+
+def test_later_analyses_with_different_units_are_not_charged(people):
+    top, define = {"noise": {"multiplier": 2}}, {"age": {"type": "number", "range": [0, 120]}}
+    first, sites = make_query("crosstab", top, define), split(people)
+    for site, unit in zip(sites, ("year", "month"), strict=False):
+        sites[site] = replace(sites[site], source=SourceCounts(units={"age": unit}))
+    both = first.model_copy(update={"analyses": first.analyses + make_query("summary").analyses})
+    results = simulate_records(both, sites)
+    assert "different units" in results.results[1].problem
+    assert results.epsilon == simulate_records(first, sites).epsilon
+
+
+def test_a_statistic_of_undefined_numbers_has_a_warning():
+    questions = [{"kind": "mean", "column": "age", "low": 0, "high": 99}, {"kind": "count", "column": "sex"}]
+    assert "define 'age', so" in warn_of_undefined(Query(name="q", questions=questions))[0]
+    assert not warn_of_undefined(Query(name="q", questions=questions, dictionary=DICTIONARY))
 
 
 def test_a_noisy_result_warns_of_a_table_without_a_layout(people):
