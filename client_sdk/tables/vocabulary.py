@@ -32,6 +32,12 @@ WRITTEN_FOR_EMPTY = _split(
     "#n/a|#na|#nv|#n/d|#n/b|#n/v|#saknas!|#i/t|#puuttuu!|#yok|#н/д|#n/a n/a|"
     "|.|na|<na>|nan|-nan|nat|null|(null)|<null>|[null]|\\n|#null!"
 )
+# In place of a measurement, these cannot mean zero, as "none" or "-" can.
+NOT_MEASURED = _split(
+    "?|??|???|missing|(missing)|not available|no data|not recorded|not measured|k.a.|k. a.|k.a|k/a|keine angabe|fehlt|"
+    "fehlend|manquant|non renseigné|sin datos|sin dato|sem dados|mancante|non disponibile|ontbreekt|brak danych|"
+    "saknas|нет данных"
+)
 VALUES_AMONG_TEXT = frozenset({"Na", "Nan", "Nat"})  # sodium and names; the case matters
 # Among these, or among two-letter codes, "NA" may be sodium, North America or Namibia.
 PEERS_OF_NA = r"^([a-z]{2}|k|k\+|hco3|crea|glu|crp|emea|apac|latam)$"

@@ -16,6 +16,7 @@ from ....privacy.analytics.dictionary import Variable
 from ....privacy.analytics.roles import Roles
 from ..table import Table
 from ..undecided import Undecided, explain_all, list_undecided
+from ..vocabulary import NOT_MEASURED
 from .combine import clear_cells, count_varying, get_rule
 
 REGISTER_AGAIN = "if the file has been corrected, add it again with 'foedus site data add'"
@@ -24,13 +25,15 @@ REGISTER_AGAIN = "if the file has been corrected, add it again with 'foedus site
 def refuse_undecided(table: Table, defined: Mapping[str, Variable], roles: Roles, *, strict: bool) -> None:
     """Raise ``ConfigError`` if an outcome of an unconverted table has words that only the site can interpret."""
     for name in _list_outcomes(table, roles):
-        categories = {}
+        settled: set[str] = set()
         if name in defined and not table.get_column(name).is_derived:
-            categories = defined[name].index_spellings()
-        found = [one for one in list_undecided(table, name) if to_key(one.word) not in categories]
+            settled.update(defined[name].index_spellings())
+            if defined[name].unit:
+                settled.update(map(to_key, NOT_MEASURED))
+        found = [one for one in list_undecided(table, name) if to_key(one.word) not in settled]
         words = [one.word for one in found]
         if not strict:
-            words = [word for word in table.get_layout(name).undecided if to_key(word) not in categories]
+            words = [word for word in table.get_layout(name).undecided if to_key(word) not in settled]
         if words:
             registered = [Undecided(name, table.get_kind(name), word) for word in words]
             raise ConfigError(

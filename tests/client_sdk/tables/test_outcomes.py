@@ -110,6 +110,15 @@ def test_words_in_an_outcome_need_a_decision(register, prepare, strict, yes, wor
 
 
 @exact_and_noisy
+def test_a_measurement_that_was_not_taken_needs_no_decision(register, prepare, strict):
+    volume = {"type": "number", "unit": "mL"}
+    table = prepare(register({"time": 1, "event": [80, 250, "k.A."] * 12}), OUTCOME, strict, event=volume)
+    assert_array_equal(table.numbers("event")[:3], [80, 250, NAN])
+    with pytest.raises(ConfigError, match="may or may not mean"):
+        prepare(register({"time": 1, "event": [80, 250, "none"] * 12}), OUTCOME, strict, event=volume)
+
+
+@exact_and_noisy
 def test_plain_gaps_and_listed_categories_need_no_decision(register, prepare, strict):
     for cells in (["1", "0", "NA", ""], ["no", ""]):
         prepare(register({"time": 1, "event": cells * 12}), OUTCOME, strict)
