@@ -73,12 +73,12 @@ def write_west(patients):
 
 
 def write_central(patients):
-    """A registry's CSV file, newest row first. It repeats each death in its final check at 60 months."""
+    """A registry's CSV file. It repeats each death in its final check at 60 months."""
     patients = patients.assign(patient=[f"C{number:03}" for number in range(len(patients))])
     baseline = patients.assign(months=0, complication=0, died=0)
     last = patients[["patient", "complication", "months", "died"]]
     final = last[(last.died == 1) & (last.months < 60)].assign(months=60)
-    visits = pd.concat([final, last, baseline]).sort_values("patient", kind="stable")
+    visits = pd.concat([baseline, last, final]).sort_values("patient", kind="stable")
     visits.to_csv(HERE / "central.csv", index=False, float_format="%g")
 
 
