@@ -220,5 +220,7 @@ def test_a_deployment_by_the_readmes_commands_equals_the_pooled_analysis(tmp_pat
     run("\n".join(analyse), tmp_path, answer="y\n")
     check_report(tmp_path)
 
+    for site in SITES:
+        run("foedus site data allow-exact expressions", tmp_path / site)
     real = json.loads(run("foedus analytics run all.toml --json", tmp_path))
     assert real["data"]["results"]["results"] == simulated["data"]["results"]["results"]
