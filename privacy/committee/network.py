@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from ...protos.link import UPLOAD_WINDOW_BYTES
+
 MEMBER_BYTES_PER_SECOND: Final = 40e6  # about the rate at which one core computes and encrypts a member's messages
 HANDLING_SECONDS: Final = 0.002  # of a message at its sender, the relay and its receiver
-MAX_ROUND_TRIP_SECONDS: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,13 +20,14 @@ class SiteLink:
 
     @property
     def member_rate(self) -> float:
-        """The bytes per second that a member can send."""
-        return min(self.bytes_per_second, MEMBER_BYTES_PER_SECOND)
+        """The bytes per second that a member can send. Flow control admits one window per round trip."""
+        by_window = UPLOAD_WINDOW_BYTES / (self.round_trip_seconds + HANDLING_SECONDS)
+        return min(self.bytes_per_second, MEMBER_BYTES_PER_SECOND, by_window)
 
     @property
     def step_bytes(self) -> int:
         """See ``CommitteeJob.step_bytes``."""
-        return round(self.member_rate * (min(self.round_trip_seconds, MAX_ROUND_TRIP_SECONDS) + HANDLING_SECONDS))
+        return round(self.member_rate * (self.round_trip_seconds + HANDLING_SECONDS))
 
 
 TYPICAL_LINK: Final = SiteLink()
