@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from ...protos.link import UPLOAD_WINDOW_BYTES
+from ...protos.link import MIN_ROUND_TRIP_SECONDS, UPLOAD_WINDOW_BYTES
+from .mpc.steps import Pace
 
 MEMBER_BYTES_PER_SECOND: Final = 40e6  # about the rate at which one core computes and encrypts a member's messages
 HANDLING_SECONDS: Final = 0.002  # of a message at its sender, the relay and its receiver
@@ -25,9 +26,10 @@ class SiteLink:
         return min(self.bytes_per_second, MEMBER_BYTES_PER_SECOND, by_window)
 
     @property
-    def step_bytes(self) -> int:
-        """See ``CommitteeJob.step_bytes``."""
-        return round(self.member_rate * (self.round_trip_seconds + HANDLING_SECONDS))
+    def pace(self) -> Pace:
+        """The link as a job states it."""
+        step_bytes = round(self.member_rate * (self.round_trip_seconds + HANDLING_SECONDS))
+        return Pace(step_bytes, is_distant=self.round_trip_seconds >= MIN_ROUND_TRIP_SECONDS)
 
 
 TYPICAL_LINK: Final = SiteLink()

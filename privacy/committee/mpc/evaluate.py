@@ -180,7 +180,7 @@ def estimate_distance_bytes(num_values: int, width: int, num_rows: int) -> int:
 
 
 def _create_scheduler(party: Party, section: Section, num_rows: int) -> Scheduler:
-    return Scheduler(section.num_values, section.width, num_rows, party.step_bytes, party.protocol_1)
+    return Scheduler(section.num_values, section.width, num_rows, party.pace, party.protocol_1)
 
 
 def _read_block(section: Section, rows: Sequence[int], block: range) -> Words:

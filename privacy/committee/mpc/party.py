@@ -21,7 +21,7 @@ from .gates import multiply_locally
 from .keystream import Keystream, derive_key, draw_rows
 from .messenger import Messenger, Transfer
 from .planes import Words
-from .steps import Steps
+from .steps import Pace, Steps
 
 T = TypeVar("T")
 
@@ -66,8 +66,7 @@ class Party:
         keys: For each other position g, a 32-byte key that is fresh for this job and known to all members but g. The
             caller must have confirmed that the three holders have the same key.
         protocol_1: Whether to send the same messages as release 0.2.0, which are more and smaller.
-        step_bytes: The bytes that a member can send while one message is under way. None selects the fixed circuits
-            of protocols 1 and 2.
+        pace: None selects the fixed circuits of protocols 1 and 2.
         on_step: Called before each step. It may raise ``Stopped`` to cancel the computation.
 
     Attributes:
@@ -81,11 +80,11 @@ class Party:
         channel: Channel,
         *,
         protocol_1: bool = False,
-        step_bytes: int | None = None,
+        pace: Pace | None = None,
         lane: int = 1,
         on_step: Callable[[], None] = lambda: None,
     ) -> None:
-        self.position, self.protocol_1, self.step_bytes = position, protocol_1, step_bytes
+        self.position, self.protocol_1, self.pace = position, protocol_1, pace
         self.shares = tuple(share for share in range(NUM_MEMBERS) if share != position)
         if sorted(keys) != list(self.shares):
             raise ValueError(f"member {position} was given the keys {sorted(keys)}, expected {list(self.shares)}")
@@ -94,8 +93,8 @@ class Party:
 
     @property
     def adapts(self) -> bool:
-        """Whether the messages are those of protocol 3, which depend on ``step_bytes``."""
-        return self.step_bytes is not None
+        """Whether the messages are those of protocol 3, which depend on ``pace``."""
+        return self.pace is not None
 
     @property
     def bytes_sent(self) -> int:

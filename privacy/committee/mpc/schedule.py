@@ -19,7 +19,7 @@ from .chunked_distances import MAX_WIDTH, Chunk, count_chunked_bits, count_half_
 from .circuits import DEEP, SHALLOW, WHOLE, Circuits, Shape
 from .party import PAIRS
 from .planes import WORD, Words, count_groups, packed_bytes
-from .steps import BLOCKS_IN_FLIGHT, MAX_BLOCKS_IN_FLIGHT, Steps, finish
+from .steps import BLOCKS_IN_FLIGHT, MAX_BLOCKS_IN_FLIGHT, Pace, Steps, finish
 from .stored_halves import count_stored_bits, count_total_bits, count_zero_bits
 from .weighted import add_weighted, count_terms
 
@@ -83,11 +83,11 @@ def is_small(num_values: int, num_rows: int) -> bool:
     return num_values * num_rows <= SMALL_VALUES
 
 
-def list_batches(sizes: Sequence[int], num_rows: int, step_bytes: int | None) -> list[list[int]]:
+def list_batches(sizes: Sequence[int], num_rows: int, pace: Pace | None) -> list[list[int]]:
     """Return the indices of the sections that run together. Only the first of a batch can be large."""
     batches: list[list[int]] = []
     for index, num_values in enumerate(sizes):
-        can_join = step_bytes is not None and is_small(num_values, num_rows)
+        can_join = pace is not None and is_small(num_values, num_rows)
         if batches and can_join:
             batches[-1].append(index)
         else:
@@ -102,7 +102,7 @@ class Scheduler:
     num_values: int
     width: int
     num_rows: int
-    step_bytes: int | None = None
+    pace: Pace | None = None
     protocol_1: bool = False
 
     def schedule_sum(self, statistic: Middle | Closest) -> Schedule:
@@ -127,7 +127,7 @@ class Scheduler:
     def schedule_weighted(self, weights: Sequence[int], *, has_halves: bool) -> Schedule:
         """Schedule a weighted sum, from stored halves if they send less than a gate per bit of each term."""
         num_terms, num_skipped = count_terms(weights), 0
-        if self.step_bytes is not None:
+        if self.pace is not None:
             num_skipped = count_zero_bits(weights)
         adder_bits = (num_terms - 1) * self.width * len(PAIRS)
         if has_halves and count_stored_bits(self.width, weights, num_skipped) < adder_bits:
@@ -153,7 +153,7 @@ class Scheduler:
         if not self._allows_halves():
             return direct
         options = [direct, *(self._schedule_chunks(chunks, count, has_origin) for count in self._list_in_flight())]
-        if self.step_bytes is None:
+        if self.pace is None:
             return min(options, key=lambda option: option.cost.sent)
         return min(options, key=lambda option: option.cost.time)
 
@@ -163,19 +163,19 @@ class Scheduler:
 
     @property
     def _block_width(self) -> int:
-        if self.step_bytes is None:
+        if self.pace is None:
             return self.width
         return max(self.width, MIN_BLOCK_WIDTH)
 
     def _allows_halves(self) -> bool:
         if self.protocol_1 or self.width > MAX_WIDTH or self.num_rows < 2:
             return False
-        if self.step_bytes is None:
+        if self.pace is None:
             return packed_bytes(self.num_values, self._row_bits) >= MIN_HALVES_BYTES
         return not is_small(self.num_values, self.num_rows)
 
     def _schedule_chunks(self, chunks: Sequence[Chunk], num_in_flight: int, has_origin: bool) -> Schedule:
-        adapts = self.step_bytes is not None
+        adapts = self.pace is not None
         half_bits = count_half_bits(self.width, self.num_rows, adapts=adapts)
         steps = list_chunked_steps(self.width, half_bits, self.num_rows, has_origin=adapts and has_origin)
         sent = count_chunked_bits(chunks, steps, self.num_rows) // 8 // NUM_MEMBERS
@@ -198,11 +198,13 @@ class Scheduler:
         return DEEP
 
     def _list_in_flight(self) -> tuple[int, ...]:
-        if self.step_bytes is None:
+        if self.pace is None:
             return (BLOCKS_IN_FLIGHT,)
         if is_small(self.num_values, self.num_rows):
             return (1,)
-        return BLOCKS_IN_FLIGHT, MAX_BLOCKS_IN_FLIGHT
+        if self.pace.is_distant:
+            return BLOCKS_IN_FLIGHT, MAX_BLOCKS_IN_FLIGHT
+        return (BLOCKS_IN_FLIGHT,)
 
     def _choose(
         self, list_steps: _ListSteps, shapes: Iterable[Shape], fixed: Shape, bits: int, max_bytes: int
@@ -213,7 +215,7 @@ class Scheduler:
         def schedule(shape: Shape, count: int) -> Schedule:
             return Schedule(shape, splits[count], count, self._estimate(list_steps(shape), len(splits[count]), count))
 
-        if self.step_bytes is None:
+        if self.pace is None:
             return schedule(fixed, BLOCKS_IN_FLIGHT)
         options = []
         for shape in (*shapes, DEEP):
@@ -221,7 +223,7 @@ class Scheduler:
                 peak = self._count_bytes(max(list_steps(shape), default=0)) // max(1, -(-len(blocks) // count))
                 if shape == DEEP or peak <= MAX_STEP_BYTES:
                     options.append(schedule(shape, count))
-            if options and options[-1].cost.sent <= self.step_bytes:  # less traffic cannot pay for another step
+            if options and options[-1].cost.sent <= self.pace.step_bytes:  # less traffic cannot pay for a step
                 break
         return min(options, key=lambda option: option.cost.time)
 
@@ -229,7 +231,7 @@ class Scheduler:
         """Split the groups into blocks of equal size. Those in flight have at most twice ``max_bytes`` together."""
         num_groups, size = count_groups(self.num_values), packed_bytes(self.num_values, bits)
         num_blocks = min(-(-size // (max_bytes * BLOCKS_IN_FLIGHT)) * num_in_flight, num_groups)
-        if self.step_bytes is None:
+        if self.pace is None:
             num_blocks = min(num_blocks, -(-size // min(MIN_BLOCK_BYTES, max_bytes)))
         return [range(num_groups * k // num_blocks, num_groups * (k + 1) // num_blocks) for k in range(num_blocks)]
 
@@ -246,7 +248,7 @@ class Scheduler:
     def _time_step(self, num_bytes: int, num_blocks: int) -> int:
         """Return the time for one step of all blocks in flight. Either the link is full, or each waits for its own."""
         # The relay forwards a message only once it has all of it.
-        waiting = (self.step_bytes or 0) + 2 * num_bytes // num_blocks
+        waiting = (self.pace or Pace()).step_bytes + 2 * num_bytes // num_blocks
         if num_blocks > 1:
             waiting = max(waiting, num_bytes)
         return waiting + num_blocks * MESSAGE_COST_BYTES

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Sequence
 from itertools import islice
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 T = TypeVar("T")
 Steps: TypeAlias = Generator[None, None, T]
@@ -17,6 +17,18 @@ Steps: TypeAlias = Generator[None, None, T]
 # Blocks that are interleaved, so that one block's computation overlaps with the others' transfers.
 BLOCKS_IN_FLIGHT: Final = 2
 MAX_BLOCKS_IN_FLIGHT: Final = 4  # of one section
+
+
+class Pace(NamedTuple):
+    """The network, as far as the choice of circuits depends on it. Wrong values only cost time.
+
+    Attributes:
+        step_bytes: The bytes that a member can send while one message is under way.
+        is_distant: Whether that delay is long enough to pay for the messages of more than two blocks in flight.
+    """
+
+    step_bytes: int = 0
+    is_distant: bool = True
 
 
 def interleave(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Final
 
@@ -18,6 +18,7 @@ from ...secagg.crypto.encoding import encode_list, encode_uint
 from ...secagg.crypto.roster import Roster
 from ...secagg.crypto.signing import SIGNATURE_BYTES
 from ..limits import count_defaults_allowed, count_tolerated
+from ..mpc.steps import Pace
 from ..roster import MAX_CANDIDATES, MAX_COMMITTEE_ROSTER_BYTES, NUM_MEMBERS, CommitteeRoster
 from ..upload_limits import Inputs
 from .descriptor import MAX_DESCRIPTOR_BYTES, MAX_UPLOADS, MIN_UPLOADS, RoundDescriptor, Stage
@@ -49,8 +50,7 @@ class CommitteeJob:
         version: The version of the protocol. Release 0.2.0 knows only 1, which lacks the remaining fields.
         range_attempt: How often the round's first stage has been repeated.
         witnesses: For ``admission``, two pairs of a candidate's index and its ``MemberReport.lock_signature``.
-        step_bytes: From protocol 3 on, the bytes that a member can send while one message is under way. It selects
-            among circuits with the same result, so a wrong value only costs time.
+        pace: From protocol 3 on, it selects among circuits with the same result.
     """
 
     descriptor: RoundDescriptor
@@ -64,7 +64,7 @@ class CommitteeJob:
     version: int = CHECKED_VERSION
     range_attempt: int = 0
     witnesses: tuple[tuple[int, bytes], ...] = ()
-    step_bytes: int = 0
+    pace: Pace = field(default_factory=Pace)
 
     @property
     def resumes_links(self) -> bool:
@@ -225,7 +225,7 @@ class CommitteeJob:
         witnesses = encode_list(encode_uint(index, 1) + signature for index, signature in self.witnesses)
         data += encode_uint(self.version, 1) + encode_uint(self.range_attempt, 1) + witnesses
         if self.version >= WIDE_AREA_VERSION:
-            data += encode_uint(self.step_bytes, 4)
+            data += encode_uint(self.pace.step_bytes, 4) + encode_uint(self.pace.is_distant, 1)
         return data
 
     @staticmethod
@@ -254,5 +254,5 @@ class CommitteeJob:
             range_attempt, count = reader.number(1), read_count(reader, NUM_WITNESSES)
             witnesses = tuple((reader.number(1), reader.take(SIGNATURE_BYTES)) for _ in range(count))
             if version >= WIDE_AREA_VERSION:
-                job = replace(job, step_bytes=reader.number(4))
+                job = replace(job, pace=Pace(reader.number(4), bool(reader.number(1))))
             return replace(job, version=version, range_attempt=range_attempt, witnesses=witnesses)

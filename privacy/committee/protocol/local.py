@@ -193,7 +193,7 @@ class LocalCommittee:
             nonce=os.urandom(NONCE_BYTES),
             headers=tuple(headers),
             version=WIDE_AREA_VERSION,
-            step_bytes=self._link.step_bytes,
+            pace=self._link.pace,
         )
 
     def run(self, job: CommitteeJob, wrap: WrapChannel = lambda _, channel: channel) -> JobRun:

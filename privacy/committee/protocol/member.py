@@ -168,10 +168,8 @@ class _Member:
             self._lock_signature = keys.signer.sign(job.describe_lock(self._locked))
         uploads = [self._share(index, files[index], seeds) for index, seeds in admission.repair(agreement).items()]
         job_keys = {g: key.reveal_bytes() for g, key in agreement.keys.items()}
-        step_bytes = job.step_bytes if job.version >= WIDE_AREA_VERSION else None
-        self._party = Party(
-            self._position, job_keys, self.channel, protocol_1=not job.is_checked, step_bytes=step_bytes
-        )
+        pace = job.pace if job.version >= WIDE_AREA_VERSION else None
+        self._party = Party(self._position, job_keys, self.channel, protocol_1=not job.is_checked, pace=pace)
         output = _OutputShares(self._party, out)
         sections = [open_section(part, uploads, self._party) for part in list_parts(job.descriptor)]
         if job.descriptor.is_weighted:
@@ -220,7 +218,7 @@ class _Member:
             shifts = [exponent - floor if size else 0 for size, exponent in zip(sizes, exponents, strict=True)]
             computations.append(start_distances(party, section, rows, sizes, shifts, has_origin=descriptor.uses_norms))
         distances = []
-        for batch in list_batches([section.num_values for section in groups], len(rows), party.step_bytes):
+        for batch in list_batches([section.num_values for section in groups], len(rows), party.pace):
             for squared_NN in finish(gather([computations[index] for index in batch])):
                 distances += squared_NN[np.triu_indices(len(rows), 1)].tolist()
         return tuple(distances)
@@ -239,7 +237,7 @@ def _combine(
     party: Party, sections: Sequence[Section], selection: Selection, num_rows: int, output: _OutputShares
 ) -> None:
     circuits = (*selection.trainable, selection.buffers)
-    for first, *small in list_batches([section.num_values for section in sections], num_rows, party.step_bytes):
+    for first, *small in list_batches([section.num_values for section in sections], num_rows, party.pace):
         # The output has the order of the sections, so the small ones hold theirs back.
         held: dict[int, list[list[memoryview]]] = {index: [] for index in small}
         others = [_evaluate(party, sections[index], circuits[index], held[index].append) for index in small]

@@ -17,6 +17,7 @@ from ..mpc.chunked_distances import list_chunks
 from ..mpc.circuits import count_kept, sum_width
 from ..mpc.planes import packed_bytes
 from ..mpc.schedule import MESSAGE_COST_BYTES, Cost, Schedule, Scheduler, list_batches
+from ..mpc.steps import Pace
 from ..mpc.weighted import count_units
 from ..network import TYPICAL_LINK, SiteLink
 from .quantise import BUFFER_BITS, CODE_BITS, MAX_HEADROOM, MAX_PUBLIC_VALUES, PUBLIC_BITS, count_trainable_bits
@@ -67,7 +68,7 @@ def estimate_traffic(
     Raises:
         TooFewUpdates: The rule needs more sites.
     """
-    uses_distances, step_bytes = aggregator.name in DISTANCE_RULES, link.step_bytes
+    uses_distances, pace = aggregator.name in DISTANCE_RULES, link.pace
     groups = [size for size in groups or [num_values] if size]
     bits, num_stages = count_trainable_bits(uses_distances), 2
     if has_noise_step and num_values <= MAX_PUBLIC_VALUES:
@@ -76,7 +77,7 @@ def estimate_traffic(
         bits = _TYPICAL_NOISY_BITS
     upload, output, costs, converted = 0, 0, [], []
     if num_stages == 2:
-        ranges = Scheduler(num_tensors, CODE_BITS, num_sites, step_bytes)
+        ranges = Scheduler(num_tensors, CODE_BITS, num_sites, pace)
         costs.append(ranges.schedule_range(count_tolerated(aggregator, num_sites), MAX_HEADROOM).cost)
         upload += packed_bytes(num_tensors, CODE_BITS)
     if uses_distances:
@@ -84,36 +85,32 @@ def estimate_traffic(
         num_rows = num_sites + has_origin
         for size in groups:
             chunks = list_chunks([size], [0], num_rows)
-            converted.append(
-                Scheduler(size, bits, num_rows, step_bytes).schedule_distances(chunks, has_origin=has_origin)
-            )
-        costs += _join(converted, list_batches(groups, num_rows, step_bytes))
+            converted.append(Scheduler(size, bits, num_rows, pace).schedule_distances(chunks, has_origin=has_origin))
+        costs += _join(converted, list_batches(groups, num_rows, pace))
     trainable, buffers = _choose_circuits(aggregator, num_sites)
     sums, largest = [], groups.index(max(groups))
     parts = [*((size, bits, trainable) for size in groups), (num_buffers, BUFFER_BITS, buffers)]
     for index, (size, width, circuit) in enumerate(parts):
         has_halves = uses_distances and index == largest and converted[index].uses_halves
-        schedule, num_added = _schedule_circuit(circuit, size, width, step_bytes, has_halves)
+        schedule, num_added = _schedule_circuit(circuit, size, width, pace, has_halves)
         sums.append(schedule)
         upload += packed_bytes(size, width)
         output += packed_bytes(size, sum_width(width, num_added))
-    costs += _join(sums, list_batches([*groups, num_buffers], num_sites, step_bytes))
+    costs += _join(sums, list_batches([*groups, num_buffers], num_sites, pace))
     # Opening the ranges and comparing the weights take one more step each.
     num_steps = num_stages * _CONTROL_STEPS + (num_stages - 1) + is_weighted(aggregator)
-    time = sum(cost.time for cost in costs) + num_steps * (step_bytes + MESSAGE_COST_BYTES)
+    time = sum(cost.time for cost in costs) + num_steps * (pace.step_bytes + MESSAGE_COST_BYTES)
     return Traffic(
         upload, num_sites * upload, sum(cost.sent for cost in costs), output, time / link.member_rate, num_stages
     )
 
 
-def _schedule_circuit(
-    circuit: Circuit, size: int, width: int, step_bytes: int, has_halves: bool
-) -> tuple[Schedule, int]:
+def _schedule_circuit(circuit: Circuit, size: int, width: int, pace: Pace, has_halves: bool) -> tuple[Schedule, int]:
     """Return a circuit's schedule, and the number of rows whose sum is as wide as its result."""
     if isinstance(circuit, IntegerWeights):
-        scheduler = Scheduler(size, width, len(circuit.integers), step_bytes)
+        scheduler = Scheduler(size, width, len(circuit.integers), pace)
         return scheduler.schedule_weighted(circuit.integers, has_halves=has_halves), count_units(circuit.integers)
-    schedule = Scheduler(size, width, len(circuit.taken), step_bytes).schedule_sum(circuit.statistic)
+    schedule = Scheduler(size, width, len(circuit.taken), pace).schedule_sum(circuit.statistic)
     return schedule, count_kept(circuit.statistic, len(circuit.taken))
 
 

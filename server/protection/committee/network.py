@@ -16,7 +16,7 @@ def fit_to_network(fed: Federation, job: CommitteeJob) -> CommitteeJob:
     members = [record.site for record in job.records]
     if not job.is_checked or not support_wide_area(fed, members):
         return job
-    return replace(job, version=WIDE_AREA_VERSION, step_bytes=find_slowest_link(fed.links, members).step_bytes)
+    return replace(job, version=WIDE_AREA_VERSION, pace=find_slowest_link(fed.links, members).pace)
 
 
 def support_wide_area(fed: Federation, names: Iterable[str]) -> bool:

@@ -19,7 +19,7 @@ from foedus.privacy.committee.mpc.evaluate import (
 )
 from foedus.privacy.committee.mpc.halves import split
 from foedus.privacy.committee.mpc.planes import pack, to_values
-from foedus.privacy.committee.mpc.steps import finish
+from foedus.privacy.committee.mpc.steps import Pace, finish
 from foedus.privacy.committee.mpc.stored_halves import StoredHalves
 from four_parties import open_output, run_members, share_rows
 
@@ -130,7 +130,7 @@ def test_narrow_halves_give_exact_distances_and_sums(small_blocks, monkeypatch, 
         sum_weighted(member.party, section, weights, member.write)
         return distances
 
-    members = run_members(program, step_bytes=500_000)
+    members = run_members(program, pace=Pace(500_000))
     assert [member.result for member in members] == [compute_distances(values)] * 4
     signed = (np.array(weights) @ (values[:3, :d] - zero) + 2**17) >> 18
     assert np.array_equal(open_output(members, width + 1, d), signed + 2 * zero)
@@ -142,7 +142,7 @@ def test_the_largest_narrow_differences_do_not_overflow(monkeypatch, width):
     d, top = 70_000, 2**width - 1
     shares = share_rows(np.array([[0] * d, [top] * d]), width)
     members = run_members(
-        lambda m: reveal_distances(m.party, m.section(shares, d, width), range(2), [d], [0]), step_bytes=0
+        lambda m: reveal_distances(m.party, m.section(shares, d, width), range(2), [d], [0]), pace=Pace(0)
     )
     assert members[0].result[0, 1] == d * top**2
 

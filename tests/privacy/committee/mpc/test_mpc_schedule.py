@@ -10,11 +10,11 @@ from foedus.privacy.committee.mpc.circuits import DEEP, Circuits
 from foedus.privacy.committee.mpc.evaluate import start_sum, sum_kept
 from foedus.privacy.committee.mpc.planes import pack, to_values
 from foedus.privacy.committee.mpc.schedule import Scheduler
-from foedus.privacy.committee.mpc.steps import finish, gather
+from foedus.privacy.committee.mpc.steps import Pace, finish, gather
 from foedus.privacy.committee.network import SiteLink
 from four_parties import open_output, run_members, share_rows
 
-WIDE_AREA = SiteLink(100e6 / 8, 0.04).step_bytes
+WIDE_AREA = SiteLink(100e6 / 8, 0.04).pace
 
 
 def multiply(x, y):
@@ -43,17 +43,17 @@ def test_a_long_link_gets_few_round_trips_and_a_narrow_one_little_traffic():
     values = np.random.default_rng(0).integers(0, 2**16, (5, 20_000))
     shares = share_rows(values, 16)
 
-    def run(step_bytes):
+    def run(pace):
         members = run_members(
             lambda m: sum_kept(m.party, m.section(shares, 20_000, 16), range(5), Middle(1), m.write),
-            step_bytes=step_bytes,
+            pace=pace,
         )
         assert np.array_equal(open_output(members, 18, 20_000), np.sort(values, axis=0)[1:-1].sum(axis=0))
-        estimate = Scheduler(20_000, 16, 5, step_bytes).schedule_sum(Middle(1)).cost.sent
+        estimate = Scheduler(20_000, 16, 5, pace).schedule_sum(Middle(1)).cost.sent
         assert members[0].party.bytes_sent == pytest.approx(estimate, rel=0.02)
         return members[0].round_trips, estimate
 
-    (few, much), (many, little) = run(WIDE_AREA), run(SiteLink(1e6 / 8, 0.01).step_bytes)
+    (few, much), (many, little) = run(WIDE_AREA), run(SiteLink(1e6 / 8, 0.01).pace)
     assert few <= 16 < many / 2
     assert little < much / 2
 
@@ -61,7 +61,7 @@ def test_a_long_link_gets_few_round_trips_and_a_narrow_one_little_traffic():
 def test_the_members_receive_equal_amounts():
     shares = share_rows(np.zeros((5, 64_000), int), 16)
     members = run_members(
-        lambda m: sum_kept(m.party, m.section(shares, 64_000, 16), range(5), Middle(1), m.write), step_bytes=WIDE_AREA
+        lambda m: sum_kept(m.party, m.section(shares, 64_000, 16), range(5), Middle(1), m.write), pace=WIDE_AREA
     )
     received = [sum(map(len, member.received)) for member in members]
     assert max(received) < 1.02 * min(received)
@@ -70,9 +70,14 @@ def test_the_members_receive_equal_amounts():
 @pytest.mark.parametrize("num_values", [10**4, 10**6, 25 * 10**6])
 @pytest.mark.parametrize("width", [2, 16])
 def test_no_claimed_latency_makes_a_step_too_large(num_values, width):
-    found = Scheduler(num_values, width, 7, 2**32 - 1).schedule_sum(Middle(1))
+    found = Scheduler(num_values, width, 7, Pace(2**32 - 1)).schedule_sum(Middle(1))
     bits = max(schedule._list_sum_steps(7, width, Middle(1), found.shape))
     assert found.num_in_flight * len(found.blocks[0]) * 8 * bits / 4 < MAX_MESSAGE_BYTES / 2
+
+
+def test_only_distant_members_keep_four_blocks_in_flight():
+    paces = WIDE_AREA, SiteLink(1e9, 0.005).pace
+    assert [Scheduler(10**6, 16, 5, pace).schedule_sum(Middle(1)).num_in_flight for pace in paces] == [4, 2]
 
 
 def test_a_large_model_keeps_the_circuits_with_the_least_traffic():
@@ -87,14 +92,14 @@ def test_checks_and_blame_hold_with_the_most_computations_in_flight():
         section = member.section(shares, 64, 3)
         finish(gather([start_sum(member.party, section, range(3), Middle(k % 2), member.write) for k in range(7)]))
 
-    honest = run_members(program, keys=keys, step_bytes=WIDE_AREA)
+    honest = run_members(program, keys=keys, pace=WIDE_AREA)
     for when in range(0, len(honest[0].sent), 13):
         cheater = when % 4
 
         def tamper(sender, receiver, index, data, fault=(cheater, when)):
             return data[:-1] + bytes([data[-1] ^ 1]) if (sender, index) == fault else data
 
-        members = run_members(program, tamper, keys, step_bytes=WIDE_AREA)
+        members = run_members(program, tamper, keys, pace=WIDE_AREA)
         victim = members[members[cheater].sent[when][0]]
         assert isinstance(victim.error, Conflict)
         assert victim.sent == honest[victim.position].sent[: len(victim.sent)]
