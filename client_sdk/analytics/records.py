@@ -17,6 +17,7 @@ from ...errors import ConfigError, TaskFailed
 from ...privacy.analytics.answer import Integers
 from ...privacy.analytics.cells import Values, find_column, to_array
 from ...privacy.analytics.counters import Columns, count_people, encode
+from ...privacy.analytics.flow_counters import flag_unit
 from ...privacy.analytics.policy import require_people
 from ...privacy.analytics.query import Count, Profile, Query, Question, Top
 from ..config import RecordsEntry
@@ -45,6 +46,7 @@ class Records:
         rows_R: the number that a spreadsheet shows for each record, if they come from a file.
         select: returns the column for a statistic, in place of ``columns``.
         training_table: the prepared table, if the query belongs to a tabular plan.
+        units: the units that the table states for the columns whose units the query compares.
     """
 
     columns: Mapping[str, Values] = field(repr=False)
@@ -53,6 +55,7 @@ class Records:
     rows_R: Values | None = field(default=None, repr=False)
     select: Callable[[Question], Values] | None = field(default=None, repr=False)
     training_table: Table | None = field(default=None, repr=False)
+    units: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     @property
     def source(self) -> Columns:
@@ -72,6 +75,9 @@ class Records:
         if query.noise is not None:
             require_people(query, count_people(query, self.source, self.people_R, self.person_column), min_records)
         counters_K = encode(query, self.source, self.people_R, self.person_column)
+        if query.has_units_step:
+            flags = {key: flag for name, unit in self.units.items() for key, flag in flag_unit(name, unit).items()}
+            counters_K[query.parts[-1].stop :] = query.flow_counters.encode(flags)
         if self.training_table is None:
             return counters_K
         return complete_counters(query, self.training_table, counters_K)
@@ -124,7 +130,14 @@ def read_table_records(
     """
     table = read_entry(entry, home, query.columns, spellings=any(isinstance(one, Top) for one in query.questions))
     from ..tables.dictionary.coerce import coerce_numbers  # needs pyarrow, whose absence ``read_entry`` explains
+    from ..tables.dictionary.conform import match_definitions
+    from ..tables.dictionary.stated_units import list_unconverted_units
 
+    units: dict[str, str] = {}
+    if query.has_units_step:
+        compared = table.select_columns(query.list_unitless())
+        defined = match_definitions(query.dictionary or {}, compared.columns)
+        units = list_unconverted_units(compared, defined, strict=query.noise is None)
     strict, target, training_table = strict or query.noise is None, find_target(query), None
     counted_home: Path | None = home
     if preview:
@@ -146,7 +159,7 @@ def read_table_records(
             return table.numbers(name)
         return coerce_numbers(table, name)
 
-    return Records({}, table.people, entry.person or "person ID", table.rows, select, training_table)
+    return Records({}, table.people, entry.person or "person ID", table.rows, select, training_table, units)
 
 
 def read_records(entry: RecordsEntry, base_folder: Path, code_sha256: str = "") -> Records:

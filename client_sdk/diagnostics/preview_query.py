@@ -19,6 +19,7 @@ from ...privacy.analytics.misfits import add_misfit_counts
 from ...privacy.analytics.quality import inspect_column
 from ...privacy.analytics.query import Count, Profile, Query, Top
 from ...privacy.analytics.sessions import session_fields
+from ...privacy.analytics.steps import add_units_step
 from ...privacy.secagg.client.policy import SumPolicy
 from ...privacy.secagg.crypto.prg import Suite
 from ...privacy.secagg.crypto.roster import Roster
@@ -62,6 +63,7 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
         _warn_of_misfits(policy.data.find(query.columns), home, query, warn)
         write_private(private_folder(folder) / "query.json", json.dumps(outline, indent=2) + "\n")
         return outline
+    query = add_units_step(query)
     limits = policy.for_queries(query.columns)
     num_sites = max(limits.min_sites, limits.min_survivors, query.min_sites)
     source = choose_source(policy, config.records, query, num_sites, datetime.now().time())
@@ -90,7 +92,7 @@ def preview_query(home: Path, path: Path, folder: Path, *, warn: Callable[[str],
     private_folder(folder)
     write_private(folder / "query.bin", payload)
     report = {
-        "query": query.model_dump(mode="json"),
+        "query": query.model_dump(mode="json", exclude={"step"}),
         "counters": [
             {
                 "kind": part.question.kind,

@@ -109,6 +109,13 @@ def _name_statistic(question: Question) -> str:
     return f"{question.kind} of {question.column}"
 
 
+def _describe_units(query: Query) -> str:
+    names = query.list_unitless()
+    if not names:
+        return ""
+    return f"; how many sites state which unit for {', '.join(names)}"
+
+
 def _is_noisy(terms: Terms) -> bool:
     """Return whether a study is private enough that no cell makes the site refuse its dictionary."""
     if terms.tabular is not None:
@@ -159,6 +166,8 @@ def describe_learning(terms: Terms, num_sites: int) -> dict[str, str]:
             return {}
         noise = "noisy" if terms.query.noise else "exact"
         learns = {"server": f"{noise} sums over {terms.query.min_sites} or more sites"}
+        if terms.query.questions:
+            learns["server"] += _describe_units(terms.query)
         if terms.query.analyses and terms.query.noise is None:
             learns["server, at worst"] = "single records, by subtracting two results or by crafting its requests"
         return learns

@@ -521,12 +521,13 @@ def _refuse_unsigned(run: str, excess: str) -> None:
 
 
 def _admit_step(history: History, proposal: Proposal | None, question: Question) -> bool:
-    """Return whether a request is a step of the proposed analyses. Whatever the policy, other steps are refused."""
+    """Return whether a request is a step of the proposed query. Other analyses are refused, whatever the policy."""
     proposed = read_terms(proposal).query if proposal else None
     asked = validate_json(Query, question.query_json, "the query")
+    is_proposed = proposed is not None and asked.model_copy(update={"step": None}).digest == proposed.digest
     if not asked.analyses and not (proposed and proposed.analyses):
-        return False
-    if asked.step is None or proposed is None or asked.model_copy(update={"step": None}).digest != proposed.digest:
+        return asked.has_units_step and is_proposed
+    if asked.step is None or not is_proposed:
         text = f"the request is not a step of the analyses that the server has proposed as study {history.id}"
         raise _veto(Objection("study/plan", text))
     return True

@@ -31,10 +31,11 @@ class FlowCounters:
 
     Attributes:
         shape: The shape of the analysis's own counters.
-        noise_multiplier: The query's, or 0.
+        noise_multiplier: The noise's σ in multiples of ``shape.l2``, or 0.
         numbers: The numeric columns, whose unit a site may assume.
         unitless: The columns of this and later analyses for which the sites' own units are compared.
         earlier: The earlier analyses with whose subgroups this one's is compared.
+        only_units: Whether there are only the flags of ``unitless``, which add no sensitivity.
     """
 
     shape: Shape
@@ -42,10 +43,13 @@ class FlowCounters:
     numbers: tuple[str, ...]
     unitless: tuple[str, ...]
     earlier: tuple[int, ...]
+    only_units: bool = False
 
     @property
     def person_weight(self) -> int:
         """The amount that a person adds to their count."""
+        if self.only_units:
+            return 0
         if not self.noise_multiplier:
             return 1
         return max(1, int(_SHARE * self.shape.l2))
@@ -73,11 +77,13 @@ class FlowCounters:
         return {key: round(counter / weight) for (key, weight), counter in pairs}
 
     def _list_weights(self) -> dict[Key, int]:
+        units = [key for name in self.unitless for key in flag_unit(name, "")]
+        if self.only_units:
+            return dict.fromkeys(units, self.flag_weight)
         flags: list[Key] = ["filtering_sites", "assuming_sites", *(("assumed", name) for name in self.numbers)]
         if self.noise_multiplier:
             flags.append("unchecked_sites")
-        for name in self.unitless:
-            flags += flag_unit(name, "")
+        flags += units
         weights: dict[Key, int] = dict.fromkeys(PEOPLE, self.person_weight)
         weights.update(dict.fromkeys(flags, self.flag_weight))
         if not self.noise_multiplier:

@@ -96,7 +96,9 @@ class QueryPolicy:
     def _check_methods(self, query: Query) -> tuple[bool, str, str]:
         """Check the step's analysis, or all of them. The reason has the fix, because the analyst gets no hint."""
         allowed = self.kinds if query.noise else self.exact_methods
-        asked = query.analyses if query.step is None else [query.analyses[query.step.analysis]]
+        asked = query.analyses
+        if query.step is not None:
+            asked = asked[query.step.analysis : query.step.analysis + 1]
         is_allowed = all(one.method in allowed for one in asked)
         # Naming all of the query's denied methods lets one command allow them.
         denied = list(dict.fromkeys(one.method for one in query.analyses if one.method not in allowed))

@@ -330,6 +330,10 @@ class Step(Settings):
         return {key: value for key, value in handler(self).items() if key != "flow" or self.flow}
 
 
+# The only step of a query with questions: its sum also compares the units that the sites state.
+UNITS_STEP = Step(analysis=0, number=0, request=Request(stage="units"), flow=True)
+
+
 class Query(Settings):
     """Federated analytics query: statistics that are computed together in one secure aggregation.
 
@@ -450,6 +454,8 @@ class Query(Settings):
                 self._check_outcome(analysis, context)
             if self.noise and analysis.compute_sensitivity(context) is None:
                 raise ValueError(f"the {analysis.describe()} is always exact: move it to a query without [noise]")
+        if self.has_units_step:
+            return self
         if (step := self.step) is not None and (
             step.analysis >= len(self.analyses) or step.number >= self.analyses[step.analysis].count_steps(context)
         ):
@@ -550,6 +556,16 @@ class Query(Settings):
         """Size of the whole counter vector, and its sensitivity to a record that enters every statistic."""
         if self.analyses:
             return self._compute_step_shape()
+        if self.has_units_step:
+            return self.flow_counters.extend_shape()
+        return self._compute_questions_shape()
+
+    @property
+    def has_units_step(self) -> bool:
+        """Whether the flags of the sites' units follow the counters of the questions."""
+        return bool(self.questions) and self.step == UNITS_STEP
+
+    def _compute_questions_shape(self) -> Shape:
         parts = [(compute_shape(part.question), part.stretch) for part in self.parts]
         return Shape(
             num_counters=sum(shape.num_counters for shape, _ in parts),
@@ -570,6 +586,15 @@ class Query(Settings):
         if self.step is None:
             raise ValueError("only a step of an analysis has counters")
         index, context = self.step.analysis, self.context
+        if self.questions:
+            return FlowCounters(
+                shape=self._compute_questions_shape(),
+                noise_multiplier=context.noise_multiplier * self.records_per_person,
+                numbers=(),
+                unitless=self.list_unitless(),
+                earlier=(),
+                only_units=True,
+            )
         analysis = self.analyses[index]
         shape = Shape(count_counters(*analysis.count_values(self.step.request, context)), MAX_STEPS, math.inf, math.inf)
         if self.noise:
@@ -627,10 +652,13 @@ class Query(Settings):
             names += parse(analysis.where).columns
         return list_needed(names, self.derive or {})
 
-    def list_unitless(self, index: int) -> tuple[str, ...]:
-        """Return an analysis's numeric inputs that have no unit in the dictionary."""
+    def list_unitless(self, index: int = 0) -> tuple[str, ...]:
+        """Return the numeric inputs of an analysis, or of all questions, that have no unit in the dictionary."""
         defined = {name for name, one in (self.dictionary or {}).items() if one.unit or one.type != "number"}
-        return tuple(name for name in self.list_inputs(index) if name not in defined)
+        names = [one.column for one in self.questions if not isinstance(one, Count | Top | Profile)]
+        if self.analyses:
+            names += self.list_inputs(index)
+        return tuple(name for name in dict.fromkeys(names) if name not in defined)
 
     def list_earlier_subgroups(self, index: int) -> tuple[int, ...]:
         """Return the earlier analyses whose exact results, subtracted from this subgroup's, could reveal people."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from ...errors import Objection
 from ..accounting.renyi import epsilon
 from ..evaluation import LAYOUT_DIGEST
-from ..events import Event, NoiselessRelease, SkellamSum
+from ..events import DiscreteGaussianSum, Event, NoiselessRelease, SkellamSum
 from ..secagg.abort import AbortCode, Rejection, abort
 from ..secagg.client.dp_events import make_sum_event
 from ..secagg.client.member import LocalContext
@@ -22,6 +22,7 @@ from ..secagg.server.unmasking import UnmaskedSum
 from .answer import Answers, Integers
 from .counters import decode
 from .differencing import Cohort
+from .flow_checks import check_units
 from .query import DELTA, Query
 
 MIN_RESERVE = 1e-3  # less noise counts as none
@@ -97,7 +98,12 @@ def require_session(query: Query, session: SessionDescriptor) -> None:
 
 def build_query_event(query: Query, session: SessionDescriptor) -> Event:
     """Return the privacy event for adding or removing one person at one site. At k sites, the sensitivity is k-fold."""
-    return make_sum_event(session, l2=query.l2_sensitivity, l1=query.l1_sensitivity)
+    event = make_sum_event(session, l2=query.l2_sensitivity, l1=query.l1_sensitivity)
+    if not query.has_units_step:
+        return event
+    if isinstance(event, DiscreteGaussianSum):  # no record affects the flags, and their noise is independent
+        return replace(event, num_coordinates=query.parts[-1].stop)
+    return event
 
 
 def build_reserve_event(noise_multiplier: float) -> Event:
@@ -115,8 +121,10 @@ def read_total(query: Query, session: SessionDescriptor, opened: UnmaskedSum) ->
 
 
 def decode_answers(query: Query, session: SessionDescriptor, opened: UnmaskedSum) -> Answers:
-    """Decode the unmasked sum, and attach the per-person ε if the query has noise."""
+    """Decode the unmasked sum, and attach the per-person ε if the query has noise. Raises as ``check_units``."""
     total, num_sites = read_total(query, session, opened), len(opened.survivors)
+    if query.has_units_step:
+        check_units(query, 0, query.flow_counters.decode(total.counters_K[query.parts[-1].stop :]))
     if query.noise is None:
         return Answers(decode(query, total.counters_K), num_sites)
     value = decode(query, total.counters_K, deviation=total.deviation)

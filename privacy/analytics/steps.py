@@ -20,7 +20,7 @@ from .answer import Integers
 from .flow_checks import add_flow, check_flow, check_units
 from .flow_counters import Key
 from .policy import measure_request
-from .query import DELTA, Query, Step
+from .query import DELTA, UNITS_STEP, Query, Step
 from .selection import count_flow, select_records
 from .shape import MAX_COUNTERS
 from .submission import warn_of_undefined
@@ -82,6 +82,16 @@ def _describe_expressions(query: Query, index: int, result: Result) -> Result:
         if name != text:
             description += f" The column {name} was computed as {text}."
     return result.model_copy(update={"title": title, "description": description.strip()})
+
+
+def add_units_step(query: Query) -> Query:
+    """Make a query with questions compare the sites' units, if it needs that and has room for the flags."""
+    if not query.list_unitless():
+        return query
+    try:
+        return _move_to(query, UNITS_STEP)
+    except AnalysisFailed:
+        return query
 
 
 def omit_flow(query: Query) -> Query:

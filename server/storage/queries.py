@@ -49,7 +49,7 @@ class StoredQuery:
         attempt: The number of the latest attempt at the current sum, or 0 before the first.
         submitter: The operator's name, or empty if an earlier release stored the query.
         number: The number of the current sum. Only a query with analyses has more than one.
-        step_json: For unfinished analyses, the text with which the current sum is requested.
+        step_json: The text with which the current sum is requested, if it has a step.
         cohort: For analyses, the sites of the first sum, once there is one.
     """
 
@@ -152,7 +152,7 @@ class QueryRecords:
         return self.find(id)
 
     def begin_steps(self, id: str, step_json: str) -> StoredQuery:
-        """Record the first step of a query's analyses. Call it before sending anything."""
+        """Record the first step of a query. Call it before sending anything."""
         with self.store.transaction(f"beginning the steps of query {id}") as db:
             self._move(db, id, "step_json = ?", (step_json,))
         return self.find(id)
@@ -243,6 +243,7 @@ class QueryRecords:
                 "UPDATE asked_sites SET verdict = ? WHERE query = ? AND site = ? AND verdict IN ('asked', 'accepted')",
                 [(verdict, id, site) for site, verdict in verdicts.items()],
             )
+            self._delete_sums(db, id)
             digest = hashlib.sha256(text.encode()).hexdigest()
             fields = {"sites": answers.num_sites, "epsilon": answers.epsilon, "answer_sha256": digest}
             self._event(db, "query_answered", query=id, **fields)

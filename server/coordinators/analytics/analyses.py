@@ -18,13 +18,12 @@ from ....privacy.analytics.sessions import Total, read_total
 from ....privacy.analytics.steps import build_results, decode_step, omit_flow, run_analyses
 from ....privacy.events import Event
 from ....privacy.secagg.parameters.colluders import MIN_HONEST
-from ....protos.features import RECORD_FLOW
 from ....protos.messages import Outcome, Release
 from ...federation import Federation
 from ...rounds.shortfall import describe_silence, format_reasons
 from ...storage.queries import StoredQuery
 from ...storage.records import Verdict
-from .attempts import describe_unavailable, list_wanted, open_attempt
+from .attempts import asks_site_without_flow, describe_unavailable, list_wanted, open_attempt
 from .coordinator import compute_sum
 
 
@@ -119,6 +118,8 @@ async def answer_analyses(fed: Federation, stored: StoredQuery) -> StoredQuery:
 
 def describe_progress(fed: Federation, stored: StoredQuery) -> str:
     """Return a line about the sum that a query's analyses have reached, or "" if they are not running."""
+    if not stored.query.analyses:
+        return ""
     if not stored.step_json or stored.state.terminal:
         return ""
     step, analyses = json.loads(stored.step_json)["step"], stored.query.analyses
@@ -137,9 +138,7 @@ def _must_omit_flow(fed: Federation, stored: StoredQuery, series: _Series) -> bo
         return False
     if fed.secagg.find(stored.work) is not None:
         return False
-    asked = {one.site for one in fed.queries.asked(stored.id) if one.verdict is Verdict.ASKED}
-    older = {live.site for live in fed.sessions if RECORD_FLOW not in live.hello.features}
-    return not series.has_flow or bool(asked & older)
+    return not series.has_flow or asks_site_without_flow(fed, stored)
 
 
 async def _replay(fed: Federation, stored: StoredQuery) -> _Series:

@@ -49,6 +49,13 @@ def list_wanted(fed: Federation, stored: StoredQuery) -> set[str]:
     return set(fed.registry.active_sites() - fed.registry.hosts() if named is None else named)
 
 
+def asks_site_without_flow(fed: Federation, stored: StoredQuery) -> bool:
+    """Return whether the current attempt includes an older site, which rejects ``Step.flow``."""
+    asked = {one.site for one in fed.queries.asked(stored.id) if one.verdict is Verdict.ASKED}
+    older = {live.site for live in fed.sessions if RECORD_FLOW not in live.hello.features}
+    return bool(asked & older)
+
+
 def describe_unavailable(fed: Federation, stored: StoredQuery, sites: Collection[str]) -> dict[str, str]:
     """Return the reason for each of these sites that cannot be asked. A site that has refused has its own reason."""
     reasons = describe_silence(fed, {site for site in sites if fed.sessions.get(site) is None})

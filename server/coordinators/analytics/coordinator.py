@@ -11,6 +11,7 @@ import asyncio
 from ....errors import ConfigError, PolicyRefused, SecureSumFailed
 from ....privacy.analytics.query import Query
 from ....privacy.analytics.sessions import decode_answers
+from ....privacy.analytics.steps import add_units_step
 from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.server.state_machine import MaskingServer
 from ....privacy.secagg.server.unmasking import UnmaskedSum, recover_masks, unmask_sum
@@ -25,7 +26,7 @@ from ...rounds.shortfall import format_reasons
 from ...storage.queries import StoredQuery
 from ...storage.records import Verdict
 from .assignments import build_query_request
-from .attempts import open_attempt
+from .attempts import asks_site_without_flow, open_attempt
 from .descriptor import build_query_descriptor
 
 MAX_ATTEMPTS = 2
@@ -37,9 +38,12 @@ OLDER_RULES = (
 
 
 async def answer_query(fed: Federation, stored: StoredQuery) -> StoredQuery:
-    """Run a query with questions and store its result. Raises the errors of ``compute_sum``."""
+    """Run a query with questions and store its result. Raises the errors of ``compute_sum`` and ``decode_answers``."""
     session, opened = await compute_sum(fed, stored, stored.query)
-    answers = await asyncio.to_thread(decode_answers, stored.query, session.descriptor, opened)
+    query = stored.query
+    if step_json := fed.queries.find(stored.id).step_json:
+        query = Query.model_validate_json(step_json)
+    answers = await asyncio.to_thread(decode_answers, query, session.descriptor, opened)
     names = session.masked
     asked = [asked.site for asked in fed.queries.asked(stored.id)]
     verdicts = {site: Verdict.ACCEPTED if site in names else Verdict.ABSENT for site in asked}
@@ -91,6 +95,8 @@ async def _run_session(fed: Federation, stored: StoredQuery, query: Query) -> Se
     work = stored.work
     session = fed.secagg.find(work)
     if session is None or session.attempt != stored.attempt:
+        if query.questions:
+            stored, query = _choose_step(fed, stored)
         session = _open_session(fed, stored, query)
     request, seconds, masked = build_query_request(stored, session), query.deadline_seconds, session.masked
     for asked in fed.queries.asked(stored.id):
@@ -105,6 +111,18 @@ async def _run_session(fed: Federation, stored: StoredQuery, query: Query) -> Se
             fed, work, session, fed.queries.asked(work.run), silence_seconds=seconds, seconds=seconds
         ),
     )
+
+
+def _choose_step(fed: Federation, stored: StoredQuery) -> tuple[StoredQuery, Query]:
+    """Store whether a new attempt at questions compares the sites' units, and return the query that it sends."""
+    query, step_json = stored.query, ""
+    if not asks_site_without_flow(fed, stored):
+        query = add_units_step(query)
+    if query.has_units_step:
+        step_json = query.model_dump_json()
+    if step_json != stored.step_json:
+        stored = fed.queries.begin_steps(stored.id, step_json)
+    return stored, query
 
 
 def _open_session(fed: Federation, stored: StoredQuery, query: Query) -> SecAggSession:

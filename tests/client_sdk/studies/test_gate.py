@@ -27,6 +27,7 @@ from foedus.planning.tabular.plan import TabularPlan
 from foedus.planning.tabular.statistics import gather_statistics
 from foedus.privacy import epsilon
 from foedus.privacy.analytics.query import Query
+from foedus.privacy.analytics.steps import add_units_step
 from foedus.privacy.events import Gaussian, NoiselessRelease
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity
@@ -298,6 +299,16 @@ def test_approved_query_is_the_only_one_and_is_answered_at_most_twice(tmp_path):
         site.gate.disclose("r1", 1, "masked answer", 8, digit * 64)
     with pytest.raises(SiteVeto, match="answers"):
         site.gate.disclose("r1", 1, "masked answer", 8, MODEL)
+
+
+def test_approval_covers_the_comparison_of_units(tmp_path):
+    site, work = make_site(tmp_path), Work("r1", 1, Phase.QUERY)
+    query = Query.model_validate({"name": "ages", "question": {"kind": "mean", "column": "age", "low": 0, "high": 99}})
+    site.approve(query)
+    text = add_units_step(query).model_dump_json()
+    site.gate.admit_query(Question(work, text, 6))
+    with pytest.raises(SiteVeto, match="another query"):
+        site.gate.admit_query(Question(work, text.replace('"age"', '"hiv"'), 6))
 
 
 def test_tabular_approval_covers_only_the_plans_own_queries(tmp_path):

@@ -145,7 +145,7 @@ async def test_a_site_sees_what_it_would_count_and_what_would_leave(tmp_path):
         assert bins["counters"] == [int((ages < 60).sum()), int((ages >= 60).sum()), 0]
         assert json.loads((tmp_path / "out" / "query.json").read_text()) == data
         masked = (tmp_path / "out" / "query.bin").read_bytes()
-        assert len(masked) == data["words"]["num_bytes"] == 5 * 8
+        assert len(masked) == data["words"]["num_bytes"] == (5 + 17) * 8  # with the flags of the unit of age
         assert not set(np.frombuffer(masked, np.int64).tolist()) & {*mean["counters"], *bins["counters"]}
         assert [said["message"] for said in data["secure"]] == ["keys", "shares", "masked", "ack", "unmask"]
         assert (tmp_path / "out" / "query.json").stat().st_mode & 0o777 == 0o600
