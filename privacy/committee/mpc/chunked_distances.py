@@ -101,7 +101,8 @@ def list_blocks(chunks: Sequence[Chunk], num_rows: int, num_in_flight: int, *, a
         return list(_batch(chunks, num_rows, BLOCK_GROUPS))
     sizes = [_measure(chunk, num_rows) for chunk in chunks]
     total, start = sum(sizes), 0
-    num_blocks = -(-total // (BLOCK_GROUPS * BLOCKS_IN_FLIGHT)) * num_in_flight
+    max_groups = BLOCK_GROUPS * 4 // 3  # in all blocks in flight, which leaves memory for unacknowledged messages
+    num_blocks = -(-total // max_groups) * num_in_flight
     blocks: dict[int, list[Chunk]] = {}
     for chunk, size in zip(chunks, sizes, strict=True):
         blocks.setdefault((start + size // 2) * num_blocks // total, []).append(chunk)
