@@ -38,8 +38,8 @@ def warn_of_undefined(query: Query) -> list[str]:
     if not undefined:
         return []
     return [
-        f"the dictionary does not define {', '.join(map(repr, undefined))}, so nothing checks that all sites use "
-        "the same units and codes; add each to [dictionary]"
+        f"the dictionary does not define {', '.join(map(repr, undefined))}, so the sites may differ unnoticed in "
+        "their units and codes; add each to [dictionary]"
     ]
 
 
