@@ -60,7 +60,9 @@ def settings(request):
 
 @pytest.mark.parametrize("clipper", [GhostClipper, SingleExampleClipper])
 @pytest.mark.parametrize("autocast", [False, True])
-def test_cancelling_gradients_stay_within_the_bound(settings, clipper, autocast):
+def test_cancelling_gradients_stay_within_the_bound(settings, clipper, autocast, monkeypatch):
+    # A CPU with native bfloat16 would round once more after the emulated TF32, and the gradient would vanish.
+    monkeypatch.setattr(backends.mkldnn, "enabled", autocast)
     signs = (-1.0) ** torch.arange(16)
     values = 1 + 2 ** (-8 if autocast else -11) + signs * 2**-16  # on both sides of a rounding boundary
     for layer, inputs, weights in (
