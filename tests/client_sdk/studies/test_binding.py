@@ -245,6 +245,7 @@ def test_every_field_of_a_committee_round_is_bound_or_listed(committee):
     plan = make_plan(**MULTI_KRUM, cohort={"minimum": 8, "quorum": 7})
     ranges = replace(committee.describe(plan.aggregator, LAYOUT), min_updates=7, staleness=((bytes(16), 512),))
     cases = [(plan, ranges), (plan, replace(ranges, stage=Stage.UPDATE, exponents=(0, 0)))]
+    cases.append((plan, replace(ranges, noise_step=-5)))
     accepted = change_every_field(cases, find_committee_excess)
     assert not list_unexplained(accepted, server_values.COMMITTEE_ROUND, {"min_updates": lambda old, new: new > old})
 
