@@ -91,7 +91,7 @@ def simulate_records(query: Query, sites: Mapping[str, Records], rng: np.random.
         while True:
             sum_K, variance = np.sum([encode_step(step, records) for records in sites.values()], axis=0), 0.0
             if query.noise:
-                session = _describe_session(step, len(sites), is_first=not events)
+                session = describe_session(step, len(sites), is_first=not events)
                 events.append(build_query_event(step, session))
                 variance = float(site_variance(session)) * len(sites)
                 sum_K += draw_noise(rng, variance, len(sum_K))
@@ -105,7 +105,7 @@ def draw_noise(rng: np.random.Generator, variance: float, size: int) -> Integers
     return rng.poisson(variance / 2, size) - rng.poisson(variance / 2, size)
 
 
-def _describe_session(step: Query, num_sites: int, *, is_first: bool) -> SessionDescriptor:
+def describe_session(step: Query, num_sites: int, *, is_first: bool) -> SessionDescriptor:
     """Return the session that a server would open for a step, with placeholders for the sites' keys."""
     keys = sorted((number.to_bytes(32) for number in range(num_sites)), key=site_id)
     roster, work = Roster("simulation", 1, tuple(keys)), Work("simulation", 1, Phase.QUERY)

@@ -94,7 +94,7 @@ MUTATIONS = {
     "restarted-member-rejoins": Mutation(
         "RunningJob.attach", "test_a_restarted_member_cannot_rejoin_its_job", "instance != member.instance", "False"
     ),
-    "endless-reconnection": Mutation("jobs._drop_disconnected", "test_only_a_member_that_stays_disconnected_is_absent"),
+    "endless-reconnection": Mutation("jobs.drop_disconnected", "test_only_a_member_that_stays_disconnected_is_absent"),
     "replaced-link-keeps-frames": Mutation(
         "RunningJob._replace_pipe", "test_a_replaced_link_breaks_at_the_peer_and_keeps_no_frames", ".abort(", ".close("
     ),

@@ -114,7 +114,7 @@ async def _supervise(
             own.result()  # raises an unexpected error of the server's own member
         now = fed.clock.monotonic()
         if running.job.resumes_links:  # name the missing member before its peers time out on each other
-            _drop_disconnected(fed, running, last_seen, min(RECONNECT_SECONDS, silence_seconds / 2))
+            drop_disconnected(fed, running, last_seen, min(RECONNECT_SECONDS, silence_seconds / 2))
         for member in watchdog.list_overdue(now - before):
             running.mark_absent(member, f"was silent or too slow for {silence_seconds:g} s")
         if now >= ends:
@@ -151,7 +151,7 @@ def _call_members(fed: Federation, running: RunningJob, request: CommitteeReques
             session.send(request)
 
 
-def _drop_disconnected(
+def drop_disconnected(
     fed: Federation, running: RunningJob, last_seen: dict[MemberState, float], limit_seconds: float
 ) -> None:
     """Update when each site was last connected, and mark those as absent that have not returned in time."""

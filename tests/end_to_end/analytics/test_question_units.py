@@ -18,7 +18,7 @@ from foedus.privacy.analytics.steps import add_units_step
 from foedus.protos.features import RECORD_FLOW
 from foedus.server.api.operator import ask_query
 from foedus.server.coordinators.analytics import coordinator
-from foedus.simulations.analytics import _describe_session, draw_noise
+from foedus.simulations.analytics import describe_session, draw_noise
 from query_federation import asked, query_trial
 from real_sites import serving
 
@@ -40,7 +40,7 @@ def write_weights(home: SiteHome, header: str, value: float) -> None:
 def test_flags_survive_the_noise_and_cost_nothing(kind: str) -> None:
     plain = asked(HISTOGRAM, noise={"kind": kind, "multiplier": 2}, records_per_person=100)
     query, rng = add_units_step(plain), np.random.default_rng(0)
-    events = [build_query_event(one, _describe_session(one, 5, is_first=True)) for one in (plain, query)]
+    events = [build_query_event(one, describe_session(one, 5, is_first=True)) for one in (plain, query)]
     assert events[0] == events[1]
     kg_K, lb_K, unstated_K = (
         Records({"weight": [70, 75, 90]}, units=units).compute_counters(query)

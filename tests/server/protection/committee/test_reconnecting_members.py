@@ -9,7 +9,7 @@ from foedus.errors import AccessDenied, ConnectionFailed
 from foedus.plan import AggregatorPlan
 from foedus.privacy.committee.protocol.local import LocalCommittee, create_layout
 from foedus.protos.v1.committee_pb2 import JobEvent
-from foedus.server.protection.committee.jobs import _drop_disconnected
+from foedus.server.protection.committee.jobs import drop_disconnected
 from foedus.server.protection.committee.relay import RunningJob
 
 
@@ -50,7 +50,7 @@ def test_only_a_member_that_stays_disconnected_is_absent(running):
         running.detach(member, running.attach(member, 7))
     running.attach(running.members[0], 7)
     fed = SimpleNamespace(clock=SimpleNamespace(monotonic=lambda: 46))
-    _drop_disconnected(fed, running, dict(zip(running.members, (0, 0, 2, 2), strict=True)), 45)
+    drop_disconnected(fed, running, dict(zip(running.members, (0, 0, 2, 2), strict=True)), 45)
     assert [member.ended for member in running.members] == [False, True, False, False]
 
 
