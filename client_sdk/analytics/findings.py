@@ -1,4 +1,4 @@
-"""What an exact query can reveal about this site or a few of its records, for the study's review.
+"""Disclosure risks of an exact query for this site or a few of its records, as shown in the study review.
 
 The findings depend on the records, so they are never sent and cause no refusal.
 """

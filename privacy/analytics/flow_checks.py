@@ -1,4 +1,4 @@
-"""What follows from an analysis's summed record flow: reasons to stop, warnings, and the result's table."""
+"""Validation of an analysis's summed record flow, and the resulting warnings and table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the server knows of the members' releases and links, from which it chooses a job's protocol and circuits."""
+"""Selection of a job's protocol version and circuits, from the members' releases and measured links."""
 
 from __future__ import annotations
 
