@@ -621,7 +621,8 @@ class ExamplePrivacy(Settings):
         noise: With "local", each site adds the whole noise. With "shared", each adds a part of it to a masked sum, in
             one step per round. The guarantee then depends on secure aggregation, and every site must opt in.
         tune: With "auto", foedus chooses the steps, batch size, learning rate, schedule and clip norm, except those
-            that the plan sets. The first round then only estimates statistics, within the same ε.
+            that the plan sets. The first round then only estimates statistics, within the same ε. With
+            ``target_epsilon``, the default is "auto" unless the plan sets both ``unit`` and the length of training.
         tuned: For "auto": the keys that are still to be chosen. Defaults to those that the plan does not set.
     """
 
@@ -915,6 +916,24 @@ def _list_given(table: object) -> dict[str, Any] | None:
     return dict(table) if isinstance(table, dict) else None
 
 
+def selects_tuning(privacy: object, training: object) -> bool:
+    """Return whether a plan's tables, before validation, state or imply ``privacy.tune = "auto"``.
+
+    ``target_epsilon`` implies it, unless the plan states both the unit and the length of training. Such a plan is
+    complete without tuning, and is also the serialised form of ``tune = "none"``.
+    """
+    given = _list_given(privacy) or {}
+    if "tune" in given:
+        return bool(given["tune"] == "auto")
+    if given.get("target_epsilon") is None or given.get("noise_multiplier") is not None:
+        return False
+    if given.get("unit", "example") != "example" or given.keys() - ExamplePrivacy.model_fields.keys():
+        return False
+    if isinstance(privacy, dict) and "unit" not in privacy:
+        return True
+    return {"epochs", "steps", "max_seconds"}.isdisjoint(_list_given(training) or {})
+
+
 class Plan(_AdaptiveSettings):
     """Configuration of one training run.
 
@@ -940,7 +959,7 @@ class Plan(_AdaptiveSettings):
         max_failed_rounds: If set, the largest number of retries of a round. The listed default limits only retries that
             waiting cannot help or that cost privacy budget. Also limits consecutive rounds that abort after unmasking.
         cohort: Site sampling, quorum and deadlines.
-        training: Local training settings. Optional with ``privacy.tune = "auto"`` or ``rounds = 0``.
+        training: Local training settings. Optional for DP-SGD with ``privacy.target_epsilon``, and with ``rounds = 0``.
         algorithm: Algorithm for non-IID data, personalisation or continual learning. A name alone selects its default
             options. Defaults to FedAvg.
         split: Split learning, for sites that are too small for the model.
@@ -949,6 +968,7 @@ class Plan(_AdaptiveSettings):
         compression: Compression of uploads and downloads.
         evaluation: Evaluation and early stopping.
         privacy: Differential privacy: DP-SGD with ``unit = "example"``, or central DP with ``unit = "site"``.
+            ``target_epsilon`` alone selects DP-SGD with automatic settings.
         purpose: What the study is for. It is shown to the sites.
         approval_reference: The study's approval, such as an ethics committee's file number. It is shown to the sites.
     """
@@ -1036,7 +1056,11 @@ class Plan(_AdaptiveSettings):
         if not isinstance(values, dict):
             return values
         privacy, training = _list_given(values.get("privacy")), _list_given(values.get("training", {}))
-        if privacy is None or training is None or "tune" not in privacy:
+        if privacy is None or training is None:
+            return values
+        if selects_tuning(values["privacy"], training):
+            privacy["tune"] = "auto"
+        if "tune" not in privacy:
             return values
         privacy = {"unit": "example"} | privacy
         if privacy["tune"] != "auto":

@@ -23,7 +23,7 @@ from ..plan import (
     spread_steps,
 )
 
-_BY_HAND = "remove privacy.tune and set [training] and privacy.clip_norm"
+_BY_HAND = 'set privacy.tune = "none", [training] and privacy.clip_norm'
 _USE_AUTO = 'Set privacy.tune = "auto", and remove [training] and privacy.clip_norm.'
 _SMALL_BATCH = 64
 

@@ -22,7 +22,7 @@ from ..core.parameters import use_parameters
 from ..errors import RoundFailed
 from ..models.base_state import raise_difference
 from ..models.modelfile import Model
-from ..plan import AggregatorPlan, LocalTraining, Plan, SplitLearning
+from ..plan import AggregatorPlan, LocalTraining, Plan, SplitLearning, selects_tuning
 from ..planning.check.traffic import estimate_round_traffic
 from ..planning.outline import RoundOutline
 from ..planning.ported_training import adopt_best_metric, describe_ported
@@ -127,8 +127,7 @@ def simulate(
     aggregation = {"name": aggregator} if isinstance(aggregator, str) else aggregator
     values = {"rounds": rounds, "aggregator": aggregation, "training": training, "seed": seed, **keys}
     if plan is None:
-        privacy = dict(keys.get("privacy") or {})
-        if training is ONE_EPOCH and privacy.get("tune") == "auto":
+        if training is ONE_EPOCH and selects_tuning(keys.get("privacy"), training):
             del values["training"]
         validated = configuration.validate(Plan, {"name": "simulated", "task": name, **values}, "the simulation")
     else:
