@@ -69,7 +69,14 @@ class LazyGroup(click.Group):
             formatter.write_dl([(name, text) for name, (_, text) in COMMANDS.items()])
 
 
-@click.group(cls=LazyGroup, epilog="Run 'foedus COMMAND --help' for more.")
+def _load_task(entry: str, parameters: tuple[str, ...]) -> object:
+    """Load a task for ``run submit``, which receives this function because the server never imports site code."""
+    from .client_sdk.commands.task import load_entry
+
+    return load_entry(entry, parameters)
+
+
+@click.group(cls=LazyGroup, context_settings={"obj": _load_task}, epilog="Run 'foedus COMMAND --help' for more.")
 @click.version_option(__version__, prog_name="foedus")
 def root() -> None:
     """Federated learning for sites that must not share their data.

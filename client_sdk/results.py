@@ -16,6 +16,7 @@ from ..algorithms.personalised import find_personal
 from ..core.blocking import run_blocking
 from ..core.configuration import load
 from ..core.files import atomic_write, private_folder, storage_errors
+from ..core.lookup import resolve_name
 from ..errors import AccessDenied, ConfigError, ConnectionFailed, Corrupt, NotFound, RunStateError
 from ..models.frozen_base import FrozenBase, hash_tensor
 from ..models.modelfile import Model, ModelFile, read_base_name, write_model
@@ -80,7 +81,7 @@ def fetch_site_model(
 
     Args:
         home: The site's home folder.
-        run: The run's ID or a prefix of it. By default, the site's latest finished run.
+        run: The run's name, its ID or a prefix of its ID. By default, the site's latest finished run.
         path: The file to write.
         best: Fetch the model with the best evaluation instead of the last one.
         personal: Write the site's personal model, by default of its latest personalised run. If the run has not
@@ -98,8 +99,10 @@ def fetch_site_model(
             raise ConfigError(
                 "a site keeps only its latest personal weights, which do not fit an earlier model", hint="omit --best"
             )
+        run = _resolve_stored(site, site.personal, run)
         return run_blocking(_export_personal(site, PersonalStore(site).find(run), path))
     gossip = GossipStore(site.gossip)
+    run = _resolve_stored(site, site.gossip, run)
     if run and any(folder.name.startswith(run) for folder in site.gossip.glob("*")):
         if best:
             raise ConfigError("a site keeps only its last model of a gossip run", hint="omit --best")
@@ -141,6 +144,19 @@ def export_site_model(
         f"no task in {site.config} has the tensors of {fetched.path}",
         hint="use 'foedus task export'",
     )
+
+
+def _resolve_stored(home: SiteHome, folder: Path, key: str) -> str:
+    """Replace the name of a run whose model is in ``folder`` by its ID. The server resolves the other names."""
+    stored = [path.name for path in folder.glob("*")]
+    if not stored or any(id.startswith(key) for id in stored):
+        return key
+    from .studies.overview import list_studies  # slow to import
+
+    names = {id: study.name for study in list_studies(home) for id in study.runs}
+    if key not in map(names.get, stored):
+        return key
+    return resolve_name(key, names)
 
 
 async def _fetch(home: SiteHome, run: str, path: Path, *, best: bool) -> SiteModel:

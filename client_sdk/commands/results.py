@@ -41,9 +41,9 @@ def model(
 ) -> None:
     """Fetch the final model of a run that this site trained in.
 
-    RUN is the run's ID; by default the site's latest finished run. The server records the download. In a gossip run,
-    only the sites hold the trained models, and this exports the site's own. With --personal, the default is the site's
-    latest personalised run, and no personal weight leaves this machine.
+    RUN is the run's name or ID; by default the site's latest finished run. The server records the download. In a gossip
+    run, only the sites hold the trained models, and this exports the site's own. With --personal, the default is the
+    site's latest personalised run, and no personal weight leaves this machine.
     """
     from ..results import export_site_model, fetch_site_model
 

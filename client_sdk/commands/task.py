@@ -118,15 +118,13 @@ def init(
     """
     from ...models.modelfile import write_model
     from ..frozen import list_seed_independent
-    from ..task_source import load_task
     from ..tasks.interchange.importing import import_model
-    from .site import parse_parameter
 
     if skip and source is None:
         raise click.UsageError("--skip needs --model")
     if len(set(labels)) < len(labels) or len(labels) == 1:
         raise click.UsageError("give --label once for each class")
-    found = load_task(entry, dict(map(parse_parameter, parameters)), Path.cwd())
+    found = load_entry(entry, parameters)
     initial = import_model(source, found, seed=seed, skip=skip, warn=print_warning) if source else found.initial(seed)
     initial = initial.with_labels(labels or initial.layout.labels)
     model = write_model(path, initial, omit=list_seed_independent(found, initial, seed) if without_base else ())
@@ -159,13 +157,11 @@ def export(
     ENTRY is FILE.py:NAME or MODULE:NAME; omit it for a tabular model. MODEL is a file from 'foedus run fetch'. FOLDER
     must be new or empty.
     """
-    from ..task_source import load_task
     from ..tasks.interchange.export import export_model
-    from .site import parse_parameter
 
     if len(entry) > 1:
         raise click.UsageError(f"expected at most three arguments, got {len(entry) + 2}")
-    found = load_task(entry[0], dict(map(parse_parameter, parameters)), Path.cwd()) if entry else None
+    found = load_entry(entry[0], parameters) if entry else None
     export_model(model, folder, found, warn=print_warning, **options)
     files = sorted(str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file())
     data: dict[str, Any] = {"path": str(folder), "files": files}
@@ -188,6 +184,14 @@ def digest(entry: str, as_json: bool) -> None:
     code = read_code(entry, Path.cwd())
     files = sorted(file.name for file in code.files.values())
     emit({"code_sha256": code.sha256, "files": files}, code.sha256, as_json=as_json)
+
+
+def load_entry(entry: str, parameters: tuple[str, ...]) -> Task:
+    """Load the task that a command line names, with the values of its ``--with`` options."""
+    from ..task_source import load_task
+    from .site import parse_parameter
+
+    return load_task(entry, dict(map(parse_parameter, parameters)), Path.cwd())
 
 
 def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | None) -> Task:

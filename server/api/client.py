@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 import tempfile
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Iterator, Mapping
@@ -13,7 +14,8 @@ from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar, overload, runtime_checkable
 
 from ...core.blocking import iterate_blocking, run_blocking
-from ...errors import ConfigError, ConnectionFailed, FoedusError, PeerUntrusted, RoundFailed, VersionMismatch
+from ...core.lookup import resolve_name
+from ...errors import ConfigError, ConnectionFailed, FoedusError, NotFound, PeerUntrusted, RoundFailed, VersionMismatch
 from ...models.modelfile import Model, write_model
 from ...plan import Plan
 from ...planning.ported_training import adopt_best_metric, describe_ported
@@ -105,8 +107,8 @@ class Client:
     """An operator's client, as returned by ``foedus.connect``.
 
     Methods block, and also work inside a running event loop. Each call opens its own connection, so a client needs no
-    closing, survives server restarts and can be shared between threads. An argument ``run`` is a run, its id or a
-    unique prefix of its id. Failures raise subclasses of ``FoedusError``.
+    closing, survives server restarts and can be shared between threads. An argument ``run`` is a run, its id, a
+    unique prefix of its id or its unique name. Failures raise subclasses of ``FoedusError``.
 
     To keep an event loop responsive, call a method as in ``await asyncio.to_thread(client.show, run)``.
     """
@@ -261,10 +263,10 @@ class Client:
             ConfigError: The model or the settings are invalid, or the run's model is encrypted.
             VersionMismatch: The server is older than 0.4.0.
         """
-        from .evaluation import build_plan, inherit_settings, is_run_id, read_settings
+        from .evaluation import build_plan, inherit_settings, names_run, read_settings
 
         with _show_hints(), tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
-            if isinstance(model, RunSummary) or is_run_id(model):
+            if isinstance(model, RunSummary) or names_run(model):
                 earlier = self.status(model if isinstance(model, RunSummary) else str(model))
                 settings = inherit_settings(earlier, task)
                 fetched = self.fetch(earlier, "best" if earlier.best_sha256 else "last", Path(scratch, "model"))
@@ -285,13 +287,28 @@ class Client:
         reply = self.call(lambda stub: stub.ListRuns(operations_pb2.ListRunsRequest()))
         return [read_summary(run) for run in reply.runs]
 
+    def resolve(self, run: RunSummary | str, *, strict: bool = False) -> str:
+        """Replace a run or its name by its id. An id or a prefix of one is returned unchanged.
+
+        Args:
+            run: The run.
+            strict: Refuse a name with which another run's id begins, as all methods that change a run do. Otherwise
+                it is read as that prefix.
+
+        Raises:
+            NotFound: The name is unknown or ambiguous.
+        """
+        return _resolve(run, self.runs, "run", "foedus run ls", strict=strict)
+
     def status(self, run: RunSummary | str) -> RunSummary:
         """Return the current state of a run, without its rounds."""
-        return read_summary(self.call(lambda stub: stub.ShowRun(operations_pb2.RunRequest(run=_get_id(run)))))
+        request = operations_pb2.RunRequest(run=self.resolve(run))
+        return read_summary(self.call(lambda stub: stub.ShowRun(request)))
 
     def show(self, run: RunSummary | str) -> Run:
         """Return the current state of a run with its history."""
-        return read_run(self.call(lambda stub: operator.show(stub, _get_id(run))))
+        id = self.resolve(run)
+        return read_run(self.call(lambda stub: operator.show(stub, id)))
 
     def watch(
         self,
@@ -314,8 +331,9 @@ class Client:
         Raises:
             ConnectionFailed: The server did not come back in time.
         """
-        with _show_hints(), feed_trackers(trackers, lambda: self.show(run), warn) as notify:
-            with closing(iterate_blocking(self._follow(_get_id(run), reconnect_seconds, notify))) as events:
+        id = self.resolve(run)
+        with _show_hints(), feed_trackers(trackers, lambda: self.show(id), warn) as notify:
+            with closing(iterate_blocking(self._follow(id, reconnect_seconds, notify))) as events:
                 yield from events
 
     def wait(
@@ -341,19 +359,20 @@ class Client:
             TimeoutError: The run has not ended within ``timeout``. It continues at the server.
             ConnectionFailed: The server did not come back in time.
         """
+        id = self.resolve(run)
 
         async def follow(notify: Callable[[], None]) -> None:
             with suppress(TimeoutError):
-                events = self._follow(_get_id(run), reconnect_seconds, notify)
+                events = self._follow(id, reconnect_seconds, notify)
                 async with asyncio.timeout(timeout), aclosing(events):
                     async for _ in events:
                         pass
 
         with _show_hints():
-            with feed_trackers(trackers, lambda: self.show(run), warn) as notify:
+            with feed_trackers(trackers, lambda: self.show(id), warn) as notify:
                 while True:  # another operator may extend or resume the run just after it ends
                     run_blocking(follow(notify))
-                    if (result := self.show(run)).ended:
+                    if (result := self.show(id)).ended:
                         break
                     if timeout is not None:
                         state = ": ".join(filter(None, (result.state, result.reason)))
@@ -399,7 +418,7 @@ class Client:
             target: A new ``evaluation.target``. Without it, a target that the run has reached is removed.
             exceed_epsilon: Allow the run's ε to exceed the plan's ``target_epsilon``.
         """
-        id = _get_id(run)
+        id = self.resolve(run, strict=True)
         return read_summary(
             self.call(lambda stub: operator.extend(stub, id, rounds, target=target, exceed_epsilon=exceed_epsilon))
         )
@@ -447,10 +466,11 @@ class Client:
             "reconnect_seconds": reconnect_seconds,
             "patience_seconds": patience_seconds,
         }
+        id = self.resolve(run, strict=True)
         limits = {key: value for key, value in given.items() if value is not None}
         reply = self.call(
             lambda stub: operator.amend(
-                stub, _get_id(run), add_sites=add_sites, remove_sites=remove_sites, quorum=quorum, limits=limits
+                stub, id, add_sites=add_sites, remove_sites=remove_sites, quorum=quorum, limits=limits
             )
         )
         amended = read_amended(reply)
@@ -460,7 +480,8 @@ class Client:
 
     def delete(self, run: RunSummary | str) -> Deletion:
         """Permanently delete the models, state and history of a run that has ended."""
-        reply = self.call(lambda stub: operator.delete(stub, _get_id(run)))
+        id = self.resolve(run, strict=True)
+        reply = self.call(lambda stub: operator.delete(stub, id))
         return Deletion(id=reply.id, freed_bytes=reply.freed_bytes, shared_bytes=reply.shared_bytes)
 
     def fetch(
@@ -565,7 +586,7 @@ class Client:
 
     def cancel_query(self, query: QuerySummary | str) -> QuerySummary:
         """End a queued or running query without results. A researcher can cancel only their own."""
-        request = operations_pb2.QueryRequest(query=_get_id(query))
+        request = operations_pb2.QueryRequest(query=self._resolve_query(query, strict=True))
         return read_query_summary(self.call(lambda stub: stub.CancelQuery(request)))
 
     def queries(self) -> list[QuerySummary]:
@@ -574,11 +595,18 @@ class Client:
         return [read_query_summary(query) for query in reply.queries]
 
     def show_query(self, query: QuerySummary | str) -> QueryResult:
-        """Return an earlier query with its results, which costs no privacy budget."""
-        return read_query(self.call(lambda stub: operator.show_query(stub, _get_id(query))))
+        """Return an earlier query with its results, which costs no privacy budget.
+
+        ``query`` is a query, its id, a unique prefix of its id, or a name that is unique among ``queries()``.
+        """
+        id = self._resolve_query(query)
+        return read_query(self.call(lambda stub: operator.show_query(stub, id)))
+
+    def _resolve_query(self, query: QuerySummary | str, *, strict: bool = False) -> str:
+        return _resolve(query, self.queries, "query", "foedus analytics ls", strict=strict)
 
     def _change(self, run: RunSummary | str, action: str) -> RunSummary:
-        request = operations_pb2.ChangeRunRequest(run=_get_id(run), action=action)
+        request = operations_pb2.ChangeRunRequest(run=self.resolve(run, strict=True), action=action)
         return read_summary(self.call(lambda stub: stub.ChangeRun(request)))
 
     def _run_query(
@@ -651,7 +679,7 @@ def describe_resume(id: str) -> str:
 
 def _require_no_model(model: object, skip: Collection[str]) -> None:
     if model is not None or skip:
-        raise ConfigError("a tabular plan builds its own initial model", hint="omit --model and --skip")
+        raise ConfigError("a tabular plan builds its own initial model", hint="omit --task, --model and --skip")
 
 
 def _load_submission(
@@ -669,7 +697,7 @@ def _load_submission(
     if source is None:
         raise ConfigError(
             f"{plan if isinstance(plan, str | os.PathLike) else 'the plan'}: model is missing",
-            hint="set model in the plan or pass --model; 'foedus task init TASK FILE' writes an initial model",
+            hint=operator.MISSING_MODEL_HINT,
         )
     return checked, _store_model(source, scratch)
 
@@ -685,8 +713,27 @@ def _store_model(source: object, scratch: Path) -> Path:
     )
 
 
-def _get_id(item: RunSummary | QuerySummary | str) -> str:
-    return item if isinstance(item, str) else item.id
+def _resolve(
+    item: RunSummary | QuerySummary | str,
+    list_items: Callable[[], Iterable[RunSummary | QuerySummary]],
+    kind: str,
+    list_command: str,
+    *,
+    strict: bool,
+) -> str:
+    """Return an item's id or id prefix. Names are resolved at the client, so that they work with any server."""
+    if not isinstance(item, str):
+        return item.id
+    if re.fullmatch("[0-9a-f]{12}", item):
+        return item
+    names = {one.id: one.name for one in list_items()}
+    with _show_hints():
+        key = resolve_name(item, names, kind, strict=strict)
+        if re.fullmatch("[0-9a-f]*", key):  # the server also knows the queries that it no longer lists
+            return key
+        if any(id.startswith(key) for id in names):
+            return key
+        raise NotFound(f"no {kind} has the name or id {key[:64]!r}", hint=f"'{list_command}' lists them")
 
 
 @contextmanager

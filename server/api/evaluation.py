@@ -20,9 +20,11 @@ from .results import RunSummary
 MAX_NAME_LENGTH = 63
 
 
-def is_run_id(source: object) -> bool:
-    """Return whether a model is named by a run's id, or a prefix of it. A file of that name takes precedence."""
-    return isinstance(source, str) and re.fullmatch("[0-9a-f]+", source) is not None and not Path(source).exists()
+def names_run(source: object) -> bool:
+    """Return whether a model is given as a run's name, id or id prefix. A file of that name takes precedence."""
+    if not isinstance(source, str) or source.endswith(".safetensors"):
+        return False
+    return re.fullmatch("[a-z0-9][a-z0-9._-]{0,62}", source) is not None and not Path(source).exists()
 
 
 def inherit_settings(run: RunSummary, task: str | None) -> dict[str, Any]:

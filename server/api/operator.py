@@ -64,6 +64,7 @@ T = TypeVar("T")
 
 WAIT_SECONDS = 2.0  # timeout of one long poll for a query, and so the delay with which a wait for approval is reported
 PROGRESS_SECONDS = 10.0
+MISSING_MODEL_HINT = "pass --task FILE.py:NAME to build it, pass --model FILE, or set model in the plan"
 MAX_LISTED_REFUSALS = 3  # per error message
 REFRESH_SECONDS = 60.0  # between a process's requests for the servers' addresses, which count against the rate limit
 
@@ -153,7 +154,7 @@ def read_plan(path: Path) -> tuple[Plan, Path]:
     if not plan.model:
         raise ConfigError(
             f"{path}: model is missing",
-            hint="set model in the plan or pass --model; 'foedus task init TASK FILE' writes an initial model",
+            hint=MISSING_MODEL_HINT,
         )
     return plan, path.parent / plan.model
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
@@ -17,6 +17,9 @@ from .review_format import format_review, get_exit_status
 from .run_format import format_evaluation, format_notice, format_run
 from .run_watch import follow, tracker_options
 from .server import open_client, operator_option
+
+if TYPE_CHECKING:
+    from ..api.client import ModelFactory
 
 _watch_option = click.option("--watch", "watching", is_flag=True, help="Follow the run until it ends.")
 _dry_run_option = click.option(
@@ -30,21 +33,25 @@ _unused_yes_option = click.option("--yes", is_flag=True, expose_value=False, hid
 def run() -> None:
     """Submit and follow training runs (operators).
 
+    ID is a run's name if it is unique, its id, or a prefix of its id.
+
     \b
-    foedus run submit plan.toml --model initial.safetensors --dry-run
-    foedus run submit plan.toml --model initial.safetensors --watch
+    foedus run submit plan.toml --task task.py:make_task --dry-run
+    foedus run submit plan.toml --task task.py:make_task --watch
     foedus run ls
-    foedus run show 3fa9
-    foedus run fetch 3fa9 best model.safetensors
-    foedus run evaluate 3fa9 --site dora --watch
-    foedus run export 3fa9 --csv metrics.csv
-    foedus run amend 3fa9 --remove-site dora
-    foedus run extend 3fa9 --rounds 10 --watch
+    foedus run show study
+    foedus run fetch study best model.safetensors
+    foedus run evaluate study --site dora --watch
+    foedus run export study --csv metrics.csv
+    foedus run amend study --remove-site dora
+    foedus run extend study --rounds 10 --watch
     """
 
 
 @run.command()
 @click.argument("plan", type=click.Path(path_type=Path, dir_okay=False))
+@click.option("--task", metavar="FILE.py:NAME", help="Build the initial model from this task, with the plan's seed.")
+@click.option("--with", "parameters", multiple=True, help="KEY=VALUE argument for the task's factory function.")
 @click.option("--model", type=click.Path(path_type=Path), help="Initial model. Overrides model in the plan.")
 @skip_option
 @click.option(
@@ -70,10 +77,14 @@ def submit(
     trackers: list[Tracker],
     operator: Path,
     as_json: bool,
+    task: str | None = None,
+    parameters: tuple[str, ...] = (),
 ) -> None:
     """Validate PLAN, upload its initial model and start the run.
 
-    The model is a file from 'foedus task init' or 'foedus run fetch', or a checkpoint: another safetensors file, a
+    --task builds the model on this machine, as 'foedus task init' does. The task's code is not uploaded.
+
+    --model takes a file from 'foedus task init' or 'foedus run fetch', or a checkpoint: another safetensors file, a
     save_pretrained folder or a peft adapter folder. The connected sites say how a checkpoint maps to their task.
 
     --dry-run exits with 5 if the sites refuse the run, and with 1 if it lacks sites or a roster.
@@ -81,13 +92,14 @@ def submit(
     _require_run_to_watch(dry_run, watching)
     if trackers and not watching:
         raise click.UsageError("--csv, --tensorboard and --mlflow need --watch; or use 'foedus run export' later")
+    source = _select_model(plan, model, skip, task, parameters)
     if dry_run:
         _emit_review(
-            open_client(operator).review(plan, model, skip=skip, wait_seconds=wait, warn=print_warning), as_json
+            open_client(operator).review(plan, source, skip=skip, wait_seconds=wait, warn=print_warning), as_json
         )
         return
     created = open_client(operator).submit(
-        plan, model, skip=skip, wait_seconds=wait, warn=print_warning, note=lambda line: echo(escape(line), err=True)
+        plan, source, skip=skip, wait_seconds=wait, warn=print_warning, note=lambda line: echo(escape(line), err=True)
     )
     if not watching:
         _emit_created(created, as_json)
@@ -123,8 +135,8 @@ def evaluate(
 ) -> None:
     """Evaluate a model on the sites' held-out data, without training.
 
-    MODEL_OR_RUN is a model file, a checkpoint or a run's id. A run's best model, or else its last, is evaluated with
-    that run's parameters and evaluation settings. For other settings, submit a plan with rounds = 0.
+    MODEL_OR_RUN is a model file, a checkpoint or a run's name or id. A run's best model, or else its last, is
+    evaluated with that run's parameters and evaluation settings. For other settings, submit a plan with rounds = 0.
     """
     _require_run_to_watch(dry_run, watching)
     client, changes = open_client(operator), {}
@@ -182,7 +194,7 @@ def watch(id: str, trackers: list[Tracker], operator: Path, as_json: bool) -> No
     A terminal shows a progress bar, the time left and the sites' states. A pipe gets one line per event, or with --json
     one object per line. Exits with 0 if the run finished. A failed export only prints a warning.
     """
-    follow(operator, id, as_json, trackers)
+    follow(operator, open_client(operator).resolve(id), as_json, trackers)
 
 
 @run.command()
@@ -241,9 +253,11 @@ def stop(id: str, yes: bool, operator: Path, as_json: bool) -> None:
 
     Stopping a failed run frees the updates that the server and the sites keep for resuming it.
     """
+    client = open_client(operator)
+    id = client.resolve(id, strict=True)
     if not yes:
         click.confirm(f"run {id} will end permanently, keeping its last model. Stop it?", abort=True, err=True)
-    _emit_state(open_client(operator).stop(id), as_json)
+    _emit_state(client.stop(id), as_json)
 
 
 @run.command()
@@ -325,7 +339,7 @@ def delete(id: str, yes: bool, operator: Path, as_json: bool) -> None:
     This removes its models, optimizer state and history. Files that other runs use and the audit log are kept.
     """
     client = open_client(operator)
-    found = client.status(id)
+    found = client.status(client.resolve(id, strict=True))
     if not found.ended:
         raise RunStateError(
             f"run {found.id} is {found.state}, and only a run that has ended can be deleted",
@@ -367,6 +381,26 @@ def report(id: str, path: Path, operator: Path) -> None:
 
     write(path, render(open_client(operator).show(id).to_json()))
     echo(str(path))
+
+
+def _select_model(
+    plan: Path, model: Path | None, skip: tuple[str, ...], entry: str | None, parameters: tuple[str, ...]
+) -> ModelFactory | Path | None:
+    """Return the source of the initial model that the options name, if any."""
+    from ...core.configuration import read_toml
+
+    if entry is None:
+        if parameters:
+            raise click.UsageError("--with needs --task")
+        return model
+    if model is not None or skip:
+        raise click.UsageError("--task builds a new model; to start from a file, pass --model without --task")
+    named = read_toml(plan.expanduser()).get("model")
+    if named and (plan.parent / str(named)).exists():  # it may hold pretrained weights that the task does not load
+        raise click.UsageError(f"{plan} already names the model {named!r}: omit --task, or remove model from the plan")
+    load_task = click.get_current_context().obj  # set by foedus.cli
+    task: ModelFactory = load_task(entry, parameters)
+    return task
 
 
 def _require_run_to_watch(dry_run: bool, watching: bool) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from ...core.lookup import resolve_name
 from ...errors import AccessDenied, NotFound, RunStateError
 from ...protos.messages import Phase, Work
 from ...protos.v1 import transfer_pb2
@@ -54,12 +55,14 @@ async def open_result(fed: Federation, site: str, prefix: str, sha256: str) -> t
 def _find_run(fed: Federation, site: str, prefix: str) -> Run:
     """Look among the site's own runs only, so that an error reveals nothing about the others."""
     if prefix:
-        runs = [run for run in fed.runs.all() if run.id.startswith(prefix)]
+        runs = [run for run in fed.runs.all() if run.id.startswith(prefix) or run.name == prefix]
     else:
         runs = [run for run in fed.runs.all([RunState.FINISHED]) if run.plan.gossip is None]
     runs = [run for run in runs if fed.participations.has_contributed(run.id, site)]
+    id = resolve_name(prefix, {run.id: run.name for run in runs})
+    runs = [run for run in runs if run.id.startswith(id)]
     if not runs or (prefix and len(runs) > 1):
-        which = f"{len(runs)} runs whose ID begins with {prefix!r:.80}, expected one" if prefix else "no finished run"
+        which = f"{len(runs)} runs with the name or ID {prefix!r:.80}, expected one" if prefix else "no finished run"
         raise NotFound(f"site {site} has contributed an update to {which}", hint="ask the operator for the run's ID")
     run = runs[-1]
     if run.plan.gossip is not None:
