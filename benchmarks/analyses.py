@@ -16,7 +16,7 @@ import numpy as np
 from foedus.privacy.analytics.analyses.method import Records
 from foedus.privacy.analytics.query import Query
 from foedus.privacy.analytics.steps import decode_step, encode_step, run_analyses
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 from support.timing import machine
 
 NUM_SITES = 3
@@ -73,7 +73,7 @@ def measure(query: Query, sites: list[Columns]) -> tuple[float, float, int]:
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--rows", type=int, nargs="+", default=[10**4, 10**5, 10**6], help="rows per site, ascending")
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--repeats", type=int, default=3, help="runs per method and size, of which the median counts")
@@ -92,7 +92,7 @@ def main() -> None:
             cells.append(f"{site:.2g}")
             previous = site
         lines.append([f"`{method}`", *cells, f"{num_sums:.0f}", f"{server:.2g}"])
-    publish(options, "analyses", table(["Method", *(f"{size:,} rows" for size in data), "Sums", "Server"], lines))
+    print_table(options, table(["Method", *(f"{size:,} rows" for size in data), "Sums", "Server"], lines))
     if options.json:
         print_json("analyses", {"rows": options.rows, "repeats": options.repeats, "sites": NUM_SITES}, machine(), rows)
 

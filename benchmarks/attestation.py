@@ -23,7 +23,7 @@ from foedus.client_sdk.home import SiteHome
 from foedus.privacy.attestation.evidence import CodeDigests
 from foedus.protos.v1 import enrolment_pb2, enrolment_pb2_grpc
 from foedus.simulations.local import LocalFederation
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 
 sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
 from software_tpm import SoftwareTpm, Vendor, compute_pcrs
@@ -79,7 +79,7 @@ async def measure_call(fed: LocalFederation, entry: AttestationEntry | None) -> 
 
 
 def main() -> None:
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--repeats", type=int, default=50)
     arguments = parser.parse_args()
     vendor, reference = Vendor.create(), {"name": "image", "pcrs": compute_pcrs(BOOT), "tasks": CODE.tasks}
@@ -108,7 +108,7 @@ def main() -> None:
     call = (
         f"A minimal call takes the site {plain_ms:.2f} ms of CPU time without a token, and {token_ms:.2f} ms with one."
     )
-    publish(arguments, "attestation", f"{text}\n\n{call}")
+    print_table(arguments, f"{text}\n\n{call}")
     if arguments.json:
         results = [make_row(name, row["median_ms"] / 1000, **row) for name, row in rows.items()]
         results.append(make_row("call with a token", token_ms / 1000, plain_ms / 1000))

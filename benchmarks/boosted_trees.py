@@ -1,6 +1,6 @@
 """Compare the held-out AUC of boosted trees, with default settings, with XGBoost on the pooled records.
 
-    python benchmarks/boosted_trees.py --page docs/results/tabular.md
+    python benchmarks/boosted_trees.py
 
 Each data set is cross-validated. The other folds are shared among four unequal sites, and XGBoost scores the exported
 model on the remaining fold.
@@ -29,7 +29,7 @@ from lifelines.datasets import load_gbsg2, load_rossi
 from sklearn.datasets import load_breast_cancer, load_diabetes, load_digits
 from sklearn.metrics import roc_auc_score
 from statsmodels.datasets import anes96, fair, randhie
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 
 SITE_ENDS = np.array([0.05, 0.2, 0.5])
 TEST_SHARE = 0.2
@@ -105,7 +105,7 @@ def measure(frame: pd.DataFrame, outcomes: np.ndarray, is_new: np.ndarray) -> li
 
 def main() -> None:
     """Cross-validate every data set and print the table."""
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--folds", type=int, default=5, help="folds of the cross-validation")
     parser.add_argument("--data", nargs="+", help="only these data sets")
     options = parser.parse_args()
@@ -118,7 +118,7 @@ def main() -> None:
         *aucs, num_sums = np.mean(runs, axis=0).tolist()
         rows.append(make_row(name, aucs=aucs, sums=num_sums))
         lines.append([name, f"{len(frame):,}", *(f"{auc:.3f}" for auc in aucs)])
-    publish(options, "auc", table(HEADER, lines))
+    print_table(options, table(HEADER, lines))
     if options.json:
         machine = {"python": platform.python_version(), "xgboost": xgboost.__version__}
         print_json("boosted_trees", {"folds": options.folds}, machine, rows)

@@ -21,7 +21,7 @@ from foedus.plan import Plan
 from foedus.simulations.local import LocalFederation
 from support import dense_network
 from support.delay_proxy import adjustable_proxy
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 
 AUTO = {"compression": {"name": "auto"}}
 CASES = {
@@ -72,7 +72,7 @@ def measure(folder: Path, case: str, options: Any) -> dict[str, Any]:
 
 
 def main() -> None:
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--data", default="fashion-mnist", help="an image dataset of foedus.simulations")
     parser.add_argument("--hidden", type=int, default=3200, help="the network's hidden units")
@@ -87,7 +87,7 @@ def main() -> None:
             rows.append(measure(Path(folder), case, options))
     columns = {"seconds": ".1f", "median_seconds": ".1f", "accuracy": ".3f"}
     cells = [[row["name"], *(format(row[key], spec) for key, spec in columns.items())] for row in rows]
-    publish(options, "congested-link", table(("Case", "Congested round, mean (s)", "Median (s)", "Accuracy"), cells))
+    print_table(options, table(("Case", "Congested round, mean (s)", "Median (s)", "Accuracy"), cells))
     if options.json:
         print_json("congested_link", vars(options), {"machine": platform.machine()}, rows)
         return

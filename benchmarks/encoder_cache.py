@@ -17,13 +17,13 @@ import torch
 import transformers
 from foedus import TorchTask, huggingface_task, simulate
 from foedus.client_sdk.dpsgd.encoder_cache.store import count_stored_bytes
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 from support.timing import machine
 
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--model", default="sentence-transformers/all-MiniLM-L6-v2", help="a BERT model")
     parser.add_argument("--examples", type=int, default=64, help="training examples")
     parser.add_argument("--tokens", type=int, default=64, help="tokens of the longest example")
@@ -50,7 +50,7 @@ def main() -> None:
         seconds, uncached, stored = measure(task, options.rounds)
         rows.append(make_row(name, seconds, uncached, kb_per_example=stored / options.examples / 1e3))
     cells = [[row["name"], f"{1 / row['ratio_to_limit']:.1f}×", f"{row['kb_per_example']:.0f} kB"] for row in rows]
-    publish(options, "encoder-cache", table(["Trained", "Speed-up", "Cache per example"], cells))
+    print_table(options, table(["Trained", "Speed-up", "Cache per example"], cells))
     if options.json:
         print_json("encoder_cache", vars(options), machine(), rows)
 

@@ -18,7 +18,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 
 sys.path.append(str(Path(__file__).parents[1] / "tests" / "support"))
 from server_pair import run_pair
@@ -59,7 +59,7 @@ def measure(pair: Any, postgres: Any, fault: str) -> tuple[float, float]:
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--sites", type=int, default=4, help="number of sites")
     parser.add_argument("--megabytes", type=float, default=25, help="size of the model")
     parser.add_argument("--repeats", type=int, default=3, help="takeovers per fault")
@@ -73,7 +73,7 @@ def main() -> None:
                 row = make_row(fault, statistics.median(ready))
                 rows.append(row | {"longest_seconds": max(ready), "connected_seconds": statistics.median(connected)})
     cells = [[row["name"], f"{row['seconds']:.1f} s", f"{row['connected_seconds']:.1f} s"] for row in rows]
-    publish(options, "failover", table(["Fault", "A server is ready", "All sites are connected"], cells))
+    print_table(options, table(["Fault", "A server is ready", "All sites are connected"], cells))
     if options.json:
         machine = {"cpus": os.cpu_count(), "platform": platform.platform(), "python": platform.python_version()}
         print_json("failover", vars(options), machine, rows)

@@ -29,7 +29,7 @@ from foedus.examples.shakespeare.task import task_for
 from foedus.plan import LocalTraining
 from support.delayed_link import isolate, join_link, start_link
 from support.ranks import run_on_ranks
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 from support.timing import machine
 from torch.distributed.tensor import DTensor
 
@@ -110,7 +110,7 @@ def compare_settings(names: list[str], width: int, steps: int, every_steps: int)
 
 
 def main() -> None:
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--delay-ms", type=float, default=5.0, help="delay in each direction")
     parser.add_argument("--mbits", type=float, default=50.0, help="rate in each direction, in Mbit/s")
     parser.add_argument("--width", type=int, default=64, help="embedding width of the GPT")
@@ -126,7 +126,7 @@ def main() -> None:
     cells = [[row["name"], *(format(row[key], spec) for key, spec in columns.items())] for row in rows]
     caption = f"At {options.mbits:g} Mbit/s, over {options.steps} steps, with a profile every {options.every_steps}:"
     header = ["Case", f"Time of the last {LAST_STEPS} steps", "Time of all steps", "Relative change of the update"]
-    publish(options, "interconnect", f"{caption}\n\n{table(header, cells)}")
+    print_table(options, f"{caption}\n\n{table(header, cells)}")
     if options.json:
         params = {name: value for name, value in vars(options).items() if name != "json"}
         print_json("interconnect", params, machine(), rows, indent=2)

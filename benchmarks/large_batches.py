@@ -1,6 +1,6 @@
 """Benchmark the CPU time per example of a DP-SGD step with a large batch, including loading.
 
-    python benchmarks/large_batches.py [--sizes 400 2000] [--repeats 7] [--page docs/results/privacy.md]
+    python benchmarks/large_batches.py [--sizes 400 2000] [--repeats 7]
 
 The examples are random 28 × 28 images in a ``Subset`` of a ``TensorDataset``. Each variant turns one optimization off.
 Opacus uses hooks and physical batches of 128, indexes the tensors directly, and draws noise that is not secure.
@@ -24,7 +24,7 @@ from foedus.client_sdk.training.loading import CPU, Batches
 from foedus.plan import ExamplePrivacy
 from opacus import GradSampleModule
 from opacus.optimizers import DPOptimizer
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 from support.timing import Workload, estimate_ratio, machine, sample_cpu_times
 from torch import nn
 from torch.utils.data import Subset, TensorDataset, default_collate
@@ -89,7 +89,7 @@ def list_steps(build: Callable[[], nn.Module], rows: TensorDataset, size: int) -
 
 def main() -> None:
     """Print the default step's time per example, and the others' times relative to it."""
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--sizes", type=int, nargs="+", default=[400, 2000], help="batch sizes")
     parser.add_argument("--repeats", type=int, default=7)
     options = parser.parse_args()
@@ -105,7 +105,7 @@ def main() -> None:
             label, seconds = f"{name}, {size:,}", statistics.geometric_mean(own) / size
             results.append(make_row(label, seconds, ratios=ratios))
             lines.append([label, f"{seconds * 1e6:.0f} µs", *(f"{ratio:.2f}×" for ratio in ratios.values())])
-    publish(options, "large-batches", table(["Model and batch size", "Per example", *ratios], lines))
+    print_table(options, table(["Model and batch size", "Per example", *ratios], lines))
     if options.json:
         print_json("large_batches", vars(options), machine(), results)
 

@@ -13,13 +13,13 @@ import sys
 
 from support.load.dropouts import TASK, measure_dropouts
 from support.load.federation import open_federation
-from support.report import make_parser, print_json, publish, table
+from support.report import make_parser, print_json, print_table, table
 from support.timing import machine
 
 
 def main() -> None:
     """Run the benchmark."""
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--sites", type=int, default=500, help="number of sites")
     parser.add_argument("--dropouts", type=float, default=0.1, help="fraction of the sites that drop out")
     parser.add_argument("--values", type=int, default=1000, help="float32 values in the model")
@@ -31,7 +31,7 @@ def main() -> None:
         row = measure_dropouts(federation, round(options.dropouts * options.sites), cohort)
     cells = [f"{row[key]:.3g}" for key in ("seconds", "round_seconds", "peak_mb", "relative_error")]
     header = ["", "Server CPU (s)", "Round (s)", "Server memory (MB)", "Relative error"]
-    publish(options, "dropouts", table(header, [[row["name"], *cells]]))
+    print_table(options, table(header, [[row["name"], *cells]]))
     if options.json:
         params = {key: getattr(options, key) for key in ("sites", "dropouts", "values", "deadline_seconds")}
         print_json("load_masks", params, machine(), [row])

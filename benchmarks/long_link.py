@@ -4,7 +4,7 @@ A proxy on loopback adds the delay and shares an optional bandwidth among all co
 the site times its transfers. The baseline is bare grpc.aio with the same TLS and its default, automatic windows; it
 discards the bytes. Times are medians after the first transfer on a connection, which only the JSON reports.
 
-    python benchmarks/long_link.py --mb 100 --mbits 100 300 1000 0 --page docs/results/transport.md
+    python benchmarks/long_link.py --mb 100 --mbits 100 300 1000 0
 
 foedus keeps fixed windows and opens further connections instead. Automatic windows apply to every stream of a
 connection, and gRPC's Python API offers no quota that would hold them within the server's memory budget.
@@ -33,7 +33,7 @@ from foedus.server.api.operator import ask
 from foedus.simulations.local import LocalFederation
 from support.certificates import Certificates
 from support.delay_proxy import delay_proxy
-from support.report import make_parser, print_json, publish, table
+from support.report import make_parser, print_json, print_table, table
 from support.rounds import TASK, status_mb
 
 Times = dict[str, list[float]]  # the seconds of each "upload" and "download"
@@ -145,7 +145,7 @@ def _serve_bare(parent: Connection, certificates: Certificates, num_bytes: int) 
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--mb", type=float, default=100.0, help="model size in MB")
     parser.add_argument("--round-trip", type=float, default=100.0, help="round-trip time in milliseconds")
     parser.add_argument("--mbits", type=float, nargs="+", default=[100, 300, 1000, 0], help="Mbit/s; 0 for no limit")
@@ -177,7 +177,7 @@ def main() -> None:
         for link in links
     ]
     header = ("Link", "Upload", "Upload speed / bare gRPC", "Download speed / bare gRPC")
-    publish(options, "long-link", table(header, cells))
+    print_table(options, table(header, cells))
     if options.json:
         params = {"mb": options.mb, "round_trip_ms": options.round_trip, "rounds": options.rounds}
         print_json("long_link", params, {"cpus": os.cpu_count(), "platform": platform.platform()}, rows)

@@ -1,7 +1,6 @@
 """Measure whether memory, open files, threads or disk use grow during a long run with DP-SGD over the committee.
 
     python benchmarks/long_run.py [--rounds 100] [--sites 5] [--hidden 320] [--keep FOLDER] [--json]
-    python benchmarks/long_run.py --page docs/results/scale.md
 
 The server and the sites run as processes, and train a two-layer network on synthetic data with automatic settings. Each
 is sampled, together with its child processes, when a round opens, closes and is committed. "Early" is the median over
@@ -27,7 +26,7 @@ import foedus
 import psutil
 from foedus.client_sdk.task_source import load_task
 from foedus.simulations.local import LocalFederation
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 from support.timing import machine
 
 TASK = """
@@ -134,7 +133,7 @@ def format_row(row: dict[str, Any]) -> list[str]:
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--rounds", type=int, default=100, help="at least 5")
     parser.add_argument("--sites", type=int, default=5)
     parser.add_argument("--hidden", type=int, default=320, help="hidden units, each with 311 parameters")
@@ -156,7 +155,7 @@ def main() -> None:
     header = ["Party", "Memory, MB", "Growth, kB per round", "Open files", "Threads"]
     header += ["Home at its peak, MB", "Home afterwards, MB", "Growth of the home, kB per round"]
     caption = f"{options.rounds} rounds with updates of {update_kb:.0f} kB. Arrows lead from early to late in the run."
-    publish(options, "long-run", f"{caption}\n\n{table(header, [format_row(row) for row in rows])}")
+    print_table(options, f"{caption}\n\n{table(header, [format_row(row) for row in rows])}")
 
 
 if __name__ == "__main__":

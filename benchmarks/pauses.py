@@ -20,7 +20,7 @@ from foedus.models.layout import infer_layout
 from foedus.models.structure import find_structure
 from foedus.privacy.accounting.calibration import find_noise_multiplier
 from sklearn.datasets import load_digits
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 from support.timing import machine
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -34,7 +34,7 @@ STRUCTURE = find_structure(infer_layout({"weight": np.zeros((2, WIDTH)), "bias":
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--trials", type=int, default=200, help="draws of round 1 per cell")
     parser.add_argument("--runs", type=int, default=2, help="simulated runs per federation, ε and rule")
     parser.add_argument("--epsilons", type=float, nargs="+", default=EPSILONS, help="budgets to try")
@@ -49,9 +49,9 @@ def main() -> None:
         runs.append(make_row(f"ε = {epsilon:g}", counts=measure_runs(epsilon, options.runs)))
     heads = ["Records by site", "False, mean", "False, robust", "False, attacked", "Missed, mean", "Missed, robust"]
     cells = [[row["name"], *(f"{rate:.1%}" for rate in row["rates"])] for row in first]
-    publish(options, "pauses-no-signal", table(heads, cells))
+    print_table(options, table(heads, cells))
     cells = [[row["name"], *(f"{part} of {whole}" for part, whole in row["counts"])] for row in runs]
-    publish(options, "pauses-divergence", table(["Budget", "False", "Missed"], cells))
+    print_table(options, table(["Budget", "False", "Missed"], cells))
     if options.json:
         print_json("pauses", vars(options), machine(), first + runs)
 

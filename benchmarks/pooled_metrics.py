@@ -22,7 +22,7 @@ from foedus.plan import Evaluation, EvaluationPrivacy
 from foedus.privacy.evaluation import compute_count_noise
 from scipy.special import logsumexp
 from sklearn.metrics import roc_auc_score
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, publish, table
 from support.timing import machine
 
 NUM_SITES = 5
@@ -99,9 +99,7 @@ def main() -> None:
     parser.add_argument("--classes", type=int, nargs="+", default=(2, 3, 10, 20, 64), help="for the exact counts")
     arguments = parser.parse_args()
     exact = measure_exact(np.random.default_rng(0), arguments.classes)
-    publish(
-        arguments, "exact-counts", table(("Classes", "Largest error", "Sent in the clear", "Sent under masks"), exact)
-    )
+    print_table(arguments, table(("Classes", "Largest error", "Sent in the clear", "Sent under masks"), exact))
     noisy = measure_noisy(np.random.default_rng(0), arguments.draws)
     publish(arguments, "noisy-counts", table(("Classes", "Examples", "Positive", "ε = 2", "ε = 8"), noisy))
     if arguments.json:

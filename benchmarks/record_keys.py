@@ -22,7 +22,7 @@ from foedus.client_sdk.people.copies import CopyFinder
 from foedus.client_sdk.people.disjoint import fingerprint_records
 from foedus.client_sdk.task import no_check
 from foedus.client_sdk.tasks.torch_split import fingerprint_people
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 from support.timing import machine
 from torch.utils.data import Subset, TensorDataset
 
@@ -62,12 +62,12 @@ def measure_steps(num_records: int, folder: Path) -> list[list[str]]:
 
 
 def main() -> None:
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--records", type=int, default=1_000_000, help="records at the site")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         lines = measure_steps(arguments.records, Path(folder))
-    publish(arguments, "record-keys", table(("Step", "CPU seconds", "Relative time", "MB"), lines))
+    print_table(arguments, table(("Step", "CPU seconds", "Relative time", "MB"), lines))
     if arguments.json:
         print_json("record_keys", {"records": arguments.records}, machine(), [make_row("steps", table=lines)])
 

@@ -1,7 +1,6 @@
 """Measure a site without PyTorch under a memory limit: its install size, and its peak memory by model and data size.
 
     python benchmarks/small_device.py [--limit 512] [--cases numpy:25:masks tables:100000] [--json]
-    python benchmarks/small_device.py --page docs/results/small-devices.md
 
 The server and five sites run as processes. One site runs in a new virtual environment with only the extra that its task
 needs, and each of its processes is limited with RLIMIT_DATA. A case fits if the run finishes and the sum of these
@@ -20,7 +19,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 from support.small_site import run_small_site
 from support.timing import machine
 
@@ -73,7 +72,7 @@ def format_row(row: dict[str, Any]) -> list[str]:
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--limit", type=float, default=512.0, help="memory limit in MB")
     parser.add_argument("--cases", nargs="+", default=CASES, help="numpy:MB:MODE, sklearn:ROWS:MODE or tables:ROWS")
     parser.add_argument(
@@ -86,7 +85,7 @@ def main() -> None:
         rows = [measure(case, folder, options.limit) for case in options.cases]
     header = ["Case", "Installed", "Site process", "Worker", "Sampled total", "Sum of peaks", "Fits"]
     text = table(header, [format_row(row) for row in rows])
-    publish(options, "memory", text)
+    print_table(options, text)
     if options.json:
         print_json("small_device", {"limit_mb": options.limit}, machine(), rows)
 

@@ -25,7 +25,7 @@ from typing import Any
 
 from support.load.federation import open_federation
 from support.load.storms import SCENARIOS, Storms
-from support.report import make_parser, print_json, publish, table
+from support.report import make_parser, print_json, print_table, table
 from support.timing import machine
 
 
@@ -47,7 +47,7 @@ def format_rows(rows: list[dict[str, Any]]) -> str:
 
 def main() -> None:
     """Run the benchmark."""
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--sites", type=int, default=1000, help="enrolled sites, of which one is the flooder")
     parser.add_argument("--seconds", type=float, default=10.0, help="shortest duration of each scenario")
     parser.add_argument("--only", nargs="+", choices=SCENARIOS, default=SCENARIOS, help="the scenarios to run")
@@ -58,7 +58,7 @@ def main() -> None:
         storms = Storms(federation, options.seconds)
         rows = [storms.measure_idle()]
         rows += [storms.measure(scenario, rows[0]["seconds"]) for scenario in options.only]
-    publish(options, "storms", format_rows(rows))
+    print_table(options, format_rows(rows))
     if options.json:
         print_json("storms", {"sites": options.sites, "seconds": options.seconds}, machine(), rows)
 

@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from support.report import make_parser, make_row, print_json, publish, table
+from support.report import make_parser, make_row, print_json, print_table, table
 
 COLUMNS = ["id", "age", "sex", "weight", "troponin", "charge", "stage", "diagnosis"]
 PANDAS_OPTIONS: dict[str, dict[str, Any]] = {
@@ -89,7 +89,7 @@ def measure(reader: str, path: Path) -> dict[str, float]:
 
 def main() -> None:
     """Run the benchmark and print the results."""
-    parser = make_parser(__doc__, page=True)
+    parser = make_parser(__doc__)
     parser.add_argument("--rows", type=int, default=1_000_000, help="rows of eight columns")
     parser.add_argument("--runs", type=int, default=3, help="runs per reader and file, each in a new process")
     parser.add_argument("--measure", nargs=2, metavar=("READER", "FILE"), help="make one measurement")
@@ -123,7 +123,7 @@ def main() -> None:
     columns = {"seconds": ".2f", "ratio_to_limit": ".2f", "cpu_ratio": ".2f", "peak_mb": ".0f", "memory_ratio": ".2f"}
     header = ["File", "Seconds", "Time / pandas", "CPU time / pandas", "Peak MB", "Memory / pandas"]
     cells = [[row["name"], *(format(row[key], spec) for key, spec in columns.items())] for row in rows]
-    publish(options, "reader", table(header, cells))
+    print_table(options, table(header, cells))
     if options.json:
         machine = {"cpus": os.cpu_count(), "platform": platform.platform(), "python": platform.python_version()}
         print_json("tables", {"rows": options.rows, "runs": options.runs}, machine, rows)

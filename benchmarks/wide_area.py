@@ -49,8 +49,6 @@ COLUMNS = (
     ("Round", "seconds", "{:.2f} s"),
     ("Without training", "net_seconds", "{:.2f} s"),
     ("Predicted", "predicted_seconds", "{:.2f} s"),
-    ("/ plain", "ratio_to_limit", "{:.1f}"),
-    ("/ masks", "ratio_to_masks", "{:.1f}"),
     ("Busiest site sends", "site_mb", "{:,.2f} MB"),
     ("Server sends", "server_mb", "{:,.1f} MB"),
 )

@@ -42,10 +42,15 @@ def table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
-def publish(options: argparse.Namespace, name: str, text: str) -> None:
-    """Print a table unless ``--json`` is set, and write it into the page that ``--page`` names."""
+def print_table(options: argparse.Namespace, text: str) -> None:
+    """Print a table unless ``--json`` is set."""
     if not options.json:
         print(text, end="\n\n", flush=True)
+
+
+def publish(options: argparse.Namespace, name: str, text: str) -> None:
+    """Print a table unless ``--json`` is set, and write it into the page that ``--page`` names."""
+    print_table(options, text)
     if options.page:
         update_page(options.page, name, text)
 
