@@ -8,7 +8,7 @@ import shutil
 import signal
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
@@ -80,17 +80,25 @@ class Site:
             workers = SiteWorkers(file)
             return Site(home, config, cast("dict[str, InstalledTask]", workers.load_tasks()), _workers=workers)
 
-    def run(self) -> None:
+    def run(self, *, within: AbstractAsyncContextManager[object] | None = None) -> None:
         """Serve until SIGTERM or SIGINT. Unfinished work resumes at the next start.
 
         The site first hands its gossip state to other sites; a second signal skips that wait.
+
+        Args:
+            within: A context that stays entered on the site's event loop meanwhile, such as a web server.
 
         Raises:
             StoreError: another process uses this home, or the disk fails.
             VersionMismatch, AccessDenied: the server rejects the site.
         """
+
+        async def serve() -> None:
+            async with within or nullcontext():
+                await self._serve_until_signal()
+
         share_one_heap()
-        asyncio.run(self._serve_until_signal())
+        asyncio.run(serve())
 
     async def serve(self) -> None:
         """Serve until cancelled; for programs that run their own event loop.

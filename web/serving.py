@@ -15,10 +15,12 @@ import webbrowser
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import uvicorn
 from starlette.types import ASGIApp
 
+from ..core.files import write_private
 from ..core.output import echo, emit
 from ..errors import ConfigError
 
@@ -85,6 +87,27 @@ async def present_link(serving: AbstractAsyncContextManager[str], *, no_browser:
             echo("Open this link in a browser on this machine. Press Ctrl-C to stop.", err=True)
         with open_browser(link) if browses else nullcontext():
             await stop.wait()
+
+
+@asynccontextmanager
+async def share_link(serving: AbstractAsyncContextManager[str], folder: Path) -> AsyncIterator[None]:
+    """Serve a dashboard beside a service, and print its link on a terminal.
+
+    Any other output is a log, which must not hold the token. The link then goes to a private file in ``folder``.
+    """
+    async with serving as link:
+        if sys.stdout.isatty():
+            echo(f"dashboard: {link}")
+            yield
+            return
+        # With the port in the name, a second start that fails leaves the first one's link alone.
+        path = folder / f"dashboard-{urlsplit(link).port}.link"
+        write_private(path, f"{link}\n".encode())
+        try:
+            echo(f"dashboard: its link is in {path}")
+            yield
+        finally:
+            path.unlink(missing_ok=True)
 
 
 @contextmanager

@@ -22,6 +22,7 @@ from ...errors import ConfigError
 from ...privacy.analytics.policy import METHODS, NOISY_METHODS, PERMISSIONS
 from ..config import SiteConfig, format_toml_value
 from ..home import SiteHome
+from ..ledger.settings import DatasetSettings
 from ..policy import ANY_CODE, Policy
 from ..policy.profiles import apply_profile, find_profile
 from ..source.pin import rewrite_policy
@@ -99,6 +100,27 @@ def select_profile(home: SiteHome, profile: str) -> Policy:
 def require_approval(home: SiteHome) -> Policy:
     """Make every study wait for the administrator's approval."""
     return _edit_policy(home, lambda document, _: document.update(approve_studies=True))
+
+
+def set_budget(home: SiteHome, max_epsilon: float) -> dict[str, DatasetSettings]:
+    """Limit the dataset of each allowed task, and return the limits by dataset.
+
+    Raises:
+        ConfigError: a lower budget is set.
+    """
+
+    def edit(document: Document, policy: Policy) -> None:
+        for dataset in map(policy.dataset_of, policy.tasks):
+            present = policy.limits_of(dataset).max_epsilon or math.inf
+            if max_epsilon > present:
+                raise ConfigError(
+                    f"this would raise the privacy budget of ε = {present:g} that is set for {dataset}",
+                    hint="if that is intended, edit max_epsilon in policy.toml",
+                )
+            _get_table(document, "datasets", dataset)["max_epsilon"] = max_epsilon
+
+    edited = _edit_policy(home, edit)
+    return {dataset: edited.limits_of(dataset) for dataset in map(edited.dataset_of, edited.tasks)}
 
 
 def allow_exact(

@@ -20,3 +20,9 @@ home_option = click.option(
     show_default=True,
     help="The site's home folder.",
 )
+port_option = click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=0,
+    help="The dashboard's port on 127.0.0.1. Default: any free port.",
+)

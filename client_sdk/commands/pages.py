@@ -9,11 +9,11 @@ from pathlib import Path
 import click
 
 from ...core.output import emit, json_option
-from .options import home_option
+from .options import home_option, port_option
 
 
 @click.command()
-@click.option("--port", type=click.IntRange(0, 65535), default=0, help="Port on 127.0.0.1. Default: any free port.")
+@port_option
 @click.option("--no-browser", is_flag=True, help="Only print the link.")
 @home_option
 @json_option

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,7 +19,7 @@ from .attestation import attestation
 from .cluster import cluster_agent, plan, profile
 from .data import data as data_group
 from .data import summarise_tables
-from .options import home_option, profile_option
+from .options import home_option, port_option, profile_option
 from .pages import dashboard, report
 from .results import model, predict
 from .studies import studies
@@ -34,9 +35,9 @@ def site() -> None:
     """Join a federation and take part in its runs.
 
     \b
-    foedus site join INVITATION --task training.py:task
+    foedus site join INVITATION --task task.py:task --profile secure --max-epsilon 8 --approve-studies
+    foedus site up --dashboard
     foedus site doctor
-    foedus site up
     """
 
 
@@ -58,6 +59,7 @@ site.add_command(studies)
 @click.option("--task", "entries", multiple=True, help="A task to install and allow: FILE.py:NAME or MODULE:NAME.")
 @click.option("--with", "parameters", multiple=True, help="KEY=VALUE argument for the task's factory function.")
 @click.option("--split-worker", is_flag=True, help="Run the upper layers of each --task for other sites, without data.")
+@click.option("--max-epsilon", type=float, help="The privacy budget of each task's data over all studies.")
 @click.option("--approve-studies", is_flag=True, help="Make each run and query wait for 'foedus site studies approve'.")
 @profile_option
 @home_option
@@ -69,6 +71,7 @@ def join(
     approve_studies: bool,
     profile: str | None,
     home: Path,
+    max_epsilon: float | None = None,
 ) -> None:
     """Join a federation with an invitation.
 
@@ -78,7 +81,7 @@ def join(
     """
     from ...core.configuration import load, validate
     from ...protos.invitation import read_invitation
-    from ..analytics.consent import require_approval, select_profile
+    from ..analytics.consent import require_approval, select_profile, set_budget
     from ..approval import keep_joined_code
     from ..config import TaskEntry
     from ..enrolment import join as enrol
@@ -91,6 +94,10 @@ def join(
 
     if split_worker and not entries:
         raise click.UsageError("a split worker needs the --task whose layers it runs")
+    if max_epsilon is not None and not 0 < max_epsilon < math.inf:
+        raise click.BadParameter("expected a positive number, such as 8", param_hint="--max-epsilon")
+    if max_epsilon is not None and not entries:
+        raise click.UsageError("--max-epsilon needs a --task; for a table, pass it to 'foedus site data add'")
     invited = read_invitation(invitation)
     values = dict(map(parse_parameter, parameters))
     tasks: dict[str, TaskEntry] = {}
@@ -105,36 +112,49 @@ def join(
             SiteHome(home),
             clock=SystemClock(),
             tasks=tasks,
-            pending=lambda key: _print_pending(invited.name, key),
+            pending=lambda _key: _print_pending(SiteHome(home)),
         )
     )
-    echo(f"{identity.name} is a member of {identity.federation}; its key and settings are in {home}")
-    if identity.role == "site":
-        policy = select_profile(SiteHome(home), profile) if profile else load(Policy, SiteHome(home).policy)
-        if approve_studies:
-            require_approval(SiteHome(home))
-            echo(f"each study waits for approval: foedus site studies --home {home}")
-        if is_new:
-            keep_joined_code(SiteHome(home), codes)
-        if split_worker:
-            mark_split_worker(SiteHome(home))
-            echo(f'it serves plans with worker = "{identity.name}" in their [split] table')
-        if tasks:
-            echo(f"allowed by {home / 'policy.toml'}: {', '.join(tasks)}")
-        if tasks or profile:
-            echo("\n".join(describe_profile(policy)))
-        echo(_describe_keys(SiteHome(home)))
-        if tasks or policy.tasks or policy.data.tables:
-            echo(f"Next: foedus site up --home {home}")
-        else:
-            echo(f"Next, to use a CSV or Excel file: foedus site data add FILE --columns A,B,C --home {home}")
-            echo("(For your own training code, see docs/guides/porting.md. A committee host needs no data.)")
-            echo(f"Then: foedus site up --home {home}")
-    else:
+    site_home = SiteHome(home)
+    welcome = f"{identity.name} is a member of {identity.federation}; its key and settings are in {home}"
+    if identity.role != "site":
+        echo(f"{welcome}\nfingerprint: {_read_fingerprint(site_home)}")
         echo(f"Next: pass --operator {home} to commands such as 'foedus run ls', or set FOEDUS_OPERATOR")
+        return
+    # Nothing is printed until all limits are written: the terminal may have closed during the wait for admission.
+    lines, start = [welcome], f"foedus site up --home {home}"
+    if tasks:
+        lines.append(f"allowed by {site_home.policy}: {', '.join(tasks)}")
+    if approve_studies:
+        require_approval(site_home)
+        lines.append(f"each study waits for approval, in the dashboard or with: foedus site studies --home {home}")
+        start += " --dashboard"
+    if profile:
+        select_profile(site_home, profile)
+    if max_epsilon is not None:
+        for dataset, limits in set_budget(site_home, max_epsilon).items():
+            lines.append(f"privacy budget of {dataset}: ε = {max_epsilon:g} at δ = {limits.delta:g}, over all studies")
+    if is_new:
+        keep_joined_code(site_home, codes)
+    if split_worker:
+        mark_split_worker(site_home)
+        lines.append(f'it serves plans with worker = "{identity.name}" in their [split] table')
+    policy = load(Policy, site_home.policy)
+    if tasks or profile:
+        lines += describe_profile(policy)
+    lines.append(_describe_keys(site_home))
+    if tasks or policy.tasks or policy.data.tables:
+        lines.append(f"Next: {start}")
+    else:
+        lines.append(f"Next, to use a CSV or Excel file: foedus site data add FILE --columns A,B,C --home {home}")
+        lines.append("(For your own training code, see docs/guides/porting.md. A committee host needs no data.)")
+        lines.append(f"Then: {start}")
+    echo("\n".join(lines))
 
 
 @site.command()
+@click.option("--dashboard", "with_dashboard", is_flag=True, help="Also serve the page on which you approve studies.")
+@port_option
 @home_option
 @click.option(
     "--log-format",
@@ -142,7 +162,7 @@ def join(
     default="auto",
     help="Log format; auto is text on a terminal and JSON otherwise.",
 )
-def up(home: Path, log_format: Any) -> None:
+def up(home: Path, log_format: Any, with_dashboard: bool = False, port: int = 0) -> None:
     """Run the site until it is stopped.
 
     Stop it with Ctrl-C or SIGTERM. Unfinished work resumes at the next start.
@@ -150,9 +170,19 @@ def up(home: Path, log_format: Any) -> None:
     from ...core import logs
     from ..site import Site
 
+    if port and not with_dashboard:
+        raise click.UsageError("--port needs --dashboard")
     found = Site.from_home(home)
     logs.configure(found.config.log_level, format=log_format)
-    found.run()
+    if not with_dashboard:
+        found.run()
+        return
+    from ...web.serving import share_link
+    from ..home import SiteHome
+    from ..pages.app import serve_site_dashboard
+
+    folder = home.absolute()  # task code may change the working directory
+    found.run(within=share_link(serve_site_dashboard(SiteHome(folder), port), folder))
 
 
 @site.command()
@@ -256,6 +286,7 @@ def status(home: Path, as_json: bool) -> None:
     data["running"] = data["running"] and time.time() - data["unix_seconds"] < 10
     data["certificate_expires"] = expiry
     data["signing_key_id"], data["roster_key"] = signing = _read_keys(site_home)
+    data["fingerprint"] = _read_fingerprint(site_home)
     data["answers"], data["epsilon"] = _summarise_queries(site_home)
     data["changed_tasks"] = list_changed_tasks(site_home)
     data["tables"], table_lines = summarise_tables(site_home)
@@ -270,6 +301,7 @@ def status(home: Path, as_json: bool) -> None:
         f"queries answered: {data['answers']}, {_format_epsilon(data)}",
         *table_lines,
         f"role: {data['role']}",
+        f"fingerprint: {data['fingerprint']}",
         f"signing key: {signing[0] or 'none'}",
         "roster key: "
         f"{signing[1] or 'none pinned, so the keys of other sites are not verified (foedus site pin-roster-key)'}",
@@ -300,7 +332,7 @@ def pin_roster_key(key: str, home: Path, as_json: bool) -> None:
     site_home = SiteHome(home)
     site_home.pin_roster_key(key)
     id, pinned = _read_keys(site_home)
-    emit({"roster_key": pinned, "signing_key_id": id}, f"pinned {pinned}\n{_describe_keys(site_home)}", as_json=as_json)
+    emit({"roster_key": pinned, "signing_key_id": id}, f"pinned {pinned}\nsigning key ID: {id}", as_json=as_json)
 
 
 @site.command()
@@ -353,8 +385,6 @@ def _read_keys(home: SiteHome) -> tuple[str, str]:
 
 def _summarise_queries(home: SiteHome) -> tuple[int, float | None]:
     """Return the number of answered queries and their composed ε, which is None if unbounded."""
-    import math
-
     from ...privacy.accounting.renyi import epsilon
     from ...privacy.analytics.query import DELTA
     from ..storage.secagg_store import SecAggStore
@@ -390,16 +420,23 @@ def _find_role(home: SiteHome, *, has_tables: bool) -> str:
     return Role.HOST
 
 
+def _read_fingerprint(home: SiteHome) -> str:
+    from ...privacy.pki.certificates import key_sha256
+    from ...privacy.pki.signing_keys import format_fingerprint
+
+    return format_fingerprint(_read_keys(home)[0], key_sha256(home.key.read_bytes()))
+
+
 def _describe_keys(home: SiteHome) -> str:
-    id, roster_key = _read_keys(home)
-    if not roster_key:
-        return (
-            f"signing key ID: {id}; the invitation has no roster key. To verify other sites' keys in secure "
-            "aggregation, analytics and gossip, add one with 'foedus site pin-roster-key'"
-        )
-    return f"signing key ID: {id}; confirm it with the operator out of band, for example by telephone"
+    line = f"fingerprint: {_read_fingerprint(home)}"
+    if home.pinned_roster_key():
+        return line
+    return (
+        f"{line}\nThe invitation has no roster key. To verify other sites' keys in secure aggregation, analytics and "
+        "gossip, add one with 'foedus site pin-roster-key'"
+    )
 
 
-def _print_pending(name: str, key_sha256: str) -> None:
-    echo(f"waiting for the operator to run: foedus server sites approve {escape(name)}", err=True)
-    echo(f"confirm this key fingerprint with the operator, for example by telephone: {key_sha256}", err=True)
+def _print_pending(home: SiteHome) -> None:
+    echo(f"read this fingerprint to the operator, for example by telephone: {_read_fingerprint(home)}", err=True)
+    echo("waiting for the operator to run 'foedus roster sign --admit' or 'foedus server sites approve'", err=True)

@@ -70,6 +70,11 @@ def describe_profile(policy: Policy, task: str | None = None) -> list[str]:
         ]
     is_pooled = task in policy.tasks and "none" not in (policy.tasks[task].protections or ("none",))
     metrics = "" if is_pooled or not policy.evaluate else ", and this site's evaluation metrics and their example count"
+    is_noised = bool(policy.tasks) and all(
+        policy.limits_of(policy.dataset_of(name)).forbids_exact_metrics for name in policy.tasks
+    )
+    if metrics and is_noised:
+        metrics = ", and this site's metrics with noise"
     needs = 'Runs need protection = "auto" in the plan, a signed roster and five sites'
     if profile == "secure":
         return [
@@ -77,7 +82,7 @@ def describe_profile(policy: Policy, task: str | None = None) -> list[str]:
             f"  The server: aggregates of five or more updates, or from a committee one with DP-SGD noise{metrics}.",
             f"  The server with two sites: masked sums of three or more other updates.{committee}",
             models,
-            f"{needs}.",
+            f"{needs}, or four with DP-SGD and a robust rule.",
         ]
     return [
         heading,

@@ -40,3 +40,13 @@ def parse_public_key(text: str, where: str) -> bytes:
     if not _HEX.fullmatch(text):
         raise ConfigError(f"{where} is not an Ed25519 key, expected 64 hexadecimal digits")
     return bytes.fromhex(text)
+
+
+def format_fingerprint(signing_key_id: str, tls_key_sha256: str) -> str:
+    """Return the text that a member and the operator compare. It covers all the member's keys.
+
+    A site's begins with the ID of its signing key. An operator has only a TLS key, which also signs studies.
+    """
+    if not signing_key_id:
+        return tls_key_sha256
+    return f"{signing_key_id}-{tls_key_sha256[:16]}".rstrip("-")

@@ -26,7 +26,7 @@ def file_option(command: Callable[..., Any]) -> Callable[..., Any]:
         "--file",
         type=click.Path(path_type=Path, dir_okay=False),
         envvar="FOEDUS_ROSTER_KEY",
-        help="Roster key file. Default: roster.key in the operator folder.",
+        help="Roster key file. Default: roster.key in the operator folder, or here.",
     )(command)
 
 
@@ -39,8 +39,7 @@ def roster() -> None:
     signatures on studies the sites verify.
 
     \b
-    foedus roster key --file roster.key
-    foedus roster sign --file roster.key
+    foedus roster sign --admit
     foedus roster show
     """
 
@@ -86,6 +85,7 @@ def pin(public_key: str, operator: Path) -> None:
 
 
 @roster.command()
+@click.option("--admit", is_flag=True, help="Also approve the sites and researchers that have joined and are waiting.")
 @file_option
 @click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @click.option(
@@ -134,17 +134,17 @@ def sign(
     roles: tuple[str, ...],
     operator: Path,
     as_json: bool,
+    admit: bool = False,
 ) -> None:
-    """Sign and publish a roster of names, keys and roles.
+    """Admit members, and sign the roster of their names, keys and roles.
 
-    Compare each new key id and role out of band, for example by phone, with 'foedus site status' at that site. Only
-    members with the role "site" can receive the key of a homomorphic run.
+    Compare each new fingerprint out of band, for example by telephone, with the one that 'foedus site join' has printed
+    for that member. Only members with the role "site" can receive the key of a homomorphic run.
 
     The command also proposes four committee members and up to two substitutes, and keeps them at later signings. Any
     two of them who collude can read every update of a run with protection "committee".
 
-    It also lists the administrators and researchers who joined by invitation as submitters. Compare each new key with
-    the one that 'foedus roster show' prints for that operator.
+    It also lists the administrators and researchers who joined by invitation as submitters.
     """
     from ...privacy.committee.proposal import Request
     from ..api.credentials import OperatorHome
@@ -156,7 +156,7 @@ def sign(
     key_file = file or _default_key_path(operator)
     secret = read_roster_key(key_file)
     public = secret.public_key().public_bytes_raw()
-    pending = ask_server(operator, lambda stub: draft(stub, OperatorHome(operator), public))
+    pending = ask_server(operator, lambda stub: draft(stub, OperatorHome(operator), public, admit=admit))
     pending = add_committee(assign_roles(pending, chosen_roles), secret, request, read_copy(key_file))
     if pending.submitters is not None:
         pending = replace(pending, submitters=pending.submitters.include(submitters))
@@ -175,11 +175,12 @@ def sign(
         "sites": [{"name": s.name, "key_id": s.key_id, "change": s.change} for s in pending.listed],
         "roles": {member.name: member.role for member in pending.members if pending.signs_members},
         "without_key": list(pending.without_key),
+        "admitted": [member.name for member in pending.admission.admitted],
         "committee": describe_proposed(pending),
         "submitters": pending.submitters.describe() if pending.submitters else [],
     }
     if is_current:
-        for note in _list_role_notes(pending):
+        for note in (*_list_role_notes(pending), *pending.admission.format().splitlines()):
             echo(note, err=True)
         if pending.committee and pending.committee.reason:
             echo(format_proposed(pending), err=True)
@@ -189,16 +190,20 @@ def sign(
         return
     parts = (
         _format_draft(pending),
-        format_proposed(pending, is_chosen=request != Request()),
         pending.submitters.format() if pending.submitters else "",
+        format_proposed(pending, is_chosen=request != Request()),
+        pending.admission.format(),
     )
     echo("\n\n".join(filter(None, parts)), err=True)
     if not yes:
         click.confirm(
-            f"Have you confirmed every new key and role with its owner? Sign roster {version}?", abort=True, err=True
+            f"Have you confirmed every new fingerprint and role with its owner? Sign roster {version}?",
+            abort=True,
+            err=True,
         )
 
     async def publish_all(stub: Any) -> None:
+        await pending.admission.approve(stub)
         for number in (*skipped, version):  # the server accepts only consecutive versions
             await publish(stub, replace(pending, version=number), secret)
 
@@ -285,8 +290,9 @@ def show_command(file: Path | None, operator: Path, as_json: bool) -> None:
 
 def _default_key_path(operator: Path) -> Path:
     from ..api.credentials import OperatorHome
+    from .roster_signing import find_roster_key
 
-    return OperatorHome(operator).roster_key
+    return find_roster_key(OperatorHome(operator))
 
 
 def _parse_roles(options: Iterable[str]) -> dict[str, Role]:
@@ -335,8 +341,8 @@ def _list_role_notes(pending: Draft) -> list[str]:
 
 
 def _format_draft(pending: Draft) -> str:
-    rows = [(one.name, one.role, one.key_id, _describe_change(one)) for one in pending.listed]
-    lines = [table(("SITE", "ROLE", "KEY", "CHANGE"), rows), *_list_role_notes(pending)]
+    rows = [(one.name, one.role, one.fingerprint, _describe_change(one)) for one in pending.listed]
+    lines = [table(("SITE", "ROLE", "FINGERPRINT", "CHANGE"), rows), *_list_role_notes(pending)]
     if pending.signs_members and pending.in_force and not any(one.before for one in pending.listed):
         lines.append(f"roster {pending.version - 1} has no names or roles, so confirm them for every key")
     if pending.without_key:

@@ -57,11 +57,7 @@ def describe_proposed(pending: Draft) -> Rows:
 
 
 def format_proposed(pending: Draft, *, is_chosen: bool = False) -> str:
-    """Format the draft's committee for review before signing.
-
-    Most federations never use the committee, so its limits are stated only if the operator has chosen its candidates.
-    Checking or submitting a plan that uses it states its trust model in any case.
-    """
+    """Format the draft's committee for review before signing. ``is_chosen`` says that the operator named candidates."""
     if pending.committee is None:
         return "no committee: the server does not support one"
     rows, candidates = describe_proposed(pending), pending.committee.candidates
@@ -69,7 +65,7 @@ def format_proposed(pending: Draft, *, is_chosen: bool = False) -> str:
     if not candidates:
         return "\n".join([*lines, f"no committee: {pending.committee.reason}"])
     lines.insert(0, 'Committee, only for plans with protection "committee", or with "auto" and a robust rule:')
-    lines.append(TRUST_MODEL if is_chosen else "Before you run such a plan, read its limits in 'foedus roster show'.")
+    lines.append(TRUST_MODEL)
     if any(candidate.is_server for candidate in candidates):
         lines.append("The server is a candidate: in such a plan, it and any other candidate can read every update.")
     if is_chosen and len(candidates) == NUM_MEMBERS:

@@ -7,7 +7,7 @@ this operator signed it. Only an out-of-band comparison of key ids shows that a 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Literal
 
@@ -20,7 +20,7 @@ from ...privacy.committee.proposal import Proposal, Request, propose_committee
 from ...privacy.committee.roster import Candidate, CommitteeRoster, create_committee_roster
 from ...privacy.pki.certificates import read_identity
 from ...privacy.pki.identity import Identity
-from ...privacy.pki.signing_keys import new_signing_key_pem, read_signing_key
+from ...privacy.pki.signing_keys import format_fingerprint, new_signing_key_pem, read_signing_key
 from ...privacy.secagg.crypto.keys import KEY_BYTES
 from ...privacy.secagg.crypto.roster import Roster, create_roster
 from ...privacy.secagg.crypto.signing import site_id
@@ -31,10 +31,12 @@ from ..api.credentials import OperatorHome
 from ..api.known_members import read_known_members
 from ..config import ServerHome
 from ..storage.members import MemberState
+from .roster_admission import Admission, draft_admission
 from .roster_submitters import SubmitterDraft, draft_submitters
 
 Change = Literal["", "new", "gone", "renamed", "new role"]
 MAX_VERSION: Final = 1 << 62  # highest roster version
+LOCAL_ROSTER_KEY: Final = Path("roster.key")
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +47,7 @@ class ReportedSite:
         public_key: Empty if the site has no signing key.
         is_host: The site is connected and offers no task.
         role: The role in which it last connected. It is ``SITE`` for one that has never connected.
+        key_sha256: The digest of its TLS key.
     """
 
     name: str
@@ -53,6 +56,7 @@ class ReportedSite:
     is_host: bool = False
     role: Role = Role.SITE
     is_connected: bool = False
+    key_sha256: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +102,7 @@ class DraftEntry:
         role: The role to sign.
         before: The name and role that were last signed for the key.
         offers_data: The server reports that the member is connected with data.
+        key_sha256: The digest of its TLS key.
     """
 
     name: str
@@ -106,11 +111,17 @@ class DraftEntry:
     role: Role = Role.SITE
     before: RosterMember | None = None
     offers_data: bool = False
+    key_sha256: str = ""
 
     @property
     def key_id(self) -> str:
-        """Fingerprint to compare out of band."""
+        """The ID of the signing key."""
         return site_id(self.public_key).hex()
+
+    @property
+    def fingerprint(self) -> str:
+        """The text to compare out of band."""
+        return format_fingerprint(self.key_id, self.key_sha256)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,6 +139,7 @@ class Draft:
         submitters: The submitters to sign, or None if the server predates them.
         signs_members: Whether to sign the names and roles. A server that predates them cannot store them.
         has_members: Whether this operator's key signed names and roles with the current roster.
+        admission: The members to approve before the roster is published.
     """
 
     federation: str
@@ -142,6 +154,7 @@ class Draft:
     submitters: SubmitterDraft | None = None
     signs_members: bool = False
     has_members: bool = False
+    admission: Admission = field(default_factory=Admission)
 
     @property
     def public_keys(self) -> tuple[bytes, ...]:
@@ -156,6 +169,8 @@ class Draft:
     @property
     def changes(self) -> bool:
         """True if there is anything to sign."""
+        if self.admission.admitted:
+            return True
         if not self.in_force or any(listed.change for listed in self.listed):
             return True
         if self.signs_members and not self.has_members:
@@ -166,11 +181,14 @@ class Draft:
         return after is not None and (before.candidates, before.selection) != (after.candidates, after.selection)
 
 
-async def draft(stub: operations_pb2_grpc.OperationsStub, home: OperatorHome, operator_key: bytes) -> Draft:
-    """Draft the next roster with ``compare``, taking the federation name from the operator's certificate."""
+async def draft(
+    stub: operations_pb2_grpc.OperationsStub, home: OperatorHome, operator_key: bytes, *, admit: bool = False
+) -> Draft:
+    """Draft the next roster with ``compare``. With ``admit``, it includes the members that wait for approval."""
     federation = read_identity(home.read_certificate()).federation
     published = await fetch_published(stub)
     reply = await stub.ListSites(operations_pb2.ListSitesRequest())
+    admission, sites = draft_admission(reply.sites, admit=admit, signs_submitters=published.accepts_submitters)
     members = published.signed_members(operator_key, federation)
     # The operator's own copy counts too, so that the server cannot reset the roles by withholding the list.
     lists = filter(None, (members, read_known_members(home, operator_key, federation)))
@@ -180,14 +198,12 @@ async def draft(stub: operations_pb2_grpc.OperationsStub, home: OperatorHome, op
             f"the server claims that it cannot store names and roles, but roster {previous.version} has them",
             hint=f"upgrade foedus on the server; if it was downgraded on purpose, delete {home.known_members}",
         )
-    drawn = compare(federation, operator_key, reply.sites, published.roster, previous)
+    drawn = compare(federation, operator_key, sites, published.roster, previous)
     is_current = members is not None and set(members.members) == set(drawn.members)
-    drawn = replace(drawn, signs_members=published.accepts_members, has_members=is_current)
+    drawn = replace(drawn, signs_members=published.accepts_members, has_members=is_current, admission=admission)
     committee = published.signed_committee(operator_key) if drawn.in_force else None
     current = published.signed_submitters(operator_key, federation)
-    submitters = (
-        draft_submitters(reply.sites, current.keys if current else {}) if published.accepts_submitters else None
-    )
+    submitters = draft_submitters(sites, current.keys if current else {}) if published.accepts_submitters else None
     return replace(drawn, server_key=published.server_key, current_committee=committee, submitters=submitters)
 
 
@@ -354,7 +370,8 @@ def _draft_entry(site: ReportedSite, is_listed: bool, before: RosterMember | Non
     if before is not None and before.role is not Role.SITE and role is not Role.SPLIT_WORKER:
         role = before.role
     offers_data = site.is_connected and site.role is Role.SITE
-    return _mark_change(DraftEntry(site.name, site.public_key, "" if is_listed else "new", role, before, offers_data))
+    change: Change = "" if is_listed else "new"
+    return _mark_change(DraftEntry(site.name, site.public_key, change, role, before, offers_data, site.key_sha256))
 
 
 def _mark_change(entry: DraftEntry) -> DraftEntry:
@@ -392,7 +409,8 @@ def parse_claims(federation: str, sites: Iterable[operations_pb2.Site]) -> list[
                 f"the server lists {name} with an invalid key ({len(key)} bytes) or state ({site.state!r:.40})"
             )
         is_host = site.connected and not site.tasks
-        claims.append(ReportedSite(name, key, MemberState(site.state), is_host, _read_role(site), site.connected))
+        state = MemberState(site.state)
+        claims.append(ReportedSite(name, key, state, is_host, _read_role(site), site.connected, site.key_sha256))
     return sorted(claims, key=lambda claim: claim.name)
 
 
@@ -412,13 +430,13 @@ def make_roster_key(path: Path, *, on_server_anyway: bool = False) -> bool:
         ConfigError: ``path`` is inside a server home.
         StoreError: The file cannot be written.
     """
-    for folder in path.absolute().resolve().parents:
-        if ServerHome(folder).config.exists() and not on_server_anyway:
-            raise ConfigError(
-                f"{path} is inside the server's home {folder}: "
-                "a server that can read the roster key can add fake sites and learn a single site's update",
-                hint="choose another path with --file, ideally on another machine; for testing, add --on-server-anyway",
-            )
+    folder = find_server_home(path)
+    if folder and not on_server_anyway:
+        raise ConfigError(
+            f"{path} is inside the server's home {folder}: "
+            "a server that can read the roster key can add fake sites and learn a single site's update",
+            hint="choose another path with --file, ideally on another machine; for testing, add --on-server-anyway",
+        )
     if path.exists():
         return False
     private_folder(path.parent)
@@ -426,9 +444,26 @@ def make_roster_key(path: Path, *, on_server_anyway: bool = False) -> bool:
     return True
 
 
+def find_server_home(path: Path) -> Path | None:
+    """Return the server home that contains a path, if there is one."""
+    for folder in path.absolute().resolve().parents:
+        if ServerHome(folder).config.exists():
+            return folder
+    return None
+
+
+def find_roster_key(operator: OperatorHome) -> Path:
+    """Return the default path of the roster key: in the operator folder, unless only the working directory has one."""
+    if operator.roster_key.exists():
+        return operator.roster_key
+    if LOCAL_ROSTER_KEY.exists():
+        return LOCAL_ROSTER_KEY
+    return operator.roster_key
+
+
 def public_roster_key(given: Path | None, operator: OperatorHome) -> bytes:
-    """Return the public roster key, or empty bytes if no path is given and the operator folder has no key."""
-    path = given or operator.roster_key
+    """Return the public roster key, or empty bytes if no path is given and there is no key at the default one."""
+    path = given or find_roster_key(operator)
     if given is None and not path.exists():
         return b""
     return read_roster_key(path).public_key().public_bytes_raw()

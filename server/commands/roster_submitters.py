@@ -46,7 +46,7 @@ class SubmitterDraft:
     def format(self) -> str:
         """Format the draft for review before signing."""
         rows = [(row["name"], row["key_sha256"], row["change"] or "unchanged") for row in self.describe()]
-        lines = [table(("SUBMITTER", "KEY", "CHANGE"), rows)] if rows else []
+        lines = [table(("SUBMITTER", "FINGERPRINT", "CHANGE"), rows)] if rows else []
         advice = f"Submit as {next(iter(self.after))}" if self.after else "Invite a researcher"
         lines += [
             f"Sites show studies from the account {name!r} as unverified, because the server made its key and could "

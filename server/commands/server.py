@@ -50,8 +50,7 @@ def server() -> None:
     \b
     foedus server init --federation hospitals --address fed.example.org:8443
     foedus server up
-    foedus server invite st-anna --approved
-    foedus server invite ada --role researcher --approved
+    foedus server invite north south east west --researcher ada
     foedus server sites ls
     """
 
@@ -163,15 +162,17 @@ def drain(operator: Path, as_json: bool) -> None:
 
 @server.command()
 @click.argument("name")
+@click.argument("others", nargs=-1, metavar="[NAME]...")
+@click.option("--researcher", "researchers", multiple=True, metavar="NAME", help="Also invite a researcher.")
 @click.option("--expires", default="24h", show_default=True, help="Lifetime of the invitation, such as 30m, 24h or 7d.")
-@click.option("--approved", is_flag=True, help="Approve the member in advance, skipping 'sites approve'.")
+@click.option("--approved", is_flag=True, help="Admit whoever uses the invitation, without a check.")
 @click.option("--role", type=ROLES, help="Invite an operator with this role instead of a site.")
 @click.option("--as-operator", is_flag=True, help="Invite an operator, by default an administrator.")
 @click.option(
     "--roster-key",
     type=click.Path(path_type=Path, dir_okay=False),
     envvar="FOEDUS_ROSTER_KEY",
-    help="Roster key file whose public key the site pins. Default: roster.key in the operator folder, if present.",
+    help="Roster key file whose public key the sites pin. Default: roster.key in the operator folder, or here.",
 )
 @operator_option
 @json_option
@@ -184,32 +185,29 @@ def invite(
     operator: Path,
     as_json: bool,
     role: str | None = None,
+    others: tuple[str, ...] = (),
+    researchers: tuple[str, ...] = (),
 ) -> None:
-    """Print a one-time invitation for NAME. Send it over a private channel."""
-    from ...protos.v1 import operations_pb2
-    from ..api.credentials import OperatorHome
-    from ..api.operator import invite as make
-    from .roster_signing import public_roster_key
+    """Invite sites and researchers.
 
-    as_operator = as_operator or role is not None
-    request = operations_pb2.InviteRequest(
-        name=name,
-        role=role if role in ("researcher", "viewer") else "operator" if as_operator else "site",
-        lifetime_seconds=_parse_duration(expires),
-        approved=approved,
-    )
-    public = b"" if as_operator else public_roster_key(roster_key, OperatorHome(operator))
-    invitation, ends = ask_server(operator, lambda stub: make(stub, request, public))
-    data = {"name": name, "invitation": invitation.encode(), "expires": ends, "roster_key": public.hex()}
-    emit(data, invitation.encode(), as_json=as_json)
-    command = "foedus site join INVITATION" + (f" --home {name}" if as_operator else "")
-    echo(f"valid once, until {format_time(ends)}; {name} runs: {command}", err=True)
-    if not as_operator and not public:
-        echo(
-            f"there is no roster key, so {name} cannot verify rosters until it pins one. "
-            "That matters only for secure aggregation, analytics and gossip: see 'foedus roster key'",
-            err=True,
-        )
+    With several members, this writes a file NAME.invitation for each, and creates the roster key if there is none. With
+    one, it prints the invitation. An invitation can be used once. Send it over a private channel.
+    """
+    from ...protos.v1.operations_pb2 import InviteRequest
+    from ..api.credentials import OperatorHome
+    from .invitations import print_invitation, write_invitations
+
+    if role is None and not as_operator:
+        role = "site"
+    elif role in (None, "administrator"):
+        role = "operator"  # the only name of this role that every release of the server knows
+    members = [(one, role) for one in (name, *others)] + [(one, "researcher") for one in researchers]
+    seconds = _parse_duration(expires)
+    requests = [InviteRequest(name=one, role=its, lifetime_seconds=seconds, approved=approved) for one, its in members]
+    if len(requests) == 1:
+        print_invitation(OperatorHome(operator), requests[0], roster_key, as_json=as_json)
+    else:
+        write_invitations(OperatorHome(operator), requests, roster_key, as_json=as_json)
 
 
 @server.command("operator")

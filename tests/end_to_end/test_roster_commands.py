@@ -82,7 +82,12 @@ async def test_roster_key_sign_and_show(tmp_path):
         _, err = await shell.run("roster", "sign", code=130)
         assert all(
             text in err
-            for text in (id_of(a), id_of(b), "Have you confirmed every new key and role with its owner?", "roster 1?")
+            for text in (
+                id_of(a),
+                id_of(b),
+                "Have you confirmed every new fingerprint and role with its owner?",
+                "roster 1?",
+            )
         )
         assert await published(local) == (0, b"")
         signed = await shell.json("roster", "sign", "--yes")

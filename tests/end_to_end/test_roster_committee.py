@@ -79,15 +79,14 @@ async def test_a_roster_without_committee_gets_one_from_one_signing(tmp_path):
             await operator.sign("--member", "b")
 
 
-async def test_signing_warns_of_the_committees_limits_only_if_the_operator_chooses_it(tmp_path):
+async def test_signing_states_whom_the_committee_trusts(tmp_path):
     async with loopback(tmp_path) as local:
         operator = Operator(local, "abcd")
         proposed = (await operator.run("sign", "--yes")).stderr
-        assert "foedus roster show" in proposed
         shown = (await operator.run("show")).stdout
         chosen = (await operator.run("sign", "--yes", *(f"--member={name}" for name in "dcba"))).stderr
-        for warning in (TRUST_MODEL, "Without a substitute"):
-            assert [warning in text for text in (proposed, shown, chosen)] == [False, True, True]
+        assert all(TRUST_MODEL in text for text in (proposed, shown, chosen))
+        assert ["Without a substitute" in text for text in (proposed, shown, chosen)] == [False, True, True]
 
 
 async def test_two_sites_get_an_explanation(tmp_path):

@@ -1,0 +1,141 @@
+"""The work of ``foedus server invite``: choose the roster key, and create the invitations."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from ...core.files import write_private
+from ...core.output import echo, emit, escape, format_time
+from ...errors import ConfigError, RunStateError
+from ...privacy.pki.certificates import read_identity
+from ...privacy.pki.identity import Identity
+from ...protos.v1.operations_pb2 import InviteRequest, ListSitesRequest
+from ..api.credentials import OperatorHome
+from ..api.operator import ask, invite
+from ..storage.members import MemberState
+from .roster_signing import (
+    LOCAL_ROSTER_KEY,
+    find_roster_key,
+    find_server_home,
+    is_signed_by,
+    make_roster_key,
+    public_roster_key,
+    show,
+)
+
+
+def print_invitation(home: OperatorHome, request: InviteRequest, key_file: Path | None, *, as_json: bool) -> None:
+    """Create one invitation and print it."""
+    name, public, command = request.name, b"", "foedus site join INVITATION"
+    if request.role == "site":
+        public = _read_existing_key(home, key_file)
+    else:
+        command += f" --home {name}"
+    data = _create(home, request, public)
+    emit(data, data["invitation"], as_json=as_json)
+    echo(f"valid once, until {format_time(data['expires'])}; {name} runs: {command}", err=True)
+    if request.role == "site" and not public:
+        echo(
+            f"there is no roster key, so {name} cannot verify rosters until it pins one. "
+            "That matters only for secure aggregation, analytics and gossip: see 'foedus roster key'",
+            err=True,
+        )
+
+
+def write_invitations(
+    home: OperatorHome, requests: Sequence[InviteRequest], key_file: Path | None, *, as_json: bool
+) -> None:
+    """Write each member's invitation to the working directory. Create the roster key if the federation has none.
+
+    Raises:
+        ConfigError: A name is invalid or repeated, or the federation's roster key is elsewhere. Nobody is invited.
+        RunStateError: A member has joined already. Nobody is invited.
+    """
+    _check_names(home, requests)
+    public = b""
+    if any(request.role == "site" for request in requests):
+        public = _provide_key(home, key_file)
+    written = []
+    for request in requests:
+        data = _create(home, request, public) | {"file": f"{request.name}.invitation"}
+        write_private(Path(data["file"]), f"{data.pop('invitation')}\n".encode())
+        written.append(data)
+    lines = (
+        f"wrote {', '.join(one['file'] for one in written)}",
+        f"Send each over a private channel. It is valid once, until {format_time(written[0]['expires'])}.",
+        "Next: each member runs 'foedus site join', and then you run 'foedus roster sign --admit'",
+    )
+    emit(written, "\n".join(lines), as_json=as_json)
+
+
+def _create(home: OperatorHome, request: InviteRequest, public: bytes) -> dict[str, Any]:
+    invitation, expires = ask(home.folder, lambda stub: invite(stub, request, public))
+    return {
+        "name": request.name,
+        "invitation": invitation.encode(),
+        "expires": expires,
+        "roster_key": invitation.roster_key.hex(),
+    }
+
+
+def _check_names(home: OperatorHome, requests: Sequence[InviteRequest]) -> None:
+    """Refuse a bad list as a whole, because each new invitation cancels one that may have been sent already."""
+    [(name, count)] = Counter(request.name for request in requests).most_common(1)
+    if count > 1:
+        raise ConfigError(f"{name!r:.70} is named twice", hint="give each member a name of its own")
+    federation = read_identity(home.read_certificate()).federation
+    members = ask(home.folder, lambda stub: stub.ListSites(ListSitesRequest())).sites
+    joined = {(one.role, one.name) for one in members if one.state not in (MemberState.INVITED, MemberState.REVOKED)}
+    for request in requests:
+        member = Identity(federation, "site" if request.role == "site" else "operator", request.name)
+        if (member.role, member.name) in joined:
+            raise RunStateError(f"{member.name!r} has joined already", hint="leave it out, or revoke it first")
+
+
+def _read_existing_key(home: OperatorHome, given: Path | None) -> bytes:
+    """Return the public roster key, or empty bytes if there is none."""
+    public = public_roster_key(given, home)
+    if given is not None:
+        return public
+    if find_roster_key(home) != LOCAL_ROSTER_KEY:
+        return public
+    # The file in the working directory may have been replaced, or belong to another federation.
+    if _has_other_signer(home, public):
+        return b""
+    return public
+
+
+def _provide_key(home: OperatorHome, given: Path | None) -> bytes:
+    """Return the public roster key, which is created if needed."""
+    path = given or find_roster_key(home)
+    elsewhere = ConfigError(
+        f"this federation's roster was not signed with {path}, so the new sites would reject it",
+        hint="pass the key that signed it with --roster-key",
+    )
+    if path.exists():
+        public = public_roster_key(path, home)
+        if _has_other_signer(home, public):
+            raise elsewhere
+        return public
+    if ask(home.folder, show) is not None:
+        raise elsewhere
+    if given is None and find_server_home(path):
+        path = LOCAL_ROSTER_KEY
+    if find_server_home(path):
+        raise ConfigError(
+            f"the roster key would be {path}, inside the server's home, so the server could add fake sites",
+            hint="choose another path with --roster-key, ideally on another machine",
+        )
+    make_roster_key(path)
+    echo(f"created {escape(str(path))}; back it up, and keep it where the server cannot read it", err=True)
+    return public_roster_key(path, home)
+
+
+def _has_other_signer(home: OperatorHome, public: bytes) -> bool:
+    roster = ask(home.folder, show)
+    if roster is None:
+        return False
+    return not is_signed_by(roster, public, read_identity(home.read_certificate()).federation)

@@ -1,0 +1,77 @@
+"""The members that ``foedus roster sign --admit`` approves together with the roster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from ...core.output import escape
+from ...protos.v1 import operations_pb2, operations_pb2_grpc
+from ..storage.members import LOCAL_ORIGIN, MemberState, OperatorRole
+
+
+@dataclass(frozen=True, slots=True)
+class Admission:
+    """The members that are not active yet.
+
+    Attributes:
+        admitted: They are approved if the operator confirms the draft.
+        left_out: They have not joined, or go on waiting.
+    """
+
+    admitted: tuple[operations_pb2.Site, ...] = ()
+    left_out: tuple[operations_pb2.Site, ...] = ()
+
+    def format(self) -> str:
+        """Format the admission for review before signing."""
+        lines = [_explain_absence(member) for member in self.left_out]
+        if self.admitted:
+            names = (f"{member.name} ({member.operator_role or member.role})" for member in self.admitted)
+            lines.append(f"Signing admits {', '.join(names)}.")
+        return "\n".join(map(escape, lines))
+
+    async def approve(self, stub: operations_pb2_grpc.OperationsStub) -> None:
+        """Approve the admitted members. The call is safe to repeat."""
+        for member in self.admitted:
+            await stub.ChangeSite(
+                operations_pb2.ChangeSiteRequest(name=member.name, role=member.role, action="approve")
+            )
+
+
+def draft_admission(
+    members: Iterable[operations_pb2.Site], *, admit: bool, signs_submitters: bool
+) -> tuple[Admission, list[operations_pb2.Site]]:
+    """Return the admission, and the server's list of members as it will be afterwards."""
+    admitted, left_out, after = [], [], []
+    for reported in members:
+        member = operations_pb2.Site()
+        member.CopyFrom(reported)
+        after.append(member)
+        if admit and _can_be_reviewed(member, signs_submitters):
+            member.state = MemberState.ACTIVE
+            admitted.append(member)
+        elif member.state in (MemberState.INVITED, MemberState.PENDING):
+            left_out.append(member)
+    return Admission(tuple(admitted), tuple(left_out)), after
+
+
+def _can_be_reviewed(member: operations_pb2.Site, signs_submitters: bool) -> bool:
+    """Return whether a member waits and will be in the draft. Nobody is admitted whose fingerprint is not shown."""
+    if member.state != MemberState.PENDING:
+        return False
+    if member.role == "site":
+        return bool(member.signing_key)
+    if member.operator_role == OperatorRole.VIEWER:
+        return False
+    if member.origin == LOCAL_ORIGIN:
+        return False
+    return signs_submitters
+
+
+def _explain_absence(member: operations_pb2.Site) -> str:
+    if member.state == MemberState.INVITED:
+        return f"{member.name} has not joined yet, and is left out until you sign again."
+    command = f"foedus server sites approve {member.name}"
+    if member.role != "site":
+        return f"{member.name} waits for approval: {command} --as-operator"
+    return f"{member.name} waits for approval, and is left out: pass --admit, or run '{command}'"
