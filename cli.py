@@ -49,6 +49,31 @@ COMMANDS = {  # name -> (import path, help summary)
     "audit": ("foedus.simulations.audits.cli:audit", "Run privacy attacks and verify merge ledgers."),
     "demo": ("foedus.examples.cli:demo", "Run an example federation on this machine."),
 }
+COMMON_COMMANDS = {  # in the order of a study; help pages and the reference list these first
+    "demo hospitals": "Try four hospitals on this machine.",
+    "new": "Create a project with a task and a plan.",
+    "server init": "Create a federation.",
+    "server up": "Start the server.",
+    "server invite": "Invite the sites and researchers.",
+    "site join": "Join with an invitation, and set the site's privacy budget.",
+    "roster sign": "Admit the members and sign the list of their keys.",
+    "site up": "Start the site.",
+    "site studies": "Review and approve studies at a site.",
+    "run submit": "Start a training run.",
+    "run show": "Show a run's progress and result.",
+    "run fetch": "Download the trained model.",
+}
+
+
+class CommonFirstGroup(click.Group):
+    """A command group that lists its subcommands in ``COMMON_COMMANDS`` before the others."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(dict.fromkeys([*_list_common(self.name), *super().list_commands(ctx)]))
+
+
+def _list_common(group: str | None) -> list[str]:
+    return [path.split()[1] for path in COMMON_COMMANDS if path.startswith(f"{group} ")]
 
 
 class LazyGroup(click.Group):
@@ -62,9 +87,13 @@ class LazyGroup(click.Group):
             return None
         module, _, name = COMMANDS[cmd_name][0].partition(":")
         command: click.Command = getattr(importlib.import_module(module), name)
+        if type(command) is click.Group:
+            command.__class__ = CommonFirstGroup  # the groups are defined in layers that cannot import this module
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        with formatter.section("Common commands, in the order of a study"):
+            formatter.write_dl(list(COMMON_COMMANDS.items()))
         with formatter.section("Commands"):
             formatter.write_dl([(name, text) for name, (_, text) in COMMANDS.items()])
 
@@ -79,15 +108,7 @@ def _load_task(entry: str, parameters: tuple[str, ...]) -> object:
 @click.group(cls=LazyGroup, context_settings={"obj": _load_task}, epilog="Run 'foedus COMMAND --help' for more.")
 @click.version_option(__version__, prog_name="foedus")
 def root() -> None:
-    """Federated learning for sites that must not share their data.
-
-    \b
-    foedus demo hospitals               try four hospitals on this machine
-    foedus new FOLDER                   create a project
-    foedus server init HOME ...         create a federation
-    foedus site join INVITATION ...     join a federation as a site
-    foedus run submit PLAN.toml ...     start a training run
-    """
+    """Federated learning for sites that must not share their data."""
 
 
 class LevelPrefix(logging.Formatter):

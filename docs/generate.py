@@ -55,6 +55,16 @@ FORMATS: dict[str, tuple[str, type[BaseModel]]] = {
     "site-config": ("Site configuration", SiteConfig),
     "policy": ("Site policy", Policy),
 }
+COMMON_KEYS = {  # by page, which lists them first
+    "plan": (
+        "name task rounds protection aggregator.name privacy.target_epsilon privacy.delta cohort.minimum cohort.sites "
+        "evaluation.metric training.parameters purpose"
+    ),
+    "policy": (
+        "approve_studies datasets.NAME.max_epsilon datasets.NAME.max_epsilon_per_study datasets.NAME.delta "
+        "datasets.NAME.unit tasks.NAME.code_sha256 tasks.NAME.dataset protections submitters hours"
+    ),
+}
 # The modules of the Python reference, each with the names to document besides its ``__all__``.
 API = {
     "foedus": "",
@@ -90,6 +100,7 @@ API = {
 # Keys whose value is derived when a file omits them, whatever default the model declares.
 DERIVED = {
     "Scenario": ("name", "command"),
+    "ExamplePrivacy": ("tune",),
     **dict.fromkeys(("Sum", "Mean", "Variance"), ("scale",)),
 }
 RULE_OPTIONS: dict[str, dict[str, Any]] = {"fltrust": {"reference": "site"}, "centered-clipping": {"clip": 1.0}}
@@ -189,14 +200,14 @@ def find_tables(annotation: Any, path: str, repeated: bool = False) -> Iterator[
         )
 
 
-def render_settings(model: type[BaseModel], path: str = "") -> Iterator[str]:
-    """Render one TOML table, followed by the tables nested in it."""
+def describe_keys(model: type[BaseModel]) -> dict[str, tuple[str, str, str]]:
+    """Return the type, default and description of each key of one TOML table."""
     schema = model.model_json_schema()
     descriptions: dict[str, str] = {}
     for base in reversed(model.__mro__[: model.__mro__.index(BaseModel)]):
         for _, section in SECTION.findall(textwrap.dedent("    " + (base.__doc__ or ""))):
             descriptions |= parse_entries(section)
-    rows = []
+    keys = {}
     for name, field in model.model_fields.items():
         key = field.alias or name
         value = None if field.is_required() else to_jsonable_python(field.get_default(call_default_factory=True))
@@ -209,7 +220,29 @@ def render_settings(model: type[BaseModel], path: str = "") -> Iterator[str]:
             default = ""
         text = require_description(descriptions.get(key) or descriptions.get(name), f"{model.__name__}.{name}")
         kind = describe_type(schema["properties"][key], schema.get("$defs", {}))
-        rows.append((f"`{key}`", kind, default, render_docstring(text)))
+        keys[key] = (kind, default, render_docstring(text))
+    return keys
+
+
+def render_common_keys(model: type[BaseModel], paths: Iterable[str]) -> Iterator[str]:
+    """Render the keys with these dotted paths. Of a table with several forms, the first is described."""
+    rows = []
+    for path in paths:
+        *parents, key = path.replace(".NAME", "").split(".")
+        table = model
+        for parent in parents:
+            table = next(find_tables(table.model_fields[parent].annotation, parent))[0]
+        _, default, text = describe_keys(table)[key]
+        rows.append((f"`{path}`", default, text))
+    yield "## Common keys"
+    yield "Most studies need only these keys. The later sections list all keys with their types."
+    yield render_table(("Key", "Default", "Description"), rows)
+
+
+def render_settings(model: type[BaseModel], path: str = "") -> Iterator[str]:
+    """Render one TOML table, followed by the tables nested in it."""
+    schema = model.model_json_schema()
+    rows = [(f"`{key}`", *cells) for key, cells in describe_keys(model).items()]
     yield render_docstring(SECTION.sub("", require_description(schema.get("description"), model.__name__)))
     yield render_table(("Key", "Type", "Default", "Description"), rows)
     for name, field in model.model_fields.items():
@@ -482,6 +515,9 @@ def main(check: bool, out: Path) -> None:
     pages = {name: (title, render_settings(model)) for name, (title, model) in FORMATS.items()}
     pages |= {"cli": ("Command line", render_command(cli.root, "foedus")), "python-api": ("Python API", render_api())}
     pages["policy"] = (pages["policy"][0], chain(pages["policy"][1], render_limits()))
+    for name, paths in COMMON_KEYS.items():
+        title, model = FORMATS[name]
+        pages[name] = (title, chain(render_common_keys(model, paths.split()), ["## Top-level keys"], pages[name][1]))
     pages["combinations"] = ("Combinations of settings", render_combinations())
     pages["algorithms"] = ("Algorithms", render_algorithms())
     pages["errors"] = ("Errors", render_errors())
