@@ -15,6 +15,7 @@ from ..api.results import Notice, RunReview, RunSummary, describe_notices
 from ..api.trackers import Tracker
 from .review_format import format_review, get_exit_status
 from .run_format import format_evaluation, format_notice, format_run
+from .run_summary import format_summary
 from .run_watch import follow, tracker_options
 from .server import open_client, operator_option
 
@@ -101,10 +102,11 @@ def submit(
     created = open_client(operator).submit(
         plan, source, skip=skip, wait_seconds=wait, warn=print_warning, note=lambda line: echo(escape(line), err=True)
     )
+    del source  # a task may hold a large model, and watching can take days
     if not watching:
         _emit_created(created, as_json)
         return
-    echo(f"run {created.id} ({created.name})", err=True)
+    _print_start(created, as_json)
     follow(operator, created.id, as_json, trackers)
 
 
@@ -152,7 +154,7 @@ def evaluate(
     if not watching:
         _emit_created(created, as_json)
         return
-    echo(f"run {created.id} ({created.name})", err=True)
+    _print_start(created, as_json)
     follow(operator, created.id, as_json)
     if not as_json:
         echo("\n".join(["", *format_evaluation(client.show(created))]))
@@ -416,7 +418,19 @@ def _emit_review(review: RunReview, as_json: bool) -> None:
 
 def _emit_created(created: RunSummary, as_json: bool) -> None:
     text = f"run {created.id} ({created.name}) is {created.state}"
-    _emit_with_notices(created.summarise(), text, created.notices, as_json)
+    emit(created.summarise() | {"notices": describe_notices(created.notices)}, text, as_json=as_json)
+    if as_json:
+        return
+    echo(format_summary(created), err=True)
+    for notice in describe_notices(one for one in created.notices if one.level == "warning"):
+        echo(format_notice(notice), err=True)
+
+
+def _print_start(created: RunSummary, as_json: bool) -> None:
+    """Introduce a run that is about to be watched. Watching prints its warnings."""
+    echo(f"run {created.id} ({created.name})", err=True)
+    if not as_json:
+        echo(format_summary(created), err=True)
 
 
 def _emit_state(changed: RunSummary, as_json: bool) -> None:

@@ -97,6 +97,7 @@ async def test_sites_keep_report_and_export_their_models(trial, algorithm, prote
     assert len(trial.updates) == 2 * count
     assert_nothing_personal(trial.updates, initial, lambda name: algorithm != "ditto" and is_personal(algorithm, name))
     exported = [ModelFile.open((await export(home)).path).read() for home in trial.homes]
+    assert (await export(trial.homes[0], shown.name)).run == shown.id
     reports = {p.site: p.metrics for p in read_run(shown).rounds[-1].participations if p.phase == "evaluate"}
     for index, model in enumerate(exported):
         assert reports[f"site-{index}"]["loss"] == pytest.approx(make(index).evaluate(model).metrics["loss"])

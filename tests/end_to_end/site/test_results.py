@@ -37,7 +37,7 @@ async def test_only_contributors_get_the_model_of_a_finished_run(tmp_path):
     async with loopback(tmp_path) as local:
         member, outsider = await enrolled(local, "member"), await enrolled(local, "outsider")
         async with serving(local, member):
-            done = await local.ended(await local.submit(plan(rounds=2, cohort=ALONE)))
+            done = await local.ended(await local.submit(plan(name="done", rounds=2, cohort=ALONE)))
             endless = await local.submit(plan(rounds=10_000, cohort=ALONE))
             await local.happened(endless, "round_committed")
             with pytest.raises(RunStateError, match="running"):
@@ -52,7 +52,7 @@ async def test_only_contributors_get_the_model_of_a_finished_run(tmp_path):
         ):
             with pytest.raises(error):
                 await download(local, home, run, sha256)
-        for run in ("", done.id, "unknown"):
+        for run in ("", done.id, "done", "unknown"):
             with pytest.raises(NotFound, match="outsider has contributed"):
                 await fetch(outsider, run)
         assert not list_downloads(local)
@@ -63,6 +63,7 @@ async def test_only_contributors_get_the_model_of_a_finished_run(tmp_path):
         assert list_downloads(local) == [
             {"run": done.id, "site": "member", "model": done.last_sha256, "actor": "site:member"}
         ]
+        assert (await fetch(member, "done")).run == done.id
 
         fetched.path.unlink()
         blob = local.fed.blobs.path(done.last_sha256)

@@ -150,7 +150,7 @@ def test_a_large_site_does_not_drown_a_class_of_the_small_ones():
 
     parts = [draw(6000, [1.0, 1, 1, 0]), *(draw(600, [1.0, 1, 1, 5]) for _ in range(4))]
     tasks = {f"s{n}": make_task(lambda: nn.Linear(20, 4), ClassificationLoss(), *part) for n, part in enumerate(parts)}
-    history = foedus.simulate(tasks, rounds=11, privacy={"tune": "auto", "target_epsilon": 8}, evaluation={"every": 0})
+    history = foedus.simulate(tasks, rounds=11, privacy={"target_epsilon": 8}, evaluation={"every": 0})
     load_model(module := nn.Linear(20, 4), history.model)
     inputs, labels = draw(6000, [23.0, 23, 23, 15])
     pooled = LogisticRegression().fit(*map(torch.cat, zip(*parts, strict=True)))
