@@ -161,6 +161,7 @@ async def test_query_returns_typed_answers_that_can_be_shown_again(tmp_path):
             answers = client.query({"name": "ages", "questions": [question]})
             with pytest.raises(PolicyRefused):
                 client.query({"name": "names", "questions": [question | {"column": "patient"}]})
+            assert client.show_query("ages").id == client.queries()[0].id
             return answers, client.show_query(client.queries()[0])
 
         answers, shown = await asyncio.to_thread(ask)
