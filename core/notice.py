@@ -10,6 +10,8 @@ from typing import Literal
 class Notice:
     """A statement or warning about a run, shown once per ``code``.
 
+    A warning means that the user should act, and says how. Everything else has the level "info".
+
     A recorded notice keeps the text of its first occurrence, in ``round`` (0 if outside any round). ``num_rounds``
     counts the rounds in which it occurred.
     """

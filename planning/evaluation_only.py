@@ -30,7 +30,9 @@ def fit_evaluation_only(plan: Plan, num_sites: int) -> tuple[Plan, list[Notice]]
     notices = []
     ignored = _list_changed_keys(plan, fitted)
     if ignored:
-        notices.append(Notice("training_keys_ignored", f"{_CAUSE}, so it ignores {', '.join(ignored)}."))
+        notices.append(
+            Notice("training_keys_ignored", f"{_CAUSE}, so it ignores {', '.join(ignored)}. Remove these keys.")
+        )
     if plan.evaluation.is_pooled and plan.cohort.fewest_updates < plan.secure.min_sites:
         # Otherwise sites would pay for metrics that are too few to be unmasked.
         cohort = plan.cohort.model_copy(update={"minimum": plan.secure.min_sites})

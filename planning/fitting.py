@@ -154,7 +154,7 @@ class Fitting:
         ]
         if changes:
             text = f"Secure aggregation needs at least three sites in the same round. Changed {', '.join(changes)}."
-            self.notices.append(Notice("secagg_plan_adjusted", text))
+            self.notices.append(Notice("secagg_plan_adjusted", text, "info"))
 
     def _fit_committee(self) -> None:
         before = self.plan
@@ -198,17 +198,21 @@ class Fitting:
             self.plan = keeping
         elif keeping.buffer is not None:
             text = 'cohort.late = "keep" has no effect: updates count until they exceed buffer.max_staleness.'
-            self.notices.append(Notice("late_updates_adjusted", text))
+            self.notices.append(Notice("late_updates_adjusted", f"{text} Remove the key."))
         else:
             text = 'Changed cohort.late from "keep" to "drop", because this plan cannot use an update in a later round.'
-            self.notices.append(Notice("late_updates_adjusted", text))
+            self.notices.append(Notice("late_updates_adjusted", f"{text} Remove the key."))
 
 
 def _describe_clipping_at_sites(plan: Plan) -> Notice:
     text = "aggregator.clip_norm is applied as secure.clip_norm: each site clips its own update"
     if plan.protection == "shares" or (plan.protection == "sketch" and plan.secure.strict):
         return Notice("update_bound_moved", f"{text}, and proves it.", "info")
-    return Notice("update_bound_moved", f"{text}. The server cannot check that, so it does not bind a Byzantine site.")
+    return Notice(
+        "update_bound_moved",
+        f"{text}. The server cannot check that, so it does not bind a Byzantine site. "
+        'Against such a site, use aggregator.name = "robust".',
+    )
 
 
 def _choose_quorum(plan: Plan, num_sites: int) -> int:

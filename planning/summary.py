@@ -35,9 +35,7 @@ def summarise_plan(
 
 
 def _describe_training(plan: Mapping[str, Any]) -> str:
-    task = "the sites' task"
-    if plan["task"]:
-        task = f'task "{plan["task"]}"'
+    task = f'task "{plan["task"]}"'
     if not plan["rounds"]:
         return f"Nothing. The model is evaluated once with {task}."
     text = f"{plan['rounds']} round{'s' * (plan['rounds'] != 1)} of {task}"
@@ -90,9 +88,14 @@ def _describe_updates(plan: Mapping[str, Any]) -> str:
 
 def _describe_committee(rule: str) -> str:
     visible = "each round's result"
+    if rule == "krum":
+        visible += " (one site's update)"
     if rule in (*DISTANCE_RULES, "robust"):
         visible += " and statistics of the updates, such as their distances"
-    return f"The server sees {visible}. Any two committee members or substitutes who collude can read every update."
+    return (
+        f"The server sees {visible}. Any two committee members or substitutes who collude can read every update "
+        "(this mode is beta)."
+    )
 
 
 def _describe_gossip(plan: Mapping[str, Any]) -> Iterator[str]:
@@ -115,14 +118,13 @@ def _describe_metrics(plan: Mapping[str, Any], private_metrics: bool) -> str:
     if not evaluation["every"]:
         return "Nothing is evaluated."
     is_pooled = evaluation.get("protection", "none") != "none"
-    is_private = private_metrics or evaluation.get("privacy")
     if is_pooled and evaluation.get("privacy"):
         return "The server sees noisy evaluation metrics, pooled over the sites."
     if is_pooled:
         return (
             "The server sees exact evaluation metrics pooled over the sites, or noisy ones where a budget requires it."
         )
-    if is_private:
+    if private_metrics or evaluation.get("privacy"):
         return "The server sees each site's noisy metrics."
     return "The server sees each site's metrics, which are exact unless its privacy budget forbids that."
 

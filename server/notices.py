@@ -1,4 +1,4 @@
-"""Run notices: statements and warnings shown at submission, in ``run watch``, ``run show`` and the report."""
+"""Run notices: the notes and warnings that a run derives or records."""
 
 from __future__ import annotations
 
@@ -6,28 +6,30 @@ from collections.abc import Iterable
 
 from ..plan import AGREEMENT
 from ..planning.notices.compression import check_overshoot, sparsifies
+from ..planning.notices.evaluation import EXACT_METRICS
 from ..planning.notices.sources import list_plan_notices
 from ..protos.messages import Phase, Work
 from .federation import Federation
 from .monitoring.codec_changes import describe_changes
 from .monitoring.notice_sources.metrics import check_reported
-from .monitoring.notice_sources.private_metrics import ALL_PRIVATE, SOME_PRIVATE
+from .monitoring.notice_sources.private_metrics import are_all_private
 from .monitoring.notice_sources.weights import RECENT_ROUNDS, check_weights, relate_weights
 from .storage.records import Notice, RoundState, Run, RunState
 
 
 def list_notices(fed: Federation, run: Run) -> list[Notice]:
     """Return the notices derived from a run's plan and metrics, followed by the recorded ones."""
-    planned = list_plan_notices(run.plan)
-    if fed.runs.has_notice(run.id, ALL_PRIVATE) and not fed.runs.has_notice(run.id, SOME_PRIVATE):
-        planned = [notice for notice in planned if notice.code != "evaluation_exact"]
+    planned, recorded = list_plan_notices(run.plan), fed.runs.list_notices(run.id)
+    codes = {notice.code for notice in recorded}
+    if EXACT_METRICS in codes or are_all_private(codes):
+        planned = [notice for notice in planned if notice.code != EXACT_METRICS]
     overshoot = check_overshoot(run.plan, fed.rounds.list_losses(run.id)) if sparsifies(run.plan) else ()
     changes = describe_changes(fed.runs.store, run.id) if run.plan.compresses else ()
     return [
         *planned,
         *check_metric(fed, run),
         *overshoot,
-        *fed.runs.list_notices(run.id),
+        *recorded,
         *changes,
         *check_recent_weights(fed, run),
     ]

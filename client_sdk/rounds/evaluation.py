@@ -232,10 +232,11 @@ def _release(
     event: Gaussian,
     declared: CountLayout | None,
     outline: EvaluationOutline,
+    bias_level: int = logging.WARNING,
 ) -> Measurement:
     assert evaluation.privacy is not None  # noqa: S101  (exact metrics take another path)
     layout = declared and select_layout(declared, evaluation)
-    watched = _warn_of_bias(units, list_mean_bounds(evaluation.privacy, layout))
+    watched = _log_bias(units, list_mean_bounds(evaluation.privacy, layout), bias_level)
     non_means = list(filter(outline.is_non_mean, evaluation.privacy.bounds))
     noisy = release_metrics(watched, evaluation.privacy, event, layout, non_means)
     counts = noisy.counts.to_text() if noisy.counts else ""
@@ -255,7 +256,8 @@ def _release_default(
     privacy = choose_bounds(evaluation, names, declared, units, event, list(filter(outline.is_non_mean, names)))
     chosen = evaluation.model_copy(update={"privacy": privacy})
     remaining = calibrate(chosen, 1)
-    result = _release(units, chosen, remaining, declared, outline)
+    # These bounds clip the tail by design, and the site has no setting to change.
+    result = _release(units, chosen, remaining, declared, outline, logging.INFO)
     omitted = dict.fromkeys(set(names).difference(privacy.bounds), NOT_A_MEAN) | dict(result.omitted)
     deviation = remaining.noise_multiplier * sensitivity(privacy, declared and select_layout(declared, chosen))
     if result.num_examples < _MIN_COUNT * deviation:
@@ -285,8 +287,8 @@ def _attach_counts(measured: Measurement, declared: CountLayout | None, evaluati
     return Measurement(num_examples=measured.num_examples, metrics=metrics, counts=counts)
 
 
-def _warn_of_bias(
-    units: Iterable[Sequence[Mapping[str, float]]], bounds: Mapping[str, tuple[float, float]]
+def _log_bias(
+    units: Iterable[Sequence[Mapping[str, float]]], bounds: Mapping[str, tuple[float, float]], level: int
 ) -> Iterator[Contribution]:
     """Pass the units on, then log the metrics that are often clipped or missing. This must stay at the site."""
     total, within = 0, Counter[str]()
@@ -297,7 +299,8 @@ def _warn_of_bias(
                 within[name] += low <= float(example[name]) <= high
         yield examples[0] if len(examples) == 1 else list(examples)
     if names := [name for name in bounds if total - within[name] > _NOTABLE_SHARE * total]:
-        log.warning(
+        log.log(
+            level,
             "private evaluation is biased: over %.0f%% of the values of %s are missing or outside "
             "evaluation.privacy.bounds",
             100 * _NOTABLE_SHARE,

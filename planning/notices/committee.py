@@ -32,7 +32,7 @@ def describe_committee(plan: Plan) -> Iterator[Notice]:
         f"result and each tensor's range, to a power of two.{distances}",
         "info",
     )
-    yield Notice("committee_trust", TRUST_MODEL)
+    yield Notice("committee_trust", TRUST_MODEL, "info")
 
 
 def _check_strict_uploads(plan: Plan, num_sites: int) -> Iterator[Notice]:

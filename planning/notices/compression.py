@@ -69,7 +69,7 @@ def describe_adaptation(plan: Plan) -> Iterator[Notice]:
     ):
         cause = "the noise" if plan.protection == "masks" else f'protection = "{plan.protection}"'
         text = f'compression.name = "auto" does not compress the uploads, because {cause} fixes their word size'
-        yield Notice("compression_auto_not_uploads", text)
+        yield Notice("compression_auto_not_uploads", text, "info")
 
 
 def check_savings(plan: Plan, layout: Layout) -> Iterator[Notice]:

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from ...core.counts.layout import COUNTED_NAMES
 from ...core.metric_direction import infer_goal, needs_whole_dataset
 from ...core.notice import Notice
 from ...plan import Plan
+from ...protos.messages import StudyReview
 from ..rule_choice import distrusts_metrics
+
+EXACT_METRICS = "evaluation_exact"
+_EXACT_TEXT = (
+    "Evaluation metrics are exact at sites without a privacy budget, so differential privacy does not cover the "
+    "records that they evaluate on. Add [evaluation.privacy], or set evaluation.every = 0."
+)
 
 
 def describe_evaluation(plan: Plan) -> Iterator[Notice]:
@@ -18,12 +25,8 @@ def describe_evaluation(plan: Plan) -> Iterator[Notice]:
         return
     if evaluation.privacy is not None:
         yield from describe_private_metrics(plan)
-    elif plan.privacy is not None or plan.secure.noise != "none":
-        text = (
-            "Evaluation metrics are exact at sites without a privacy budget, so differential privacy does not cover "
-            "the records that they evaluate on. Add [evaluation.privacy], or set evaluation.every = 0."
-        )
-        yield Notice("evaluation_exact", text)
+    if _leaves_metrics_exact(plan):
+        yield Notice(EXACT_METRICS, _EXACT_TEXT, "info")
     if not evaluation.is_pooled:
         return
     text = f"The server learns {', '.join(evaluation.pooled_metrics)} and the example counts only pooled over sites."
@@ -40,13 +43,28 @@ def describe_evaluation(plan: Plan) -> Iterator[Notice]:
             "One Byzantine site can falsify securely aggregated metrics, so they do not steer this run: the best model "
             "is the latest, and evaluation.target does not end it."
         )
-        yield Notice("evaluation_not_robust", text)
+        yield Notice("evaluation_not_robust", text, "info")
     elif plan.aggregator.name != "mean":
         text = (
             "Securely aggregated metrics are means, not medians: one Byzantine site can choose the best model or "
             "meet the target."
         )
-        yield Notice("evaluation_not_robust", text)
+        yield Notice("evaluation_not_robust", f"{text} Check the model on data that you trust.")
+
+
+def check_exact_metrics(plan: Plan, reviews: Iterable[StudyReview]) -> Iterator[Notice]:
+    """Warn if sites send exact metrics in a private run. This replaces the plan's note, which cannot know budgets."""
+    if not _leaves_metrics_exact(plan):
+        return
+    if any(review.metrics == "exact" for review in reviews):
+        yield Notice(EXACT_METRICS, _EXACT_TEXT)
+
+
+def _leaves_metrics_exact(plan: Plan) -> bool:
+    """Return whether a plan asks for differential privacy in training, but not in evaluation."""
+    if not plan.evaluation.every or plan.evaluation.privacy is not None:
+        return False
+    return plan.privacy is not None or plan.secure.noise != "none"
 
 
 def describe_private_metrics(plan: Plan) -> Iterator[Notice]:

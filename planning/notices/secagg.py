@@ -58,8 +58,7 @@ def describe_protection(plan: Plan) -> Iterator[Notice]:
         yield Notice(
             "secagg_mixed_models",
             "Asynchronous updates start from different models, so a malicious server could choose models that isolate "
-            "one update." + " Staleness weights are evened out so that no update dominates; with three or four sites "
-            "they are equal by default." * (not committee),
+            'one update. If you do not trust the server, set coordinator = "synchronous".',
         )
 
 
@@ -105,14 +104,15 @@ def _check_sums(plan: Plan) -> Iterator[Notice]:
             f"The aggregation rule {plan.aggregator.name} weights updates unequally, which can reveal one site's "
             "exact update to the server."
         )
-        yield Notice("secagg_unequal_weights", text)
+        yield Notice("secagg_unequal_weights", f'{text} Use protection = "auto" instead.')
     if fewest < DEFAULT_MIN_SITES:
         yield Notice(
             "secagg_small_cohort",
             f"Secure aggregation may run with only {fewest} sites, and then any {fewest - 1} of them can "
             "compute the remaining site's "
             "update. By default, sites that require secure aggregation refuse sums of fewer than "
-            f"{DEFAULT_MIN_SITES} updates.",
+            f"{DEFAULT_MIN_SITES} updates. "
+            "If you have more sites, raise secure.min_sites.",
         )
 
 

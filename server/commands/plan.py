@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import sys
-import textwrap
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,6 +13,7 @@ import click
 from ...core.output import emit, escape, json_option, print_warning
 from ...errors import EXIT_FAILED
 from .run_format import describe_notices, format_notice
+from .run_summary import format_rows
 
 if TYPE_CHECKING:
     from ...models.layout import Layout
@@ -21,8 +21,7 @@ if TYPE_CHECKING:
     from ...planning.check.verdict import Blocked, Runnable
 
 MAX_SITES = 10_000
-_LABEL_WIDTH, _WIDTH = 12, 110
-_SHOWN_ABOVE = ("protection_selected", "secagg_protected", "committee_protected")  # notices that the rows repeat
+_SHOWN_ABOVE = ("protection_selected", "secagg_protected", "committee_protected")  # notes that the rows repeat
 
 
 @click.group()
@@ -69,6 +68,7 @@ def check(
     from ...plan import Plan
     from ...planning.check.verdict import Blocked, check_plan
     from ...planning.outline import NOMINAL_LAYOUT
+    from ...planning.summary import summarise_plan
     from ...planning.tabular.plan import TabularPlan
     from ...planning.tabular.recipe import draft_plan
     from ...privacy.committee.network import SiteLink
@@ -92,6 +92,7 @@ def check(
         emit(data, _format_blocked(data), as_json=as_json)
         sys.exit(EXIT_FAILED)
     data |= _describe_runnable(result, sized=layout is not None)
+    data["summary"] = summarise_plan(result.outline.plan.model_dump(mode="json"))
     data["link"] = {"mbit": mbit, "rtt_ms": rtt_ms}
     data["rule"] = result.outline.plan.aggregator.name  # "robust" is resolved
     algorithm = algorithm_for(result.outline.plan.algorithm)
@@ -160,7 +161,7 @@ def _describe_runnable(result: Runnable, *, sized: bool) -> dict[str, Any]:
 def _format_blocked(data: dict[str, Any]) -> str:
     nearest = data["nearest"]["text"] if data["nearest"] else "none found"
     rows = [("reason", data["reason"]), *([("hint", data["hint"])] if data["hint"] else []), ("nearest", nearest)]
-    return "\n".join([f"{data['name']} cannot run with {_count(data['sites'], 'site')}", *_format_rows(rows)])
+    return "\n".join([f"{data['name']} cannot run with {_count(data['sites'], 'site')}", *format_rows(rows)])
 
 
 def _format_runnable(data: dict[str, Any]) -> str:
@@ -175,7 +176,6 @@ def _format_runnable(data: dict[str, Any]) -> str:
             ("" if row else "who learns", f"{party}: {text}")
             for row, (party, text) in enumerate(data["learns"].items())
         ),
-        *([("privacy", data["privacy"])] if data["privacy"] else []),
         ("tolerates", _count(tolerates["attackers"], "Byzantine site") + " among a site's neighbours" * gossip),
         ("", f"{_count(tolerates['dropouts'], 'dropout')} during a round"),
         ("", f"{_count(tolerates['offline'], 'site')} offline when a round starts"),
@@ -185,9 +185,15 @@ def _format_runnable(data: dict[str, Any]) -> str:
         ("policies", _describe_consent(data)),
         ("", f"sites that require secure aggregation {_describe_strict_sites(data)}"),
     ]
-    notices = [format_notice(notice) for notice in data["notices"] if notice["code"] not in _SHOWN_ABOVE]
+    notices = [notice for notice in data["notices"] if notice["code"] not in _SHOWN_ABOVE]
+    notices.sort(key=lambda notice: notice["level"] == "warning")  # last, where a terminal shows them
     heading = f"{data['name']} can run with {_count(data['sites'], 'site')}"
-    return "\n".join([heading, *_format_rows(rows), *([""] if notices else []), *map(escape, notices)])
+    sections = [
+        [heading, *format_rows(data["summary"].items())],
+        format_rows(rows),
+        [escape(format_notice(notice)) for notice in notices],
+    ]
+    return "\n\n".join("\n".join(lines) for lines in sections if lines)
 
 
 def _describe_strict_sites(data: dict[str, Any]) -> str:
@@ -245,14 +251,6 @@ def _format_time(data: dict[str, Any]) -> list[tuple[str, str]]:
         duration = f"{seconds / 60:,.1f} min"
     links = f"{link['mbit']:g} Mbit/s and {link['rtt_ms']:g} ms (--mbit, --rtt-ms)"
     return [("time", f"about {duration} per round at {links}, plus training and evaluation")]
-
-
-def _format_rows(rows: list[tuple[str, str]]) -> list[str]:
-    indent = " " * (_LABEL_WIDTH + 2)
-    return [
-        textwrap.fill(escape(text), _WIDTH, initial_indent=label.ljust(_LABEL_WIDTH), subsequent_indent=indent)
-        for label, text in rows
-    ]
 
 
 def _format_bytes(size: float) -> str:

@@ -9,6 +9,7 @@ from ...errors import EXIT_FAILED, EXIT_REFUSED
 from ..api.results import RunReview, SiteReview, describe_notices
 from ..monitoring.refusals import group_sites
 from .run_format import format_notice
+from .run_summary import format_summary
 
 WIDTH = 120
 _REMEDIES = {
@@ -24,12 +25,13 @@ def get_exit_status(review: RunReview) -> int:
 
 
 def format_review(review: RunReview) -> str:
-    """Format the sites' answers, their objections with the fixes, the plan's notices and the verdict."""
+    """Format the sites' answers, their objections with the fixes, the summary, the warnings and the verdict."""
     rows = [(one.site, _describe_answer(one), one.metrics or "-", _describe_budget(one)) for one in review.sites]
     sections = [
         table(("SITE", "ANSWER", "METRICS", "PRIVACY BUDGET"), rows) if rows else "",
         *_format_objections(review),
-        "\n".join(_list_notes(review)),
+        format_summary(review),
+        "\n".join(_list_warnings(review)),
         _format_verdict(review),
     ]
     return "\n\n".join(filter(None, sections))
@@ -73,11 +75,9 @@ def _format_objections(review: RunReview) -> list[str]:
     return paragraphs
 
 
-def _list_notes(review: RunReview) -> list[str]:
-    lines = [escape(format_notice(notice)) for notice in describe_notices(review.notices)]
-    if review.privacy:
-        lines.insert(0, f"privacy {escape(review.privacy)}")
-    return lines
+def _list_warnings(review: RunReview) -> list[str]:
+    warnings = describe_notices(notice for notice in review.notices if notice.level == "warning")
+    return [escape(format_notice(warning)) for warning in warnings]
 
 
 def _format_verdict(review: RunReview) -> str:

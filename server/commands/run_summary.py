@@ -14,10 +14,9 @@ _LABEL_WIDTH, _WIDTH = 12, 110
 def format_summary(run: RunSummary | RunReview) -> str:
     """Say what a run trains, who learns what, and what it costs."""
     from ...planning.summary import summarise_plan
-    from ..monitoring.notice_sources.private_metrics import ALL_PRIVATE, SOME_PRIVATE
+    from ..monitoring.notice_sources.private_metrics import are_all_private
 
-    codes = {notice.code for notice in run.notices}
-    private_metrics = ALL_PRIVATE in codes and SOME_PRIVATE not in codes
+    private_metrics = are_all_private({notice.code for notice in run.notices})
     if isinstance(run, RunReview):
         private_metrics = {site.metrics for site in run.sites} - {"none"} == {"private"}
     calibrated_rounds = None

@@ -43,4 +43,8 @@ def check_lineage(plan: Plan, lineage: Lineage) -> list[Notice]:
         f"The initial model comes from {describe_runs(lineage.runs)}, without a differential privacy guarantee. This "
         "run's ε does not cover what that model reveals about the data that it was trained on."
     )
-    return [Notice("initial_model_not_private", text)] if is_void else []
+    return (
+        [Notice("initial_model_not_private", f"{text} If that data is private, start from another model.")]
+        if is_void
+        else []
+    )

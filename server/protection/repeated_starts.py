@@ -31,14 +31,14 @@ def warn_of_repeated_start(fed: Federation, run: Run) -> None:
                     f"{', '.join(sorted(strict))}. The server can subtract the other sites' unmasked updates in "
                     "this run from that sum."
                 )
-                record_notice(fed, run.id, Notice("secagg_repeated_start", text))
+                record_notice(fed, run.id, Notice("secagg_repeated_start", f"{text} Start from another model."))
     elif earlier := {work: sites for work, sites in earlier.items() if not _are_both_private(fed, run.id, work.run)}:
         text = (
             f"Run {list(earlier)[-1].run} also aggregated updates of this initial model. If the participants, weights "
             "or clipping differ, the server can subtract the sums and estimate a single site's update. Sites that "
             "require secure aggregation refuse to reuse a model unless their policy sets secure.repeat_starts."
         )
-        record_notice(fed, run.id, Notice("secagg_repeated_start", text))
+        record_notice(fed, run.id, Notice("secagg_repeated_start", f"{text} Start from another model."))
 
 
 def warn_of_changed_cohort(fed: Federation, round: Round, summed: Collection[str]) -> None:
@@ -53,7 +53,12 @@ def warn_of_changed_cohort(fed: Federation, round: Round, summed: Collection[str
                 f"{', '.join(sorted(changed))}. The server can subtract the two aggregates to estimate those "
                 "sites' updates."
             )
-            record_notice(fed, round.run, Notice("secagg_cohort_changed", text), round.number)
+            record_notice(
+                fed,
+                round.run,
+                Notice("secagg_cohort_changed", f"{text} Start each run from its own model."),
+                round.number,
+            )
 
 
 def _are_both_private(fed: Federation, run: str, other: str) -> bool:

@@ -81,7 +81,7 @@ def check_divergence(plan: Plan, first: Readings, recent: Sequence[Readings]) ->
         f"The private loss has diverged: in {NUM_RECENT} evaluations in a row it was over {GROWTH:g} times that of the "
         "first, by more than its noise explains. The learning rate may be too high, or the sites' labels may disagree."
     )
-    return Notice(LOSS_DIVERGED, text)
+    return Notice(LOSS_DIVERGED, f"{text} Check both before you spend more budget.")
 
 
 def _count_byzantine(plan: Plan, num_sites: int) -> int:

@@ -107,7 +107,7 @@ async def wait_to_retry(
     cause += describe_revoked(fed, run, shortfall.sites)
     if paying:
         text = f"A failed attempt cost privacy budget at {paying}, so the run's ε can exceed the planned one."
-        record_notice(fed, run.id, Notice("retry_charged", text), round.number)
+        record_notice(fed, run.id, Notice("retry_charged", f"{text} Check it with 'foedus run show'."), round.number)
     if paying and state.charged > plan.max_failed_rounds:
         pause_run(
             fed,

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from ...core.notice import Notice
 from ...errors import PolicyRefused, TooFewSites
 from ...planning.notices.class_names import check_numbering
+from ...planning.notices.evaluation import check_exact_metrics
 from ...protos.objections import AWAITS_APPROVAL
 from ..cluster_queue import QUEUED, choose_queue_seconds
 from ..federation import Federation
@@ -122,7 +123,8 @@ def confirm_start(fed: Federation, run: Run, connected: Collection[str]) -> None
         verdict = judge_reviews(run.plan, reviews, {*connected} - list_unapproved(fed, run.id).keys())
         if verdict.state == "refused":
             raise PolicyRefused(_explain(run, verdict.reason, starting=True))
-    for notice in (*list_training_notices(reviews), *_check_class_numbers(fed, run, connected)):
+    exact = check_exact_metrics(run.plan, (review for review in reviews.values() if review.accepts))
+    for notice in (*list_training_notices(reviews), *exact, *_check_class_numbers(fed, run, connected)):
         if not fed.runs.has_notice(run.id, notice.code):  # saves a transaction in every round
             record_notice(fed, run.id, notice)
     if silent := list_not_evaluating(fed, run.id):

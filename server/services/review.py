@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from ...core.notice import Notice
 from ...models.layout import Layout
 from ...plan import Plan
+from ...planning.notices.evaluation import check_exact_metrics
 from ...planning.notices.sources import list_plan_notices
 from ...planning.sampling import count_sites_to_answer
 from ...protos.bounds import require_digest
@@ -38,9 +39,11 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     sha256 = request.model_sha256 and require_digest(request.model_sha256, "model_sha256")
     notices = [*list_plan_notices(spec.plan), *list_submission_notices(fed, spec, trace_lineage(fed, sha256))]
     answers = await ask_sites(fed, spec.plan, sha256)
-    notices += _warn_of_unknown_cost(spec.plan, answers)
+    notices += _describe_unknown_cost(spec.plan, answers)
     notices += list_training_notices({site: one for site, one in answers.items() if isinstance(one, StudyReview)})
     willing = {site: one for site, one in answers.items() if isinstance(one, StudyReview) and not refuses(one)}
+    for warning in check_exact_metrics(spec.plan, willing.values()):
+        notices = [*(one for one in notices if one.code != warning.code), warning]
     state, reason = _judge(fed, spec.plan, sha256, answers)
     if spec.plan.cohort.same_code and state != "refused" and (conflict := find_code_conflict(willing)):
         state, reason = "refused", conflict
@@ -55,7 +58,7 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     return [first, *sites]
 
 
-def _warn_of_unknown_cost(plan: Plan, answers: Mapping[str, StudyReview | str]) -> list[Notice]:
+def _describe_unknown_cost(plan: Plan, answers: Mapping[str, StudyReview | str]) -> list[Notice]:
     has_budget = any(isinstance(answer, StudyReview) and answer.has_budget for answer in answers.values())
     privacy = plan.example_privacy
     if not has_budget or (privacy is not None and privacy.target_epsilon is not None):
@@ -66,7 +69,7 @@ def _warn_of_unknown_cost(plan: Plan, answers: Mapping[str, StudyReview | str]) 
         "The plan has no target_epsilon, so a dry run cannot tell whether it fits the sites' budgets. The sites check "
         "that after submission, before anything is spent."
     )
-    return [Notice("cost_unknown", text)]
+    return [Notice("cost_unknown", text, "info")]
 
 
 def _judge(fed: Federation, plan: Plan, sha256: str, answers: Mapping[str, StudyReview | str]) -> tuple[str, str]:

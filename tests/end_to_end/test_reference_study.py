@@ -25,6 +25,14 @@ POLICY = {
 }
 
 
+def list_warnings(run):
+    return [notice.text for notice in run.notices if notice.level == "warning"]
+
+
+def make_unequal_tasks(num_sites):
+    return {f"site-{seed}": make_task(seed, 180 + 60 * (seed % 4)) for seed in range(num_sites)}
+
+
 @pytest.mark.quick
 def test_four_strict_sites_get_a_model_and_metrics_at_the_first_attempt(tmp_path, caplog):
     caplog.set_level(logging.INFO, "foedus")
@@ -33,7 +41,9 @@ def test_four_strict_sites_get_a_model_and_metrics_at_the_first_attempt(tmp_path
     tasks = {site: make_task(seed, size, metrics=metrics) for seed, (site, size) in enumerate(sizes.items())}
     with foedus.local_federation(tasks, policy=POLICY, folder=tmp_path / "federation") as federation:
         client, homes = federation.client, list_homes(federation)
+        assert list_warnings(client.review(README_PLAN, tasks["anna"])) == []
         run = client.submit(README_PLAN, tasks["anna"])
+        assert list_warnings(run) == []
         for site in ("anna", "bert", "cleo"):
             assert homes[site].pinned_roster_key() is not None
             study = approve(homes[site], run.id)
@@ -48,6 +58,7 @@ def test_four_strict_sites_get_a_model_and_metrics_at_the_first_attempt(tmp_path
         until(lambda: not any(map(list_reserving, homes.values())))
 
     assert "work_refused" not in caplog.text
+    assert list_warnings(run) == []
     model = torch.nn.Linear(8, 2)
     model.load_state_dict(load_file(tmp_path / "model.safetensors"))
     held_out = [row for task in tasks.values() for row in task.test_data()]
@@ -55,8 +66,37 @@ def test_four_strict_sites_get_a_model_and_metrics_at_the_first_attempt(tmp_path
     assert accuracy > 0.8
     assert [number for number, _ in run.curve("accuracy")] == [1, 2, 3, 4, 5, 6]
     assert run.curve("accuracy")[-1][1] == pytest.approx(accuracy, abs=0.1)
+    assert (run.verdict.status, run.verdict.sites) == ("improved", tuple(sizes))
+    assert run.verdict.baseline in ("initial", "before_training")
+    assert 7.9 < run.verdict.epsilon <= 8
     for site in sizes:
         guarantee = run.privacy_by_site[site]
         assert guarantee.unit == "person"
         assert 7.9 < guarantee.training_epsilon <= 8
         assert 7.9 < guarantee.held_out_epsilon <= 8
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_sites", [5, 10])
+def test_more_sites_get_no_warning(num_sites):
+    tasks = make_unequal_tasks(num_sites)
+    with foedus.local_federation(tasks, policy=POLICY | {"approve_studies": False}) as federation:
+        run = settle(federation.client, federation.client.submit(README_PLAN, tasks["site-0"]), seconds=600)
+    assert (run.state, list_warnings(run)) == ("finished", [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_sites", [4, 5, 10])
+def test_a_simulation_logs_no_warning(num_sites, caplog):
+    history = foedus.simulate(make_unequal_tasks(num_sites), README_PLAN)
+    assert list_warnings(history) == []
+    assert [record.message for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+@pytest.mark.slow
+def test_sites_without_a_budget_cause_a_warning_about_exact_metrics():
+    tasks, plan = make_unequal_tasks(2), {"rounds": 2, "privacy": README_PLAN["privacy"]}
+    with foedus.local_federation(tasks) as federation:
+        client = federation.client
+        for result in (client.review(plan, tasks["site-0"]), settle(client, client.submit(plan, tasks["site-0"]))):
+            assert [notice.level for notice in result.notices if notice.code == "evaluation_exact"] == ["warning"]

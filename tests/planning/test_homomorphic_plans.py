@@ -24,7 +24,7 @@ def resolve_with(num_sites=3, **fields):
 def test_a_default_plan_runs_with_three_sites_and_states_the_trust():
     spec = resolve_with()
     assert spec.require_round().quorum == 3
-    assert [notice.code for notice in spec.notices if notice.level == "warning"] == ["secagg_plan_adjusted"]
+    assert [notice.code for notice in spec.notices if notice.level == "warning"] == []
     assert any("key holder who colludes with the server reads every update" in one.text for one in spec.notices)
     assert describe_disclosure(spec.outline)["server with one key holder"] == "every site's update"
 

@@ -16,18 +16,20 @@ Series = Mapping[str, Sequence[tuple[int, str]]]  # by site, the rounds from whi
 
 
 def check_code(periods: Mapping[str, Sequence[CodePeriod]]) -> Iterator[Notice]:
-    """Warn of the differences between the sites' latest periods, and of each site's changes."""
+    """Report the differences between the sites' latest periods, and each site's changes."""
     digests = {site: [(one.first_round, one.code.sha256) for one in own] for site, own in periods.items()}
     if text := _compare(digests):
         advice = "Sites may rightly differ in how they load their data. Set cohort.same_code if they must not."
-        yield Notice("code_differs", f"The task's code differs between sites: {text}. {advice}")
+        yield Notice("code_differs", f"The task's code differs between sites: {text}. {advice}", "info")
     if text := _list_changes(digests):
-        yield Notice("code_changed", f"The task's code changed during the run: {text}.")
+        yield Notice(
+            "code_changed", f"The task's code changed during the run: {text}. Ask these sites what they changed."
+        )
     versions = {name: _collect_versions(periods, name) for name in LIBRARIES}
     if texts := [f"{name} {text}" for name in LIBRARIES if (text := _compare(versions[name]))]:
-        yield Notice("libraries_differ", f"Library versions differ between sites: {'; '.join(texts)}.")
+        yield Notice("libraries_differ", f"Library versions differ between sites: {'; '.join(texts)}.", "info")
     if texts := [f"{name} {text}" for name in LIBRARIES if (text := _list_changes(versions[name]))]:
-        yield Notice("libraries_changed", f"Library versions changed during the run: {'; '.join(texts)}.")
+        yield Notice("libraries_changed", f"Library versions changed during the run: {'; '.join(texts)}.", "info")
 
 
 def describe_differences(values: Mapping[str, str]) -> str:

@@ -15,7 +15,7 @@ MAX_CHANGES = 5  # changes of the evaluating sites that get a notice of their ow
 
 
 def warn_of_incomplete(plan: Plan, missing: Collection[str], *, used: bool) -> Notice:
-    """Warn that an evaluation lacks some sites. ``used`` tells whether its model could still become the best."""
+    """State that an evaluation lacks some sites. ``used`` tells whether its model could still become the best."""
     text = f"The evaluation lacks {format_sites(missing) or 'some sites'}"
     text += f", so its {plan.evaluation.metric!r} is not comparable with that of other rounds."
     if plan.gossip is None and used:
@@ -24,7 +24,7 @@ def warn_of_incomplete(plan: Plan, missing: Collection[str], *, used: bool) -> N
         text += " Its model was not considered for the best model."
     if plan.evaluation.target is not None:
         text += " The target is not met merely because sites are missing."
-    return Notice("metric_not_comparable", text)
+    return Notice("metric_not_comparable", text, "info")
 
 
 def describe_change(
@@ -46,7 +46,9 @@ def describe_change(
     elif plan.gossip is None:
         text += " Models are compared with the best one on the sites that evaluated both."
     if number > MAX_CHANGES:
-        return Notice("metric_sites_keep_changing", f"{text} Further changes are only counted.")
+        return Notice(
+            "metric_sites_keep_changing", f"{text} Further changes are only counted. Check the sites' connections."
+        )
     return Notice(f"metric_sites_changed_{number}", text, "warning" if left or restarted else "info")
 
 
@@ -75,7 +77,7 @@ def warn_of_single_site(plan: Plan, site: str) -> Notice:
         f"Only {site} reports {plan.evaluation.metric!r} on held-out data. The best model and any target are judged on "
         "its data alone, which says nothing about the model's quality at the other sites."
     )
-    return Notice("metric_single_site", text)
+    return Notice("metric_single_site", f"{text} Give more sites held-out data.")
 
 
 def warn_of_no_comparison(plan: Plan, last_round: int) -> Notice:

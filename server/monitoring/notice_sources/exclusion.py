@@ -22,5 +22,6 @@ def check_exclusions(num_sent: Mapping[str, int], num_excluded: Mapping[str, int
     yield Notice(
         "sites_excluded",
         f"The rule excluded most updates of {named}, so the model has learnt little from their data. This also happens "
-        "to honest sites with unusual data, or with more data under training.epochs.",
+        "to honest sites with unusual data, or with more data under training.epochs. "
+        "Check the model's metrics at these sites.",
     )

@@ -50,7 +50,7 @@ def check_evaluation_complete(
         yield Notice("metric_incomplete", f"{text} {_CAUSE}")
     if missing:
         text = f"Evaluation metrics cover only the sites that report them: {_describe_missing(missing)}."
-        yield Notice("evaluation_metrics_missing", f"{text} {_CAUSE}")
+        yield Notice("evaluation_metrics_missing", f"{text} {_CAUSE}", "info")
 
 
 def check_pooled_complete(plan: Plan, counts: Mapping[str, int]) -> Iterator[Notice]:
@@ -62,7 +62,7 @@ def check_pooled_complete(plan: Plan, counts: Mapping[str, int]) -> Iterator[Not
         yield Notice("metric_incomplete", f"{text} {_CAUSE}")
     if partial:
         text = f"Evaluation metrics cover only the sites that report them: {abridge(list(partial.values()))}."
-        yield Notice("evaluation_metrics_missing", f"{text} {_CAUSE}")
+        yield Notice("evaluation_metrics_missing", f"{text} {_CAUSE}", "info")
 
 
 def _find_missing(reports: Sequence[Report], expected: Collection[str] = ()) -> dict[str, tuple[str, ...]]:

@@ -37,7 +37,7 @@ def check_counts(plan: Plan, layout: CountLayout, summary: Summary, errors: Mapp
     """Yield what limits the pooled metrics. ``errors`` holds the standard errors of noisy ones."""
     if summary.num_nan:
         text = f"{summary.num_nan} predictions have a NaN score. The metrics count them as wrong."
-        yield Notice("scores_not_finite", text)
+        yield Notice("scores_not_finite", f"{text} Check the inputs for NaN, and the training for divergence.")
     named = plan.evaluation.privacy.bounds if plan.evaluation.privacy else ()
     if noisy := [f"{name} by ±{errors[name]:.2f}" for name in named if errors.get(name, 0) > MAX_ERROR]:
         text = (
@@ -47,7 +47,7 @@ def check_counts(plan: Plan, layout: CountLayout, summary: Summary, errors: Mapp
         yield Notice("metrics_imprecise", text)
     if layout.noisy and summary.tied > MAX_TIED:
         text = "The scores lie too close together for the bins of private evaluation, which pulls auc towards 0.5."
-        yield Notice("auc_unresolved", text)
+        yield Notice("auc_unresolved", f"{text} Judge the model by another metric.")
     if layout.noisy and layout.is_segmentation:
         text = "Private evaluation gives each image's pixel counts the same norm, so large structures weigh less."
         yield Notice("segmentation_scaled", text, "info")

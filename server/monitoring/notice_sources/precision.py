@@ -33,6 +33,7 @@ STALENESS_CAPPED = Notice(
     "the newest updates were given less weight than buffer.staleness specifies, so that none dominates the "
     "securely aggregated sum; "
     "a larger buffer.size makes this rarer",
+    "info",
 )
 COUNTERS_KEPT = Notice(
     "secagg_counters_kept",

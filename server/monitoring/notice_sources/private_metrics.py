@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
 
 from ....core.metric_direction import POOLED_PREFIX, infer_goal
 from ....core.notice import Notice
@@ -14,6 +15,7 @@ from .pooled import MAX_ERROR
 ALL_PRIVATE, SOME_PRIVATE = "evaluation_private_default", "evaluation_private_by_site"
 
 _MAX_RELATIVE_ERROR = 0.1  # for a metric whose value exceeds 0.5
+_USELESS_FACTOR = 3  # with this multiple of the tolerated error, a metric cannot tell a good model from a bad one
 
 _FIXES = {
     NOT_A_MEAN: "Give the task metrics=PooledMetrics(...), whose metrics are computed from noisy counts.",
@@ -21,6 +23,11 @@ _FIXES = {
     MISSING: "Private evaluation sees each example alone; metrics of a whole dataset need PooledMetrics.",
     TOO_FEW: "Raise evaluation.every, or hold out more examples.",
 }
+
+
+def are_all_private(codes: Collection[str]) -> bool:
+    """Return whether the codes of a run's notices show that every site has chosen private metrics."""
+    return ALL_PRIVATE in codes and SOME_PRIVATE not in codes
 
 
 def describe_default(sites: Collection[str]) -> Notice:
@@ -42,6 +49,19 @@ def describe_mixed(plan: Plan, sites: Collection[str]) -> Notice:
     return Notice(SOME_PRIVATE, text, "info")
 
 
+def adapt_to_default(notices: Iterable[Notice], *, is_last: bool) -> Iterator[Notice]:
+    """Adapt the notices about noisy counts to an evaluation whose metrics the sites have chosen.
+
+    ``check_deciding_metric`` warns of the noise in the metric that the plan names. Close scores are normal until a
+    model has been trained, so they matter only in the last round.
+    """
+    for notice in notices:
+        if notice.code == "metrics_imprecise":
+            yield replace(notice, level="info")
+        elif is_last or notice.code != "auc_unresolved":
+            yield notice
+
+
 def check_deciding_metric(plan: Plan, metrics: Mapping[str, float], errors: Mapping[str, float]) -> Iterator[Notice]:
     """Warn if the noise, or the mean over single examples, may mislead the choice of the best model or the target."""
     evaluation = plan.evaluation
@@ -49,7 +69,8 @@ def check_deciding_metric(plan: Plan, metrics: Mapping[str, float], errors: Mapp
     if metric not in metrics:
         return
     error = errors.get(metric) or errors.get(POOLED_PREFIX + metric, 0.0)  # a median is at least as noisy
-    if error > max(MAX_ERROR, _MAX_RELATIVE_ERROR * abs(metrics[metric])):
+    tolerated = max(MAX_ERROR, _MAX_RELATIVE_ERROR * abs(metrics[metric]))
+    if error > tolerated:
         effect = "it cannot tell similar models apart"
         if evaluation.target is not None:
             effect += ", and the target may be met by chance"
@@ -57,13 +78,16 @@ def check_deciding_metric(plan: Plan, metrics: Mapping[str, float], errors: Mapp
             f"The noise of private evaluation moves {metric} by ±{error:.2g} (one standard error), so "
             f"{effect}. Evaluate fewer times, raise ε, or hold out more examples."
         )
-        yield Notice("metric_noisy", text)
+        if evaluation.target is None and error < _USELESS_FACTOR * tolerated:
+            yield Notice("metric_noisy", text, "info")
+        else:
+            yield Notice("metric_noisy", text)
     if infer_goal(metric) is None:
         text = (
             f"Private evaluation computes {metric} on each example alone and averages the results. That is its value "
             "over the dataset only if it is a mean over examples."
         )
-        yield Notice("metric_assumed_mean", text)
+        yield Notice("metric_assumed_mean", f"{text} Otherwise choose another evaluation.metric.")
 
 
 def warn_of_omitted(site: str, omitted: Mapping[str, str]) -> Iterator[Notice]:

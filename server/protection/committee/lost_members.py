@@ -82,7 +82,7 @@ def abort_round(fed: Federation, run: Run, round: Round, loss: CommitteeLost) ->
         )
     reason, parts = str(loss), fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     text = f"Round {round.number} has no model, and the next starts from the same one: {reason}."
-    record_notice(fed, run.id, Notice("committee_lost", text), round.number)
+    record_notice(fed, run.id, Notice("committee_lost", f"{text} Check the members' connections."), round.number)
     memory = fed.config.reputation.memory
     round = fed.rounds.abort_unmasked(
         run.id, round.number, code=loss.code, reason=reason, summed=shared, blamed=(), marked=(), memory=memory

@@ -197,7 +197,7 @@ def _report_failure(
     fed.committee.audit_job(descriptor, names, suspects)
     fed.feed.publish("committee_failed", run=descriptor.run, round=descriptor.round, detail=str(error))
     text = f"A committee job gave no result and had to be repeated: {error}."
-    record_notice(fed, descriptor.run, Notice("committee_failed", text), descriptor.round)
+    record_notice(fed, descriptor.run, Notice("committee_failed", text, "info"), descriptor.round)
     return FailedJob(names, suspects, str(error))
 
 

@@ -108,7 +108,7 @@ def _decode_sum(
     if not choices:
         return outcome
     counts = decode_counts(split_sum(sum_K, names, layout)[0], names)
-    return label_private(applied, outcome, choices, estimate_sum_errors(choices, counts))
+    return label_private(applied, round.number, outcome, choices, estimate_sum_errors(choices, counts))
 
 
 async def _run_phases(

@@ -15,7 +15,12 @@ from ....plan import EvaluationPrivacy, Plan
 from ....planning.notices.evaluation import check_bounds
 from ....privacy.evaluation import clamp_metrics, compute_total_noise
 from ...monitoring.notice_sources.metrics import Report
-from ...monitoring.notice_sources.private_metrics import check_deciding_metric, describe_default, describe_mixed
+from ...monitoring.notice_sources.private_metrics import (
+    adapt_to_default,
+    check_deciding_metric,
+    describe_default,
+    describe_mixed,
+)
 from ...storage.records import Participation
 from ..sampling import uses_median
 from .outcome import EvaluationOutcome, combine_reports
@@ -57,7 +62,7 @@ def combine_private(
     """Combine the unmasked reports of the sites in ``choices``, as ``combine_reports`` does."""
     plan, reports = apply_choices(plan, choices), _drop_rare_metrics(plan, reports)
     outcome = combine_reports(plan, round, reports, counts, expected)
-    return label_private(plan, outcome, choices, _estimate_report_errors(plan, choices, reports))
+    return label_private(plan, round, outcome, choices, _estimate_report_errors(plan, choices, reports))
 
 
 def list_by_site(
@@ -104,16 +109,17 @@ def estimate_sum_errors(choices: Choices, counts: Mapping[str, int]) -> dict[str
 
 
 def label_private(
-    plan: Plan, outcome: EvaluationOutcome, choices: Choices, errors: Mapping[str, float]
+    plan: Plan, round: int, outcome: EvaluationOutcome, choices: Choices, errors: Mapping[str, float]
 ) -> EvaluationOutcome:
     """Mark an outcome as private, and add the ``errors`` of its means. ``plan`` is the result of ``apply_choices``."""
     pooled = {"metrics": [], **(outcome.pooled or {}), "private_sites": sorted(choices)}
     known = {name: error for name, error in errors.items() if name in outcome.metrics}
     pooled["standard_errors"] = known | pooled.get("standard_errors", {})
     notices = (
+        *adapt_to_default(outcome.notices, is_last=round >= plan.last_round),
         describe_default(choices),
         *check_deciding_metric(plan, outcome.metrics, pooled["standard_errors"]),
         *check_bounds(plan, outcome.metrics),
     )
     score = replace(outcome.score, error=pooled["standard_errors"].get(plan.evaluation.metric, 0.0))
-    return replace(outcome, score=score, pooled=pooled, notices=(*outcome.notices, *notices))
+    return replace(outcome, score=score, pooled=pooled, notices=notices)

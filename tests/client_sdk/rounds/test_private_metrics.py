@@ -13,11 +13,13 @@ from foedus.client_sdk.isolation.call import NO_CONTROL
 from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.private_metrics import add_default_privacy, find_default_obstacle
 from foedus.client_sdk.rounds.task_calls import DescribeEvaluation
+from foedus.core.notice import Notice
 from foedus.errors import ProtocolError
 from foedus.plan import Evaluation, EvaluationPrivacy, LocalTraining, Plan
 from foedus.privacy.mechanisms import gaussian
 from foedus.privacy.mechanisms.range_estimation import count_magnitudes, estimate_ranges
 from foedus.protos.bounds import require_evaluation_privacy
+from foedus.server.monitoring.notice_sources.private_metrics import adapt_to_default, check_deciding_metric
 from foedus.server.rounds.pooling.private import combine_private
 from hypothesis import given
 from hypothesis import strategies as st
@@ -198,3 +200,18 @@ def test_lightning_metrics_are_judged_by_their_class_and_not_only_by_their_name(
     assert found.metrics == pytest.approx({"hits": 0.75}, abs=0.01)
     assert found.omitted.keys() == {"score", "positives"}
     assert task.evaluate(task.initial(0)).metrics["score"] == pytest.approx(2 / 3)
+
+
+@pytest.mark.parametrize(
+    ("error", "target", "level"), [(0.08, None, "info"), (0.08, 0.3, "warning"), (0.3, None, "warning")]
+)
+def test_noise_is_a_warning_if_it_can_end_the_run_or_hides_the_result(error, target, level):
+    plan = Plan.model_validate(PLAN | {"evaluation": {"target": target}})
+    (notice,) = check_deciding_metric(plan, {"loss": 0.5}, {"loss": error})
+    assert (notice.code, notice.level) == ("metric_noisy", level)
+
+
+def test_close_scores_are_a_warning_only_for_the_last_model():
+    notices = [Notice("auc_unresolved", "close"), Notice("scores_not_finite", "NaN")]
+    assert list(adapt_to_default(notices, is_last=False)) == notices[1:]
+    assert list(adapt_to_default(notices, is_last=True)) == notices

@@ -112,7 +112,7 @@ async def test_the_curve_stays_exact_over_the_sites_without_a_budget(tmp_path, p
     assert round["evaluation_metrics"]["loss"] == pytest.approx(compute_exact(SIZES[1:])["loss"], abs=1e-9)
     notices = {notice.code: notice for notice in shown.notices}
     assert "site-0" in notices["evaluation_private_by_site"].text
-    assert [code for code, notice in notices.items() if notice.level == "warning"] == ["code_differs"]  # by size
+    assert [code for code, notice in notices.items() if notice.level == "warning"] == []
     if protection == "none":
         own = next(part["metrics"] for part in round["participations"] if part["site"] == "site-0")
         assert own["loss"] == pytest.approx(compute_exact(SIZES[:1])["loss"], abs=0.3)

@@ -2,9 +2,11 @@
 
 import pytest
 from foedus.errors import Objection
+from foedus.plan import Plan
 from foedus.server.api.results import RunReview, SiteReview
 from foedus.server.commands.review_format import format_review, get_exit_status
 
+PLAN = Plan(name="study", task="toy", rounds=1, training={"epochs": 1}).model_dump(mode="json")
 PLAIN = Objection("policy/protection", "it requires secure aggregation", "protections", 'set protection = "auto"')
 FEW = Objection("policy/size", "the round is too small", "smallest_cohort", "add sites", "sites", 6)
 APPROVAL = Objection("study/approval", "the study awaits approval", remedy="approval")
@@ -18,7 +20,7 @@ def make_review(state, reason="", **sites):
         else SiteReview(site=site, absence="", objections=answer, metrics="private", has_budget=True)
         for site, answer in sites.items()
     )
-    return RunReview(state=state, reason=reason, sites=answers, plan={"name": "study"}, privacy="", notices=())
+    return RunReview(state=state, reason=reason, sites=answers, plan=PLAN, privacy="", notices=())
 
 
 def test_each_objection_appears_once_with_its_sites_key_and_fix():
