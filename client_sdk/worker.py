@@ -130,9 +130,14 @@ class SiteWorker(BaseWorker):
             return
         self._states.record(assignment)
         job, cached = self._jobs.get(assignment.work), self._evaluations.get(assignment.work)
-        if job and self._get_protection(job.assignment).supersedes(job, assignment):
-            self.cancel(job.work)
-        if cached is None or cached.model_sha256 != assignment.model_sha256:
+        if job:
+            is_superseded = self._get_protection(job.assignment).supersedes(job, assignment)
+            if is_superseded:
+                self.cancel(job.work)
+        if cached is None:
+            super().assign(assignment)
+            return
+        if cached.model_sha256 != assignment.model_sha256:
             super().assign(assignment)
         elif not self._leaving:
             self._send(cached)

@@ -148,10 +148,15 @@ class Requirements:
         start, fix = f"the run's protection is {protection}, but the site", ""
         if protection == "none":
             fix = 'set protection = "auto" in the plan'
-        if self.task_modes is not None and protection not in self.task_modes:
-            reason = f"{start} allows {', '.join(self.task_modes) or 'no mode'} for the task {self.task}"
-            yield Objection("policy/protection", reason, f"tasks.{self.task}.protections", fix)
-        elif protection not in self.modes:
+        if self.task_modes is not None:  # an empty list allows no mode
+            allowed = ", ".join(self.task_modes)
+            if not allowed:
+                allowed = "no mode"
+            if protection not in self.task_modes:
+                reason = f"{start} allows {allowed} for the task {self.task}"
+                yield Objection("policy/protection", reason, f"tasks.{self.task}.protections", fix)
+                return
+        if protection not in self.modes:
             if protection in _TRUST:
                 trust = _TRUST[protection]
                 fix = f'to accept that {trust}, the site adds "{protection}" to protections in its policy.toml'

@@ -131,21 +131,27 @@ def sum_clipped(
     """
     bounds, norm = list_mean_bounds(privacy, layout), sensitivity(privacy, layout)
     skipped, counted, totals_M, missing_M = 0, 0, [0] * len(bounds), [0] * len(bounds)
-    clipped_M, counts_K = np.zeros(len(bounds)), np.zeros(layout.size if layout else 0)
+    clipped_M, counts_K = np.zeros(len(bounds)), np.zeros(0)
+    if layout:
+        counts_K = np.zeros(layout.size)
     people: Any = 0.0
     for example in examples:
         if isinstance(example, list):
             people += sum_clipped(example, privacy, layout) / max(1, len(example))
             continue
         steps_M = [_quantise(example, name, low, high) for name, (low, high) in bounds.items()]
-        if layout and isinstance(example, CountedMetrics) and example.can_fill(layout):
-            counts_K += clip_counts(example.count(layout), layout)
+        own_K = _count_clipped(example, layout)
+        if own_K is not None:
+            counts_K += own_K
         elif all(steps is None for steps in steps_M):
             skipped += 1
             continue
         counted += 1
-        totals_M = [total + (steps or 0) for total, steps in zip(totals_M, steps_M, strict=True)]
-        missing_M = [missing + (steps is None) for missing, steps in zip(missing_M, steps_M, strict=True)]
+        for index, steps in enumerate(steps_M):
+            if steps is None:
+                missing_M[index] += 1
+            else:
+                totals_M[index] += steps
         clipped_M += [_find_side(example, name, low, high) for name, (low, high) in bounds.items()]
     kept_M = np.array([total / _STEPS for total in totals_M]) - (1 - _CLIPPED_TOTAL) * clipped_M
     means = [skipped * norm, counted, *kept_M, *missing_M, *(_CLIPPED_COUNT * clipped_M)]
@@ -158,6 +164,30 @@ def release_means(
     """Return the noisy number of examples and the noisy means, as ``release_metrics`` does without counts."""
     released = release_metrics(examples, privacy, event)
     return released.num_examples, released.metrics
+
+
+def _count_clipped(example: Contribution, layout: CountLayout | None) -> npt.NDArray[np.float64] | None:
+    """Return an example's clipped counts, or None if it has none for this layout."""
+    if layout is None:
+        return None
+    if not isinstance(example, CountedMetrics):
+        return None
+    if not example.can_fill(layout):
+        return None
+    return clip_counts(example.count(layout), layout)
+
+
+def _sum_with_noise(
+    examples: Iterable[Contribution], privacy: EvaluationPrivacy, event: Gaussian, layout: CountLayout | None
+) -> tuple[npt.NDArray[np.float64], float]:
+    """Return ``sum_clipped`` with the noise of ``event``, and the standard deviation of that noise."""
+    sums_K = sum_clipped(examples, privacy, layout)
+    deviation = gaussian_noise.deviation(event.noise_multiplier, sensitivity(privacy, layout), len(sums_K))
+    # Noise is added on a grid, because the low bits of a floating-point sum could reveal its exact value.
+    gaussian_noise.to_grid(sums_K, deviation)
+    gaussian_noise.add_noise(sums_K, gaussian_noise.fresh_secret(), "evaluation")
+    gaussian_noise.from_grid(sums_K, deviation)
+    return sums_K, deviation
 
 
 def release_metrics(
@@ -177,11 +207,7 @@ def release_metrics(
         TaskFailed: the noisy counts show that too many examples lack all metrics.
     """
     bounds, norm = list_mean_bounds(privacy, layout), sensitivity(privacy, layout)
-    sums_K = sum_clipped(examples, privacy, layout)
-    deviation = gaussian_noise.deviation(event.noise_multiplier, norm, len(sums_K))
-    gaussian_noise.to_grid(sums_K, deviation)
-    gaussian_noise.add_noise(sums_K, gaussian_noise.fresh_secret(), "evaluation")
-    gaussian_noise.from_grid(sums_K, deviation)
+    sums_K, deviation = _sum_with_noise(examples, privacy, event, layout)
     head_2, means_3M, counts_K = np.split(sums_K, [2, 2 + 3 * len(bounds)])
     skipped, counted = head_2.tolist()
     if skipped > max(_SIGNIFICANT * deviation, _MAX_SKIPPED * (skipped + counted * norm)):

@@ -25,7 +25,8 @@ class WorkerTraceback(Exception):
 
 def redact_error(error: BaseException, **fields: Any) -> TaskFailed:
     """Log an error of task code in detail, and return a replacement that names only its kind."""
-    if (example := _find_example(error)) is not None:
+    example = _find_example(error)
+    if example is not None:
         fields["example"] = example
     if is_device_mismatch(error):
         fields["hint"] = MISMATCH_FIX

@@ -94,11 +94,15 @@ def require_budget(entries: Iterable[Entry], use: Use, limits: DatasetSettings) 
     unit = find_budget_unit([*earlier, use], limits)
     limits.require_unit(use, unit)
     before, events, after = compose_use(earlier, use, limits)
-    if events and limits.limited:
-        is_converted = (use.unit, unit) == ("person", "example")
-        label = "example, since the dataset also has releases that name no person" if is_converted else unit
-        alone, spent = (compute_privacy_loss(part, limits.delta).epsilon for part in (events, before))
-        limits.require(use, alone=alone, before=spent, after=after.epsilon, unit=label)
+    if not events:
+        return after
+    if not limits.limited:
+        return after
+    label: str = unit
+    if (use.unit, unit) == ("person", "example"):
+        label = "example, since the dataset also has releases that name no person"
+    alone, spent = (compute_privacy_loss(part, limits.delta).epsilon for part in (events, before))
+    limits.require(use, alone=alone, before=spent, after=after.epsilon, unit=label)
     return after
 
 
@@ -154,8 +158,15 @@ class Share:
 
 def require_share(entries: Iterable[Entry], use: Use, limits: DatasetSettings, share: Share | None) -> None:
     """Check a use against its study's share. Raises like ``require_budget``."""
-    if share is not None and use.events and limits.counts(use) and not _is_exact_metrics(use):
-        share.require(compute_share_spent([*list_uses(entries, use.dataset), use], limits, share))
+    if share is None:
+        return
+    if not use.events:
+        return
+    if not limits.counts(use):
+        return
+    if _is_exact_metrics(use):  # no ε covers them; require_budget decides whether they may leave
+        return
+    share.require(compute_share_spent([*list_uses(entries, use.dataset), use], limits, share))
 
 
 def compute_share_spent(uses: Sequence[Use], limits: DatasetSettings, share: Share) -> float:

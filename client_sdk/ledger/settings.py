@@ -94,17 +94,25 @@ class DatasetSettings(Settings):
             return
         if not math.isfinite(alone):
             raise BudgetExhausted(f"dataset {use.dataset} has a privacy budget, but {_UNNOISED[use.purpose]}")
-        if self.max_epsilon_per_round is not None and alone > self.max_epsilon_per_round:
+        per_round = self.max_epsilon_per_round
+        if per_round is None:
+            per_round = math.inf
+        if alone > per_round:
             raise BudgetExhausted(
                 f"dataset {use.dataset}: the round costs ε = {alone:.2f} at δ = {self.delta:g} per {unit}, but the "
-                f"site's policy allows {self.max_epsilon_per_round:.2f}"
+                f"site's policy allows {per_round:.2f}"
             )
-        if self.max_epsilon is not None and not after <= self.max_epsilon:
-            costs = f"round costs {after - before:.2f}" if math.isfinite(before) else "a past release had no noise"
-            raise BudgetExhausted(
-                f"the privacy budget of dataset {use.dataset} does not allow this: spent {before:.2f} of "
-                f"{self.max_epsilon:.2f}, {costs} (ε at δ = {self.delta:g} per {unit})"
-            )
+        if self.max_epsilon is None:
+            return
+        if after <= self.max_epsilon:  # false for NaN, which is therefore refused
+            return
+        costs = "a past release had no noise"
+        if math.isfinite(before):
+            costs = f"round costs {after - before:.2f}"
+        raise BudgetExhausted(
+            f"the privacy budget of dataset {use.dataset} does not allow this: spent {before:.2f} of "
+            f"{self.max_epsilon:.2f}, {costs} (ε at δ = {self.delta:g} per {unit})"
+        )
 
 
 _UNNOISED = {  # error text for a release without noise, by ``Use.purpose``

@@ -89,9 +89,9 @@ class Witness:
         """
         while repeat not in self._confirmed:
             link = self._wait_for_link()
-            if link.gap and tolerates_gap:
-                return
             if link.gap:
+                if tolerates_gap:
+                    return
                 raise Corrupt(link.gap)
             if self._wait_for_receipt(link, self._post(link)):
                 if repeat is not None:

@@ -29,11 +29,13 @@ def check_assignment(
 ) -> PolicyRefusal | None:
     """Reload the policy and return its objection, or None if allowed. ``WorkRequest`` explains the arguments."""
     policy = load_policy(home)
-    secure = MODES[assignment.protection].hides_updates
-    if assignment.compression is not None and secure and (obstacle := find_secagg_obstacle(assignment.compression)):
-        return PolicyRefusal(SiteVeto.__name__, ": ".join(obstacle))
-    if assignment.shares_noise and trains and (refusal := _check_shared_step(home, policy, assignment)):
+    refusal = _check_compression(assignment)
+    if refusal:
         return refusal
+    if trains:
+        refusal = _check_shared_step(home, policy, assignment)
+        if refusal:
+            return refusal
     request = WorkRequest(
         task=assignment.task,
         code_sha256=task.code_sha256,
@@ -51,7 +53,8 @@ def check_assignment(
         dp_sgd=assignment.privacy is not None,
         keeps_optimizer_state=assignment.training.keep_optimizer_state,
     )
-    if refusal := check(policy, request):
+    refusal = check(policy, request)
+    if refusal:
         return refusal
     if trains:
         return _check_repeated_start(home, policy, assignment)
@@ -74,8 +77,22 @@ def _check_repeated_start(home: SiteHome, policy: Policy, assignment: Assignment
     return to_refusal(check_earlier_noise(site, read_model_uses(home, assignment.model_sha256, assignment.work.run)))
 
 
+def _check_compression(assignment: Assignment) -> PolicyRefusal | None:
+    """Refuse a codec that cannot be combined with secure aggregation."""
+    if not MODES[assignment.protection].hides_updates:
+        return None
+    if assignment.compression is None:
+        return None
+    obstacle = find_secagg_obstacle(assignment.compression)
+    if obstacle:
+        return PolicyRefusal(SiteVeto.__name__, ": ".join(obstacle))
+    return None
+
+
 def _check_shared_step(home: SiteHome, policy: Policy, assignment: Assignment) -> PolicyRefusal | None:
     """Check, before anything is charged, that a step with shared noise can only end in one masked sum."""
+    if not assignment.shares_noise:
+        return None
     training, privacy = assignment.training, assignment.privacy
     has_algorithm = assignment.algorithm is not None and assignment.algorithm.name != AutoTune.name
     has_other_route = has_algorithm or assignment.compression or assignment.split or assignment.staleness

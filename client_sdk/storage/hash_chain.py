@@ -89,7 +89,8 @@ class ChainedFile(Generic[T]):
             file.flush()
             if is_fsync_enabled():
                 sync_descriptor(file.fileno())
-            if (inode := os.fstat(file.fileno()).st_ino) != self._synced_inode:
+            inode = os.fstat(file.fileno()).st_ino
+            if inode != self._synced_inode:  # a new file survives a crash only once its folder is synced
                 sync_folder(self.path.parent)
                 self._synced_inode = inode
         self._add_entry(text, digest)

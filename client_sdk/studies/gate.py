@@ -121,11 +121,11 @@ class StudyGate:
             work, kinds = assignment.work, _list_kinds(assignment.work.phase)
             check = partial(find_excess, assignment=assignment, first_rounds=find_first_rounds(history, run))
             self._handle_excess(history, run, policy, _check_round(history, work, policy, plan, check))
-            if not plan.trains and list_evaluated_models(history) - {assignment.model_sha256}:
-                self._handle_excess(history, run, policy, "the evaluation of a second model")
-            count = count_results(history, kinds, Result(work.round, assignment.model_sha256))
-            if policy.approve_studies and kinds == UPDATES and count > count_results(history, kinds):
-                count += max(0, plan.rounds - work.round)  # ask at once if the remaining rounds will not fit
+            if not plan.trains:
+                other_models = list_evaluated_models(history) - {assignment.model_sha256}
+                if other_models:
+                    self._handle_excess(history, run, policy, "the evaluation of a second model")
+            count = _forecast_results(history, policy, plan, assignment)
             self._limit_results(history, run, work.round, policy, kinds, count)
             self._resume(history, run, policy)
 
@@ -161,12 +161,19 @@ class StudyGate:
         """Check the code that is about to read the data. Other code than before makes a new version of the study."""
         policy = load(Policy, self._home.policy)
         with self._record.read() as histories:
-            if (history := histories.by_run.get(run)) is None or (latest := history.find_latest(run)) is None:
+            history = histories.by_run.get(run)
+            if history is None:
+                return
+            latest = history.find_latest(run)
+            if latest is None:
                 return
             if latest.code_sha256 != code_sha256:
                 version = history.proposals[-1].version + 1
                 self._record.append(latest.revise(code_sha256=code_sha256, version=version, unix_seconds=time.time()))
-            if (proposal := self._require_consent(history, run, policy)) and proposal.code_sha256 != code_sha256:
+            proposal = self._require_consent(history, run, policy)
+            if proposal is None:
+                return
+            if proposal.code_sha256 != code_sha256:
                 raise _await_approval(history, f"the code of study {history.id} has changed, so the study")
 
     def admit_session(self, session: SessionDescriptor) -> None:
@@ -364,20 +371,29 @@ class StudyGate:
         """Return the proposal whose terms apply. An approval stays in force while a later version waits."""
         consent = history.get_consent(needs_approval=policy.approve_studies)
         if consent in ("declined", "withdrawn"):
-            reason, verb = history.decisions[-1].reason, "declined" if consent == "declined" else "withdrawn from"
-            text = f"the site's administrator has {verb} study {history.id}{f': {reason}' if reason else ''}"
+            verb = {"declined": "declined", "withdrawn": "withdrawn from"}[consent]
+            text = f"the site's administrator has {verb} study {history.id}"
+            reason = history.decisions[-1].reason
+            if reason:
+                text += f": {reason}"
             raise _veto(Objection(f"study/{consent}", text))
         latest = history.find_latest(run)
-        if refusal := check_proposal(policy, latest):
+        refusal = check_proposal(policy, latest)
+        if refusal:
             raise refusal.error
         if not policy.approve_studies:
             return latest
-        if latest is None or not latest.request_json:
-            text = "this site approves each study, but the server has not sent its plan: upgrade the server"
-            raise _veto(Objection("study/undescribed", text, "approve_studies"))
+        text = "this site approves each study, but the server has not sent its plan: upgrade the server"
+        undescribed = Objection("study/undescribed", text, "approve_studies")
+        if latest is None:
+            raise _veto(undescribed)
+        if not latest.request_json:
+            raise _veto(undescribed)
         approved = history.find_approved(run)
+        if approved is None:
+            raise _await_approval(history, f"study {history.id}")
         # The submitter of a later version does not vouch for the approved one.
-        if approved is None or check_proposal(policy, approved):
+        if check_proposal(policy, approved):
             raise _await_approval(history, f"study {history.id}")
         return approved
 
@@ -460,10 +476,25 @@ def _check_round(history: History, work: Work, policy: Policy, plan: Plan, check
     return excess
 
 
+def _forecast_results(history: History, policy: Policy, plan: Plan, assignment: Assignment) -> int:
+    """Count a study's results with this assignment's. Under approval, a new update adds the remaining rounds."""
+    work, kinds = assignment.work, _list_kinds(assignment.work.phase)
+    count = count_results(history, kinds, Result(work.round, assignment.model_sha256))
+    if not policy.approve_studies:
+        return count
+    if kinds != UPDATES:
+        return count
+    if count > count_results(history, kinds):
+        count += max(0, plan.rounds - work.round)  # ask at once if the remaining rounds will not fit
+    return count
+
+
 def _require_open(history: History, run: str, policy: Policy) -> None:
     """Refuse work for a study that has ended or has not begun in time. Only a proposal can change that."""
     _require_fresh_signature(history, run, policy)
-    if not policy.binds_studies or not history.has_ended(run):
+    if not policy.binds_studies:
+        return
+    if not history.has_ended(run):
         return
     text = f"study {history.id} has ended at this site ({history.outcomes[run]})"
     fix = "submit a new study, or have a listed submitter extend or amend the run"

@@ -147,8 +147,13 @@ def _dump_fixed(plan: Plan) -> dict[str, Any]:
 
 def find_excess(plan: Plan, assignment: Assignment, first_rounds: int = 0) -> str:
     """Check an assignment against a plan, which had ``first_rounds`` rounds before any extension."""
-    first_rounds = first_rounds or plan.rounds
-    if excess := _find_extra_rounds(plan, assignment, first_rounds) or _find_extra_phase(plan, assignment):
+    if not first_rounds:
+        first_rounds = plan.rounds
+    excess = _find_extra_rounds(plan, assignment, first_rounds)
+    if excess:
+        return excess
+    excess = _find_extra_phase(plan, assignment)
+    if excess:
         return excess
     if assignment.protection not in list_modes(plan):
         return f"the protection {assignment.protection}"

@@ -95,7 +95,9 @@ class QueryPolicy:
 
     def _check_methods(self, query: Query) -> tuple[bool, str, str]:
         """Check the step's analysis, or all of them. The reason has the fix, because the analyst gets no hint."""
-        allowed = self.kinds if query.noise else self.exact_methods
+        allowed = self.exact_methods
+        if query.noise:
+            allowed = self.kinds
         asked = query.analyses
         if query.step is not None:
             asked = asked[query.step.analysis : query.step.analysis + 1]

@@ -122,12 +122,16 @@ def _read_plan(request: RunRequest) -> Plan:
 
 
 def _check_signers(chain: Sequence[SignedStatement], submitters: SubmitterRoster | None) -> str:
+    """Return why a statement is not signed by a submitter on the roster, or "" if all are."""
     for signed in chain:
         name = signed.statement.submitter
         if not signed.is_intact:
             return "the signature is invalid"
-        if submitters is None or name not in submitters.keys:
-            return f"the roster does not list {name} as a submitter"
+        unlisted = f"the roster does not list {name} as a submitter"
+        if submitters is None:
+            return unlisted
+        if name not in submitters.keys:
+            return unlisted
         if submitters.keys[name] != signed.key_sha256:
             return f"the roster lists another key for {name}"
     return ""

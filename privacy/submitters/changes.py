@@ -27,8 +27,10 @@ _LIMITS: Final = ("deadline_seconds", "round_seconds", "straggler_factor", "reco
 def list_unsigned_keys(signed: Plan, changes: Sequence[AmendRequest | ExtendRequest], plan: Plan) -> list[str]:
     """Return the keys in which ``plan`` differs from ``signed`` although none of ``changes`` asks for that."""
     expected, actual = _flatten_plan(signed), _flatten_plan(plan)
-    if signed.site_privacy is not None and signed.site_privacy.noise_multiplier is None:
-        _accept(expected, actual, "privacy.noise_multiplier")  # the server both calibrates and adds this noise
+    if signed.site_privacy is not None:
+        stated_noise = signed.site_privacy.noise_multiplier
+        if stated_noise is None:
+            _accept(expected, actual, "privacy.noise_multiplier")  # the server both calibrates and adds this noise
     for change in changes:
         if isinstance(change, ExtendRequest):
             _extend(expected, actual, change, signed)

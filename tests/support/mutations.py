@@ -369,7 +369,7 @@ MUTATIONS = {
     ),
     "chosen-public-ranges": Mutation("RoundDescriptor._validate_noise", "test_the_server_cannot_choose_public_ranges"),
     "clamped-to-public-ranges": Mutation(
-        "contribution.contribute",
+        "_require_clamping_allowed",
         "test_an_update_beyond_a_public_range_is_not_sent",
         "descriptor.has_public_ranges",
         "False",
@@ -1236,6 +1236,34 @@ MUTATIONS = {
     "outer-products-need-a-compiler": Mutation(
         "multiply_batched", "test_dp_sgd_needs_no_compiler_for_a_head_with_one_output", "left.shape[-1] == 1", "False"
     ),
+    "no-approval": Mutation(
+        "StudyGate._require_consent",
+        "test_nothing_is_admitted_or_sent_before_approval",
+        "history.find_approved(run)",
+        "latest",
+    ),
+    "budget-per-charge": Mutation(
+        "DatasetSettings.require",
+        "test_the_budget_is_of_all_runs_together_and_each_dataset_has_its_own",
+        "after <= self.max_epsilon",
+        "alone <= self.max_epsilon",
+    ),
+    "doubled-sample-rate": Mutation(
+        "PoissonSampler.draw", "test_sizes_have_the_mean_and_the_variance_of_poisson_sampling", "2 ** 64", "2 ** 65"
+    ),
+    "too-few-honest-sites": Mutation("SumPolicy._check_size", "test_masked_sums_against_the_policy_get_no_key"),
+    "no-committee-masks": Mutation(
+        "contribution.contribute", "test_each_upload_of_an_update_has_fresh_masks", "stream.words(words.size)", "0"
+    ),
+    "no-metric-noise": Mutation(
+        "evaluation._sum_with_noise",
+        "test_count_and_clipped_sums_have_the_charged_noise",
+        "gaussian_noise.add_noise(",
+        "(lambda *_: None)(",
+    ),
+    "error-text-sent": Mutation(
+        "redact_error", "test_why_it_ended_is_for_the_site_s_log_alone", "type(error).__name__", "repr(error)"
+    ),
 }
 
 
@@ -1275,8 +1303,8 @@ def find_test(root, mutation):
     return f"{path.relative_to(root)}::{mutation.test}"
 
 
-def mutate(root, mutation):
-    """Return the path of the file that a mutation changes, and its text with the fault."""
+def find_function(root, mutation):
+    """Return the path of the file that a mutation changes, its syntax tree, and the function in that tree."""
     *_, owner, name = ("", *mutation.function.split("."))
     found = []
     for path, text in _read_files(root, tests=False).items():
@@ -1285,7 +1313,12 @@ def mutate(root, mutation):
             for dotted, node in _list_functions(module, f".{path.stem}"):
                 if dotted.endswith(f".{mutation.function}"):
                     found.append((path, module, node))
-    path, module, node = _require_one(found, mutation.function)
+    return _require_one(found, mutation.function)
+
+
+def mutate(root, mutation):
+    """Return the path of the file that a mutation changes, and its text with the fault."""
+    path, module, node = find_function(root, mutation)
     body = ast.unparse(node.body)
     if mutation.old not in body:
         raise Outdated(f"{mutation.function} has no {mutation.old!r}: correct it in tests/support/mutations.py")

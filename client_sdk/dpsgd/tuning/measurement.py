@@ -47,7 +47,8 @@ def measure(
 
     The noise and the sampling rate are those of ``terms.measurement``, which was charged to the ledger.
     """
-    if (event := terms.measurement) is None:
+    event = terms.measurement
+    if event is None:
         raise AssertionError("this round was not charged for a measurement")
     sum_S = sum_statistics(summer, terms, structure, centred)
     noisy_S = GaussianNoise().add(sum_S, deviation(event.noise_multiplier, 1.0, len(sum_S)), step=0, name=_SUM)

@@ -65,7 +65,9 @@ def contribute(
     """
     site = site_id(signer.public_key().public_bytes_raw())
     candidates = range(len(descriptor.candidates))
-    accepted = [index for index in candidates if allowed is None or index in allowed]
+    if allowed is None:
+        allowed = candidates
+    accepted = [index for index in candidates if index in allowed]
     if len(accepted) < NUM_MEMBERS:
         raise PolicyRefused(f"only {len(accepted)} committee candidates are allowed, but a committee has {NUM_MEMBERS}")
     discount = descriptor.discount(site)
@@ -81,13 +83,18 @@ def contribute(
         out.write(words.data)
         digest.update(words.data)
         num_saturated += saturated
-    if num_saturated and descriptor.has_public_ranges:
+    if num_saturated:
+        _require_clamping_allowed(descriptor)
+    return Contribution(create_header(descriptor, signer, digest.digest(), seeds, accepted, limits), num_saturated)
+
+
+def _require_clamping_allowed(descriptor: RoundDescriptor) -> None:
+    if descriptor.has_public_ranges:
         # Nothing bounds the number of sites that exceed such ranges, and clamped values would hide no other update.
         raise InvalidUpdate(
             "values of the update exceed the range that follows from the noise of DP-SGD",
             hint="check that only the optimizer changes the model's parameters",
         )
-    return Contribution(create_header(descriptor, signer, digest.digest(), seeds, accepted, limits), num_saturated)
 
 
 def _encode(

@@ -156,8 +156,13 @@ class CommitteeJob:
     def require_limits(self, dropped: Collection[int] = (), unranged: Collection[int] = ()) -> None:
         """Check the limits of every admitted upload, or raise ``TooFewUpdates``. See ``count_inputs``."""
         inputs = self.count_inputs(dropped, unranged)
-        for header in (header for index, header in enumerate(self.headers) if index not in dropped):
-            if header.limits is not None and (violation := header.limits.find_violation(inputs)):
+        for index, header in enumerate(self.headers):
+            if index in dropped:
+                continue
+            if header.limits is None:
+                continue
+            violation = header.limits.find_violation(inputs)
+            if violation:
                 raise TooFewUpdates(f"the limits of site {header.site.hex()} forbid the result: {violation}")
 
     def describe_lock(self, admission: bytes) -> bytes:

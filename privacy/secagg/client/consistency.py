@@ -97,7 +97,14 @@ def require_agreement(
         SecureSumFailed: "bad-list", "bad-signature" or "too-few".
     """
     require_signed(messages, state.keys_by_site)
-    if wrong := [message.sender for message in messages if message.body != digest or message.sender not in among]:
+    wrong = []
+    for message in messages:
+        if message.body != digest:
+            wrong.append(message.sender)
+            continue
+        if message.sender not in among:
+            wrong.append(message.sender)
+    if wrong:
         raise abort(
             AbortCode.BAD_LIST,
             "other sites confirmed different secure aggregation participants or messages than this site received",

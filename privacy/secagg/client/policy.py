@@ -255,8 +255,11 @@ class SumPolicy:
         else:
             return
         objection, needed = self._object("sum/size", limit, reason), max(fewest, self.count_needed(c))
-        if n >= needed or needed > DEFAULT_MIN_SITES:  # by itself, a server meets only the strict defaults
-            objection = replace(objection, fix=f"set secure.min_sites and cohort.minimum to {needed} in the plan")
+        fix = f"set secure.min_sites and cohort.minimum to {needed} in the plan"
+        if n >= needed:  # waiting for more sites would not help
+            objection = replace(objection, fix=fix)
+        if needed > DEFAULT_MIN_SITES:  # by itself, a server meets only the strict defaults
+            objection = replace(objection, fix=fix)
         yield _await_sites(objection, session, needed)
 
     def _object(self, rule: str, limit: str, reason: str) -> Objection:

@@ -170,6 +170,16 @@ def test_staleness_weights_scale_the_updates():
     np.testing.assert_array_equal(case.compute(), case.expected())
 
 
+def test_each_upload_of_an_update_has_fresh_masks():
+    case, uploads = Round(), []
+    for _ in range(100):
+        out = io.BytesIO()
+        contribute(case.descriptor, lambda start, n: np.zeros(n, np.float32), case.local.signers[0], None, out)
+        uploads.append(np.unpackbits(np.frombuffer(out.getvalue(), np.uint8)))
+    # Every bit is uniform. The tolerance is eight standard errors.
+    np.testing.assert_allclose(np.mean(uploads, axis=0), 0.5, atol=0.4)
+
+
 def test_a_site_counts_its_saturated_values_and_refuses_invalid_ones():
     case, values, out = Round(), np.zeros(70, np.float32), io.BytesIO()
 

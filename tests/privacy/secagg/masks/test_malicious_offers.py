@@ -147,7 +147,7 @@ def test_a_session_without_me_is_refused() -> None:
         ({"roster_digest": bytes(32)}, "another roster"),
     ],
 )
-def test_sessions_against_the_policy_get_no_key(changes: dict[str, Any], words: str) -> None:
+def test_masked_sums_against_the_policy_get_no_key(changes: dict[str, Any], words: str) -> None:
     site = joined(session(TEN, **changes))
     assert not site.sent
     assert site.refusal is not None
