@@ -183,7 +183,7 @@ def test_table_is_registered(guide, installed):
 
 def test_watch_writes_a_tensorboard_log(installed, finished):
     operator, run = finished
-    command = shlex.split(read_first_block("tracking").replace("3fa9", run.id[:4]))
+    command = shlex.split(read_first_block("tracking").replace("study", run.id[:4]))
     installed.for_guide("tracking").run(*command, "--operator", operator)
     assert list(Path("logs", f"toy-{run.id}").iterdir())
 
