@@ -71,7 +71,7 @@ API = {
     "foedus.server.api.client": "Client",
     "foedus.server.api.results": (
         "RunSummary Run AmendedRun Round Participation SiteShare SiteCode Notice Event FetchedModel Deletion "
-        "Member RunReview SiteReview AuditEntry QuerySummary QueryResult QuerySite"
+        "RunVerdict Member RunReview SiteReview AuditEntry QuerySummary QueryResult QuerySite"
     ),
     "foedus.server.api.trackers.points": "Tracker",
     "foedus.privacy.analytics.answer": "Answers Answer Estimate",

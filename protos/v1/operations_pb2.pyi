@@ -113,10 +113,12 @@ class SummariseRunsRequest(_message.Message):
     def __init__(self, runs: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RunRequest(_message.Message):
-    __slots__ = ("run",)
+    __slots__ = ("run", "compared_only")
     RUN_FIELD_NUMBER: _ClassVar[int]
+    COMPARED_ONLY_FIELD_NUMBER: _ClassVar[int]
     run: str
-    def __init__(self, run: _Optional[str] = ...) -> None: ...
+    compared_only: bool
+    def __init__(self, run: _Optional[str] = ..., compared_only: bool = ...) -> None: ...
 
 class Run(_message.Message):
     __slots__ = ("id", "name", "state", "reason", "plan_json", "created_unix_seconds", "round", "initial_sha256", "last_sha256", "best_sha256", "rounds", "notices", "calibrated_rounds", "privacy_reports", "site_statuses", "lineage_json", "submitter", "best_value", "statement_sha256", "labels_json", "code_json", "base_state")

@@ -193,15 +193,18 @@ async def submit(
         return await upload_submission(stub, plan, path, tabular_json=tabular_json)
 
 
-async def show(stub: operations_pb2_grpc.OperationsStub, run: str) -> operations_pb2.Run:
+async def show(
+    stub: operations_pb2_grpc.OperationsStub, run: str, *, compared_only: bool = False
+) -> operations_pb2.Run:
     """Return a run with its rounds, which are at least as recent as the run's state.
 
     Args:
         stub: A connection from ``operations``.
         run: The run's id, or a unique prefix of it.
+        compared_only: Ask only for the rounds that the verdict compares. An older server sends all.
     """
     result: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=run))
-    async for message in stub.ListRounds(operations_pb2.RunRequest(run=result.id)):
+    async for message in stub.ListRounds(operations_pb2.RunRequest(run=result.id, compared_only=compared_only)):
         if result.rounds and result.rounds[-1].number == message.number:
             result.rounds[-1].MergeFrom(message)
         else:

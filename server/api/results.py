@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from ...core.frames import add_metrics, make_frame
 from ...errors import Objection
+from .verdict import RunVerdict, decide_verdict
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -253,6 +254,11 @@ class Run(RunSummary):
         evaluated = [round for round in self.rounds if round.evaluation_metrics]
         return evaluated[-1].evaluation_metrics if evaluated else {}
 
+    @property
+    def verdict(self) -> RunVerdict | None:
+        """The result, the sites that took part and the ε spent. None until the run has ended."""
+        return decide_verdict(self._describe())
+
     def curve(self, metric: str) -> list[tuple[int, float]]:
         """Return a (round, value) pair for each round that reports the evaluation metric."""
         return [(r.number, r.evaluation_metrics[metric]) for r in self.rounds if metric in r.evaluation_metrics]
@@ -296,6 +302,11 @@ class Run(RunSummary):
 
     def to_json(self) -> dict[str, Any]:
         """Return the object that ``foedus run show --json`` prints."""
+        described = self._describe()
+        verdict = decide_verdict(described)
+        return described | {"verdict": verdict and verdict.to_json()}
+
+    def _describe(self) -> dict[str, Any]:
         return self.summarise() | {
             "plan": self.plan,
             "calibrated_rounds": self.calibrated_rounds,

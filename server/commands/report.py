@@ -12,10 +12,12 @@ from ...core.counts.labels import describe_pooling
 from ...core.output import format_metrics, format_parameters, rank_metrics
 from ...web.axes import fit_axis
 from ...web.templates import make_environment
+from ..api.verdict import decide_verdict
 from ..dashboard import pages
 from ..dashboard.pages.budgets import find_largest, list_spending
 from ..dashboard.pages.personal import compare_latest
 from ..dashboard.pages.scores import FAINTEST, FULL_SHADE, Cell, Row, is_unselected, plot_weights, score_map
+from ..dashboard.pages.settings import hide_internals, list_settings
 from ..monitoring.refusals import group_sites
 
 __all__ = ["FAINTEST", "FULL_SHADE", "Cell", "Row", "render", "score_map"]
@@ -67,6 +69,9 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
     return environment.get_template("report.html").render(
         run=run,
         preface=preface,
+        verdict=decide_verdict(run),
+        settings=list_settings(plan),
+        written_plan=hide_internals(plan),
         outcome=_describe_outcome(run, evaluation.get(metric, ())),
         seconds=max(finished) - rounds[0]["started"] if finished else None,
         account=next((round["account"] for round in reversed(rounds) if round.get("account")), None),

@@ -193,8 +193,8 @@ def show(id: str, operator: Path, as_json: bool) -> None:
 def watch(id: str, trackers: list[Tracker], operator: Path, as_json: bool) -> None:
     """Follow a run until it ends.
 
-    A terminal shows a progress bar, the time left and the sites' states. A pipe gets one line per event, or with --json
-    one object per line. Exits with 0 if the run finished. A failed export only prints a warning.
+    Prints one line per round, any problems, and a verdict. A terminal also shows a progress bar and the sites' states.
+    --json prints every event. Exits with 0 if the run finished, whatever its verdict. A failed export only warns.
     """
     follow(operator, open_client(operator).resolve(id), as_json, trackers)
 

@@ -31,10 +31,6 @@ POLL_SECONDS = 1.0
 TIMED_ROUNDS = 10  # recent rounds from which the time left is estimated
 MAX_SITE_ROWS = 12
 BAR_WIDTH = 30
-# Events that the live view shows, so that they need no line of their own unless they carry a detail.
-ROUTINE_EVENTS = frozenset(
-    {"round_closed", "update_accepted", "model_trained", "model_adopted", "site_ready", "run_running"}
-)
 STATE_STYLES = {"done": "green", "waiting": "dim", "late": "yellow", "offline": "yellow", "absent": "yellow"} | {
     "rejected": "red",
     "refused": "red",
@@ -51,6 +47,7 @@ class RunView:
         starts: The numbers and start times of recent rounds.
         metrics: The latest evaluation metrics.
         label: Their label, which names the averages over sites.
+        is_printed: Whether a line above the view has these metrics.
     """
 
     run: RunSummary | None = None
@@ -58,12 +55,14 @@ class RunView:
     starts: deque[tuple[int, float]] = field(default_factory=lambda: deque(maxlen=TIMED_ROUNDS + 1))
     metrics: Mapping[str, float] = field(default_factory=dict)
     label: str = ""
+    is_printed: bool = False
 
     def update(self, event: Event) -> None:
         """Apply an event."""
         self.run = event.run
         if event.name == "round_evaluated" and event.metrics:
             self.metrics, self.label = event.metrics, event.detail
+            self.is_printed = True
 
     def note_start(self, round: int, started: float) -> None:
         """Record the start time of a round."""
@@ -93,26 +92,16 @@ class RunView:
         done = int(bool(self.metrics)) if run.only_evaluates else run.round
         bar = Table.grid(padding=(0, 2))
         width = min(BAR_WIDTH, options.max_width // 3)
-        bar.add_row(ProgressBar(total, done, width, complete_style="cyan"), _line(", ".join(counts)))
+        bar.add_row(
+            ProgressBar(total, done, width, complete_style="cyan", finished_style="cyan"), _line(", ".join(counts))
+        )
         yield bar
-        if self.metrics:
+        if self.metrics and not self.is_printed:
             shown = format_metrics(self.metrics, run.plan["evaluation"]["metric"])
             yield _line(f"evaluation: {shown}" + (f" ({self.label})" if self.label else ""), max_lines=2)
         if self.progress is not None and self.progress.round.number and not run.ended:
             yield _line(_describe_phase(self.progress))
             yield from _render_sites(self.progress, max(1, min(MAX_SITE_ROWS, console.height - 10)))
-
-
-def needs_line(event: Event) -> bool:
-    """Return whether an event is printed above the live view."""
-    if event.name in ("round_committed", "round_evaluated"):
-        is_evaluated = event.run.plan["evaluation"]["every"] == 1
-        return bool(event.detail or (event.metrics and (event.name == "round_evaluated" or not is_evaluated)))
-    if event.name == "watch_began":  # the live view shortens a long reason
-        return event.run.ended and bool(event.run.reason)
-    if event.name in ("round_opened", "committee_started"):  # their details only list the participants
-        return False
-    return event.name not in ROUTINE_EVENTS or bool(event.detail)
 
 
 def format_duration(seconds: float) -> str:
@@ -131,7 +120,7 @@ def show_live(operator: Path, id: str) -> Iterator[tuple[RunView, Console]]:
     view, console = RunView(), Console(highlight=False, markup=False, emoji=False)
     polling = BackgroundCall(_poll(operator, id, view))
     try:
-        with Live(view, console=console, refresh_per_second=2):
+        with Live(view, console=console, refresh_per_second=2, transient=True):
             yield view, console
     finally:
         polling.cancel()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -12,17 +13,19 @@ from ...plan import AGREEMENT
 from ..api.messages import read_event, read_run, read_summary
 from ..api.privacy import describe_privacy as describe_privacy
 from ..api.privacy import read_guarantees as read_guarantees
-from ..api.results import Event, Round, Run
+from ..api.results import Event, Notice, Round, Run
 from ..api.results import describe_notices as describe_notices
 from ..dashboard.pages.personal import Comparison, compare_latest
 from ..monitoring.notice_sources.weights import EXPLANATION, relate_weights
 from ..monitoring.refusals import REPEATED, group_sites
+from .run_summary import format_summary
 
 if TYPE_CHECKING:
     from ...protos.v1 import operations_pb2
 
 MAX_SHOWN_CLASSES = 10
 MAX_PLOTTED_ROUNDS = 60
+VERDICT_WIDTH = 100
 BARS = "▁▂▃▄▅▆▇█"
 
 
@@ -38,11 +41,13 @@ def format_run(run: Run | operations_pb2.Run) -> str:
         *_format_models(found, gossip=gossip),
         *([f"parameters {format_parameters(parameters)}"] if parameters else []),
         *([f"privacy {found.privacy}"] if found.privacy else []),
-        *map(format_notice, describe_notices(found.notices)),
+        "",
+        format_summary(found),
+        *map(format_notice, describe_notices(filter(is_prominent, found.notices))),
         "",
     ]
     if found.only_evaluates:
-        return "\n".join([*lines, *format_evaluation(found)])
+        return "\n".join([*lines, *format_evaluation(found), *_format_ending(found)])
     lines += [
         table(
             (
@@ -78,10 +83,34 @@ def format_run(run: Run | operations_pb2.Run) -> str:
         lines += _format_weights(found)
     if comparison := compare_latest(found.to_json()):
         lines += ["", _format_comparison(comparison)]
-    reported = [metrics for r in found.rounds for metrics in (r.training_metrics, r.evaluation_metrics)]
-    if any(format_metrics(metrics, metric).endswith(" more)") for metrics in reported):
-        lines.append("\nFor all metrics, add --json or use 'foedus run report'.")
-    return "\n".join(lines)
+    return "\n".join([*lines, *_format_ending(found)])
+
+
+def format_verdict(run: Run, width: int = VERDICT_WIDTH) -> list[str]:
+    """Return the verdict's heading and its wrapped lines, or nothing if the run has not ended."""
+    verdict = run.verdict
+    if verdict is None:
+        return []
+    rows = {"Result": verdict.result, "Sites": verdict.participation, "Privacy": verdict.privacy}
+    lines = [f"run {run.state}: {verdict.label}"]
+    for name, text in rows.items():
+        label = f"  {name:9}"
+        lines += textwrap.wrap(
+            escape(text), width, initial_indent=label, subsequent_indent=" " * len(label), break_on_hyphens=False
+        )
+    return lines
+
+
+def is_prominent(notice: Notice) -> bool:
+    """Return whether ``show`` and ``watch`` print a notice: a warning, or an operator's change to the plan."""
+    return notice.level == "warning" or notice.code.startswith(("amended_", "extended_after_"))
+
+
+def _format_ending(run: Run) -> list[str]:
+    lines = ["", "For all metrics and notes, add --json or use 'foedus run report'."]
+    if run.ended:
+        lines += ["", *format_verdict(run)]
+    return lines
 
 
 def _format_code(run: Run) -> str:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
-from dataclasses import replace
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import closing
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any
@@ -15,12 +15,14 @@ from typing import Any
 import click
 
 from ...core.output import echo, escape, print_warning
-from ..api.results import describe_notices
+from ...errors import FoedusError
+from ..api.results import Event, Run, RunSummary, describe_notices
 from ..api.trackers import CsvTracker, MlflowTracker, TensorBoardTracker, Tracker
-from ..monitoring.refusals import RefusalFilter
-from .run_format import format_event, format_notice
+from .run_format import VERDICT_WIDTH, format_verdict
+from .run_lines import WatchLines
 from .server import open_client
 
+COLOURS = {"good": "green", "warn": "yellow", "bad": "red"}
 # Unless the user sets them: no usage reports, nothing on standard output, and a prompt error from a dead server.
 MLFLOW_DEFAULTS = {
     "MLFLOW_DISABLE_TELEMETRY": "true",
@@ -56,44 +58,99 @@ def tracker_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def follow(operator: Path, id: str, as_json: bool, trackers: Sequence[Tracker] = ()) -> None:
-    """Show a run until it ends: live on a terminal, and otherwise as one line per event.
+    """Show a run until it ends, and then its verdict. Only ``as_json`` prints every event and notice.
 
     Raises:
         RoundFailed: The run failed or was stopped.
         ConnectionFailed: The server stopped, and no standby took over.
     """
-    from ..api.client import RECONNECT_SECONDS, raise_if_failed
-    from ..api.credentials import OperatorHome
+    from ..api.client import raise_if_failed
 
-    shown: set[str] = set()
-    refusals = RefusalFilter()
-    with ExitStack() as stack:
-        view, print_line, warn = None, echo, print_warning
-        if not as_json and sys.stdout.isatty() and os.environ.get("TERM") != "dumb":
-            from .run_display import needs_line, show_live
-
-            view, console = stack.enter_context(show_live(operator, id))
-            print_line, warn = partial(_print_above, console, ""), partial(_print_above, console, "warning: ")
-        seconds = RECONNECT_SECONDS if OperatorHome(operator).other_addresses.exists() else 0
-        events = open_client(operator).watch(id, trackers=trackers, reconnect_seconds=seconds, warn=warn)
-        for event in stack.enter_context(closing(events)):
-            last = event.run
-            notices = describe_notices(notice for notice in last.notices if notice.code not in shown)
-            shown.update(notice.code for notice in last.notices)
-            if as_json:
-                echo(json.dumps(event.to_json() | {"notices": notices}))
-                continue
-            if view is not None:
-                view.update(event)
-            detail = refusals.shorten(event.name, event.site, event.detail)
-            lines = [format_notice(notice) for notice in notices]
-            if event.name != "notice_recorded" and detail is not None and (view is None or needs_line(event)):
-                # The line that says how the run has ended comes last.
-                lines.insert(len(lines) if last.ended else 0, format_event(replace(event, detail=detail)))
-            for line in lines:
-                print_line(line)
+    if as_json:
+        with closing(_watch(operator, id, trackers, print_warning)) as events:
+            last = _print_json(operator, events)
+    elif _is_terminal():
+        last = _print_live(operator, id, trackers)
+        _print_verdict(operator, last)
+    else:
+        last = _print_plain(operator, id, trackers)
+        _print_verdict(operator, last)
     raise_if_failed(last)
 
 
-def _print_above(console: Any, prefix: str, text: str) -> None:
-    console.print(prefix + escape(text))
+def _is_terminal() -> bool:
+    return sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
+
+
+def _watch(
+    operator: Path, id: str, trackers: Sequence[Tracker], warn: Callable[[str], None]
+) -> Generator[Event, None, None]:
+    from ..api.client import RECONNECT_SECONDS
+    from ..api.credentials import OperatorHome
+
+    seconds = RECONNECT_SECONDS if OperatorHome(operator).other_addresses.exists() else 0
+    return open_client(operator).watch(id, trackers=trackers, reconnect_seconds=seconds, warn=warn)
+
+
+def _print_json(operator: Path, events: Iterable[Event]) -> RunSummary:
+    shown: set[str] = set()
+    ended = None
+    for event in events:
+        notices = describe_notices(notice for notice in event.run.notices if notice.code not in shown)
+        shown.update(notice.code for notice in event.run.notices)
+        data = event.to_json() | {"notices": notices}
+        if event.run.ended:
+            ended = ended or _read_history(operator, event.run)
+            data["verdict"] = ended and ended.to_json()["verdict"]
+        echo(json.dumps(data))
+    return event.run
+
+
+def _print_plain(operator: Path, id: str, trackers: Sequence[Tracker]) -> RunSummary:
+    lines = WatchLines()
+    with closing(_watch(operator, id, trackers, print_warning)) as events:
+        for event in events:
+            for line in lines.format(event):
+                echo(line)
+    return event.run
+
+
+def _print_live(operator: Path, id: str, trackers: Sequence[Tracker]) -> RunSummary:
+    from .run_display import show_live
+
+    lines = WatchLines(is_live=True)
+    with show_live(operator, id) as (view, console):
+        with closing(_watch(operator, id, trackers, partial(_warn_above, console))) as events:
+            for event in events:
+                view.update(event)
+                for line in lines.format(event):
+                    console.print(line)
+    return event.run
+
+
+def _warn_above(console: Any, text: str) -> None:
+    console.print(f"warning: {escape(text)}")
+
+
+def _print_verdict(operator: Path, last: RunSummary) -> None:
+    if last.state == "finished" and last.reason:  # any other reason is part of the error
+        echo(escape(last.reason))
+    run = _read_history(operator, last)
+    if run is None or run.verdict is None:  # another operator may have extended it
+        echo(f"run {last.state}")
+        return
+    heading, *lines = format_verdict(run, min(VERDICT_WIDTH, shutil.get_terminal_size((VERDICT_WIDTH, 0)).columns))
+    colour = "red"
+    if run.state == "finished":
+        colour = COLOURS[run.verdict.tone]
+    click.secho(f"\n{heading}", fg=colour, bold=True, color=_is_terminal() and not os.environ.get("NO_COLOR"))
+    echo("\n".join(lines))
+
+
+def _read_history(operator: Path, last: RunSummary) -> Run | None:
+    """Read a run that has ended. A failure must not change the exit status."""
+    try:
+        return open_client(operator).show(last)
+    except FoedusError as error:
+        print_warning(f"the verdict could not be read ({error}); try 'foedus run show {last.id}'")
+        return None

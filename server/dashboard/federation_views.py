@@ -38,7 +38,9 @@ async def build_runs(source: Source, parameters: Parameters) -> Values:
     metric = parameters.get_text("metric") or await _choose_metric(source, progress)
     curves = await asyncio.gather(*(source.read_curves(one, metric) for one in progress))
     statuses = {id: describe_status(one) for id, one in known.items()}
-    return describe_runs(table, len(rows), compared, curves, metric, parameters) | {"statuses": statuses}
+    verdicts = {row.run.id: await source.read_verdict(row.run) for row in table.rows}
+    values = describe_runs(table, len(rows), compared, curves, metric, parameters)
+    return values | {"statuses": statuses, "verdicts": verdicts}
 
 
 def choose_compared(rows: Sequence[Row], table: Table, parameters: Parameters) -> list[Row]:

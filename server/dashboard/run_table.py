@@ -11,6 +11,7 @@ from typing import Any
 from ...core.metric_direction import infer_goal
 from ...protos.v1 import operations_pb2 as pb
 from ..api.privacy import PrivacyLoss, find_privacy_loss, read_guarantees, read_site_level
+from .pages.settings import hide_internals
 from .parameters import Parameters
 
 RUNS_PER_PAGE = 15
@@ -88,7 +89,7 @@ def find_differences(plans: Sequence[Mapping[str, Any]]) -> list[list[tuple[str,
 
     The keys of a table such as ``[aggregator]`` are compared only among the plans that have it with the same name.
     """
-    flattened = [dict(_flatten(plan)) for plan in plans]
+    flattened = [dict(_flatten(hide_internals(plan))) for plan in plans]
     sizes = Counter(entry for plan in flattened for entry in _list_groups(plan))
     values: dict[tuple[object, ...], Counter[str]] = defaultdict(Counter)
     for plan in flattened:

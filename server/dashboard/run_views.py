@@ -20,6 +20,7 @@ from . import charts
 from .pages import personal
 from .pages.budgets import find_largest, list_spending
 from .pages.scores import is_unselected, plot_weights, score_map
+from .pages.settings import list_settings
 from .parameters import Parameters
 from .source import Source
 from .status import describe_status
@@ -36,6 +37,7 @@ async def build_run(source: Source, id: str, tab: str, parameters: Parameters) -
     progress = await source.read_progress(id)
     plan = json.loads(progress.run.plan_json)
     shared = {"progress": progress, "run": progress.run, "plan": plan, "status": describe_status(progress)}
+    shared |= {"verdict": await source.read_verdict(progress.run), "settings": list_settings(plan)}
     return shared | {"tab": tab, "tabs": list(TABS)} | await TABS[tab](source, progress, plan, parameters)
 
 

@@ -13,7 +13,9 @@ from ...errors import AccessDenied, VersionMismatch
 from ...protos.status import from_rpc_error
 from ...protos.v1 import operations_pb2 as pb
 from ...protos.v1.operations_pb2_grpc import OperationsStub
+from ..api.messages import read_run
 from ..api.operator import show
+from ..api.verdict import RunVerdict
 from . import older_server
 from .run_table import LIVE
 
@@ -74,6 +76,16 @@ class Source:
         progress = await self.cache.get(("ended", run.id, run.state, run.round), 0, lambda: self.read_progress(run.id))
         self.older |= not progress.revision
         return progress
+
+    async def read_verdict(self, run: pb.Run) -> RunVerdict | None:
+        """Return the verdict on a run that has ended. Only its result is valid, because most rounds are not read."""
+        if run.state in LIVE:
+            return None
+
+        async def read() -> RunVerdict | None:
+            return read_run(await show(self.stub, run.id, compared_only=True)).verdict
+
+        return await self.cache.get(("verdict", run.id, run.state, run.round), 0, read)
 
     async def read_summaries(self, runs: Sequence[pb.Run]) -> dict[str, pb.Run]:
         """Return the summaries of the runs from ``ListRuns``, by id. An older server gives only the newest."""

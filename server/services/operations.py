@@ -128,7 +128,7 @@ class OperationsService(HistoryMethods):
         record = self._fed.runs.find_listed(request.run)
         run = views.run_to_pb(self._fed, record)
         whole = await map_to_whole_digests(self._fed, run.id, (run.last_sha256, run.best_sha256))
-        for message in views.rounds_to_pb(self._fed, record):
+        for message in views.rounds_to_pb(self._fed, record, compared_only=request.compared_only):
             message.model_sha256 = whole.get(message.model_sha256, message.model_sha256)
             yield message
 

@@ -13,6 +13,7 @@ from ...protos.assignments import PHASES
 from ...protos.features import AGREEMENT_RULE
 from ...protos.messages import SPLIT_WORKER, Phase
 from ...protos.v1 import operations_pb2
+from ..api.verdict import has_model_metrics
 from ..federation import Federation
 from ..monitoring.activity.shares import find_counting_round
 from ..monitoring.events import RunEvent
@@ -66,9 +67,12 @@ def map_site_statuses(fed: Federation, record: Run) -> dict[str, str]:
     return named | {site: one.status.value for site, one in fed.run_sites.all(record.id).items()}
 
 
-def rounds_to_pb(fed: Federation, record: Run) -> Iterator[operations_pb2.Round]:
+def rounds_to_pb(fed: Federation, record: Run, *, compared_only: bool = False) -> Iterator[operations_pb2.Round]:
     """Yield a run's rounds in order. A large round is split into several messages with the same number."""
-    for round in fed.rounds.all(record.id):
+    rounds = fed.rounds.all(record.id)
+    if compared_only:
+        rounds = _select_compared(record, rounds)
+    for round in rounds:
         parts = [part for phase in Phase for part in fed.participations.in_phase(record.id, round.number, phase)]
         first, *more = _split_participations(
             _participation_to_pb(part, find_counting_round(record.plan, round.number, part)) for part in parts
@@ -81,6 +85,14 @@ def rounds_to_pb(fed: Federation, record: Run) -> Iterator[operations_pb2.Round]
         yield message
         for group in more:
             yield operations_pb2.Round(number=round.number, participations=group)
+
+
+def _select_compared(record: Run, rounds: Iterable[Round]) -> list[Round]:
+    """Return the rounds on which the result of a run's verdict depends."""
+    evaluated = [round for round in rounds if has_model_metrics(round.evaluation_metrics)]
+    best = [round for round in evaluated if round.model_sha256 == record.best_sha256]
+    numbers = {round.number for round in (*evaluated[:1], *best[:1], *evaluated[-1:])}
+    return [round for round in evaluated if round.number in numbers]
 
 
 def find_common_model(models: Collection[str]) -> str:

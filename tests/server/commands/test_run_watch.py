@@ -131,18 +131,11 @@ def test_terminal_shows_progress_and_a_pipe_gets_lines(tmp_path):
             first = piped.stdout.readline()
             read_until("2/4 rounds")
             gate.touch()
-            shown = read_until(r"is finished\s+━+ +4/4 rounds[^\x1b]*\x1b\[\?25h")
-            assert "round evaluated  round 4  evaluation: auc=4" in shown
+            shown = read_until(r"(?s)\x1b\[\?25h.*no differential privacy")
+            assert "round 4/4  auc=4" in shown
+            assert "\x1b[32m" in shown.rpartition("\x1b[?25h")[2]  # the verdict is green
             assert "update accepted" not in shown
             assert process.wait() == 0
-            lines = [re.sub(r"^\S+ \S+Z  ", "", line) for line in [first.rstrip(), *piped.stdout.read().splitlines()]]
-    assert lines[0] == "watch began  running, 2 rounds done"
-    assert sorted(lines[-7:]) == [
-        "round closed  round 4",
-        "round committed  round 4  training: loss=0.5",
-        "round evaluated  round 4  evaluation: auc=4  averaged over sites",
-        "round opened  round 4  a, b",
-        "run finished",
-        "update accepted  round 4  a  training: loss=0.5",
-        "update accepted  round 4  b  training: loss=0.5",
-    ]
+            lines = [first.rstrip(), *piped.stdout.read().splitlines()]
+    assert lines[:5] == ["running, 2 rounds done", "round 3/4  auc=3", "round 4/4  auc=4", "", "run finished: improved"]
+    assert "better than the model of round 1: auc 1 → 4." in lines[5]

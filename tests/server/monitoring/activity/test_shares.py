@@ -42,7 +42,8 @@ async def test_all_views_include_a_site_that_was_never_asked(tmp_path):
         ("zoe", "expected", 0, 0, 0, 0.0),
     ]
     text = " ".join(format_run(shown).split())
-    assert text.endswith(
+    assert "2 of 4 took part: a, b. Never counted: eve, zoe." in text
+    assert text.partition(" For all metrics")[0].endswith(
         "a member 3 0 2 of 3 67% b member 3 0 3 of 3 100% eve member 3 3 0 of 3 0% zoe expected 0 0 0 of 3 0%"
     )
     report = " ".join(re.sub("<[^>]*>", " ", render(shown.to_json())).split())
@@ -107,10 +108,10 @@ async def test_the_closing_line_gives_the_reason(tmp_path):
         client = await asyncio.to_thread(foedus.connect, local.home.operator)
         await asyncio.to_thread(client.wait, run, warn=warnings.append)
         words = ["run", "watch", run, "--operator", str(local.home.operator)]
-        *notices, last = (await asyncio.to_thread(CliRunner().invoke, root, words)).stdout.splitlines()
+        lines = (await asyncio.to_thread(CliRunner().invoke, root, words)).stdout.splitlines()
     assert warnings == [f"run {run} finished: {reason}"]
-    assert notices
-    assert last.endswith(f"finished, 1 rounds done, {reason}")
+    assert lines[0].startswith("warning")
+    assert reason in lines
 
 
 def test_a_share_is_rounded_to_all_or_nothing_only_if_it_is():

@@ -1,0 +1,112 @@
+"""The gain between two evaluations of a run, and its noise. These functions are pure.
+
+Runs and rounds have the form that ``foedus run show --json`` prints.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from ...core.counts.labels import list_private_sites
+from ...core.metric_direction import POOLED_PREFIX, infer_goal
+
+Json = Mapping[str, Any]
+
+_MEDIAN_FACTOR = math.sqrt(math.pi / 2)  # the standard error of a median, relative to that of a mean
+
+
+@dataclass(frozen=True, slots=True)
+class Estimate:
+    """A metric's value, and the standard error of its privacy noise: 0 without noise, and infinite if unknown."""
+
+    value: float
+    error: float = 0.0
+
+    def __str__(self) -> str:
+        if 0 < self.error < math.inf:
+            return f"{self.value:.3g}±{self.error:.2g}"
+        return f"{self.value:.4g}"
+
+
+@dataclass(frozen=True, slots=True)
+class Threshold:
+    """The gain that counts, both in standard errors and as a share of the possible gain."""
+
+    num_errors: float
+    share: float
+
+    def is_met(self, before: Estimate, after: Estimate, sign: int) -> bool:
+        """Return whether ``after`` is better. ``sign`` is the result of ``find_sign``."""
+        possible = abs(before.value)
+        if sign > 0 and 0 <= before.value <= 1:
+            possible = 1 - before.value
+        noise = math.hypot(before.error, after.error)
+        return sign * (after.value - before.value) > max(self.num_errors * noise, self.share * possible)
+
+
+def find_sign(plan: Json, metric: str) -> int:
+    """Return 1 if a higher value is better, -1 if a lower one is, and 0 if the direction is unknown."""
+    goal = infer_goal(metric)
+    if metric == plan["evaluation"]["metric"]:
+        goal = plan["evaluation"].get("goal") or goal
+    return {"max": 1, "min": -1, None: 0}[goal]
+
+
+def read_estimate(run: Json, round: Json, metric: str) -> Estimate:
+    """Return a metric that a round has evaluated."""
+    value, pooled = round["evaluation_metrics"][metric], round.get("pooled") or {}
+    errors = pooled.get("standard_errors", {})
+    if metric in errors:
+        return Estimate(value, errors[metric])
+    if POOLED_PREFIX + metric in errors:
+        return Estimate(value, _MEDIAN_FACTOR * errors[POOLED_PREFIX + metric])
+    if run["plan"]["evaluation"].get("privacy"):
+        return Estimate(value, _estimate_planned_error(run, round, metric))
+    if list_private_sites(pooled):
+        return Estimate(value, math.inf)
+    return Estimate(value)
+
+
+def has_gain(run: Json, first: Json, later: Json, metric: str, threshold: Threshold) -> bool:
+    """Return whether a metric has improved between two rounds."""
+    if any(metric not in round["evaluation_metrics"] for round in (first, later)):
+        return False
+    sign = find_sign(run["plan"], metric)
+    if not threshold.is_met(read_estimate(run, first, metric), read_estimate(run, later, metric), sign):
+        return False
+    before, after = map_evaluators(first), map_evaluators(later)
+    if before.keys() == after.keys():
+        return True
+    # The loss of a site with hard examples looks like a gain, so most of the remaining sites must confirm it.
+    pairs = [(before[site]["metrics"], after[site]["metrics"]) for site in before.keys() & after.keys()]
+    gains = [sign * (new[metric] - old[metric]) for old, new in pairs if metric in old.keys() & new.keys()]
+    if not gains:  # masked
+        return True
+    return 2 * sum(gain > 0 for gain in gains) > len(gains)
+
+
+def map_evaluators(round: Json) -> dict[str, Json]:
+    """Return the accepted evaluations of a round by site. Gossip sites evaluate when they mix or merge."""
+    parts = (part for part in round["participations"] if part["phase"] in ("evaluate", "mix", "unite"))
+    return {part["site"]: part for part in parts if part["verdict"] == "accepted"}
+
+
+def _estimate_planned_error(run: Json, round: Json, metric: str) -> float:
+    """Return the error that ``[evaluation.privacy]`` gives an unmasked mean. The server does not store it."""
+    from ...plan import Evaluation
+    from ...privacy.evaluation import calibrate, compute_total_noise
+
+    plan = run["plan"]
+    evaluation = Evaluation.model_validate(plan["evaluation"])
+    counts = [part["num_examples"] for part in map_evaluators(round).values() if metric in part["metrics"]]
+    if evaluation.privacy is None or not sum(counts):
+        return math.inf
+    multiplier = calibrate(evaluation, run.get("calibrated_rounds") or plan["rounds"]).noise_multiplier
+    noise = compute_total_noise(evaluation.privacy.model_copy(update={"noise_multiplier": multiplier}))
+    error: float = noise.get(metric, math.inf) * math.sqrt(len(counts)) / sum(counts)
+    if plan["aggregator"]["name"] == "mean":
+        return error
+    return _MEDIAN_FACTOR * error

@@ -1,0 +1,341 @@
+"""The verdict on a run that has ended: its result, the sites that took part and the ε spent. These functions are pure.
+
+The result depends only on the first and the last evaluation, and on that of the best model.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from statistics import NormalDist
+from typing import Any
+
+from ...core.output import rank_metrics
+from ...core.parameters import STATISTICS
+from ...core.site_names import format_sites
+from .gain import Estimate, Json, Threshold, find_sign, has_gain, map_evaluators, read_estimate
+
+MAIN_THRESHOLD = Threshold(num_errors=2.0, share=0.01)  # for the last model's main metric
+FURTHER_SHARE = 0.1  # any other comparison is a second chance, and needs a larger gain
+FURTHER_RISK = 0.01  # the probability that noise alone passes one of a kind of second chances
+FURTHER_METRICS = ("accuracy", "auc")  # clipping can make a model overconfident, so that its loss rises while it learns
+DIVERGENCE = Threshold(num_errors=3.0, share=0.5)  # the first loss is less than half of the last
+CHANCE_AUC, WEAK_AUC = 0.5, 0.6
+
+# The label and the tone of each status.
+_STYLES = {
+    "improved": ("improved", "good"),
+    "evaluated": ("evaluated", "good"),
+    "best_only": ("use the best model", "warn"),
+    "inconclusive": ("no gain shown", "warn"),
+    "no_metrics": ("no metrics", "warn"),
+    "not_improved": ("no usable result", "bad"),
+    "diverged": ("diverged", "bad"),
+    "noise_only": ("noise only", "bad"),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunVerdict:
+    """The verdict on a run that has ended.
+
+    Attributes:
+        status: "improved", "best_only" (but not the last model), "evaluated" (the run does not train), "inconclusive",
+            "no_metrics", "not_improved", "diverged" or "noise_only".
+        result: The result in words.
+        round: The round of the model that was judged, or 0.
+        metrics: That model's main metrics.
+        baseline: The model with which it was compared: "initial", "before_training" (round 1 only estimated statistics,
+            but may have rescaled a new head), "first_evaluated" (already trained), or "" if there is none.
+        baseline_metrics: The baseline's values of ``metrics``.
+        sites: The sites whose updates counted or, without training, that evaluated.
+        participation: The sites in words, including those that missed rounds.
+        epsilon: The site-level ε, or else the sites' highest training ε. None if it is unknown or unbounded.
+        privacy: The ε spent in words. ``Run.privacy`` has the full statement.
+    """
+
+    status: str
+    result: str
+    round: int = 0
+    metrics: Mapping[str, float] = field(default_factory=dict)
+    baseline: str = ""
+    baseline_metrics: Mapping[str, float] = field(default_factory=dict)
+    sites: tuple[str, ...] = ()
+    participation: str = ""
+    epsilon: float | None = None
+    privacy: str = ""
+
+    @property
+    def usable(self) -> bool:
+        """True if the metrics show a gain, or if a run that only evaluates has metrics."""
+        return self.status in ("improved", "best_only", "evaluated")
+
+    @property
+    def label(self) -> str:
+        """The status in a few words."""
+        return _STYLES[self.status][0]
+
+    @property
+    def tone(self) -> str:
+        """The colour in which to show the status: "good", "warn" or "bad"."""
+        return _STYLES[self.status][1]
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the value of "verdict" in the output of ``--json``."""
+        return asdict(self) | {"sites": list(self.sites), "usable": self.usable}
+
+
+def decide_verdict(run: Json) -> RunVerdict | None:
+    """Return the verdict on the output of ``foedus run show --json`` of any release, or None before the run's end."""
+    if run["state"] not in ("finished", "failed", "stopped"):
+        return None
+    sites, participation = _describe_sites(run)
+    epsilon, privacy = _describe_epsilon(run)
+    return replace(_decide_result(run), sites=sites, participation=participation, epsilon=epsilon, privacy=privacy)
+
+
+def has_model_metrics(names: Iterable[str]) -> bool:
+    """Return whether a round evaluated its model. A gossip round also reports how far the models moved."""
+    return bool(_list_model_metrics(names))
+
+
+def _list_model_metrics(names: Iterable[str]) -> list[str]:
+    from ...core.metrics import CONSENSUS_DISTANCE  # it loads NumPy, which --help does not need
+
+    return [name for name in names if name != CONSENSUS_DISTANCE]
+
+
+def _decide_result(run: Json) -> RunVerdict:
+    evaluated = [round for round in run["rounds"] if has_model_metrics(round["evaluation_metrics"])]
+    if not evaluated:
+        return RunVerdict(status="no_metrics", result="No model was evaluated, so its quality is unknown.")
+    first, last = evaluated[0], evaluated[-1]
+    if not run["plan"]["rounds"]:
+        return _build(run, first, last, "evaluated", "The submitted model was evaluated")
+    baseline = _name_baseline(run, first)
+    if last["number"] >= run["round"]:
+        if _has_improved(run, first, last):
+            return _confirm(run, first, last, "improved", f"The last model is better than {baseline}")
+        if _beats_random_start(run, first, last):
+            return _build(run, last, last, "improved", "The last model's AUC is better than chance")
+    best = first
+    if run["best_sha256"]:
+        best = next((round for round in evaluated if round["model_sha256"] == run["best_sha256"]), first)
+    # The best value is the luckiest of all evaluations.
+    threshold = _correct_threshold(last["number"] // max(1, run["plan"]["evaluation"]["every"]))
+    if has_gain(run, first, best, run["plan"]["evaluation"]["metric"], threshold):
+        claim = f"The last model shows no gain, but that of round {best['number']} is better than {baseline}"
+        return _confirm(run, first, best, "best_only", claim)
+    return _build(run, first, last, *_explain_no_gain(run, first, last))
+
+
+def _has_improved(run: Json, first: Json, last: Json) -> bool:
+    main = _choose_metric(run, first)
+    if has_gain(run, first, last, main, MAIN_THRESHOLD):
+        return True
+    if main != "loss":
+        return False
+    threshold = _correct_threshold(len(FURTHER_METRICS))
+    return any(has_gain(run, first, last, metric, threshold) for metric in FURTHER_METRICS)
+
+
+def _correct_threshold(num_comparisons: int) -> Threshold:
+    """Return the threshold of a second chance, with Bonferroni's correction."""
+    return Threshold(NormalDist().inv_cdf(1 - FURTHER_RISK / max(1, num_comparisons)), FURTHER_SHARE)
+
+
+def _beats_random_start(run: Json, first: Json, last: Json) -> bool:
+    """Compare a tabular run with chance. It starts from random weights, and evaluates late or only once."""
+    if STATISTICS not in run["plan"]["training"].get("parameters", {}):
+        return False
+    if _has_diverged(run, first, last):
+        return False
+    return _beats_chance(run, last)
+
+
+def _beats_chance(run: Json, round: Json) -> bool:
+    if "auc" not in round["evaluation_metrics"]:
+        return False
+    return _correct_threshold(1).is_met(Estimate(CHANCE_AUC), read_estimate(run, round, "auc"), 1)
+
+
+def _confirm(run: Json, first: Json, later: Json, status: str, claim: str) -> RunVerdict:
+    """Accept a gain, unless the model may have learned only how frequent the classes are."""
+    is_weak = later["evaluation_metrics"].get("auc", 1.0) < WEAK_AUC
+    if is_weak and not _beats_chance(run, later):
+        return _build(run, first, later, "inconclusive", "The model's AUC is not clearly better than chance")
+    return _build(run, first, later, status, claim)
+
+
+def _has_diverged(run: Json, first: Json, last: Json) -> bool:
+    if _has_notice(run, "loss_diverged"):
+        return True
+    return has_gain(run, last, first, "loss", DIVERGENCE)
+
+
+def _explain_no_gain(run: Json, first: Json, last: Json) -> tuple[str, str]:
+    """Return the status and the claim of a run that has not improved."""
+    baseline, metric = _name_baseline(run, first), _choose_metric(run, first)
+    if _is_tuned(run) and _has_notice(run, "algorithm_alarm"):
+        return "noise_only", "The gradients were pure noise, and the model shows no gain"
+    if _has_diverged(run, first, last):
+        return "diverged", f"The loss has grown far above that of {baseline}"
+    if last["number"] < run["round"]:
+        return "no_metrics", f"The last model was not evaluated. The latest metrics are from round {last['number']}"
+    if first is last:
+        return "inconclusive", f"Only {baseline} was evaluated"
+    if not find_sign(run["plan"], metric):
+        return "inconclusive", f"The plan needs evaluation.goal for a comparison with {baseline}"
+    error = read_estimate(run, first, metric).error
+    if math.isinf(error):
+        return "inconclusive", f"Noise of unknown size prevents a comparison with {baseline}"
+    claim = f"The last model is not clearly better than {baseline}"
+    if error:
+        claim += ", given the noise of the evaluation"
+    if _classify_baseline(run, first) == "first_evaluated":  # it may have converged by then
+        return "inconclusive", claim
+    return "not_improved", claim
+
+
+def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunVerdict:
+    """Return a verdict that follows ``claim`` with the values of two evaluations, which may be the same."""
+    before, after = first["evaluation_metrics"], later["evaluation_metrics"]
+    kind = _classify_baseline(run, first)
+    wanted = dict.fromkeys((_choose_metric(run, later), *FURTHER_METRICS))
+    if status == "diverged":
+        wanted["loss"] = None
+    metrics = {name: after[name] for name in wanted if name in after}
+    baseline, compared = "", {}
+    if first is not later:
+        baseline, compared = kind, {name: before[name] for name in metrics if name in before}
+    values = []
+    for name in metrics:
+        text = str(read_estimate(run, later, name))
+        if name in compared:
+            text = f"{read_estimate(run, first, name)} → {text}"
+        values.append(f"{name} {text}")
+    sentences = [f"{claim}: {', '.join(values)}."]
+    if map_evaluators(first).keys() != map_evaluators(later).keys():
+        sentences.append("The two evaluations cover different sites.")
+    if kind == "first_evaluated":
+        sentences.append("The initial model was not evaluated.")
+    if status == "best_only":
+        sentences.append(f"Use 'foedus run fetch {run['id']} best'.")
+    return RunVerdict(
+        status=status,
+        result=" ".join(sentences),
+        round=later["number"],
+        metrics=metrics,
+        baseline=baseline,
+        baseline_metrics=compared,
+    )
+
+
+def _choose_metric(run: Json, round: Json) -> str:
+    """Return the plan's metric or, if the round lacks it, the first whose direction is known."""
+    planned: str = run["plan"]["evaluation"]["metric"]
+    if planned in round["evaluation_metrics"]:
+        return planned
+    names = rank_metrics(_list_model_metrics(round["evaluation_metrics"]))
+    return next((name for name in names if find_sign(run["plan"], name)), names[0])
+
+
+def _classify_baseline(run: Json, first: Json) -> str:
+    if not run["plan"]["rounds"]:
+        return "initial"
+    # The digest does not cover the sites' personal models.
+    if first["model_sha256"] == run["initial_sha256"] and not _has_notice(run, "personal_models"):
+        return "initial"
+    if first["number"] == 1 and _is_tuned(run):
+        return "before_training"
+    return "first_evaluated"
+
+
+def _name_baseline(run: Json, first: Json) -> str:
+    names = {"initial": "the initial model", "before_training": "the model before training"}
+    return names.get(_classify_baseline(run, first), f"the model of round {first['number']}")
+
+
+def _is_tuned(run: Json) -> bool:
+    return bool((run["plan"]["privacy"] or {}).get("tune") == "auto")
+
+
+def _has_notice(run: Json, code: str) -> bool:
+    return any(notice["code"] == code for notice in run.get("notices", ()))
+
+
+def _describe_sites(run: Json) -> tuple[tuple[str, ...], str]:
+    """Return the sites that took part, and a sentence that also names those that mostly did not."""
+    complete = [round for round in run["rounds"] if round["state"] in ("committed", "evaluated")]
+    counts = _count_rounds(run, complete)
+    sites = tuple(sorted(site for site, count in counts.items() if count))
+    if not sites:
+        return (), "No site's work counted."
+    sentences = [f"{len(sites)} of {len(counts)} took part: {format_sites(sites)}."]
+    rare = [site for site in sites if 2 * counts[site] < len(complete)]
+    if rare:
+        sentences.append(f"Counted in less than half of the rounds: {format_sites(rare)}.")
+    absent = counts.keys() - sites
+    if absent:
+        sentences.append(f"Never counted: {format_sites(absent)}.")
+    return sites, " ".join(sentences)
+
+
+def _count_rounds(run: Json, complete: Sequence[Json]) -> dict[str, int]:
+    counts = {one["site"]: one["num_counted"] for one in run.get("sites", ())}
+    phase = "train"
+    if not run["plan"]["rounds"]:
+        phase = "evaluate"
+    elif counts:  # the output of releases before 0.3.0 has none
+        return counts
+    for round in complete:
+        for part in round["participations"]:
+            is_counted = (part["phase"], part["verdict"]) == (phase, "accepted")
+            counts[part["site"]] = counts.get(part["site"], 0) + is_counted
+    return counts
+
+
+def _describe_epsilon(run: Json) -> tuple[float | None, str]:
+    epsilon, text = _describe_ledgers(run)
+    accounts = [round["account"] for round in run["rounds"] if round.get("account")]
+    if accounts:
+        epsilon = accounts[-1]["epsilon"]
+        text = f"ε = {epsilon:.4g} per site for the models (δ = {accounts[-1]['delta']:g}). {text}".strip()
+    if not text:
+        if run["privacy"]:
+            return None, "No ε has been reported."
+        return None, "The run used no differential privacy."
+    if run.get("earlier_runs"):
+        text += " The runs that produced the initial model add to this."
+    return epsilon, text
+
+
+def _describe_ledgers(run: Json) -> tuple[float | None, str]:
+    """Return the highest training ε that the sites have reported, and its description."""
+    by_site = run.get("privacy_by_site", {})
+    known = [one for one in by_site.values() if one]
+    if not known:
+        return None, ""
+    training = _find_highest(known, "training_epsilon")
+    parts = []
+    for records, epsilon in (("training", training), ("held-out", _find_highest(known, "held_out_epsilon"))):
+        if epsilon is None:
+            parts.append(f"no guarantee for {records} data")
+        else:
+            parts.append(f"ε = {epsilon:.4g} spent on {records} data")
+    units = " or ".join(sorted({one.get("unit", "example") for one in known}))
+    text = f"{', '.join(parts)} (per {units}, δ = {max(one['delta'] for one in known):g}, highest site)."
+    if any("colluders" in one for one in known):
+        text += " The noise is shared, so this relies on secure aggregation."
+    unknown = [site for site, one in by_site.items() if not one]
+    if unknown:
+        return None, f"{text} Not reported by {format_sites(unknown)}."
+    return training, text
+
+
+def _find_highest(guarantees: Sequence[Json], key: str) -> float | None:
+    values = [one[key] for one in guarantees]
+    if None in values:
+        return None
+    return float(max(values))

@@ -1,0 +1,144 @@
+"""The verdict on a run, and its display in the terminal, the report and the dashboard."""
+
+import asyncio
+import json
+
+import foedus
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from dashboards import open_dashboard
+from foedus.cli import root
+from foedus.core.metrics import CONSENSUS_DISTANCE
+from foedus.core.parameters import STATISTICS
+from foedus.plan import Plan
+from foedus.server.api.operator import show
+from foedus.server.api.verdict import decide_verdict
+from foedus.server.commands.report import render
+from foedus.server.dashboard.pages.settings import hide_internals, list_settings
+from histories import store_run
+from loopback import loopback, plan
+
+TUNED = Plan(name="toy", task="toy", rounds=6, privacy={"tune": "auto", "target_epsilon": 8})
+PLAIN = plan(evaluation={"every": 1})
+
+
+def make_round(number, metrics, error):
+    if not isinstance(metrics, dict):
+        metrics = {"loss": metrics}
+    part = {"verdict": "accepted", "num_examples": 50, "metrics": metrics}
+    return {
+        "number": number,
+        "state": "evaluated",
+        "model_sha256": str(number),
+        "evaluation_metrics": metrics,
+        "pooled": error and {"standard_errors": dict.fromkeys(metrics, error)},
+        "participations": [part | {"site": site, "phase": phase} for site in "ab" for phase in ("train", "evaluate")],
+    }
+
+
+def make_run(curve, settings=TUNED, error=None, **changes):
+    run = {"id": "3fa9", "state": "finished", "privacy": "", "initial_sha256": "0", "best_sha256": None}
+    rounds = [make_round(number, metrics, error) for number, metrics in enumerate(curve, 1)]
+    return run | {"plan": settings.model_dump(mode="json"), "round": len(rounds), "rounds": rounds} | changes
+
+
+@pytest.mark.parametrize(
+    ("status", "run"),
+    [
+        ("improved", make_run([0.7, 0.3], error=0.08)),
+        ("not_improved", make_run([0.7, 0.55], error=0.08)),
+        ("not_improved", make_run([0.6931, 0.6925])),
+        ("improved", make_run([{"loss": 0.7, "accuracy": 0.5}, {"loss": 1.9, "accuracy": 0.9}], error=0.03)),
+        ("inconclusive", make_run([{"loss": 0.7, "auc": 0.5}, {"loss": 0.3, "auc": 0.52}], error=0.03)),
+        ("diverged", make_run([0.7, 5.0], error=0.2)),
+        ("noise_only", make_run([0.7, 0.7], notices=[{"code": "algorithm_alarm"}])),
+        ("best_only", make_run([0.7, 0.2, 5.0], error=0.08, best_sha256="2")),
+        ("no_metrics", make_run([{}, {CONSENSUS_DISTANCE: 0.1}])),
+        ("no_metrics", make_run([0.7, 0.3, {}])),
+        ("inconclusive", make_run([{}, 0.3])),
+        ("inconclusive", make_run([0.3, 0.3], PLAIN)),
+        ("improved", make_run([{"rmse": 3}, {"rmse": 2}], PLAIN)),
+        ("inconclusive", make_run([{"x": 2}, {"x": 3}], plan(evaluation={"metric": "x"}))),
+        ("improved", make_run([{"x": 3}, {"x": 2}], plan(evaluation={"metric": "x", "goal": "min"}))),
+        ("evaluated", make_run([0.3], plan(rounds=0, evaluation={"every": 1}))),
+    ],
+)
+def test_status(status, run):
+    verdict = decide_verdict(run)
+    assert (verdict.status, verdict.sites) == (status, ("a", "b"))
+    assert (verdict.tone == "good") == (status in ("improved", "evaluated"))
+    assert decide_verdict(run | {"state": "running"}) is None
+
+
+def test_only_the_initial_model_is_called_so():
+    assert "than the initial model: loss 0.7 → 0.3" in decide_verdict(make_run([0.7, 0.3], initial_sha256="1")).result
+    assert "than the model before training" in decide_verdict(make_run([0.7, 0.3])).result
+    assert "than the model of round 2" in decide_verdict(make_run([{}, 0.7, 0.3])).result
+    assert "than the model of round 1" in decide_verdict(make_run([0.7, 0.3], PLAIN)).result
+
+
+def test_the_best_of_many_noisy_values_rarely_counts_as_a_gain():
+    curves = np.random.default_rng(0).normal(0.7, 0.08, (400, 30))
+    runs = (make_run(curve.tolist(), error=0.08, best_sha256=str(curve.argmin() + 1)) for curve in curves)
+    assert np.mean([decide_verdict(run).usable for run in runs]) < 0.05
+
+
+@pytest.mark.parametrize(("multiplier", "usable"), [(0.5, True), (20.0, False)])
+def test_noise_that_the_plan_adds_is_allowed_for(multiplier, usable):
+    settings = plan(evaluation={"privacy": {"bounds": {"loss": [0, 2]}, "noise_multiplier": multiplier}})
+    assert decide_verdict(make_run([0.7, 0.4], settings)).usable == usable
+
+
+def test_losing_the_hardest_site_is_no_gain():
+    run = make_run([0.7, 0.3])
+    run["rounds"][0]["participations"][1]["metrics"] = {"loss": 0.3}
+    del run["rounds"][1]["participations"][3]
+    assert decide_verdict(run).status == "not_improved"
+
+
+@pytest.mark.parametrize(("auc", "usable"), [(0.85, True), (0.55, False)])
+def test_a_tabular_run_is_compared_with_chance(auc, usable):
+    run = make_run([{}, {"auc": auc}], PLAIN, error=0.04)
+    run["plan"]["training"]["parameters"] = {STATISTICS: "query"}
+    assert decide_verdict(run).usable == usable
+
+
+def test_missing_and_unbounded_epsilons_are_not_understated():
+    report = {"training_epsilon": 3.0, "held_out_epsilon": None, "delta": 1e-5}
+    verdict = decide_verdict(make_run([0.7], privacy_by_site={"a": report, "b": None}))
+    assert verdict.epsilon is None
+    assert "ε = 3 spent on training data, no guarantee for held-out data" in verdict.privacy
+    assert "Not reported by b" in verdict.privacy
+
+
+def test_settings_omit_defaults_and_internals():
+    stored = TUNED.model_dump(mode="json")
+    assert Plan.model_validate(hide_internals(stored)).model_dump(mode="json") == stored
+    assert dict(list_settings(stored)) == {
+        "rounds": "6",
+        "privacy.target_epsilon": "8.0",
+        "privacy.tune": "auto",
+    }
+
+
+@pytest.mark.parametrize(("rounds", "tone"), [(90, "good"), (5, "warn")])  # the AUC is a hundredth of the round
+async def test_every_view_has_the_same_verdict(tmp_path, rounds, tone):
+    async with loopback(tmp_path) as local, open_dashboard(local.home.operator) as dashboard:
+        id = store_run(local, rounds, ["a", "b"], wanted=plan(rounds=rounds, evaluation={"metric": "auc"}))
+        run = await asyncio.to_thread(lambda: foedus.connect(local.home.operator).show(id))
+        assert [one.number for one in (await show(local.operator(), id, compared_only=True)).rounds] == [1, rounds]
+        for page in (render(run.to_json()), await dashboard.view("runs"), await dashboard.view(f"runs/{id}/overview")):
+            assert f'class="badge {tone}">finished: {run.verdict.label}' in page
+            assert "defaulted" not in page
+
+        async def invoke(*words):
+            arguments = ["run", *words, id, "--operator", str(local.home.operator)]
+            result = await asyncio.to_thread(CliRunner().invoke, root, arguments)
+            assert result.exit_code == 0
+            return " ".join(result.stdout.split())
+
+        assert run.verdict.result in await invoke("show")
+        assert run.verdict.result in await invoke("watch")
+        assert json.loads(await invoke("watch", "--json"))["verdict"] == run.verdict.to_json()
+        assert json.loads(await invoke("show", "--json"))["data"]["verdict"] == run.verdict.to_json()
