@@ -81,8 +81,11 @@ def test_four_strict_sites_get_a_model_and_metrics_at_the_first_attempt(tmp_path
 def test_more_sites_get_no_warning(num_sites):
     tasks = make_unequal_tasks(num_sites)
     with foedus.local_federation(tasks, policy=POLICY | {"approve_studies": False}) as federation:
-        run = settle(federation.client, federation.client.submit(README_PLAN, tasks["site-0"]), seconds=600)
-    assert (run.state, list_warnings(run)) == ("finished", [])
+        client = federation.client
+        run = client.submit(README_PLAN, tasks["site-0"])
+        until(lambda: client.status(run).state not in ("queued", "running"), seconds=280)
+        run = client.show(run)
+    assert (run.state, run.reason, list_warnings(run)) == ("finished", "", [])
 
 
 @pytest.mark.slow

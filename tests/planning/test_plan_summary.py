@@ -90,6 +90,6 @@ def test_an_extended_run_does_not_claim_its_target():
 
 
 def test_a_tabular_plan_states_its_total(tmp_path):
-    tabular = {"model": "logistic", "target": "ill", "labels": ["no", "yes"], "features": ["age"]}
+    tabular = {"model": "logistic", "target": "ill", "classes": ["no", "yes"], "features": ["age"]}
     output = check(tmp_path, {"name": "study", "tabular": tabular, "privacy": {"target_epsilon": 4}}, 5)
     assert "DP-SGD and evaluation together spend ε = 4" in output
