@@ -114,7 +114,7 @@ def _format_ending(run: Run) -> list[str]:
 
 
 def _format_code(run: Run) -> str:
-    """Return the table of the sites' code. Warnings name the library versions that differ."""
+    """Return the table of the sites' code. Notices name the library versions that differ."""
     rows = [
         (one.code_sha256[:12], f"{one.first_round} to {one.last_round or 'last'}", format_sites(one.sites))
         for one in run.code

@@ -27,7 +27,7 @@ async def test_the_dashboard_outlives_the_run_and_stops_with_the_demo(tmp_path):
         dashboard = Dashboard((await process.stderr.readline()).decode().strip())
         run = re.search(r"#/runs/(\w+)/overview", dashboard.link)[1]
         views = {tab: await dashboard.read(f"runs/{run}/{tab}") for tab in TABS}
-        assert re.search("finished .* Secure aggregation On .* Timeline of round 2", views["overview"])
+        assert re.search("finished: .* Secure aggregation On .* Timeline of round 2", views["overview"])
         assert "Hidden by secure aggregation: training metrics and each site's evaluation" in views["learning"]
         assert "cleveland 100% 2 2 0 0 0 Hidden by secure aggregation" in views["updates"]
         assert "va-long-beach connected" in await dashboard.read("sites")

@@ -83,9 +83,10 @@ def test_a_fix_at_two_of_three_sites_is_recorded_and_named(study):
         (["anna", "bert"], 3, None, new),
     ]
     assert described["code"][0]["libraries"]["numpy"] == np.__version__
-    for page in (format_run(shown), render(described)):
-        assert f"{old[:12]} at carl, {new[:12]} at anna, bert" in page
-        assert f"from {old[:12]} to {new[:12]} in round 3 at anna, bert" in page
+    assert f"{new[:12]} 3 to last anna, bert" in " ".join(format_run(shown).split())
+    page = render(described)
+    assert f"{old[:12]} at carl, {new[:12]} at anna, bert" in page
+    assert f"from {old[:12]} to {new[:12]} in round 3 at anna, bert" in page
 
     study.install("carl", 2)
     again = describe_run(study.wait(study.submit(), "finished"))

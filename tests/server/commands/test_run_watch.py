@@ -115,7 +115,8 @@ def test_terminal_shows_progress_and_a_pipe_gets_lines(tmp_path):
         client = foedus.connect(home)
         run = client.submit(PLAN, load_toy())
         with watch_on_terminal(client, run) as (process, read_until):
-            read_until(r"━.* 2/4 rounds, about \d+ s left\s+evaluation: auc=2 .*\s+round 3, train: 0 of 2 sites done")
+            read_until(r"━.* 2/4 rounds, about \d+ s left\s+(evaluation: .*\s+)?round 3, train: 0 of 2 sites done")
+            read_until("auc=2")  # in the live view, or above it if the watch began before that evaluation
             read_until(r"a +training +\d+ s\s+b +training")
             process.send_signal(signal.SIGINT)
             assert read_until("stopped").count("\x1b[?25h") == 1  # the cursor is visible again
