@@ -46,7 +46,7 @@ class Ranks:
         return [indices]
 
     def gather_gradients(self, clipper: Clipper) -> Clipper:
-        """Return a clipper that shows ``clipper`` whole per-sample gradients instead of tensor-parallel shards."""
+        """Return a clipper that captures whole per-sample gradients instead of tensor-parallel shards."""
         return clipper
 
     def gather_sum(self, _parameter: Tensor, local: Tensor) -> Tensor:

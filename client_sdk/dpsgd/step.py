@@ -139,7 +139,7 @@ class DpSgd:
         self, wrap: Callable[[Clipper], Clipper], limit: int, rate: float, outputs: Mapping[str, Tensor]
     ) -> dict[str, Tensor]:
         """Return the sums of other statistics than the gradient, over all replicas. See ``SampleSummer``."""
-        feed = self._open_feed(self.ranks.gather_gradients(wrap(self.clipper)), min(limit, self._choose_limit()))
+        feed = self._open_feed(wrap(self.ranks.gather_gradients(self.clipper)), min(limit, self._choose_limit()))
 
         def clip(units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
             clipped = self._clip(units, part, bound)

@@ -42,7 +42,7 @@ class ShardedCentredLayer(CentredLayer):
 
 @dataclass(frozen=True, slots=True)
 class GatheringClipper:
-    """A ``Clipper`` that shows another one whole gradients instead of this rank's tensor-parallel parts. Collective."""
+    """A ``Clipper`` that captures whole gradients instead of this rank's tensor-parallel parts. Collective."""
 
     clipper: Clipper
     parameters: Mapping[str, nn.Parameter]
@@ -52,14 +52,15 @@ class GatheringClipper:
         return self.clip(self.capture(losses, size), size, bound)
 
     def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
-        return self.clipper.capture(losses, size)
-
-    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
-        whole = dict(gradients)
+        whole = dict(self.clipper.capture(losses, size))
         for name, parameter in self.parameters.items():
             if name in whole and (dim := tp_shard_dim(parameter)) is not None:
                 whole[name] = _GatheredGradient(whole[name], parameter.shape, dim, self.mesh)
-        return self.clipper.clip(whole, size, bound)
+        return whole
+
+    def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, bound: ClipBound) -> ClippedSums:
+        parts = {name: one.local for name, one in gradients.items() if isinstance(one, _GatheredGradient)}
+        return self.clipper.clip({**gradients, **parts}, size, bound)
 
 
 @dataclass(frozen=True, slots=True)

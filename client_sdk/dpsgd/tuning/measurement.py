@@ -27,6 +27,7 @@ from ..per_sample_gradients import DenseGradient, PerSampleGradient, multiply_ba
 from .centring import CentredLayer
 
 _LOSS, _SUM = "a record's loss", "statistics of the records"  # the spaces set them apart from parameter names
+_ERROR, _INPUT = "error at ", "input at "  # prefixes of the name of a layer's bias
 _MAX_VALUES = 1 << 24  # of the centred layers' per-sample gradients in one forward pass
 
 
@@ -69,7 +70,11 @@ def sum_statistics(
 
 @dataclass(frozen=True, slots=True)
 class _StatisticsClipper:
-    """A clipper that sums each unit's statistics, whose norm is at most 1, instead of its clipped gradient."""
+    """A clipper that sums each unit's statistics, whose norm is at most 1, instead of its clipped gradient.
+
+    A person's error is the mean norm of their examples' errors. In their mean gradient, the errors of examples with
+    different labels cancel, which would call for far too long steps.
+    """
 
     clipper: Clipper
     structure: Structure
@@ -80,7 +85,7 @@ class _StatisticsClipper:
         return self.clip(self.capture(losses, size), size, bound)
 
     def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
-        """Return the gradients, and the losses like one more gradient, so that a person's are averaged too."""
+        """Return the gradients, and the losses, errors and inputs like further ones, so that a person's are averaged too."""
         kept = []
 
         def keep() -> Tensor:
@@ -88,13 +93,31 @@ class _StatisticsClipper:
             return kept[-1]
 
         gradients = self.clipper.capture(keep, size)
-        return {**gradients, _LOSS: DenseGradient(kept[-1].detach().float().reshape(size, 1))}
+        further = {_LOSS: kept[-1].detach().float().reshape(size, 1)}
+        with torch.no_grad(), full_precision(kept[-1].device):
+            for layer in self.structure.layers:
+                further |= self._factorise(layer, gradients)
+        return {**gradients, **{name: DenseGradient(values) for name, values in further.items()}}
 
     def clip(self, gradients: Mapping[str, PerSampleGradient], size: int, _bound: ClipBound) -> ClippedSums:
         sum_S = np.zeros(count_statistics(self.structure))
         if _LOSS in gradients:
             sum_S += encode_record(self.structure, self._summarise(gradients, size), initial=self.initial).sum(axis=0)
         return ClippedSums({_SUM: torch.from_numpy(sum_S)}, torch.empty(0))
+
+    def _factorise(self, layer: Layer, gradients: Mapping[str, PerSampleGradient]) -> dict[str, Tensor]:
+        """Return the norm of each example's error in a layer, and its input if the layer is centred."""
+        if layer.bias not in gradients:
+            return {}
+        error_BO = gradients[layer.bias].materialise()
+        error_B1 = error_BO.norm(dim=1, keepdim=True)
+        factors = {_ERROR + layer.bias: error_B1}
+        if layer in self.centred and layer.weight in gradients:
+            # The weight's gradient is the outer product of the error and the input.
+            unit_B1O = (error_BO / error_B1)[:, None]
+            input_BI = multiply_batched(unit_B1O, gradients[layer.weight].materialise())[:, 0] / error_B1
+            factors[_INPUT + layer.bias] = torch.where(error_B1 > 0, input_BI, 0)
+        return factors
 
     def _summarise(self, gradients: Mapping[str, PerSampleGradient], size: int) -> RecordGradient:
         def read(values: Tensor) -> Floats:
@@ -109,13 +132,16 @@ class _StatisticsClipper:
             for group, names in self.structure.groups.items():
                 squares = (gradients[name].squared_norms() for name in names if name in gradients)
                 norms[group] = read(sum(squares, torch.zeros_like(losses_B)).sqrt() / shares_B)
-            for layer in self.centred:
-                if layer.weight in gradients and layer.bias in gradients:
-                    # The weight's gradient is the outer product of the error and the input.
-                    error_BO, weight_BOI = gradients[layer.bias].materialise(), gradients[layer.weight].materialise()
-                    error_B = error_BO.norm(dim=1)
-                    unit_B1O = (error_BO / error_B[:, None])[:, None]
-                    input_BI = multiply_batched(unit_B1O, weight_BOI)[:, 0] / error_B[:, None]
-                    errors[layer], inputs[layer] = read(error_B / shares_B), read(input_BI)
+        for layer in self.structure.layers:
+            if _ERROR + layer.bias not in gradients:
+                continue
+            error_B, group = read(gradients[_ERROR + layer.bias].materialise()[:, 0] / shares_B), "body"
+            if layer == self.structure.head:
+                norms["bias"], group = error_B, "head"
+            if _INPUT + layer.bias in gradients:
+                errors[layer], inputs[layer] = error_B, read(gradients[_INPUT + layer.bias].materialise())
+                # What a person's inputs have in common cancels with the errors. No single example is below this norm.
+                with np.errstate(invalid="ignore", over="ignore"):
+                    norms[group] = np.maximum(norms[group], error_B * np.linalg.norm(inputs[layer], axis=1))
         scales_B = read_scales(gradients, ones_B)
         return RecordGradient(read(losses_B / shares_B), norms, errors, inputs, read(shares_B), read(scales_B))

@@ -8,6 +8,7 @@ import pytest
 import torch
 from foedus import TorchTask
 from foedus.algorithms.tuning.algorithm import NOISE, SETTINGS, STATISTICS
+from foedus.algorithms.tuning.statistics import estimate_scales
 from foedus.client_sdk.algorithm.runner import dp_sgd_parameters
 from foedus.client_sdk.dpsgd.calibration import calibrate_dp_sgd
 from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
@@ -16,6 +17,7 @@ from foedus.client_sdk.losses import BinaryLoss, ClassificationLoss, RegressionL
 from foedus.client_sdk.task import TrainingJob
 from foedus.client_sdk.training.conversion import load_model
 from foedus.errors import ConfigError, TaskFailed
+from foedus.models.structure import find_structure
 from foedus.plan import Plan
 from foedus.privacy import epsilon
 from sklearn.linear_model import LogisticRegression
@@ -269,3 +271,27 @@ def test_a_long_step_reports_while_it_runs(monkeypatch):
     task.private_terms(make_job(1))
     task.train_privately(task.initial(0), replace(make_job(1), report=reports.append))
     assert reports.count(0) >= 10
+
+
+@pytest.mark.parametrize("change", [0.01, 1.0])
+def test_a_persons_opposite_labels_do_not_shrink_the_measured_scales(change):
+    """Each person has one visit of each class, so their mean error is nearly zero. The visits differ by ``change``."""
+    generator = torch.Generator().manual_seed(0)
+    inputs = torch.randn(1000, 16, generator=generator).repeat_interleave(2, 0)
+    inputs += change * torch.randn(2000, 16, generator=generator)
+    rows, loss = [(x, index % 2, index // 2) for index, x in enumerate(inputs)], ClassificationLoss()
+
+    def build_model():
+        model = nn.Linear(16, 2)
+        nn.init.normal_(model.weight, std=1e-3)
+        nn.init.zeros_(model.bias)
+        return model
+
+    task = TorchTask(
+        name="a", model=build_model, loss=loss, example_losses=loss.per_example, train_data=lambda: rows, person=2
+    )
+    start = task.initial(0)
+    extras = task.train_privately(start, make_job(1)).extras
+    scales = estimate_scales(find_structure(start.layout), None, extras[STATISTICS], extras[NOISE][0])
+    assert scales.norms["error"] == pytest.approx(np.hypot(0.5, 0.5), rel=0.15)
+    assert scales.norms["head"] == pytest.approx(4 * np.sqrt(1 + change**2 / 2), rel=0.15)
