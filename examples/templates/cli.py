@@ -24,8 +24,9 @@ MAX_NAME_LENGTH = 63
 @click.option("--template", type=click.Choice(TEMPLATES), default="torch", show_default=True, help="Kind of project.")
 @json_option
 def new(folder: Path, template: str, as_json: bool) -> None:
-    """Create a working project with secure aggregation.
+    """Create a working study.
 
+    The templates torch and huggingface use DP-SGD, secure aggregation and a robust rule.
     The project's README.md shows how to run it. FOLDER may exist, but no file in it is ever overwritten.
     """
     files = [str(path.relative_to(folder)) for path in create_project(folder, template)]

@@ -1,114 +1,165 @@
-"""The commands of the quickstart page, executed verbatim."""
+"""The commands of the quickstart page, executed verbatim with an installed wheel."""
 
-from __future__ import annotations
-
+import json
 import os
 import re
+import runpy
 import shlex
-import signal
 import subprocess
 import sys
 import time
 import tomllib
-from collections.abc import Iterator
+import urllib.request
 from pathlib import Path
 
 import foedus
 import pytest
+from foedus.client_sdk.analytics.findings import review_studies
+from foedus.client_sdk.home import SiteHome
+from foedus.examples.templates.cli import create_project
 from foedus.simulations.local import free_port
+from safetensors.torch import load_file
+from wheels import build_wheel
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "quickstart.md").read_text()
-COMMANDS_PER_SITE = 2
+SITES = ("north", "south", "east", "west")
 
 
-def blocks(language: str) -> list[str]:
+def blocks(language):
     return re.findall(rf"^```{language}(?: [^\n]*)?\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 
 
-def commands() -> list[str]:
-    return [line for block in blocks("sh") for line in block.splitlines()]
+def commands():
+    return "".join(blocks("sh")).replace("\\\n", "").splitlines()
+
+
+class Reader:
+    """Types each command of the page once."""
+
+    def __init__(self, folder, installed):
+        self.folder, self.logs, self.program = folder, folder, installed / "bin" / "foedus"
+        self.environment = os.environ | {"PYTHONPATH": str(installed)}
+        port = str(free_port())
+        self.remaining = [line.replace("8443", port) for line in commands()]
+        self.processes = {}
+
+    def start(self, words):
+        [line] = [line for line in self.remaining if line.startswith(f"foedus {words}")]
+        self.remaining.remove(line)
+        command = [self.program, *shlex.split(line)[1:]]
+        with (self.logs / f"{words}.log").open("wb") as log:
+            self.processes[words] = subprocess.Popen(
+                command, cwd=self.folder, env=self.environment, stdin=subprocess.PIPE, stdout=log, stderr=log
+            )
+
+    def read(self, words):
+        return (self.logs / f"{words}.log").read_text()
+
+    def finish(self, words):
+        self.processes[words].communicate(b"y\n", timeout=400)
+        assert self.processes[words].returncode == 0, self.read(words)
+        return self.read(words)
+
+    def run(self, words):
+        self.start(words)
+        return self.finish(words)
+
+    def wait(self, words, condition):
+        while not condition():
+            assert self.processes[words].poll() is None, self.read(words)
+            time.sleep(0.2)
+        return condition()
+
+    def expect(self, words, pattern):
+        return self.wait(words, lambda: re.findall(pattern, self.read(words)))[0]
 
 
 @pytest.fixture
-def shell(tmp_path: Path) -> Iterator[tuple[Path, dict[str, str], list[subprocess.Popen[bytes]]]]:
-    """A folder, an environment with ``foedus`` on its path, and the processes to end."""
-    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-    running: list[subprocess.Popen[bytes]] = []
-    yield tmp_path, environment, running
-    for process in reversed(running):
-        process.send_signal(signal.SIGTERM)
-    for process in running:
-        assert process.wait(60) == 0, "an 'up' that is asked to end exits with 0"
+def reader(tmp_path):
+    installed = tmp_path / "installed"
+    options = ["--quiet", "--no-deps", "--no-index", "--target", installed]
+    subprocess.run([sys.executable, "-m", "pip", "install", *options, build_wheel(tmp_path)], check=True)
+    reader = Reader(tmp_path, installed)
+    yield reader
+    for process in reader.processes.values():
+        process.terminate()
+        process.stdin.close()
+    statuses = {words: process.wait(60) for words, process in reader.processes.items()}
+    assert not any(statuses.values()), statuses
 
 
-def test_the_page_counts_its_commands_rightly() -> None:
-    assert len(commands()) + 1 == 11
-    assert PAGE.startswith("# Quickstart")
-    assert "Eleven commands" in PAGE
-    for site in ("st-anna", "st-bernard"):
-        assert sum(line.startswith("foedus site") and site in line for line in commands()) == COMMANDS_PER_SITE
+def approve_in_dashboard(reader, site):
+    words = f"site up --home {site}"
+    link = Path(reader.expect(words, r"its link is in (.*)\n"))
+    origin, token = re.fullmatch(r"(.*)/#.*token=(.*)\n", link.read_text()).groups()
+    assert link.stat().st_mode & 0o077 == 0
+    assert token not in reader.read(words)
+    [study] = reader.wait("run submit", lambda: review_studies(SiteHome(reader.folder / site)))
+    assert (study.state, study.requested_epsilon, study.max_epsilon) == ("waiting", 8, 8)
+    assert "unverified" not in study.requester
+    headers = {"Authorization": f"Bearer {token}", "Origin": origin, "Content-Type": "application/json"}
+    decision = json.dumps({"study": study.id, "action": "approve", "sha256": study.sha256}).encode()
+    request = urllib.request.Request(f"{origin}/decide", decision, headers)  # noqa: S310
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request).close()
+
+
+def test_the_page_counts_its_commands():
+    assert len(commands()) == 16
+    assert "In 16 commands" in PAGE
+    assert all(re.fullmatch(r"foedus [^;&|>]*", line) for line in commands())
+    for site in SITES:
+        assert sum(f"--home {site}" in line for line in commands()) == 2
+
+
+def test_the_page_shows_the_plan_of_a_new_project(tmp_path):
+    create_project(tmp_path / "study", "torch")
+    assert blocks("toml") == [(tmp_path / "study" / "plan.toml").read_text()]
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_the_page_works(shell: tuple[Path, dict[str, str], list[subprocess.Popen[bytes]]]) -> None:
-    folder, environment, running = shell
-    (folder / "training.py").write_text(blocks("python")[0])
-    (folder / "plan.toml").write_text(blocks("toml")[0])
-    port = free_port()
+@pytest.mark.no_fork
+@pytest.mark.timeout(900)
+def test_the_page_works(reader):
+    reader.run("new")
+    reader.folder /= "study"
+    reader.run("server init")
+    settings = reader.folder / "foedus-server" / "server.toml"
+    settings.write_text(settings.read_text() + f'web = "127.0.0.1:{free_port()}"\n')
+    reader.start("server up")
+    reader.expect("server up", "server_started")
+    reader.run("server invite")
+    joins = [f"site join {name}" for name in ("ada", *SITES)]
+    for words in joins:
+        reader.start(words)
+    fingerprints = [reader.expect(words, r"telephone: (\S{48,})\n") for words in joins]
+    signing = reader.run("roster sign")
+    assert all(fingerprint in signing for fingerprint in fingerprints)
+    for words in joins:
+        reader.finish(words)
 
-    def run(line: str) -> subprocess.CompletedProcess[str]:
-        done = subprocess.run(
-            ["bash", "-c", line], cwd=folder, env=environment, input="y\n", capture_output=True, text=True, timeout=300
-        )
-        assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
-        return done
+    # The researcher does not wait for the last hospital, which must still take part.
+    for site in SITES[:-1]:
+        reader.start(f"site up --home {site}")
+    reader.start("run submit")
+    for site in SITES[:-1]:
+        approve_in_dashboard(reader, site)
+    reader.start(f"site up --home {SITES[-1]}")
+    approve_in_dashboard(reader, SITES[-1])
+    output = reader.finish("run submit") + reader.run("run fetch")
+    assert not reader.remaining
+    assert "warning" not in output
 
-    def start(line: str) -> Path:
-        with (path := folder / f"{len(running)}.log").open("wb") as log:
-            running.append(subprocess.Popen(shlex.split(line), cwd=folder, env=environment, stdout=log, stderr=log))
-        return path
-
-    outputs, run_id = [], ""
-    for line in "".join(blocks("(?:sh|console)")).replace("8443", str(port)).splitlines():
-        if line == "foedus server up":
-            settings = folder / "foedus-server" / "server.toml"
-            settings.write_text(settings.read_text() + f'web = "127.0.0.1:{free_port()}"\n')
-            start(line)
-            _wait_until_up(folder, environment)
-        elif line.startswith("foedus site up"):
-            start(line)
-        elif line == "foedus dashboard":
-            log, deadline = start(f"{line} --no-browser"), time.monotonic() + 120
-            while "http://127.0.0.1" not in log.read_text():
-                assert time.monotonic() < deadline, log.read_text()
-                time.sleep(0.1)
-        elif line.endswith("--dry-run"):
-            client, deadline = foedus.connect(folder / "foedus-server" / "operator"), time.monotonic() + 120
-            while not all(site.connected for site in client.sites()):
-                assert time.monotonic() < deadline
-                time.sleep(0.1)
-            assert "first would start\n" in run(line).stdout
-        elif line.startswith("foedus run submit"):
-            done = run(line)
-            outputs.append(done.stdout + done.stderr)
-            run_id = re.findall(r"run (\w+) \(first\)", done.stderr)[0]
-        elif line.startswith("foedus plan check"):  # after the edit that the page describes
-            secure = 'protection = "auto"\n' + blocks("toml")[0].replace("minimum = 2", "minimum = 3")
-            (folder / "plan.toml").write_text(secure)
-            assert "can run with 3 sites" in run(line).stdout
-        elif line.startswith("foedus run ls"):
-            assert run(line).stdout.count("finished") == 2
-        else:
-            run(line.replace(" ID", f" {run_id}"))
-
-    plain, masked = ([float(loss) for loss in re.findall(r"round evaluated.*loss=(\S+)", one)] for one in outputs)
-    assert len(plain) == 5
-    assert plain[-1] < 0.01 * plain[0]
-    assert masked == pytest.approx(plain, abs=0.02 * plain[0])
-    assert 'selected "masks"' in outputs[1]
-    assert (folder / "model.safetensors").exists()
+    run = foedus.connect(reader.folder / "ada").show("study")
+    assert (run.plan["protection"], run.plan["aggregator"]["name"]) == ("committee", "agreement")
+    assert all(7.9 < run.privacy_by_site[site].training_epsilon <= 8 for site in SITES)
+    task = runpy.run_path(str(reader.folder / "task.py"))
+    model = task["build_model"]()
+    model.load_state_dict(load_file(reader.folder / "model.safetensors"))
+    examples = [one for site in range(4) for one in task["load_data"](site, "test")]
+    accuracy = sum(int(model(features).argmax() == label) for features, label in examples) / len(examples)
+    assert accuracy > 0.85
+    assert run.curve("accuracy")[-1][1] == pytest.approx(accuracy, abs=0.1)
 
 
 def test_the_page_lists_every_extra_for_users() -> None:
@@ -116,9 +167,3 @@ def test_the_page_lists_every_extra_for_users() -> None:
     listed = {name for cell in re.findall(r"^\| (`.*?) \|", PAGE, re.MULTILINE) for name in cell.split("`")}
     assert extras.keys() - {"dev", "bench", "docs"} <= listed
     assert "dashboard" in blocks("bash")[0]
-
-
-def _wait_until_up(folder: Path, environment: dict[str, str]) -> None:
-    deadline = time.monotonic() + 60
-    while subprocess.run(["foedus", "server", "status"], cwd=folder, env=environment, capture_output=True).returncode:
-        assert time.monotonic() < deadline, (folder / "0.log").read_text()

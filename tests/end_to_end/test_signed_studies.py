@@ -248,7 +248,7 @@ async def test_only_listed_submitters_are_verified(tmp_path):
             operations_pb2.ChangeSiteRequest(name="alice", role="operator", action="revoke")
         )
         review = (await made.roster("sign", "--yes", "--submitter", "operator")).stderr
-        assert [line.split()[::2] for line in review.splitlines()[-3:]] == [
+        assert [line.split()[::2] for line in review.split("\n\n")[1].splitlines()[1:]] == [
             ["bob", "unchanged"], ["operator", "new"], ["alice", "gone"]
         ]  # fmt: skip
         assert "vera" not in review

@@ -17,7 +17,8 @@ transformers.logging.disable_progress_bar()
 def read_rows(path, split):
     """Return the "train" or "test" rows of a CSV file with the columns text and label. A quarter is held out."""
     with open(path, encoding="utf-8-sig", newline="") as file:
-        # A row keeps its set when others come and go. If the rows name patients, add key="patient_id".
+        # A row keeps its set when others come and go. If the rows name patients, add key="patient_id" here,
+        # and person="patient_id" to the task, so that ε protects a patient and not only one row.
         train, test = split_records(list(csv.DictReader(file)), [0.75, 0.25])
     return train if split == "train" else test
 

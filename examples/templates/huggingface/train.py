@@ -9,6 +9,7 @@ from task import make_task
 
 HERE = Path(__file__).parent
 SITES = {name: {"data": HERE / "data" / f"{name}.csv"} for name in ("north", "south", "east", "west")}
+SHOWN_METRICS = ("accuracy", "auc", "loss")
 
 
 def make_site_tasks():
@@ -17,7 +18,7 @@ def make_site_tasks():
 
 def print_round(number, metrics):
     if metrics:
-        values = ", ".join(f"{name} {value:.3f}" for name, value in sorted(metrics.items()))
+        values = ", ".join(f"{name} {value:.3f}" for name, value in sorted(metrics.items()) if name in SHOWN_METRICS)
         print(f"round {number}: {values}", flush=True)
 
 
@@ -43,7 +44,7 @@ def train(client, plan):
             print("warning:", notice.text)
     if finished.privacy:
         print(finished.privacy)
-    print("saved", client.fetch(run, "best", HERE / "model.safetensors").path)
+    print("saved", client.fetch(run, "last", HERE / "model.safetensors").path)
 
 
 if __name__ == "__main__":

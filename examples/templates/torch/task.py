@@ -6,6 +6,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 NUM_FEATURES, NUM_CLASSES = 20, 3
+SITE_SIZES = [1200, 800, 500, 300]
 
 
 def load_data(site, split):
@@ -14,9 +15,11 @@ def load_data(site, split):
     generator = torch.Generator().manual_seed(1 + site)
     shares = torch.ones(NUM_CLASSES)
     shares[site % NUM_CLASSES] = 4  # non-IID: each site has a dominant class
-    labels = torch.multinomial(shares, 500, replacement=True, generator=generator)
+    size = SITE_SIZES[site % len(SITE_SIZES)]
+    labels = torch.multinomial(shares, size, replacement=True, generator=generator)
     examples = TensorDataset(centres[labels] + torch.randn(len(labels), NUM_FEATURES, generator=generator), labels)
-    # An example keeps its set when others come and go. If your examples name patients, add key="patient_id".
+    # An example keeps its set when others come and go. If your examples name patients, add key="patient_id" here,
+    # and person="patient_id" to the task, so that ε protects a patient and not only one example.
     train, test = split_records(examples, [0.8, 0.2])
     return train if split == "train" else test
 

@@ -2,8 +2,6 @@
 
 import csv
 import re
-import subprocess
-import sys
 import tomllib
 from pathlib import Path
 
@@ -36,8 +34,8 @@ def test_project_is_named_after_its_folder_and_uses_secure_aggregation(tmp_path,
 def test_readme_deploys_with_a_pinned_roster_key_and_blocks_that_can_be_pasted(tmp_path, template):
     create_project(tmp_path, template)
     readme = (tmp_path / "README.md").read_text()
-    assert readme.index("foedus roster key") < readme.index("--roster-key roster.key") < readme.index("site join")
-    assert not re.search(r"^foedus \w+ up\n(?!```)", readme, re.MULTILINE)  # 'up' does not return
+    assert re.search(r"^foedus server invite( [a-z][a-z-]+){3}", readme, re.MULTILINE)  # this creates the roster key
+    assert not re.search(r"^foedus \w+ up\b.*\n(?!```)", readme, re.MULTILINE)  # 'up' does not return
 
 
 @pytest.mark.parametrize("template", TEMPLATES)
@@ -89,36 +87,22 @@ def use_small_model(folder, model):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("template", ["torch", "huggingface"])
-def test_readme_trains_the_same_model_in_a_simulation_and_a_local_federation(tmp_path, template):
+def test_readme_trains_with_all_defences_in_a_simulation_and_a_local_federation(tmp_path, template):
     folder = tmp_path / "study"
     create_project(folder, template)
     if template == "huggingface":
         use_small_model(folder, tmp_path / "model")
-    simulated, local, private = run_readme(folder)
-    assert "ε = 7.99" in private
-    assert "uses secure aggregation mode 'masks'" in local
+    simulated, local = run_readme(folder)
+    assert "uses secure aggregation mode 'committee'" in local
     with (folder / "metrics.csv").open() as file:
-        rows = list(csv.DictReader(file))
-    losses = [float(row["loss"]) for row in rows]
-    assert losses[-1] < losses[0]
-    assert {row["num_sites"] for row in rows} == {"4"}
-    assert losses == pytest.approx([float(loss) for loss in re.findall(r"loss ([\d.]+)", simulated)], abs=0.02)
-    if template == "torch":
-        assert float(rows[-1]["accuracy"]) > 0.85
-        assert float(re.findall(r"accuracy ([\d.]+)", private)[-1]) > 0.85
+        assert {row["num_sites"] for row in csv.DictReader(file)} == {"4"}
+    for output in (simulated, local):
+        assert re.search(r"ε = (7\.99|8)", output)
+        losses = [float(loss) for loss in re.findall(r"^round .*loss ([\d.]+)", output, re.MULTILINE)]
+        assert losses[-1] < losses[0]
+        if template == "torch":
+            assert float(re.findall(r"^round 6: accuracy ([\d.]+)", output, re.MULTILINE)[0]) > 0.85
     assert list((folder / "exported").glob("*.safetensors"))
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_private_plan_runs_in_a_local_federation(tmp_path):
-    create_project(tmp_path, "torch")
-    command = [sys.executable, "train.py", "local", "--plan", "private_plan.toml"]
-    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert float(re.findall(r"accuracy ([\d.]+)", ran.stdout)[-1]) > 0.85
-    assert ran.stdout.count("ε = 7.99") == 2  # for the training and the held-out examples
-    assert (tmp_path / "model.safetensors").exists()
 
 
 def test_tabular_plan_is_the_same_with_automatic_settings_stated(tmp_path):
