@@ -85,7 +85,7 @@ def has_gain(run: Json, first: Json, later: Json, metric: str, threshold: Thresh
     gains = [sign * (new[metric] - old[metric]) for old, new in pairs if metric in old.keys() & new.keys()]
     if not gains:  # masked
         return True
-    return 2 * sum(gain > 0 for gain in gains) > len(gains)
+    return bool(2 * sum(gain > 0 for gain in gains) > len(gains))
 
 
 def map_evaluators(round: Json) -> dict[str, Json]:

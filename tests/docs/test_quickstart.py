@@ -149,6 +149,7 @@ def test_the_page_works(reader):
     output = reader.finish("run submit") + reader.run("run fetch")
     assert not reader.remaining
     assert "warning" not in output
+    assert "The last model is better than" in output
 
     run = foedus.connect(reader.folder / "ada").show("study")
     assert (run.plan["protection"], run.plan["aggregator"]["name"]) == ("committee", "agreement")

@@ -85,7 +85,7 @@ class _StatisticsClipper:
         return self.clip(self.capture(losses, size), size, bound)
 
     def capture(self, losses: Callable[[], Tensor], size: int) -> Mapping[str, PerSampleGradient]:
-        """Return the gradients, and the losses, errors and inputs like further ones, so that a person's are averaged too."""
+        """Return the gradients together with the losses, errors and inputs, so that a person's are averaged too."""
         kept = []
 
         def keep() -> Tensor:

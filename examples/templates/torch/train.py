@@ -9,6 +9,7 @@ from task import make_task
 
 HERE = Path(__file__).parent
 SITES = {"north": {"site": 0}, "south": {"site": 1}, "east": {"site": 2}, "west": {"site": 3}}
+POLICY = {"protections": ["masks", "committee"], "datasets": {"{{name}}": {"max_epsilon": 8.0}}}  # of local sites
 SHOWN_METRICS = ("accuracy", "auc", "loss")
 
 
@@ -42,6 +43,7 @@ def train(client, plan):
     for notice in finished.notices:
         if notice.level == "warning":
             print("warning:", notice.text)
+    print(finished.verdict.result)
     if finished.privacy:
         print(finished.privacy)
     print("saved", client.fetch(run, "last", HERE / "model.safetensors").path)
@@ -57,7 +59,7 @@ if __name__ == "__main__":
     if options.where == "simulation":
         simulate(options.plan)
     elif options.where == "local":
-        with foedus.local_federation(make_site_tasks()) as federation:
+        with foedus.local_federation(make_site_tasks(), policy=POLICY) as federation:
             train(federation.client, options.plan)
     else:
         train(foedus.connect(options.operator), options.plan)
