@@ -27,9 +27,12 @@ def summarise_plan(
         private_metrics: Every site is known to add noise to its metrics, even if the plan does not ask for that.
         calibrated_rounds: In an extended run, the number of rounds over which a target ε is spread.
     """
+    reveals = f"{_describe_updates(plan)} {_describe_metrics(plan, private_metrics)}"
+    if (plan["privacy"] or {}).get("unit") == "example":
+        reveals += " ε does not hide a site's size."
     return {
         "trains": _describe_training(plan),
-        "reveals": f"{_describe_updates(plan)} {_describe_metrics(plan, private_metrics)}",
+        "reveals": reveals,
         "costs": " ".join(_describe_costs(plan, calibrated_rounds or plan["rounds"])),
     }
 
@@ -39,7 +42,9 @@ def _describe_training(plan: Mapping[str, Any]) -> str:
     if not plan["rounds"]:
         return f"Nothing. The model is evaluated once with {task}."
     text = f"{plan['rounds']} round{'s' * (plan['rounds'] != 1)} of {task}"
-    if plan.get("algorithm"):
+    if (plan["privacy"] or {}).get("tune") == "auto":
+        text += " (round 1 only chooses settings)"
+    elif plan.get("algorithm"):
         text += f" with {plan['algorithm']['name']}"
     gossip, aggregator = plan["gossip"], plan["aggregator"]
     if gossip and gossip["topology"] != "leader":
@@ -91,7 +96,7 @@ def _describe_committee(rule: str) -> str:
     if rule == "krum":
         visible += " (one site's update)"
     if rule in (*DISTANCE_RULES, "robust"):
-        visible += " and statistics of the updates, such as their distances"
+        visible += " and, like the committee, statistics of the updates such as their distances"
     return (
         f"The server sees {visible}. Any two committee members or substitutes who collude can read every update "
         "(this mode is beta)."
@@ -141,6 +146,8 @@ def _describe_costs(plan: Mapping[str, Any], calibrated_rounds: int) -> Iterator
             yield f"Evaluation spends {_describe_level(evaluation['privacy'])} on held-out data."
         elif not plan["rounds"]:
             yield "A site with a privacy budget is charged for its noisy metrics."
+        elif privacy and evaluation["every"]:
+            yield "Sites with a budget also spend ε on held-out data."
     if privacy and plan["rounds"] > calibrated_rounds:
         yield f"The rounds after round {calibrated_rounds} spend more."
 

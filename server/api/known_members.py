@@ -17,6 +17,11 @@ def read_pinned_roster_key(home: OperatorHome) -> bytes:
     return parse_public_key(read_text(home.pinned_roster_key).strip(), str(home.pinned_roster_key))
 
 
+def pin_roster_key(home: OperatorHome, public_key: bytes) -> None:
+    """Store the federation's public roster key in the operator's folder, or raise StoreError."""
+    write(home.pinned_roster_key, f"{public_key.hex()}\n")
+
+
 def read_known_members(home: OperatorHome, roster_key: bytes, federation: str) -> MemberRoster | None:
     """Return the copy. Return None if there is none, or if it was signed with a roster key that has been replaced.
 

@@ -161,7 +161,14 @@ def _beats_chance(run: Json, round: Json) -> bool:
 
 
 def _confirm(run: Json, first: Json, later: Json, status: str, claim: str) -> RunVerdict:
-    """Accept a gain, unless the model may have learned only how frequent the classes are."""
+    """Accept a gain, unless another metric contradicts it or the model may have learned only the class frequencies."""
+    check = "accuracy"
+    if "auc" in later["evaluation_metrics"]:  # class weights lower the accuracy on purpose
+        check = "auc"
+    if has_gain(run, later, first, check, _correct_threshold(1)):
+        return _build(run, first, later, "inconclusive", f"The model's {check} has fallen")
+    if _saw_only_noise(run) and not has_gain(run, first, later, check, _correct_threshold(1)):
+        return _build(run, first, later, "inconclusive", "The gradients looked like pure noise")
     is_weak = later["evaluation_metrics"].get("auc", 1.0) < WEAK_AUC
     if is_weak and not _beats_chance(run, later):
         return _build(run, first, later, "inconclusive", "The model's AUC is not clearly better than chance")
@@ -177,7 +184,7 @@ def _has_diverged(run: Json, first: Json, last: Json) -> bool:
 def _explain_no_gain(run: Json, first: Json, last: Json) -> tuple[str, str]:
     """Return the status and the claim of a run that has not improved."""
     baseline, metric = _name_baseline(run, first), _choose_metric(run, first)
-    if _is_tuned(run) and _has_notice(run, "algorithm_alarm"):
+    if _saw_only_noise(run):
         return "noise_only", "The gradients were pure noise, and the model shows no gain"
     if _has_diverged(run, first, last):
         return "diverged", f"The loss has grown far above that of {baseline}"
@@ -259,6 +266,10 @@ def _name_baseline(run: Json, first: Json) -> str:
 
 def _is_tuned(run: Json) -> bool:
     return bool((run["plan"]["privacy"] or {}).get("tune") == "auto")
+
+
+def _saw_only_noise(run: Json) -> bool:
+    return _is_tuned(run) and _has_notice(run, "algorithm_alarm")
 
 
 def _has_notice(run: Json, code: str) -> bool:

@@ -14,6 +14,7 @@ from ...privacy.pki.certificates import read_identity
 from ...privacy.pki.identity import Identity
 from ...protos.v1.operations_pb2 import InviteRequest, ListSitesRequest
 from ..api.credentials import OperatorHome
+from ..api.known_members import pin_roster_key, read_pinned_roster_key
 from ..api.operator import ask, invite
 from ..storage.members import MemberState
 from .roster_signing import (
@@ -31,7 +32,7 @@ def print_invitation(home: OperatorHome, request: InviteRequest, key_file: Path 
     """Create one invitation and print it."""
     name, public, command = request.name, b"", "foedus site join INVITATION"
     if request.role == "site":
-        public = _read_existing_key(home, key_file)
+        public = public_roster_key(key_file, home)
     else:
         command += f" --home {name}"
     data = _create(home, request, public)
@@ -95,35 +96,36 @@ def _check_names(home: OperatorHome, requests: Sequence[InviteRequest]) -> None:
             raise RunStateError(f"{member.name!r} has joined already", hint="leave it out, or revoke it first")
 
 
-def _read_existing_key(home: OperatorHome, given: Path | None) -> bytes:
-    """Return the public roster key, or empty bytes if there is none."""
-    public = public_roster_key(given, home)
-    if given is not None:
-        return public
-    if find_roster_key(home) != LOCAL_ROSTER_KEY:
-        return public
-    # The file in the working directory may have been replaced, or belong to another federation.
-    if _has_other_signer(home, public):
-        return b""
+def _provide_key(home: OperatorHome, given: Path | None) -> bytes:
+    """Return the public roster key, which is created if needed. It is pinned, so that later commands use no other."""
+    path = given or find_roster_key(home)
+    if given is None and not path.exists() and find_server_home(path):
+        path = LOCAL_ROSTER_KEY
+    if path.exists():
+        _require_federations_key(home, path, public_roster_key(path, home))
+        echo(f"using the roster key {escape(str(path))}", err=True)
+    else:
+        _require_federations_key(home, path, b"")
+        _create_key(path)
+    public = public_roster_key(path, home)
+    pin_roster_key(home, public)
     return public
 
 
-def _provide_key(home: OperatorHome, given: Path | None) -> bytes:
-    """Return the public roster key, which is created if needed."""
-    path = given or find_roster_key(home)
-    elsewhere = ConfigError(
-        f"this federation's roster was not signed with {path}, so the new sites would reject it",
-        hint="pass the key that signed it with --roster-key",
-    )
-    if path.exists():
-        public = public_roster_key(path, home)
-        if _has_other_signer(home, public):
-            raise elsewhere
-        return public
-    if ask(home.folder, show) is not None:
-        raise elsewhere
-    if given is None and find_server_home(path):
-        path = LOCAL_ROSTER_KEY
+def _require_federations_key(home: OperatorHome, path: Path, public: bytes) -> None:
+    """Refuse a key if the federation has another one. ``public`` is empty for a key that is yet to be created."""
+    problem = f"this federation already has a roster key, which is not at {path}"
+    fix = "pass its file with --roster-key"
+    if read_pinned_roster_key(home) not in (b"", public):
+        raise ConfigError(problem, hint=f"{fix}; if it is lost, delete {home.pinned_roster_key}")
+    roster = ask(home.folder, show)
+    if roster is None:
+        return
+    if not public or not is_signed_by(roster, public, read_identity(home.read_certificate()).federation):
+        raise ConfigError(problem, hint=f"{fix}; if it is lost, first sign the roster with a new key")
+
+
+def _create_key(path: Path) -> None:
     if find_server_home(path):
         raise ConfigError(
             f"the roster key would be {path}, inside the server's home, so the server could add fake sites",
@@ -131,11 +133,3 @@ def _provide_key(home: OperatorHome, given: Path | None) -> bytes:
         )
     make_roster_key(path)
     echo(f"created {escape(str(path))}; back it up, and keep it where the server cannot read it", err=True)
-    return public_roster_key(path, home)
-
-
-def _has_other_signer(home: OperatorHome, public: bytes) -> bool:
-    roster = ask(home.folder, show)
-    if roster is None:
-        return False
-    return not is_signed_by(roster, public, read_identity(home.read_certificate()).federation)

@@ -26,7 +26,7 @@ def file_option(command: Callable[..., Any]) -> Callable[..., Any]:
         "--file",
         type=click.Path(path_type=Path, dir_okay=False),
         envvar="FOEDUS_ROSTER_KEY",
-        help="Roster key file. Default: roster.key in the operator folder, or here.",
+        help="Roster key file. Default: roster.key in the operator folder, or the one that 'server invite' made here.",
     )(command)
 
 
@@ -74,13 +74,13 @@ def pin(public_key: str, operator: Path) -> None:
     Get it from the administrator out of band. The key of a homomorphic run is sealed only to the sites of a roster that
     KEY has signed.
     """
-    from ...core.files import write
     from ...privacy.pki.signing_keys import parse_public_key
     from ..api.credentials import OperatorHome
+    from ..api.known_members import pin_roster_key
 
     home = OperatorHome(operator)
     home.read_certificate()  # refuses a folder that is not an operator's
-    write(home.pinned_roster_key, f"{parse_public_key(public_key, 'KEY').hex()}\n")
+    pin_roster_key(home, parse_public_key(public_key, "KEY"))
     echo(f"pinned in {home.pinned_roster_key}")
 
 
@@ -148,6 +148,7 @@ def sign(
     """
     from ...privacy.committee.proposal import Request
     from ..api.credentials import OperatorHome
+    from ..api.known_members import pin_roster_key, read_pinned_roster_key
     from .roster_committee import describe_proposed, format_proposed, read_copy, save_copy
     from .roster_signing import add_committee, assign_roles, draft, publish, read_roster_key, sign_draft, sign_members
 
@@ -211,6 +212,8 @@ def sign(
     if committee := sign_draft(replace(pending, version=version), secret)[1]:
         save_copy(key_file, committee)
     _remember(operator, sign_members(replace(pending, version=version), secret), public)
+    if read_pinned_roster_key(OperatorHome(operator)) not in (b"", public):  # that key has now been replaced
+        pin_roster_key(OperatorHome(operator), public)
     text = f"roster {version} of {pending.federation} is published, with {len(pending.public_keys)} keys"
     emit({**data, "signed": True}, text, as_json=as_json)
 

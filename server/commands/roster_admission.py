@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from ...core.output import escape
+from ...errors import RunStateError
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
 from ..storage.members import LOCAL_ORIGIN, MemberState, OperatorRole
 
@@ -31,7 +32,17 @@ class Admission:
         return "\n".join(map(escape, lines))
 
     async def approve(self, stub: operations_pb2_grpc.OperationsStub) -> None:
-        """Approve the admitted members. The call is safe to repeat."""
+        """Approve the admitted members, or raise RunStateError if one has changed during the review."""
+        if not self.admitted:
+            return
+        reply = await stub.ListSites(operations_pb2.ListSitesRequest())
+        current = {_identify(one) for one in reply.sites if one.state in (MemberState.PENDING, MemberState.ACTIVE)}
+        for member in self.admitted:
+            if _identify(member) not in current:
+                raise RunStateError(
+                    f"{member.name!r} has changed during the review, so nobody was admitted",
+                    hint="run the command again, and compare its fingerprint",
+                )
         for member in self.admitted:
             await stub.ChangeSite(
                 operations_pb2.ChangeSiteRequest(name=member.name, role=member.role, action="approve")
@@ -53,6 +64,10 @@ def draft_admission(
         elif member.state in (MemberState.INVITED, MemberState.PENDING):
             left_out.append(member)
     return Admission(tuple(admitted), tuple(left_out)), after
+
+
+def _identify(member: operations_pb2.Site) -> tuple[object, ...]:
+    return member.name, member.role, member.operator_role, member.key_sha256, member.signing_key
 
 
 def _can_be_reviewed(member: operations_pb2.Site, signs_submitters: bool) -> bool:

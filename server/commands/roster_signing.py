@@ -28,7 +28,7 @@ from ...privacy.submitters.members import MemberRoster, Role, RosterMember, crea
 from ...privacy.submitters.roster import SubmitterRoster, create_submitter_roster
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
 from ..api.credentials import OperatorHome
-from ..api.known_members import read_known_members
+from ..api.known_members import read_known_members, read_pinned_roster_key
 from ..config import ServerHome
 from ..storage.members import MemberState
 from .roster_admission import Admission, draft_admission
@@ -453,12 +453,18 @@ def find_server_home(path: Path) -> Path | None:
 
 
 def find_roster_key(operator: OperatorHome) -> Path:
-    """Return the default path of the roster key: in the operator folder, unless only the working directory has one."""
+    """Return the default path of the roster key.
+
+    That is in the operator folder, or in the working directory if the key there is the pinned one.
+    """
     if operator.roster_key.exists():
         return operator.roster_key
-    if LOCAL_ROSTER_KEY.exists():
-        return LOCAL_ROSTER_KEY
-    return operator.roster_key
+    pinned = read_pinned_roster_key(operator)
+    if not (pinned and LOCAL_ROSTER_KEY.exists()):
+        return operator.roster_key
+    if public_roster_key(LOCAL_ROSTER_KEY, operator) != pinned:
+        return operator.roster_key
+    return LOCAL_ROSTER_KEY
 
 
 def public_roster_key(given: Path | None, operator: OperatorHome) -> bytes:

@@ -172,7 +172,7 @@ def drain(operator: Path, as_json: bool) -> None:
     "--roster-key",
     type=click.Path(path_type=Path, dir_okay=False),
     envvar="FOEDUS_ROSTER_KEY",
-    help="Roster key file whose public key the sites pin. Default: roster.key in the operator folder, or here.",
+    help="Roster key file whose public key the sites pin. Default: this federation's roster.key.",
 )
 @operator_option
 @json_option

@@ -92,13 +92,38 @@ async def test_all_invitations_carry_the_key_that_signs_the_roster(local, tmp_pa
     assert Invitation.decode((await run("server invite c")).split()[0]).roster_key == home.pinned_roster_key()
 
     (tmp_path / "roster.key").rename("kept.key")
-    assert "was not signed with" in await run("server invite d e", succeeds=False)
+    assert "already has a roster key" in await run("server invite d e", succeeds=False)
     assert not (tmp_path / "roster.key").exists()
     await run("roster key --file roster.key")
-    assert "was not signed with" in await run("server invite d e", succeeds=False)
+    assert "already has a roster key" in await run("server invite d e", succeeds=False)
     assert not Invitation.decode((await run("server invite d")).split()[0]).roster_key
     await run("server invite d e --roster-key kept.key")
     assert read_invitation(local, "e").roster_key == home.pinned_roster_key()
+
+
+async def test_no_second_key_is_created_before_the_first_signing_but_a_key_can_be_replaced(local, tmp_path):
+    await run("server invite a b")
+    await request_admission(local, "a")
+    (tmp_path / "roster.key").rename("lost.key")
+    assert "already has a roster key" in await run("server invite c d", succeeds=False)
+    public = (await run("roster key --file roster.key")).split()[0]
+    await run("roster sign --admit --yes --file roster.key")
+    await run("server invite c d")
+    assert read_invitation(local, "c").roster_key.hex() == public
+
+
+async def test_a_member_that_is_replaced_during_the_review_is_not_admitted(local, tmp_path, monkeypatch):
+    async def replace_member():
+        await run("server sites revoke a --yes")
+        await run("server invite a b")
+        (tmp_path / "a").rename("old")
+        await request_admission(local, "a")
+
+    await run("server invite a b")
+    await request_admission(local, "a")
+    monkeypatch.setattr("click.confirm", lambda *_, **__: asyncio.run(replace_member()))
+    assert "has changed" in await run("roster sign --admit", succeeds=False)
+    assert (await list_states(local))["a"] == "pending"
 
 
 async def test_a_bad_list_invites_nobody(local):
