@@ -75,7 +75,7 @@ def test_commands_are_found_in_every_source():
         "make demo AGGREGATOR=multi-krum",  # make help
         "make demo ATTACK=ipm AGGREGATOR=robust",  # the quickstart's table
         "foedus demo heart --privacy",  # a code span
-        "foedus demo hundred --sites 10",  # a code block
+        "foedus demo hospitals",  # a code block
     } <= set(COMMANDS)
 
 

@@ -139,7 +139,7 @@ def test_a_spent_budget_that_ends_the_run_is_reported(caplog):
 
 @pytest.mark.filterwarnings("ignore:Optimal order")
 @pytest.mark.parametrize("fleet", [None, INSTANT_FLEET])
-def test_the_statement_has_the_epsilon_of_the_rounds_that_ran(fleet, caplog):
+def test_the_statement_has_the_epsilon_of_the_rounds_that_ran(fleet):
     """The target ends the run after two of 50 rounds. The smallest site has the highest sampling rate."""
     history = foedus.simulate(
         make_task(),
@@ -155,7 +155,7 @@ def test_the_statement_has_the_epsilon_of_the_rounds_that_ran(fleet, caplog):
     stated = float(re.match(r"training records: ε = ([\d.]+) at δ = 1e-05", history.privacy)[1])
     assert stated == pytest.approx(reference.get_epsilon(1e-5), abs=0.02)
     assert "held-out records: not protected" in history.privacy
-    assert caplog.text.count("Evaluation metrics are exact") == 1
+    assert "evaluation_exact" in {notice.code for notice in history.spec.notices}
 
 
 def test_evaluating_on_training_records_voids_the_guarantee():

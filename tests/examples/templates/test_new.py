@@ -118,7 +118,7 @@ def test_plan_check_describes_the_tabular_classifier_and_not_its_draft(tmp_path)
     create_project(tmp_path, "tabular")
     result = CliRunner().invoke(root, ["plan", "check", str(tmp_path / "plan.toml"), "--sites", "4"])
     assert result.exit_code == 0, result.output
-    assert "ε = 3 at δ = 1e-05" in result.output
+    assert "ε = 3 (δ = 1e-05)" in result.output
     assert "accuracy, auc" in result.output
     for untrue in ("mae", "noise_multiplier", "training set size"):
         assert untrue not in result.output
