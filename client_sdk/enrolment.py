@@ -91,7 +91,10 @@ async def join(
     if not home.config.exists():
         validate_tasks(tasks)  # site.toml is written only after the invitation is used up
 
+    is_new = not home.path.exists()
     private_folder(home.path)
+    if is_new:  # a home holds keys and updates, and is often made inside the project's repository
+        write(home.path / ".gitignore", "*\n")
     if not home.key.exists():
         write_private(home.key, new_key_pem())
     key = home.key.read_bytes()

@@ -49,9 +49,9 @@ def _describe_training(plan: Mapping[str, Any]) -> str:
     gossip, aggregator = plan["gossip"], plan["aggregator"]
     if gossip and gossip["topology"] != "leader":
         return f"{text}, combined by gossip ({gossip['topology']})."
-    text += f", combined by the rule {aggregator['name']}"
+    text += f', combined by the rule "{aggregator["name"]}"'
     if aggregator["f"]:
-        text += f" (f = {aggregator['f']})"
+        text += f", which allows for {aggregator['f']} Byzantine site{'s' * (aggregator['f'] != 1)}"
     return f"{text}."
 
 
@@ -98,8 +98,8 @@ def _describe_committee(rule: str) -> str:
     if rule in (*DISTANCE_RULES, "robust"):
         visible += " and, like the committee, statistics of the updates such as their distances"
     return (
-        f"The server sees {visible}. Any two committee members or substitutes who collude can read every update "
-        "(this mode is beta)."
+        f"With secure aggregation, the server sees {visible}. Any two committee members or substitutes who collude "
+        "can read every update (this mode is beta)."
     )
 
 

@@ -42,6 +42,7 @@ QUIET_EVENTS = frozenset(
     }
 )
 _WAIT = re.compile(r"waiting for (?P<sites>[^;()]+) \((?P<cause>[^;()]+)\)(; to go on without [^;]*)?")
+_OBJECTIONS = "; there are also objections from "
 _AWAITS_APPROVAL = "the study awaits the approval"  # the run's reason then names the site and its other objections
 
 
@@ -96,11 +97,24 @@ class WatchLines:
     def _describe_wait(self, event: Event, reason: str) -> list[str]:
         if not reason:
             return []
+        _, has_objections, objections = reason.partition(_OBJECTIONS)
+        if has_objections:
+            return self._describe_objections(event, objections)
         if self.is_live and len(reason) <= MAX_LIVE_REASON:
             return []
         if not self._is_new_wait(event.run.round, reason):
             return []
         return [reason]
+
+    def _describe_objections(self, event: Event, objections: str) -> list[str]:
+        """Warn once of objections that no approval ends, although the sites send them one after the other."""
+        objections = objections.partition("; to go on without")[0]
+        if not self._is_new(re.sub(r"^[^(:]*", "", objections)):
+            return []
+        return [
+            f"warning: approval alone is not enough, because of objections from {objections}",
+            f"The run waits for the sites to decide. To give up, use 'foedus run stop {event.run.id}'.",
+        ]
 
     def _is_new_wait(self, round: int, reason: str) -> bool:
         """Return whether a reason is news. A shrinking list of sites is not, until only one is left."""
@@ -127,7 +141,8 @@ class WatchLines:
         parts += [_format_values(one) for one in events if one.metrics][-1:]
         details = [one.detail for one in events]
         if event.name == "round_evaluated" and event.run.plan["gossip"] is None:
-            details.pop()  # the label of the metrics is the same in every round
+            if "(noisy)" in details.pop():  # the rest of the metrics' label is too long for every line
+                details.append("(noisy)")
             if not event.metrics:
                 details.append("no evaluation metrics")
         parts += dict.fromkeys(details)

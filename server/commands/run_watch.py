@@ -66,14 +66,18 @@ def follow(operator: Path, id: str, as_json: bool, trackers: Sequence[Tracker] =
     """
     from ..api.client import raise_if_failed
 
-    if as_json:
-        with closing(_watch(operator, id, trackers, print_warning)) as events:
-            last = _print_json(operator, events)
-    elif _is_terminal():
-        last = _print_live(operator, id, trackers)
-        _print_verdict(operator, last)
-    else:
-        last = _print_plain(operator, id, trackers)
+    try:
+        if as_json:
+            with closing(_watch(operator, id, trackers, print_warning)) as events:
+                last = _print_json(operator, events)
+        elif _is_terminal():
+            last = _print_live(operator, id, trackers)
+        else:
+            last = _print_plain(operator, id, trackers)
+    except KeyboardInterrupt:
+        echo(f"\nOnly the display ends. To end the run, use 'foedus run stop {escape(id)}'.", err=True)
+        raise
+    if not as_json:
         _print_verdict(operator, last)
     raise_if_failed(last)
 

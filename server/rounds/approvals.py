@@ -34,6 +34,8 @@ def describe_awaited_approvals(fed: Federation, run: Run) -> str:
     named = sorted(awaited.keys() - list_pending(awaited).keys() or awaited)
     if len(named) > MAX_NAMED or len(named) == len(list_sites(fed, run)):
         return text
+    if list_pending(awaited) == awaited and 2 * len(named) > len(list_sites(fed, run)):
+        return text  # most sites have merely not decided yet
     options = " ".join(f"--remove-site {site}" for site in named)
     return f"{text}; to go on without {', '.join(named)}, use 'foedus run amend {run.id} {options}'"
 

@@ -146,5 +146,6 @@ async def test_join_writes_the_limits_and_never_raises_a_budget(local, tmp_path)
     await run(f"{command} 3 --profile secure --approve-studies")
     assert "would raise" in await run(f"{command} 4", succeeds=False)
     policy = tomllib.loads((tmp_path / "a" / "policy.toml").read_text())
+    assert (tmp_path / "a" / ".gitignore").read_text() == "*\n"
     assert policy["datasets"] == {"study": {"max_epsilon": 3}}
     assert (policy["approve_studies"], policy["protections"]) == (True, ["masks", "committee"])

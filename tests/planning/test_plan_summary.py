@@ -34,7 +34,7 @@ def test_the_reference_study_has_a_short_summary_and_no_warning(tmp_path, num_si
     assert "DP-SGD spends ε = 8 (δ = 1e-05) at each site" in output
     assert "warning" not in output
     spec = resolve(Plan.model_validate(REFERENCE), num_sites)
-    assert len(summarise(spec.plan).split()) <= 115
+    assert len(summarise(spec.plan).split()) <= 120
     assert {"committee_trust", "evaluation_exact"} <= {notice.code for notice in spec.notices}
 
 
@@ -61,7 +61,7 @@ def test_each_mode_is_described_before_and_after_fitting(changes, expected):
     for text in (summarise(plan), summarise(resolve(plan).plan)):
         assert expected in text
         assert PLAIN not in text
-        assert len(text.split()) <= 115
+        assert len(text.split()) <= 120
 
 
 @pytest.mark.parametrize(

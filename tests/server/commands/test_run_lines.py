@@ -46,3 +46,11 @@ def test_problems_are_printed_once_and_notes_never():
     waiting, warning, refusal = format_events(2 * events, notices)
     assert (waiting, warning) == ("waiting for b (approval pending)", r"warning: act\nnow")
     assert refusal.endswith("work refused  a  SiteVeto: no")
+
+
+def test_an_objection_that_sites_send_one_by_one_is_one_warning():
+    reason = "waiting for a, b (approval pending); there are also objections from {} (BudgetExhausted: none is left)"
+    warning, advice = format_events({"name": "run_waiting", "detail": reason.format(who)} for who in ("a", "a, b"))
+    assert warning.startswith("warning:")
+    assert warning.endswith("a (BudgetExhausted: none is left)")
+    assert "foedus run stop" in advice
