@@ -27,7 +27,7 @@ def record_reviewed_code(fed: Federation, site: str, review: StudyReview) -> Non
 def record_code_report(fed: Federation, session: LiveSession, report: CodeReport) -> None:
     """Record the code of a job. A repeated report may concern a run or an attempt that is gone."""
     work = report.work
-    if fed.participations.find(work, session.site) is None or fed.runs.find_listed(work.run).state.terminal:
+    if fed.participations.find(work, session.site) is None or fed.runs.find(work.run).state.terminal:
         return
     # A change between a round's training and its evaluation must not be attributed to that training.
     if work.phase.trains or find_code(fed.runs.store, work.run, session.site, work.round) is None:

@@ -7,11 +7,14 @@ import pytest
 from click.testing import CliRunner
 from foedus.cli import root
 from foedus.errors import NotFound, RunStateError, StoreError
+from foedus.protos.messages import CodeReport, Phase, TaskCode, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import delete, extend
 from foedus.server.storage.audit_log import verify_audit_log
 from foedus.server.storage.blobs import Blobs
 from foedus.server.storage.records import RunState
+from foedus.server.storage.site_code import load_code
+from foedus.server.studies.code import record_code_report
 from loopback import loopback, plan, typed, update_bytes
 from real_sites import serving
 from secure_trial import VALUES, SecureTrial, secure_plan
@@ -70,6 +73,18 @@ async def test_delete_frees_all_files_except_shared_ones(tmp_path):
         assert (await local.ended(kept)).round == 2
         assert "freed" in (await invoke(local, "delete", kept, answer="y\n")).output
         assert not list_files(local)
+
+
+async def test_a_site_that_reconnects_may_repeat_its_code_report_for_a_deleted_run(tmp_path):
+    async with loopback(tmp_path) as local:
+        site = local.site("a")
+        await site.connect()
+        run = await train(local, site, 1.0)
+        await delete(local.operator(), run)
+        work, before = Work(run, 1, Phase.TRAIN), load_code(local.fed.runs.store, run)
+        assert local.fed.participations.find(work, "a") is not None
+        record_code_report(local.fed, local.fed.sessions.get("a"), CodeReport(work, TaskCode("b" * 64)))
+        assert load_code(local.fed.runs.store, run) == before
 
 
 async def test_live_run_is_refused_and_a_failed_one_releases_its_sites(tmp_path):
