@@ -201,7 +201,10 @@ class _SiteRound:
         folder = self._job.checkpoints
         if folder is not None and self._trainings:
             folder /= f"training-{self._trainings + 1}"
-        return replace(self._job, algorithm=None, training=training, corrector=corrector, checkpoints=folder)
+        job = replace(self._job, algorithm=None, training=training, corrector=corrector, checkpoints=folder)
+        if job.charged_steps is None:
+            return job
+        return replace(job, charged_steps=job.charged_steps // self._algorithm.trainings)  # one charge covers them all
 
     def _require_followed(self, job: TrainingJob, result: LocalResult, *, reported: bool) -> None:
         needs = f"algorithm {self._algorithm.name!r} needs task {self.task.name!r} to"

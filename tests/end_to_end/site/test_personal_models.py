@@ -146,6 +146,7 @@ async def test_the_operator_sees_both_models_and_the_site_exports_its_own(trial)
         await export(home)
 
 
+@pytest.mark.sample("ditto")
 @pytest.mark.parametrize("algorithm", ["fedbn", "ditto"])
 async def test_dp_sgd_and_protected_evaluation_meet_their_targets(trial, algorithm):
     await connect(trial, task="make({index}, 'layer')")
