@@ -8,10 +8,12 @@ import shutil
 import signal
 import time
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, cast
+from weakref import WeakKeyDictionary
 
 from ..core.clock import SystemClock
 from ..core.inputs import read_text
@@ -38,6 +40,7 @@ from .tasks.placement import log_report
 
 log = logging.getLogger(__name__)
 
+THREADS_PER_SITE = 6  # asyncio's default on two cores
 STATUS_SECONDS = 2.0  # interval between writes of status.json
 
 
@@ -104,7 +107,9 @@ class Site:
         """Serve until cancelled; for programs that run their own event loop.
 
         Handing over gossip state can delay cancellation by up to ``drain_seconds``. Cancel again to skip the wait.
+        If several sites share the event loop, its default executor is replaced with one that has threads for all.
         """
+        _provide_threads(self.home.path)
         try:
             with use_split_secret(read_split_secret(self.home.path, self.config.ledger)):
                 await self._serve()
@@ -191,6 +196,23 @@ class Site:
             "last_rejected": connection.worker.last_rejected or None,
         }
         write_status(self.home.status, status)
+
+
+_homes_by_loop: WeakKeyDictionary[asyncio.AbstractEventLoop, set[Path]] = WeakKeyDictionary()
+
+
+def _provide_threads(home: Path) -> None:
+    """Grow the event loop's thread pool with its sites.
+
+    A charge blocks a thread until the server has stored it. If such charges filled the pool, no site could reconnect.
+    """
+    loop = asyncio.get_running_loop()
+    homes = _homes_by_loop.setdefault(loop, set())
+    if home in homes:
+        return
+    homes.add(home)
+    if len(homes) > 1:
+        loop.set_default_executor(ThreadPoolExecutor(THREADS_PER_SITE * len(homes), "asyncio"))
 
 
 async def serve_and_drain(serving: asyncio.Task[None], leave: Callable[[], Awaitable[None]], seconds: float) -> None:

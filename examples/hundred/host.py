@@ -9,7 +9,6 @@ import asyncio
 import signal
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -30,7 +29,6 @@ from .model import SharedBase
 from .task import NAME, build_task
 
 POLL_SECONDS = 0.5
-THREADS_PER_SITE = 2  # one may wait for its turn to train while another answers the server
 
 
 class Hospital(BaseModel):
@@ -101,7 +99,6 @@ async def serve_hospitals(settings: HostSettings) -> None:
     """Serve until a site fails or the process is terminated."""
     loop, base = asyncio.get_running_loop(), SharedBase(settings.model)
     sites = [HostedSite(hospital, settings, base) for hospital in settings.hospitals]
-    loop.set_default_executor(ThreadPoolExecutor(THREADS_PER_SITE * len(sites) + 4))
 
     def restart() -> None:
         for site in sites:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -69,7 +68,7 @@ def note_products() -> None:
 
 async def with_threads_for_all() -> None:
     """While all sites train at once, their sums must have threads too."""
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(8 * len(sys.argv)))
+
     await serve()
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -221,3 +223,10 @@ async def test_a_restored_site_keeps_its_budget_for_queries(tmp_path):
                 codes.append((await trial.ask(query)).sites[0].code)
             await until(lambda: not len(trial.local.fed.sessions), 30)
     assert codes == ["", "BudgetExhausted"]
+
+
+async def test_sites_on_one_event_loop_have_threads_beside_their_waiting_charges(tmp_path):
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(3))
+    async with query_trial(tmp_path, 3) as trial, serving(trial.local, *trial.homes):
+        barrier = threading.Barrier(6, timeout=60)
+        assert sorted(await asyncio.gather(*(asyncio.to_thread(barrier.wait) for _ in range(6)))) == list(range(6))
