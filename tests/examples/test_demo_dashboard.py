@@ -19,6 +19,7 @@ def test_every_demo_has_the_option():
 
 
 @pytest.mark.slow
+@pytest.mark.no_fork  # a forked demo has a fork server as one more child
 async def test_the_dashboard_outlives_the_run_and_stops_with_the_demo(tmp_path):
     arguments = ["demo", "heart", "--rounds", "2", "--keep", tmp_path / "homes", "--dashboard"]
     process = await asyncio.create_subprocess_exec(*FOEDUS, *arguments, stdout=PIPE, stderr=PIPE)
@@ -31,11 +32,11 @@ async def test_the_dashboard_outlives_the_run_and_stops_with_the_demo(tmp_path):
         assert "Hidden by secure aggregation: training metrics and each site's evaluation" in views["learning"]
         assert "cleveland 100% 2 2 0 0 0 Hidden by secure aggregation" in views["updates"]
         assert "va-long-beach connected" in await dashboard.read("sites")
-        children = psutil.Process(process.pid).children()
+        children = {child: child.cmdline() for child in psutil.Process(process.pid).children()}
     finally:
         process.send_signal(signal.SIGINT)
         output, _ = await process.communicate()
     assert process.returncode == 0
     assert b"accuracy (AUC)" in output
-    assert not any(child.is_running() for child in children)
+    assert not [command for child, command in children.items() if child.is_running()]
     assert not any(dashboard.token in log.read_text() for log in (tmp_path / "homes").glob("*.log"))

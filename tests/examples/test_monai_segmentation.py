@@ -43,7 +43,7 @@ def test_the_loss_and_the_metrics_share_each_window_and_the_loss_is_optional():
 
     model = task.initial(0)
     whole = replace(task, model=build).evaluate(model)
-    assert sum(windows) == 6 * 2 * 3 * 2  # scans, and windows along each axis
+    assert sum(windows) == whole.num_examples * 2 * 3 * 2  # scans, and windows along each axis
     without = replace(task, evaluation_loss=None).evaluate(model)  # the U-Net cannot take an odd size
     assert without.metrics == {name: value for name, value in whole.metrics.items() if name != "loss"}
 

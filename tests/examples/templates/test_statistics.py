@@ -200,7 +200,7 @@ def test_a_deployment_by_the_readmes_commands_equals_the_pooled_analysis(tmp_pat
     create_project(tmp_path, "statistics")
     simulated = json.loads(run(f"foedus simulate {write_all_methods(tmp_path)} --tables tables.toml --json", tmp_path))
     readme = (tmp_path / "README.md").read_text().replace("HOST:8443", f"127.0.0.1:{free_port()}")
-    (init, server_up), (key, invite), site_lines, analyse = map(str.splitlines, find_blocks(readme, "console"))
+    (init, server_up), (invite,), site_lines, analyse = map(str.splitlines, find_blocks(readme, "console"))
     run(init, tmp_path)
     with (tmp_path / "foedus-server" / "server.toml").open("a") as settings:
         settings.write(f'web = "127.0.0.1:{free_port()}"\n')
@@ -208,7 +208,7 @@ def test_a_deployment_by_the_readmes_commands_equals_the_pooled_analysis(tmp_pat
     deadline = time.monotonic() + 120
     while run("foedus server status > /dev/null || echo down", tmp_path):
         assert time.monotonic() < deadline, (tmp_path / "up.log").read_text()
-    run("\n".join([key, *(invite.replace("SITE", site) for site in SITES)]), tmp_path)
+    run(invite, tmp_path)
 
     join, columns, *registrations, site_up = site_lines
     for site, register in zip(SITES, registrations, strict=True):
