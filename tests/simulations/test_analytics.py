@@ -114,10 +114,13 @@ def test_events_that_are_coded_1_and_2_can_be_defined_as_the_error_says(tmp_path
         "cox": {"time": "time", "event": "status", "predictors": ["weight"]},
         "kaplan-meier": {"time": "time", "event": "status", "times": [100, 200]},
     }[method]
-    query = {"name": "q", "analysis": {"method": method, **analysis}}
+    query = {"name": "q", "analysis": {"method": method, **analysis}, "dictionary": {}}
+    if "time" in analysis:
+        query["dictionary"]["time"] = {"type": "number", "unit": "days"}
     problem = foedus.simulate_analysis(query, [path] * 3).results[0].problem
     status = {"type": "category", **tomllib.loads(re.search(r"categories = \{.*\}", problem)[0])}
-    (result,) = foedus.simulate_analysis(query | {"dictionary": {"status": status}}, [path] * 3).results
+    query["dictionary"]["status"] = status
+    (result,) = foedus.simulate_analysis(query, [path] * 3).results
     assert (result.problem, result.num_records) == ("", 270)
     assert "status = yes" in result.title
 

@@ -75,6 +75,7 @@ async def test_local_federation_gives_the_simulated_model_and_leaves_nothing(tas
 
 
 @pytest.mark.slow
+@pytest.mark.no_fork  # a forked server would not inherit the signal mask
 def test_ctrl_c_does_not_stop_the_server_of_a_local_federation(tasks):
     with foedus.local_federation(tasks) as federation:
         federation.processes["server"].send_signal(signal.SIGINT)

@@ -184,7 +184,13 @@ def test_the_statement_and_warnings_are_those_of_a_real_run(plan):
         real = federation.client.wait(federation.client.submit(plan, tasks["a"]))
     history = foedus.simulate(tasks, plan)
     assert "ε" in real.privacy
-    assert history.privacy == real.privacy
+    if real.plan["protection"] == "none":
+        assert history.privacy == real.privacy
+    else:  # real sites round their ε up, because it would show their size
+        pattern = re.compile(r"ε = ([\d.]+)")
+        assert pattern.sub("", history.privacy) == pattern.sub("", real.privacy)
+        for exact, reported in zip(pattern.findall(history.privacy), pattern.findall(real.privacy), strict=True):
+            assert float(exact) <= float(reported) <= 1.05 * float(exact)
     simulated, deployed = (
         {one.text for one in run.notices if one.code in list_codes(history.spec)} for run in (history, real)
     )
