@@ -138,9 +138,9 @@ def test_four_hospitals_get_a_private_model_and_predictions(terminal):
     (summary,) = client.runs()
     run = client.show(summary).to_json()
 
-    signing = output["foedus roster sign --file roster.key"].stderr
+    signing = output["foedus roster sign"].stderr
     assert "Submit as ada" in signing
-    assert "can read every update" not in signing
+    assert "Committee, only for plans" in signing
     assert "ada (verified)" in output["foedus site studies --home homes/budapest"].stdout
     assert (run["state"], len(run["rounds"])) == ("finished", 50)
     assert (run["plan"]["protection"], run["plan"]["evaluation"]["protection"]) == ("masks", "masks")

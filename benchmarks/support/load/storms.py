@@ -93,10 +93,11 @@ class Storms:
                     time.sleep(0.1)
                 extra["queued_connections"] = _count_connections(federation.port) - 1  # one is the operator's
 
+        runs.append(federation.start_run(1, max_failed_rounds=0))
+        # The sites must stay awake until they have reviewed the run.
+        while not re.search(f"round_opened.*{runs[-1]}", federation.log("server")):
+            time.sleep(0.005)
         with _suspend(hosts):
-            runs.append(federation.start_run(1, max_failed_rounds=0))
-            while not re.search(f"round_opened.*{runs[-1]}", federation.log("server")):
-                time.sleep(0.1)
             federation.kill("server")
             federation.start_server()
             return self._probe(runs[-1], _has_ended, begin=queue_connections)
