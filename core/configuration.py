@@ -40,7 +40,8 @@ _TYPE_RULES = {
 class Settings(BaseModel):
     """Base class of configuration models, which are immutable and reject unknown keys."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+    # Before 2.10, pydantic warns about every field whose name starts with "model_".
+    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, protected_namespaces=())
     _cached: ClassVar[bool] = False  # whether ``load`` may return the same instance for the same text
 
     @model_validator(mode="before")
