@@ -13,6 +13,9 @@ REFUSED_LAYOUT = re.compile(r"a layout with .* needs PyTorch [\d.]+ or newer")
 SKIPPED = {
     "test_huggingface_task_has_the_update_of_trl[messages": "transformers 4 also counts each row's first token",
     "test_huggingface_task_has_the_update_of_trl[text": "transformers 4 also counts each row's first token",
+    "test_one_round_equals_the_trainer[{'case': 't5', 'label_smoothing_factor': 0.1, 'gradient_accumulation": (
+        "the label smoothing of transformers 4 ignores num_items_in_batch"
+    ),
     "test_tensors_that_transformers_fuses_need_the_tasks_code": "transformers 4 fuses no tensors",
     "test_virtual_tokens[seq2seq-PrefixTuningConfig]": "peft 0.17.0 uses a cache attribute that transformers removed",
     "test_the_flight_recorders_of_gloo_and_nccl": "gloo has no Flight Recorder in torch 2.6",

@@ -89,10 +89,11 @@ def test_one_round_equals_the_trainer(settings):
     compare(partial(build_trainer, **settings))
 
 
-def test_accumulation_of_t5_equals_the_trainer_with_the_whole_batch():
+@pytest.mark.parametrize("smoothing", [0.0, 0.1])
+def test_accumulation_of_t5_equals_the_trainer_with_the_whole_batch(smoothing):
     # T5 accepts num_items_in_batch but ignores it, so the Trainer itself would add up the micro-batches' means.
     # Adam would magnify the rounding of near-zero gradients, which depends on the CPU.
-    build = partial(build_trainer, "t5", optim="sgd", learning_rate=0.1)
+    build = partial(build_trainer, "t5", optim="sgd", learning_rate=0.1, label_smoothing_factor=smoothing)
     task = foedus.from_trainer(partial(build, gradient_accumulation_steps=2))
     compare(partial(build, per_device_train_batch_size=8), task)
 
