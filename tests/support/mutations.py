@@ -564,7 +564,7 @@ MUTATIONS = {
         "limits.limited",
         "False",
     ),
-    "no-policy-check": Mutation("check_assignment", "test_a_policys_veto_is_the_operators_to_read"),
+    "no-policy-check": Mutation("check_assignment", "test_edited_policy_applies_to_the_next_assignment"),
     "no-protection-check": Mutation(
         "Requirements._check_mode", "test_each_limit_refuses_with_a_reason", "protection not in self.modes", "False"
     ),

@@ -55,6 +55,23 @@ async def test_a_policys_veto_is_the_operators_to_read(tmp_path, policy, code, r
         np.testing.assert_array_equal(local.model(shown.last_sha256).trainable_D, np.full(4, 2.0))
 
 
+@pytest.mark.usefixtures("without_review")
+async def test_edited_policy_applies_to_the_next_assignment(tmp_path):
+    async with loopback(tmp_path) as local:
+        free, strict = await enrolled(local, "free"), await enrolled(local, "strict")
+        async with serving(local, free, strict):
+            before = await local.ended(await local.submit(plan(rounds=1)))
+            strict.policy.write_text("smallest_cohort = 3\n" + strict.policy.read_text())
+            after = await local.ended(await local.submit(plan(rounds=1)))
+
+    def list_accepted(run):
+        return {part.site for round in run.rounds for part in round.participations if part.verdict == "accepted"}
+
+    assert list_accepted(before) == {"free", "strict"}
+    assert list_accepted(after) == {"free"}
+    assert "smallest_cohort is 3" in told(after, "strict").reason
+
+
 @pytest.mark.parametrize("names", [("open", "silent"), ("silent",)])
 @pytest.mark.usefixtures("without_review")
 async def test_who_does_not_evaluate_trains_all_the_same(tmp_path, names):
