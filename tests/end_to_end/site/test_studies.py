@@ -114,6 +114,17 @@ async def test_site_refuses_a_server_that_does_not_wait(tmp_path, monkeypatch):
     assert not (home.path / "ledger" / "ledger").exists()
 
 
+async def test_removal_is_not_suggested_while_most_sites_have_yet_to_decide(tmp_path):
+    async with loopback(tmp_path) as local:
+        homes = [await enrolled(local, name, policy=APPROVAL) for name in "abc"]
+        async with serving(local, *homes):
+            run = await local.submit(plan(cohort={"count": 3}))
+            await approve(homes[2], run)
+            assert "--remove-site" not in await wait_for_reason(local, run, "waiting for a, b (approval pending)")
+            await approve(homes[1], run)
+            assert "--remove-site a" in await wait_for_reason(local, run, "waiting for a (approval pending);")
+
+
 async def test_run_goes_on_without_a_declining_site_only_when_told(tmp_path):
     async with loopback(tmp_path) as local:
         homes = [await enrolled(local, name, policy=APPROVAL) for name in "ab"]

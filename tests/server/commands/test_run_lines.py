@@ -30,6 +30,11 @@ def test_each_round_has_one_line_also_if_its_evaluation_is_late():
     ]
 
 
+def test_private_metrics_are_marked_as_noisy():
+    event = {"name": "round_evaluated", "round": 2, "metrics": {"auc": 0.8}, "detail": "private (noisy), averaged"}
+    assert format_events([event]) == ["round 2/3  auc=0.8  (noisy)"]
+
+
 def test_a_shrinking_wait_is_printed_at_its_start_and_for_the_last_site():
     reasons = [f"waiting for {sites} (approval pending)" for sites in ("a, b, c", "a, b", "a")]
     reasons.append("waiting for a (reviewing the study)")

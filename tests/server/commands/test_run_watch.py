@@ -120,6 +120,7 @@ def test_terminal_shows_progress_and_a_pipe_gets_lines(tmp_path):
             read_until(r"a +training +\d+ s\s+b +training")
             process.send_signal(signal.SIGINT)
             assert read_until("stopped").count("\x1b[?25h") == 1  # the cursor is visible again
+            assert f"'foedus run stop {run.id}'" in read_until("stopped")
             assert process.wait() == 130
         assert client.status(run).state == "running"
 
