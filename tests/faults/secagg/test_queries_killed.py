@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.faults, pytest.mark.slow]
 SITES = [f"site-{place}" for place in range(5)]
 QUERY_STEPS = [
     *("creating a query", "asking query", "recording a response", "recording a response #5"),
-    "answering query",
+    *("beginning the steps of query", "answering query"),
 ]
 PHASES = list_phases(MASKING_KINDS, len(SITES))
 EXACT = asked(
