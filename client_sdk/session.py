@@ -156,6 +156,7 @@ class ServerConnection:
     _channel: grpc.aio.Channel = field(init=False)
     _renewed: asyncio.Event = field(default_factory=asyncio.Event)
     _version: str = field(init=False, default=__version__)  # to announce in the next Hello
+    _colluding_all_but: int | None = field(init=False, default=None)  # as announced in the latest Hello
     _cohort_size: int = field(init=False, default=0)  # of the latest assignment
     _outgoing: asyncio.Queue[SiteMessage | None] | None = field(init=False, default=None)
     _closing: dict[asyncio.Task[None], grpc.aio.Channel] = field(default_factory=dict)
@@ -322,6 +323,7 @@ class ServerConnection:
         keys, has_tables, needs_approval = self.member.announce(), self._has_tables(), self._needs_approval()
         offered = {} if self.is_split_worker else self.tasks  # so that no run samples the worker as a site
         offers = tuple(TaskOffer(name, task.code_sha256) for name, task in offered.items())
+        self._colluding_all_but = self._read_colluding_all_but()
         self._outgoing = outgoing
         self._send(
             Hello(
@@ -337,7 +339,7 @@ class ServerConnection:
                 without_data=not offers and self.records is None and not has_tables,
                 reads_round_files=True,
                 describes_tasks=True,
-                features=list_features(self._read_colluding_all_but())
+                features=list_features(self._colluding_all_but)
                 | {LEDGER_STATES}
                 | ({SPLIT_WORKER} if self.is_split_worker else {STUDIES, STUDY_REVIEW})
                 | ({STUDY_APPROVAL} if needs_approval and not self.is_split_worker else set()),
@@ -382,11 +384,14 @@ class ServerConnection:
         return None
 
     def _read_colluding_all_but(self) -> int | None:
-        """Return that key of the policy. An unreadable policy is reported when the server requests work."""
+        """Return that key of the policy, or its announced value while the policy cannot be read."""
         try:
             return load(Policy, self.home.policy).secure.colluding_all_but
         except ConfigError:
-            return None
+            return self._colluding_all_but
+
+    def _assumes_other_colluders(self) -> bool:
+        return self._read_colluding_all_but() != self._colluding_all_but
 
     def _has_tables(self, default: bool = False) -> bool:
         """Return whether a table is registered, or ``default`` while the policy cannot be read."""
@@ -403,10 +408,12 @@ class ServerConnection:
             return default
 
     async def _wait_for_new_policy(self, has_tables: bool, needs_approval: bool) -> None:
-        """Return once one of these has changed, which the server must learn."""
+        """Return once a part of the policy that the Hello announced has changed."""
         while True:
             await asyncio.sleep(POLICY_POLL_SECONDS)
             if self._has_tables(has_tables) != has_tables or self._needs_approval(needs_approval) != needs_approval:
+                return
+            if self._assumes_other_colluders():
                 return
 
     async def _listen(self, call: AsyncIterator[session_pb2.ServerMessage]) -> None:
@@ -427,6 +434,10 @@ class ServerConnection:
                             self._send(Ping())
                         case Assignment() as assignment if not self.is_split_worker:
                             self._handle_assignment(assignment)
+                        case StudyProposal() if self._assumes_other_colluders():
+                            # The review assumes that the server knows them. The next session repeats the proposal.
+                            self._renewed.set()
+                            return
                         case StudyProposal() | StudyEnd() as study:
                             await self._handle_study(study)
                         case ReviewRequest() as draft if not self.is_split_worker:

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 import numpy as np
 import pytest
 import quadratic_task
+from foedus.protos.features import find_colluding_all_but
 from foedus.protos.messages import Phase, Work
 from foedus.server.protection.session import collection
 from loopback import plan
@@ -43,7 +44,8 @@ def require_for_task(home):
 
 async def finish(trial, **settings):
     """Run a masked plan, and return the run, its model's first value and its notices."""
-    shown = await trial.local.ended(await trial.submit(plan(protection="masks", cohort={"minimum": 5}, **settings)))
+    settings.setdefault("cohort", {"minimum": 5})
+    shown = await trial.local.ended(await trial.submit(plan(protection="masks", **settings)))
     assert (shown.state, shown.reason) == ("finished", "")
     value = trial.local.model(shown.last_sha256).trainable_D[0]
     return shown.id, value, {notice.code: notice.text for notice in shown.notices}
@@ -111,6 +113,21 @@ async def test_default_plan_withstands_all_but_three_sites_for_a_competitor(tria
     assert value == pytest.approx(BY_EXAMPLES, abs=1e-6)
     assert "with 2 of the roster's 5 sites" in notices["secagg_colluders_raised"]
     assert trial.local.fed.rounds.find(run, 1).evaluation_metrics["loss"] == pytest.approx(value, abs=1e-4)
+
+
+@pytest.mark.parametrize("is_polled", [False, True], ids=["submitted at once", "noticed by polling"])
+async def test_a_running_site_can_become_a_competitor(trial, monkeypatch, is_polled):
+    monkeypatch.setattr("foedus.client_sdk.session.POLICY_POLL_SECONDS", 0.05 if is_polled else 3600)
+    await enrol(trial, STRICT)
+    policy, sessions = trial.homes[0].policy, trial.local.fed.sessions
+    async with serving(trial.local, *trial.homes):
+        policy.write_text("secure = { colluding_all_but = 3 }\n" + policy.read_text())
+        async with asyncio.timeout(30):
+            while is_polled and not any(find_colluding_all_but(live.hello) for live in sessions):
+                await sessions.wait_for_change()
+        _, value, notices = await finish(trial, cohort={})
+    assert value == pytest.approx(EQUAL, abs=1e-6)
+    assert "with 2 of the roster's 5 sites" in notices["secagg_colluders_raised"]
 
 
 @pytest.mark.slow
