@@ -1,5 +1,7 @@
 """Automatic compression follows a throttled link between real processes, and reports what it chose."""
 
+import sys
+
 import compressed_task
 import numpy as np
 import pytest
@@ -10,6 +12,14 @@ pytestmark = [pytest.mark.faults, pytest.mark.slow]
 SIZE, ROUNDS, SLOW_ROUNDS = 300_000, 9, (2, 3)
 # The throttle bounds the throughput from above. Without it, even a busy machine moves 1.2 MB within 4 s.
 SLOW_BYTES_PER_SECOND, COMPRESSION = 100_000, Compression(name="auto", parameters={"transfer_seconds": 4})
+
+
+@pytest.fixture
+def trial(new_trial):
+    """Use the real clock. The usual one slows down on a busy machine, so links would seem faster than they are."""
+    trial = new_trial(start=False)
+    trial.fed.start_server([sys.executable, "-m", "foedus"])
+    return trial
 
 
 @pytest.mark.parametrize("protection", ["none", "masks"])
