@@ -19,11 +19,9 @@ def scheduled(name, schedule):
     return Case(name, PP, settings=settings, config=(("layers", 3),))
 
 
-PAIRS = [
-    *(Case(name, PP, own_loss) for name in hf.NAMES for own_loss in (True, False)),
-    *(Case(name, PP) for name in MORE),
-    *(scheduled(name, schedule) for name in ("llama-tied", "bert+lora", "t5") for schedule in SCHEDULES),
-]
+PAIRS = [Case(name, PP, own_loss) for name in hf.NAMES for own_loss in (True, False)]
+ARCHITECTURES = [Case(name, PP) for name in MORE]
+SCHEDULED = [scheduled(name, schedule) for name in ("llama-tied", "bert+lora", "t5") for schedule in SCHEDULES]
 QUADS = [
     Case(name, layout)
     for name in ("gpt2", "llama+lora")
@@ -38,6 +36,16 @@ def compare_all(num_ranks, cases):
 @pytest.fixture(scope="module")
 def pairs():
     return compare_all(2, PAIRS)
+
+
+@pytest.fixture(scope="module")
+def architectures():
+    return compare_all(2, ARCHITECTURES)
+
+
+@pytest.fixture(scope="module")
+def schedules():
+    return compare_all(2, SCHEDULED)
 
 
 @pytest.fixture(scope="module")
@@ -57,14 +65,14 @@ def test_a_pipeline_trains_and_evaluates_as_one_process(pairs, name, own_loss):
 
 
 @pytest.mark.parametrize("other", MORE)
-def test_other_architectures(pairs, other):
-    check(pairs, Case(other, PP))
+def test_other_architectures(architectures, other):
+    check(architectures, Case(other, PP))
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("model", ["llama-tied", "bert+lora", "t5"])
-def test_other_schedules(pairs, model, schedule):
-    check(pairs, scheduled(model, schedule))
+def test_other_schedules(schedules, model, schedule):
+    check(schedules, scheduled(model, schedule))
 
 
 @pytest.mark.parametrize("case", QUADS, ids=lambda case: f"{case.name} {case.layout}")
