@@ -42,6 +42,7 @@ class DpSgdParameters:
         measurement: With ``privacy.tune = "auto"``, the release of statistics in this round, if any.
         trains: False in a round that only measures. The other fields then describe the later rounds.
         momentum: The momentum that automatic settings add to plain SGD.
+        relative_size: The rounded size, in units of that from which automatic settings take more steps.
     """
 
     privacy: ExamplePrivacy
@@ -53,6 +54,7 @@ class DpSgdParameters:
     measurement: PoissonSampledGaussian | None = None
     trains: bool = True
     momentum: float = 0.0
+    relative_size: float = 1.0
 
     @property
     def sampling_probability(self) -> float:

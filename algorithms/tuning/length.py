@@ -22,25 +22,39 @@ from ..interface import Vector
 RECORDS_PER_NOISE = 512  # the plan's steps suit this many records at a noise multiplier of 1 for the whole run
 LEAST_NOISE = 0.5  # below it, the number of records limits a model more than the noise does
 MAX_DOUBLINGS = 7
+GAIN_EXPONENT = 2 / 3  # at 1 a large site loses a class that only it has, and at 0 the small sites lose theirs
+SIZES_PER_OCTAVE = 4  # coarser than the noise levels, which a site sends anyway
 
 
 @dataclass(frozen=True, slots=True)
 class Lengthening:
-    """A factor for the plan's steps, and the momentum of SGD."""
+    """A factor for the plan's steps, and the momentum of SGD.
+
+    ``relative_size`` is the rounded number of records, in units of the number from which a site takes more steps.
+    """
 
     factor: int = 1
     momentum: float = 0.0
+    relative_size: float = 1.0
 
 
 def choose_lengthening(num_units: int, noise_multiplier: float) -> Lengthening:
-    """Return a site's setting, given the noise multiplier of one release that would cost the run's whole ε.
-
-    It changes only when the size doubles, so it reveals little about the size.
-    """
+    """Return a site's setting, given the noise multiplier of one release that would cost the run's whole ε."""
     ratio = num_units / (RECORDS_PER_NOISE * max(noise_multiplier, LEAST_NOISE))
-    doublings = min(math.floor(math.log2(max(ratio, 1.0))), MAX_DOUBLINGS)
+    octaves = math.floor(SIZES_PER_OCTAVE * math.log2(max(ratio, 1.0))) / SIZES_PER_OCTAVE
+    doublings = min(math.floor(octaves), MAX_DOUBLINGS)
     by_momentum = doublings // 2
-    return Lengthening(2 ** (doublings - by_momentum), 1 - 0.5**by_momentum)
+    return Lengthening(2 ** (doublings - by_momentum), 1 - 0.5**by_momentum, max(1.0, 2 ** (octaves - 1)))
+
+
+def estimate_gain(path_factor: float, relative_size: float) -> float:
+    """Return the gain of a site whose steps and momentum cover ``path_factor`` times the plan's distance.
+
+    The update grows by that factor only where the gradient stays constant. It does not grow where local training
+    converges, as for a class that only this site has. The estimate lies between the two cases.
+    """
+    # The path doubles at a threshold. Sites of nearly the same size must still have nearly the same weight.
+    return math.pow(min(path_factor, relative_size), GAIN_EXPONENT)
 
 
 def compute_noise_gain(momentum: float, steps: int) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 from ....algorithms.tuning.algorithm import list_measured_rounds
 from ....algorithms.tuning.length import Lengthening, choose_lengthening
@@ -64,6 +65,7 @@ def calibrate_tuned(
         measurement=measurements.get(round),
         trains=round > 1,
         momentum=longer.momentum,
+        relative_size=longer.relative_size,
     )
 
 
@@ -73,5 +75,5 @@ def _find_lengthening(privacy: ExamplePrivacy, training: LocalTraining, num_unit
         return Lengthening()
     longer = choose_lengthening(num_units, whole)
     if training.momentum or training.keep_optimizer_state:
-        return Lengthening(longer.factor)
+        return replace(longer, momentum=0.0)
     return longer

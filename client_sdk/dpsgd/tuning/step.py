@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from ....algorithms.interface import Tensors
 from ....algorithms.tuning.algorithm import GAIN, NOISE, STATISTICS, Tuning, read_tuning
 from ....algorithms.tuning.direction import choose_rate
-from ....algorithms.tuning.length import compute_noise_gain
+from ....algorithms.tuning.length import compute_noise_gain, estimate_gain
 from ....algorithms.tuning.recipe import divide_sensitivity
 from ....algorithms.tuning.statistics import Floats, count_statistics
 from ....models.layout import Layout
@@ -84,7 +84,8 @@ class RoundTuning:
             measurement_noise = event.noise_multiplier / (event.sampling_probability * terms.num_examples)
         extras = {STATISTICS: statistics_S, NOISE: np.array([measurement_noise, by_momentum * training_noise])}
         if terms.privacy.lengthens:
-            extras[GAIN] = np.array([by_momentum * terms.steps / (self.job.training.steps or terms.steps)])
+            path_factor = by_momentum * terms.steps / (self.job.training.steps or terms.steps)
+            extras[GAIN] = np.array([estimate_gain(path_factor, terms.relative_size)])
         return extras
 
 

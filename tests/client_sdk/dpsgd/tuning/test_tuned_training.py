@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 from foedus import TorchTask
-from foedus.algorithms.tuning.algorithm import NOISE, SETTINGS, STATISTICS
+from foedus.algorithms.tuning.algorithm import GAIN, NOISE, SETTINGS, STATISTICS
 from foedus.algorithms.tuning.statistics import estimate_scales
 from foedus.client_sdk.algorithm.runner import dp_sgd_parameters
 from foedus.client_sdk.dpsgd.calibration import calibrate_dp_sgd
@@ -90,6 +90,18 @@ def test_steps_and_momentum_follow_the_data_and_the_noise(size, target, training
     assert (terms.events[0].steps, terms.momentum) == expected
 
 
+@pytest.mark.parametrize("threshold", [615, 1230, 2460])
+def test_a_site_keeps_its_weight_in_the_mean_when_its_path_doubles(threshold):
+    job, paths, weights = make_job(1), [], []
+    for size in (threshold - 20, threshold + 20):
+        task = make_idle_task(size)
+        terms = dp_sgd_parameters(task, job)
+        paths.append(terms.steps / (1 - terms.momentum))
+        weights.append(size / task.train_privately(task.initial(0), job).extras[GAIN][0])
+    assert paths[1] == 2 * paths[0]
+    assert weights[1] == pytest.approx(weights[0], rel=0.12)
+
+
 def test_the_stated_noise_includes_the_momentum():
     broadcast = {SETTINGS: np.concatenate([np.ones(4), np.zeros(1000)]).astype(np.float32)}
     task, job = make_idle_task(1300, 1000), make_job(4, broadcast=broadcast, training={"schedule": "constant"})
@@ -142,7 +154,12 @@ def test_large_features_suit_a_binary_outcome_and_a_regression():
 
 
 @pytest.mark.slow
-def test_a_large_site_does_not_drown_a_class_of_the_small_ones():
+@pytest.mark.parametrize(
+    ("largest", "at_largest", "at_others"),
+    [(6000, 0, 5), (640, 4, 0), (1400, 2, 0)],
+    ids=["of the small sites", "of a site just above the threshold", "of a site with momentum"],
+)
+def test_unequal_steps_keep_a_class_that_only_some_sites_have(largest, at_largest, at_others):
     torch.manual_seed(0)
     centres = 0.45 * torch.randn(4, 20)
 
@@ -150,7 +167,7 @@ def test_a_large_site_does_not_drown_a_class_of_the_small_ones():
         labels = torch.multinomial(torch.tensor(weights), size, replacement=True)
         return centres[labels] + torch.randn(size, 20), labels
 
-    parts = [draw(6000, [1.0, 1, 1, 0]), *(draw(600, [1.0, 1, 1, 5]) for _ in range(4))]
+    parts = [draw(largest, [1.0, 1, 1, at_largest]), *(draw(600, [1.0, 1, 1, at_others]) for _ in range(4))]
     tasks = {f"s{n}": make_task(lambda: nn.Linear(20, 4), ClassificationLoss(), *part) for n, part in enumerate(parts)}
     history = foedus.simulate(tasks, rounds=11, privacy={"target_epsilon": 8}, evaluation={"every": 0})
     load_model(module := nn.Linear(20, 4), history.model)
