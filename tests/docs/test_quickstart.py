@@ -17,8 +17,8 @@ import pytest
 from foedus.client_sdk.analytics.findings import review_studies
 from foedus.client_sdk.home import SiteHome
 from foedus.examples.templates.cli import create_project
-from foedus.simulations.local import free_port
 from safetensors.torch import load_file
+from services import reserve_port
 from wheels import build_wheel
 
 ROOT = Path(__file__).parents[2]
@@ -40,7 +40,7 @@ class Reader:
     def __init__(self, folder, installed):
         self.folder, self.logs, self.program = folder, folder, installed / "bin" / "foedus"
         self.environment = os.environ | {"PYTHONPATH": str(installed)}
-        port = str(free_port())
+        port = str(reserve_port())
         self.remaining = [line.replace("8443", port) for line in commands()]
         self.processes = {}
 
@@ -125,7 +125,7 @@ def test_the_page_works(reader):
     reader.folder /= "study"
     reader.run("server init")
     settings = reader.folder / "foedus-server" / "server.toml"
-    settings.write_text(settings.read_text() + f'web = "127.0.0.1:{free_port()}"\n')
+    settings.write_text(settings.read_text() + f'web = "127.0.0.1:{reserve_port()}"\n')
     reader.start("server up")
     reader.expect("server up", "server_started")
     reader.run("server invite")

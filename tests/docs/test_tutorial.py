@@ -17,8 +17,8 @@ import foedus
 import pandas as pd
 import pytest
 from browser import find_chromium, open_page
-from foedus.simulations.local import free_port
 from hospital_files import load_patients
+from services import reserve_port
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "tutorial.md").read_text()
@@ -115,11 +115,11 @@ async def approve_in_browser(link):
 @pytest.mark.timeout(600)
 def test_four_hospitals_get_a_private_model_and_predictions(terminal):
     find_chromium()
-    port, output = free_port(), {}
+    port, output = reserve_port(), {}
     for line in COMMANDS:
         if line == "foedus server up":  # the page's fixed ports may be taken
             settings = terminal.folder / "foedus-server" / "server.toml"
-            settings.write_text(settings.read_text() + f'web = "127.0.0.1:{free_port()}"\n')
+            settings.write_text(settings.read_text() + f'web = "127.0.0.1:{reserve_port()}"\n')
         if line.endswith("approve heart --home homes/long-beach"):
             assert not list(terminal.folder.glob("homes/*/ledger/ledger"))
         output[line] = terminal.run(line.replace("8443", str(port)))

@@ -17,9 +17,9 @@ from foedus.server.storage.database.tables import list_schema
 from foedus.server.storage.objects.catalog import Catalog, InlineFile
 from foedus.server.storage.objects.client import ObjectClient
 from foedus.server.storage.runs import RunRecords
-from foedus.simulations.local import free_port
 from loopback import plan
 from release import V0_1
+from services import reserve_port
 
 MODEL = bytes(range(256)) * 40
 BLOB = f"blobs/{hashlib.sha256(MODEL).hexdigest()}"
@@ -56,7 +56,7 @@ def extract_released_homes(folder, release=V0_1, part="", name="homes"):
         archive.extraction_filter = getattr(tarfile, "tar_filter", None)  # added in Python 3.11.4
         archive.extractall(folder, [member for member in archive if member.name.startswith(part)])  # noqa: S202
     folder, address = folder / part, re.compile(r"127\.0\.0\.1:\d+")
-    moved = {old: f"127.0.0.1:{free_port()}" for old in address.findall((folder / "server/server.toml").read_text())}
+    moved = {old: f"127.0.0.1:{reserve_port()}" for old in address.findall((folder / "server/server.toml").read_text())}
     for path in (*folder.glob("*/*.toml"), *folder.rglob("address")):
         path.write_text(address.sub(lambda match: moved[match[0]], path.read_text()))
     return folder

@@ -8,8 +8,8 @@ from foedus.models.layout import infer_layout
 from foedus.models.modelfile import Model, ModelFile
 from foedus.server.api.operator import fetch
 from foedus.server.commands.init import initialise
-from foedus.simulations.local import free_port
 from real_sites import LoopbackFederation
+from services import reserve_port
 
 SIZE = 4000
 TASK = f"""
@@ -28,7 +28,7 @@ toy = ArrayTask(name="toy", initial=initial, train=train, evaluate=lambda _: (10
 
 class Deployment(LoopbackFederation):
     def __init__(self, folder, database, storage, **settings):
-        super().__init__(folder, listen=f"127.0.0.1:{free_port()}", **settings)
+        super().__init__(folder, listen=f"127.0.0.1:{reserve_port()}", **settings)
         self.homes = []
         names = {"federation": "hearts", "address": self.settings["listen"], "listen": None}
         self.home = initialise(folder / "server", **names, clock=SystemClock(), database=database, storage=storage)

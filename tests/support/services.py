@@ -3,6 +3,7 @@
 ``postgres`` and ``seaweedfs`` are shared by a test process. A test that stops a service starts its own.
 """
 
+import atexit
 import base64
 import hmac
 import itertools
@@ -41,7 +42,11 @@ def find_program(name):
     return path
 
 
-def reserve_port(stack):
+_UNTIL_EXIT = ExitStack()
+atexit.register(_UNTIL_EXIT.close)
+
+
+def reserve_port(stack=_UNTIL_EXIT):
     """Return a loopback port that the kernel gives to nobody else until ``stack`` closes, even between restarts.
 
     The socket is bound but does not listen, so a server that also sets SO_REUSEADDR can use the port.

@@ -17,8 +17,8 @@ import pandas as pd
 import pytest
 from foedus.client_sdk.policy import Policy
 from foedus.examples.templates.cli import create_project
-from foedus.simulations.local import free_port
 from readme_commands import run_readme
+from services import reserve_port
 
 pytestmark = [
     pytest.mark.slow,
@@ -199,11 +199,11 @@ def start(tmp_path):
 def test_a_deployment_by_the_readmes_commands_equals_the_pooled_analysis(tmp_path, start):
     create_project(tmp_path, "statistics")
     simulated = json.loads(run(f"foedus simulate {write_all_methods(tmp_path)} --tables tables.toml --json", tmp_path))
-    readme = (tmp_path / "README.md").read_text().replace("HOST:8443", f"127.0.0.1:{free_port()}")
+    readme = (tmp_path / "README.md").read_text().replace("HOST:8443", f"127.0.0.1:{reserve_port()}")
     (init, server_up), (invite,), site_lines, analyse = map(str.splitlines, find_blocks(readme, "console"))
     run(init, tmp_path)
     with (tmp_path / "foedus-server" / "server.toml").open("a") as settings:
-        settings.write(f'web = "127.0.0.1:{free_port()}"\n')
+        settings.write(f'web = "127.0.0.1:{reserve_port()}"\n')
     start(server_up, tmp_path)
     deadline = time.monotonic() + 120
     while run("foedus server status > /dev/null || echo down", tmp_path):

@@ -1,7 +1,6 @@
 """A committee job gives its result, with nobody absent, wherever a member's connection drops."""
 
 import asyncio
-import socket
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -14,6 +13,7 @@ from foedus.privacy.committee.protocol.output import max_output_bytes
 from foedus.server.protection.committee.relay import RunningJob
 from foedus.server.services.committee import CommitteeService
 from loopback import until
+from services import reserve_port
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
@@ -95,9 +95,7 @@ async def test_job_waits_for_a_member_that_is_disconnected_when_it_is_called(tmp
 
 @pytest.mark.parametrize("returns", [True, False], ids=["dialled again", "relayed"])
 async def test_direct_links_resume(tmp_path, monkeypatch, kind, returns):
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = reserve_port()
 
     def drop():
         proxy.refuse = not returns

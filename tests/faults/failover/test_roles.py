@@ -14,9 +14,8 @@ from foedus.protos.v1 import enrolment_pb2, enrolment_pb2_grpc
 from foedus.server.commands.init import initialise
 from foedus.server.storage.database import Store
 from foedus.server.storage.database.postgres import PostgresBackend
-from foedus.simulations.local import free_port
 from server_pair import open_pair
-from services import Postgres
+from services import Postgres, reserve_port
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
@@ -36,7 +35,7 @@ def pair(tmp_path_factory, postgres, seaweedfs):
 def supervise(pair, name):
     """Start a server as systemd would, and yield a function that waits for a notification."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
-        address = f"foedus-test-{free_port()}"
+        address = f"foedus-test-{reserve_port()}"
         systemd.bind(f"\0{address}")
         systemd.settimeout(60)
         environment = os.environ | {"NOTIFY_SOCKET": f"@{address}", "WATCHDOG_USEC": "3000000"}
@@ -118,7 +117,7 @@ def start_third(pair, tmp_path, edit):
     for name in ("authority.key", "authority.pem", "server.toml"):
         (home / name).write_bytes((pair.folder / "server" / name).read_bytes())
     for port in (f'listen = "127.0.0.1:{pair.fed.port}"', f'web = "127.0.0.1:{pair.fed.web_port}"'):
-        replace_setting(home, port, f'{port.partition(":")[0]}:{free_port()}"')
+        replace_setting(home, port, f'{port.partition(":")[0]}:{reserve_port()}"')
     edit(home)
     assert pair.spawn(tmp_path.name, [sys.executable, "-m", "foedus", "server", "up", str(home)]).wait(60) == 2
     assert "password-7f3a" not in pair.fed.log(tmp_path.name)

@@ -7,7 +7,7 @@ from urllib.request import urlopen
 import pytest
 from foedus.plan import Cohort, Evaluation, Gossip
 from foedus.server.config import ServerHome
-from foedus.simulations.local import free_port
+from services import reserve_port
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
@@ -76,7 +76,7 @@ def sent_by_the_server(trial):
 
 @pytest.mark.parametrize("killed", ["a", "b"], ids=["the sender", "the receiver"])
 def test_a_site_is_killed_while_one_brings_the_other_its_model(trial, proxies, killed):
-    with proxies.Proxy(free_port()) as line:
+    with proxies.Proxy(reserve_port()) as line:
         add(trial, "a", 1.0)
         add(trial, "b", 3.0, listen=f'listen = "127.0.0.1:{line.target_port}"\naddress = "127.0.0.1:{line.port}"\n')
         sent = killed_on_the_way(trial, line, killed, lambda: trial.start(killed), relayed=1)

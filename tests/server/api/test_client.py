@@ -8,10 +8,10 @@ import pytest
 from foedus.errors import ConfigError, ConnectionFailed, NotFound, PolicyRefused, RoundFailed, ServerUnreachable
 from foedus.models.modelfile import ModelFile, write_model
 from foedus.plan import Plan
-from foedus.simulations.local import free_port
 from query_federation import ages_of, query_trial
 from real_sites import TASK, serving
 from safetensors.numpy import save_file
+from services import reserve_port
 from threaded_federation import load_toy, serve
 
 PLAN = {"rounds": 3, "training": {"steps": 1}, "cohort": {"minimum": 2}, "evaluation": {"metric": "auc"}}
@@ -123,7 +123,7 @@ def test_connect_uses_the_environment_and_shows_hints(client, tmp_path, monkeypa
 
 @pytest.mark.slow
 def test_watch_reconnects_after_a_restart_and_gives_up_without_one(task, tmp_path):
-    listen = f"127.0.0.1:{free_port()}"
+    listen = f"127.0.0.1:{reserve_port()}"
     with serve(tmp_path, (), listen=listen) as home:
         client = foedus.connect(home)
         run = client.submit(WAITING, task)

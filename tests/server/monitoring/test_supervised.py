@@ -22,6 +22,7 @@ import pytest
 from foedus.aggregators.compute.kernel_compiled import best_kernel
 from foedus.core.clock import SystemClock
 from foedus.server.commands.init import initialise
+from services import reserve_port
 
 PATIENCE_SECONDS = 30
 COMMAND = [sys.executable, "-c", "from foedus.cli import main; main()", "server", "up"]
@@ -54,15 +55,10 @@ class Supervised:
                 return error.code, error.read().decode()
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
-
-
 @pytest.fixture
 def supervised(tmp_path: Path) -> Iterator[Supervised]:
     home = tmp_path / "home"
-    address, web = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
+    address, web = f"127.0.0.1:{reserve_port()}", f"127.0.0.1:{reserve_port()}"
     made = initialise(home, federation="trial", address=address, listen=address, clock=SystemClock())
     with made.config.open("a") as config:
         config.write(f'web = "{web}"\n')

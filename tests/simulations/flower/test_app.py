@@ -20,7 +20,7 @@ from foedus.examples.heart.baseline import evaluate_model, heart_plan
 from foedus.models.modelfile import ModelFile
 from foedus.simulations.flower import client_app as foedus_client_app
 from foedus.simulations.flower.grid import InProcessGrid
-from foedus.simulations.local import free_port
+from services import reserve_port
 
 APP = Path(server_app.__file__).parent
 Command = Callable[..., subprocess.CompletedProcess[str]]
@@ -48,7 +48,7 @@ def test_they_learn_with_privacy_too(tmp_path: Path) -> None:
 @pytest.fixture
 def flwr(tmp_path: Path) -> Iterator[Command]:
     """Runs ``flwr``, which knows a SuperLink with four simulated nodes by the name "here"."""
-    port, binaries = free_port(), Path(sys.executable).parent
+    port, binaries = reserve_port(), Path(sys.executable).parent
     (tmp_path / "config.toml").write_text(
         f'[superlink]\ndefault = "here"\n\n[superlink.here]\naddress = "127.0.0.1:{port}"\ninsecure = true\n'
     )

@@ -12,6 +12,7 @@ import pytest
 from cluster_jobs import Toy, result_of
 from foedus.client_sdk.rounds.job import Interrupted
 from foedus.errors import ConfigError, InvalidUpdate, TaskFailed
+from services import reserve_port
 
 
 def test_a_job_brings_one_result_and_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,9 +130,7 @@ def test_a_store_whose_port_is_taken_says_so(tmp_path: Path) -> None:
 
 
 def test_a_port_is_free_again_after_the_job_even_while_its_error_is_looked_at(tmp_path: Path) -> None:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        address = probe.getsockname()
+    address = ("127.0.0.1", reserve_port())
     toy = Toy(tmp_path, faults=((0, 1, 2, "refuse"),), settings={"address": f"127.0.0.1:{address[1]}"})
     with pytest.raises(InvalidUpdate) as kept:
         toy.run()

@@ -1,6 +1,5 @@
 """Elastic training on two machines with one agent each: machine failure, graceful departure and rejoining."""
 
-import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +11,7 @@ from cluster_client import Round
 from foedus.client_sdk.config import SiteConfig
 from foedus.client_sdk.loading import load_tasks
 from foedus.core.configuration import load
+from services import reserve_port
 
 pytestmark = [pytest.mark.faults, pytest.mark.slow]
 
@@ -27,9 +27,7 @@ def wait_until(condition: Callable[[], object], seconds: float = SECONDS) -> Non
 
 
 def on_two_machines(home: Path, **cluster: float) -> Round:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{reserve_port()}"
     two = {"machines": 2, "min_machines": 1, "processes_per_machine": 1, "address": address, "max_restarts": 1}
     site = Round(home, {"dp": 2}, cluster=two | cluster, steps=STEPS)
     site.slow.touch()

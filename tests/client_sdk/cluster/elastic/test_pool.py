@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import socket
 import time
 from dataclasses import replace
 
@@ -13,6 +12,7 @@ from foedus.client_sdk.cluster.elastic.idle import end_idle_ranks
 from foedus.client_sdk.cluster.elastic.pool import RankPool
 from foedus.client_sdk.rounds.job import Interrupted
 from foedus.errors import InvalidUpdate
+from services import reserve_port
 
 
 @pytest.fixture
@@ -108,9 +108,7 @@ def test_a_failed_job_ends_its_ranks(toy):
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [{"layout": {"dp": 1}}, {"pool": None}], ids=["layout", "task"])
 def test_idle_ranks_give_their_devices_and_address_to_other_ranks(toy, change):
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        toy = replace(toy, settings={"address": f"127.0.0.1:{free.getsockname()[1]}"})
+    toy = replace(toy, settings={"address": f"127.0.0.1:{reserve_port()}"})
     toy.run()
     idle, alive = set(toy.pids()), set()
     assert replace(toy, **change).run(report=lambda _: alive.update(toy.orphans())) == result_of(3)
