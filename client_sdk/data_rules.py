@@ -1,0 +1,61 @@
+"""What a site has settled about a task's data, and what foedus has to ask.
+
+foedus acts on what is declared or proven. Where it can only guess, it asks the site's administrator.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Literal, TypeAlias
+
+EqualRows: TypeAlias = Literal["copies", "patients"]
+
+
+@dataclass(frozen=True, slots=True)
+class DataRules:
+    """A site's settings for one task. The defaults are those of a new site and of a simulation.
+
+    Attributes:
+        equal_rows: The policy's answer to whether equal rows are copies.
+        keeps_guesses: The task was approved under release 0.4.0, whose guesses apply while a question is open.
+    """
+
+    equal_rows: EqualRows | None = None
+    keeps_guesses: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class DataNotes:
+    """Sentences for the approval page and ``foedus task check``. They depend on the data, and never leave the site.
+
+    Attributes:
+        facts: What foedus does with the records.
+        questions: What it cannot know. Each ends with the line that answers it.
+    """
+
+    facts: tuple[str, ...] = ()
+    questions: tuple[str, ...] = ()
+
+    def __add__(self, other: DataNotes) -> DataNotes:
+        return DataNotes(self.facts + other.facts, self.questions + other.questions)
+
+
+_rules: ContextVar[DataRules | None] = ContextVar("foedus_data_rules", default=None)
+
+
+def get_data_rules() -> DataRules:
+    """Return the rules of the task whose code is running."""
+    return _rules.get() or DataRules()
+
+
+@contextmanager
+def use_data_rules(rules: DataRules) -> Iterator[None]:
+    """Apply a site's rules to the task code within the block."""
+    token = _rules.set(rules)
+    try:
+        yield
+    finally:
+        _rules.reset(token)
