@@ -44,7 +44,7 @@ def measure_steps(num_records: int, folder: Path) -> list[list[str]]:
     steps: dict[str, Callable[[], Any]] = {
         "Read every example": lambda: sum(len(records[index]) for index in range(num_records)),
         "`split_records` by content": lambda: split_records(records),
-        "Find copies": lambda: CopyFinder()(training, no_check),
+        "Find copies": lambda: CopyFinder()(training, no_check, "copies"),
         "Compare the sets by content": lambda: fingerprint_records(training, held_out, no_check),
         "Compare the sets by person": lambda: fingerprint_people(training, held_out, 2, no_check),
         "Compare with the stored keys": lambda: name_split(folder, "patients", withdrawn, ()),

@@ -43,12 +43,14 @@ class DataNotes:
         return DataNotes(self.facts + other.facts, self.questions + other.questions)
 
 
-_rules: ContextVar[DataRules | None] = ContextVar("foedus_data_rules", default=None)
+NO_RULES = DataRules()
+
+_rules = ContextVar("foedus_data_rules", default=NO_RULES)
 
 
 def get_data_rules() -> DataRules:
     """Return the rules of the task whose code is running."""
-    return _rules.get() or DataRules()
+    return _rules.get()
 
 
 @contextmanager

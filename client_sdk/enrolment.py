@@ -42,6 +42,7 @@ from .devices.choice import Devices
 from .home import Credentials, SiteHome
 from .loading import load_tasks
 from .policy import format_policy_toml
+from .surveys import SurveyStore
 from .transport.endpoint import find_first_cause
 from .transport.rpc import translate_rpc_errors
 from .transport.transfer import DOWNLOADS
@@ -122,6 +123,7 @@ async def join(
         write(home.address, f"{invitation.address}\n")
         return identity
     home.create()
+    SurveyStore(home).create()
     if not home.policy.exists():
         write(home.policy, format_policy_toml(codes))
     if not home.config.exists():

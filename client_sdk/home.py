@@ -245,6 +245,11 @@ class SiteHome:
         return self.path / "studies" / "record"
 
     @property
+    def surveys(self) -> Path:
+        """The folder with what each task's data showed when the site approved it."""
+        return self.path / "surveys"
+
+    @property
     def ledger_gap(self) -> Path:
         """The server's state of the privacy ledger, while the site cannot catch up with it by itself."""
         return self.path / "ledger-gap"

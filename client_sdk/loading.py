@@ -10,6 +10,7 @@ from pathlib import Path
 from ..errors import ConfigError
 from .cluster_settings import ClusterSettings
 from .config import TaskEntry
+from .data_rules import NO_RULES, DataRules
 from .devices.choice import Devices
 from .devices.visibility import avoid_missing_compiler, restrict_gpus
 from .task import Task
@@ -27,6 +28,7 @@ class InstalledTask:
     code_sha256: str
     labels: tuple[str, ...] = ()
     base_state: str = ""  # the fingerprints of the run's frozen base
+    rules: DataRules = NO_RULES
 
 
 def make_tabular_entry(home: Path) -> TaskEntry:

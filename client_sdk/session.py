@@ -517,6 +517,8 @@ class ServerConnection:
             clock_skew_seconds=round(time.time() - welcome.unix_seconds, 3),
         )
         self.reviewer.begin_session()
+        if not self.is_split_worker:
+            self.reviewer.survey_tasks()
         self._server.learn(welcome.addresses, welcome.instance)
         self.worker.resume_reports(enabled=welcome.accepts_privacy_reports, accepts_units=welcome.accepts_privacy_units)
         self.worker.code.resume(enabled=welcome.accepts_code_reports)

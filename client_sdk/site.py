@@ -36,6 +36,7 @@ from .session import ServerConnection
 from .storage.outbox import Outbox
 from .storage.secagg_store import SecAggStore
 from .storage.status_file import write_status
+from .surveys import SurveyStore
 from .tasks.placement import log_report
 
 log = logging.getLogger(__name__)
@@ -77,6 +78,7 @@ class Site:
         config = file.parse()
         load_policy(home)
         home.create()
+        SurveyStore(home).create()
         with use_split_secret(read_split_secret(home.path, config.ledger)):
             if not isolate:
                 return Site(home, config, load_tasks(config.tasks, home.path, config.cluster, config.devices))
@@ -111,6 +113,7 @@ class Site:
         """
         _provide_threads(self.home.path)
         try:
+            SurveyStore(self.home).create()
             with use_split_secret(read_split_secret(self.home.path, self.config.ledger)):
                 await self._serve()
         finally:

@@ -66,6 +66,7 @@ from .storage.outbox import Outbox, UpdateMetadata
 from .storage.residuals import ResidualStore
 from .storage.run_labels import LabelStore
 from .storage.state_store import StateStore
+from .surveys import SurveyStore
 from .task import Measurement
 from .transport.inline import InlineUploads
 from .transport.transfer import Connect
@@ -438,7 +439,8 @@ class SiteWorker(BaseWorker):
         # Only reviewed names apply. Whether a job fails under others would reveal the site's classes.
         store, run = LabelStore(self._home), assignment.work.run
         task = refresh_task(self._tasks[assignment.task])
-        return replace(task, labels=store.read(run), base_state=store.read_base_state(run))
+        rules = SurveyStore(self._home).read_rules(load(Policy, self._home.policy), assignment.task)
+        return replace(task, labels=store.read(run), base_state=store.read_base_state(run), rules=rules)
 
     def _make_trainer(self, job: Job, turn: Turn) -> SiteTrainer:
         executor = self._make_executor(job, self._require_installed(job.assignment))

@@ -38,6 +38,7 @@ from .engines import (
     find_need_for_real_sites,
     remove_protection,
 )
+from .equal_rows import report_equal_rows
 from .history import History, Round
 from .inprocess.executors import SynchronousExecutor
 from .inprocess.gossip import GossipExecutor
@@ -166,6 +167,8 @@ def run(
     log_warnings(spec.notices)
     with use_parameters(plan.training.parameters):  # they may select the data
         labels, label_notices = agree_on_labels(admitted, initial.layout.labels)
+        row_notices = report_equal_rows(plan, admitted)
+        log_warnings(row_notices)
         for task in filter(None, map(find_torch_task, admitted.values())) if initial.layout.base_state else ():
             raise_difference(task.compare_base(initial.layout.base_state))
     if runtime is Runtime.LOCAL_FEDERATION:
@@ -176,7 +179,7 @@ def run(
             history = _run_in_process(plan, admitted, plain, runtime, fleet, vectorised)
         history = replace(history, model=history.model.with_base_state(initial.layout.base_state))
     history = add_labels(history, labels)
-    notices = list(history.notices)
+    notices = [*history.notices, *row_notices]
     if runtime is not Runtime.LOCAL_FEDERATION:
         log_warnings(label_notices)
         notices += label_notices

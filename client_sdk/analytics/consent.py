@@ -102,6 +102,11 @@ def require_approval(home: SiteHome) -> Policy:
     return _edit_policy(home, lambda document, _: document.update(approve_studies=True))
 
 
+def declare_equal_rows(home: SiteHome, task: str, answer: str) -> Policy:
+    """Record whether the equal rows of an allowed task are "copies" or "patients"."""
+    return _edit_policy(home, lambda document, _: _get_table(document, "tasks", task).update(equal_rows=answer))
+
+
 def set_budget(home: SiteHome, max_epsilon: float) -> dict[str, DatasetSettings]:
     """Limit the dataset of each allowed task, and return the limits by dataset.
 

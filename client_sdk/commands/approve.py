@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,25 +15,40 @@ from .options import home_option
 
 if TYPE_CHECKING:
     from ..approval import Review
+    from ..data_rules import DataNotes
+    from ..home import SiteHome
 
 
 @click.command()
 @click.argument("task", required=False)
 @click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 @click.option("--dry-run", is_flag=True, help="Show the changes and approve nothing.")
+@click.option(
+    "--equal-rows",
+    type=click.Choice(["copies", "patients"]),
+    help="Declare whether equal rows of TASK are copies of one record or different patients.",
+)
 @home_option
 @json_option
-def approve(task: str | None, yes: bool, dry_run: bool, home: Path, as_json: bool) -> None:
+def approve(
+    task: str | None, yes: bool, dry_run: bool, home: Path, as_json: bool, equal_rows: str | None = None
+) -> None:
     """Review and allow changed task code.
 
     Shows how the code of TASK differs from the approved version, without running it, and pins it in policy.toml once
     you confirm. A running site needs no restart. Without TASK, reviews every task that the policy lists.
+
+    A site with a privacy budget or study approval then reads the allowed task's data, and prints any question.
     """
     from ...core.configuration import load
+    from ..analytics.consent import declare_equal_rows
     from ..approval import approve_review, list_changed_tasks, review_tasks
     from ..config import SiteConfig
     from ..home import SiteHome
+    from ..surveys import SurveyStore
 
+    if equal_rows and (task is None or dry_run):
+        raise click.UsageError("--equal-rows needs a TASK, and cannot be combined with --dry-run")
     site_home = SiteHome(home)
     entries = load(SiteConfig, site_home.config).tasks
     if task is not None and task not in entries:
@@ -45,12 +61,21 @@ def approve(task: str | None, yes: bool, dry_run: bool, home: Path, as_json: boo
         approved = not review.allowed and not dry_run
         approved = approved and (yes or click.confirm(f"Allow this code for task {review.task}?", err=True))
         if approved:
+            SurveyStore(site_home).create()
             approve_review(site_home, review)
         results.append(_summarise(review, approved))
         outcome = "approved" if approved else "already allowed" if review.allowed else "not approved"
         lines.append(f"{review.task}: code {review.code.sha256[:12]}… is {outcome}")
         if approved and review.task in list_changed_tasks(site_home):
             echo(f"warning: the code of {review.task} changed again during the review; repeat this command", err=True)
+        if dry_run or not (approved or review.allowed):
+            continue
+        if equal_rows:
+            declare_equal_rows(site_home, review.task, equal_rows)
+            lines.append(f"{review.task}: equal rows count as {equal_rows}")
+        notes = read_data_notes(site_home, review.task)
+        results[-1].update(records=notes.facts, questions=notes.questions)
+        lines += format_data_notes(review.task, notes)
     if task is None:
         unlisted = [name for name in entries if name not in {review.task for review in reviews}]
         lines += [f"{name}: not in the policy; to add it, run 'foedus site approve {name}'" for name in unlisted]
@@ -58,6 +83,25 @@ def approve(task: str | None, yes: bool, dry_run: bool, home: Path, as_json: boo
         echo("\n".join(lines), err=True)
         raise click.Abort
     emit({"tasks": results}, "\n".join(lines) or "no task is installed", as_json=as_json)
+
+
+def read_data_notes(home: SiteHome, task: str) -> DataNotes:
+    """Survey a task's data in a worker. Whatever the task prints goes to standard error, to keep ``--json`` valid."""
+    from ..review.data_survey import survey_again
+
+    stdout = os.dup(1)
+    os.dup2(2, 1)
+    try:
+        return survey_again(home, task)
+    finally:
+        os.dup2(stdout, 1)
+        os.close(stdout)
+
+
+def format_data_notes(task: str, notes: DataNotes) -> list[str]:
+    """Return a line for each fact and question."""
+    facts = [f"{task}: {escape(fact)}" for fact in notes.facts]
+    return facts + [f"Question about {task}: {escape(question)}" for question in notes.questions]
 
 
 def _summarise(review: Review, approved: bool) -> dict[str, Any]:

@@ -14,7 +14,7 @@ import click
 from ...core.clock import SystemClock
 from ...core.output import echo, emit, escape, format_time, json_option, print_warning
 from ...errors import EXIT_FAILED, ConfigError
-from .approve import approve
+from .approve import approve, format_data_notes, read_data_notes
 from .attestation import attestation
 from .cluster import cluster_agent, plan, profile
 from .data import data as data_group
@@ -143,6 +143,8 @@ def join(
     if tasks or profile:
         lines += describe_profile(policy)
     lines.append(_describe_keys(site_home))
+    echo("\n".join(lines))  # reading the data may take long
+    lines = [line for name in tasks for line in format_data_notes(name, read_data_notes(site_home, name))]
     if tasks or policy.tasks or policy.data.tables:
         lines.append(f"Next: {start}")
     else:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from ...algorithms.tuning.algorithm import DROWNED
+from ...core.class_names import get_run_labels, use_labels
 from ...core.parameters import use_parameters
 from ...errors import FoedusError
 from ...models.layout import Layout, Role
@@ -25,6 +26,7 @@ from ..rounds.evaluation import evaluate_task
 from ..rounds.validation import validate_result
 from ..task import DpSgdParameters, Task, TrainingJob, job_seed
 from ..tasks.placement import find_torch_task
+from ..tasks.survey import survey_task
 from .findings import Finding, fail_check
 from .preview import resolve_plan
 
@@ -133,6 +135,8 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
             detail = f"{steps} per round with {units}, noise multiplier {terms.noise_multiplier:.3g}"
             report.add("DP-SGD", detail + ", chosen automatically" * plan.is_tuned)
             report.findings.append(_check_noise(plan, terms, initial.layout, num_sites or plan.cohort.count or 0))
+    with report.attempt("records"), use_parameters(plan.training.parameters), use_labels(initial.layout.labels):
+        _check_records(report, task, plan)
     if (torch_task := find_torch_task(task)) is not None:
         with report.attempt("examples"), use_parameters(plan.training.parameters):
             if hasattr(task, "ranks"):  # a cluster's model may not fit in this process
@@ -157,6 +161,37 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
             metrics = ", ".join(f"{name} {value:.4g}" for name, value in measured.metrics.items())
             report.add("evaluation", f"of the initial model: {metrics}" if metrics else "warning: no held-out examples")
     return report
+
+
+def _check_records(report: TaskReport, task: Task, plan: Plan) -> None:
+    torch_task = find_torch_task(task)
+    notes = survey_task(task).describe(task.name, get_run_labels())
+    if torch_task is not None:
+        is_private = plan.example_privacy is not None or plan.evaluation.privacy is not None
+        for name, data in (("training", torch_task.train_data()), ("held-out", torch_task.test_data())):
+            if data is not None:
+                counts = _count_records(torch_task, data, held_out=name == "held-out", is_private=is_private)
+                report.add(f"{name} records", counts)
+    for fact in notes.facts:
+        report.add("records", fact)
+    for question in notes.questions:
+        report.add("records", f"question: {question}")
+
+
+def _count_records(task: TorchTask, data: Any, *, held_out: bool, is_private: bool) -> str:
+    """Say how many examples a data function has returned, and what foedus does with them."""
+    examples = task._list_records(data)
+    if examples is None:
+        return "a stream, which is used as it is returned"
+    sizes = [1] * len(examples)
+    units = task.find_units(examples, held_out=held_out) if is_private else None
+    if units is not None:
+        sizes = [len(members) for members in units.examples]
+    groups = [size for size in sizes if size > 1]
+    detail = f"{len(examples):,} returned, {sum(sizes):,} used, {sum(groups):,} grouped"
+    if groups:
+        detail += f" into {len(groups):,} {'records with copies' if task.person is None else 'people'}"
+    return detail
 
 
 def _check_training(task: Task, plan: Plan, initial: Model, job: TrainingJob) -> Finding:

@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar, get_type_hints
 
 from pydantic import TypeAdapter
 
+from ..data_rules import NO_RULES, DataRules
 from ..task import Task, never_stop, no_check, no_report
 
 R = TypeVar("R")
@@ -33,6 +34,7 @@ class Control:
         hang_seconds: A worker that is idle and uses none of these callbacks for this long counts as hung.
         labels: The class names of the run, which a worker receives with the call.
         base_state: Likewise, the fingerprints of the run's frozen base.
+        rules: Likewise, the site's rules for the task's data.
     """
 
     report: Callable[[int], None] = no_report
@@ -41,6 +43,7 @@ class Control:
     hang_seconds: float = DEFAULT_HANG_SECONDS
     labels: tuple[str, ...] = ()
     base_state: str = ""
+    rules: DataRules = NO_RULES
 
 
 class Call(ABC, Generic[R]):

@@ -20,6 +20,7 @@ from ...core.class_names import use_labels
 from ...errors import FoedusError, TaskFailed
 from ...models.base_state import use_base_state
 from ...protos.bounds import MAX_EXAMPLES
+from ..data_rules import DataRules, use_data_rules
 from ..supervision.stacks import dump_stacks_on_signal
 from ..task import Task
 from ..training.examples import watch_reads
@@ -72,7 +73,8 @@ class Host:
             call = decode_call(message)
             if isinstance(call, LoadTask):
                 self._task = call.load()
-            with use_labels(tuple(message["labels"])), use_base_state(message["base_state"]):
+            rules = DataRules(**message["rules"])
+            with use_labels(tuple(message["labels"])), use_base_state(message["base_state"]), use_data_rules(rules):
                 return {"result": encode_result(call, call.perform(self._task, self._control))}
         except Interrupted:
             return {"terminated": False}

@@ -25,6 +25,7 @@ from ...planning.ported_training import PortedTraining, describe_ported
 from ...planning.tabular import TASK_NAME
 from ..approval import list_changed_tasks
 from ..config import SiteConfig
+from ..data_rules import NO_RULES, DataRules, use_data_rules
 from ..devices.visibility import restrict_gpus
 from ..held_out.secret_splits import use_split_secret
 from ..home import SiteHome
@@ -64,6 +65,7 @@ class IsolatedTask:
     labels: tuple[str, ...] = ()
     base_state: str = ""
     ported: dict[str, PortedTraining | None] = field(default_factory=dict)  # by code digest
+    rules: DataRules = NO_RULES
 
     @property
     def name(self) -> str:
@@ -272,9 +274,10 @@ def refresh_task(task: SiteTask) -> SiteTask:
 def call_task(task: SiteTask, call: Call[R], control: Control) -> R:
     """Perform a call in the task's worker, or in this thread for a Python object."""
     if isinstance(task, IsolatedTask):
-        return task.pool.call(task.load, call, replace(control, labels=task.labels, base_state=task.base_state))
+        control = replace(control, labels=task.labels, base_state=task.base_state, rules=task.rules)
+        return task.pool.call(task.load, call, control)
     try:
-        with use_labels(task.labels), use_base_state(task.base_state):
+        with use_labels(task.labels), use_base_state(task.base_state), use_data_rules(task.rules):
             return call.perform(task.task, control)
     finally:
         release_gpu_memory()

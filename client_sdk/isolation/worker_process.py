@@ -13,6 +13,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack, suppress
+from dataclasses import asdict
 from typing import TypeVar
 
 from ...core.files import storage_errors
@@ -123,6 +124,7 @@ class WorkerProcess:
         with suppress(ConnectionError):  # the exit is noticed below
             context = {"environment": changes, "log_level": log_level, "labels": control.labels}
             context["base_state"] = control.base_state
+            context["rules"] = asdict(control.rules)
             self._channel.send(encode_call(call) | context)
         hangs = HangDetector(patience.limit(control.hang_seconds), time.monotonic())
         reply = self._await_reply(control, hangs, patience)

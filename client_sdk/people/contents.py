@@ -6,8 +6,9 @@ Shape suffixes: N examples.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import fields, is_dataclass
 from typing import Any
 
 import numpy as np
@@ -144,6 +145,19 @@ def reading_alike(examples: Any) -> Iterator[Callable[[int], Any]]:
 
     with split_seed():
         yield read
+
+
+def list_leaves(value: Any) -> Iterator[Any]:
+    """Yield the values in an example's nested containers."""
+    if is_dataclass(value):
+        value = [getattr(value, one.name) for one in fields(value)]
+    elif isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, tuple | list):
+        for item in value:
+            yield from list_leaves(item)
+    else:
+        yield value
 
 
 def shorten(digests_N: Digests) -> npt.NDArray[np.uint64]:

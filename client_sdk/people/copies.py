@@ -1,105 +1,98 @@
 """Find the copies of a record in a dataset, as oversampling makes them. Together they are one privacy unit.
 
-Examples are copies if they come from the same stored row. Equal examples from different rows may be different
-patients, so they are copies only if they agree in too many measurements for that to be chance.
+Examples are copies if they come from the same stored row or file, or if they are equal and that is declared to make
+them copies. Each rule compares only two examples, so no record can regroup the others.
 
-Shape suffixes: N examples, R stored rows, D distinct contents, S sampled contents, F values of an example.
+Shape suffixes: N examples, R records.
 """
 
 from __future__ import annotations
 
 import hashlib
 import logging
-import math
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field, fields, is_dataclass
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
 from ...core.logs import log_event
+from ..data_rules import EqualRows, get_data_rules
 from ..held_out.records import can_hash
-from .contents import UNKNOWN, Digests, hash_examples, list_raw_records, number_rows, reading_alike, renumber
+from .contents import UNKNOWN, Digests, hash_examples, list_leaves, list_raw_records, number_rows, renumber
 from .identifiers import Indices, People, list_members
+from .measurements import count_equal_measurements, guess_copies
 
 log = logging.getLogger(__name__)
 
+RowRule: TypeAlias = EqualRows | Literal["guess"] | None  # without any, equal rows count as patients
+
 _NUM_PROBES = 16  # examples that show whether a dataset has changed
 _NUM_CACHED = 4
-_NUM_SAMPLED = 512  # distinct examples, from which the frequency of each value is estimated
-_NUM_VALUES = 1024  # compared in each example
-_MAX_CATEGORIES = 16  # a column with more values is a measurement
-_MIN_DISTINCT = 0.95  # the share of different examples that their measurements must tell apart
-_MIN_UNCOPIED = 0.1  # the share of contents that must have the fewest repeats
-_MARGIN_BITS, _MIN_MARGIN_BITS = 16, 6
+
+
+def choose_row_rule(declared: EqualRows | None) -> RowRule:
+    """Return how to treat the equal rows of a task that has ``declared`` this. The site's policy takes precedence."""
+    rules = get_data_rules()
+    answer = rules.equal_rows or declared
+    if answer is None and rules.keeps_guesses:
+        return "guess"
+    return answer
 
 
 @dataclass(frozen=True, slots=True)
 class CopyFinder:
-    """Groups copies. It reads every example once, and again when the size or a sample of the dataset changes."""
+    """Groups copies. It keeps the result until the size or a sample of the dataset changes."""
 
-    _found: dict[bytes, People | None] = field(default_factory=dict, repr=False)
+    _found: dict[tuple[bytes, RowRule], People | None] = field(default_factory=dict, repr=False)
 
-    def __call__(self, examples: Any, check: Callable[[], None]) -> People | None:
+    def __call__(self, examples: Any, check: Callable[[], None], rule: RowRule = None) -> People | None:
         """Return the examples of each record, or None if no record has a copy."""
-        rows_N = number_rows(examples)
-        key = hashlib.sha256(rows_N.tobytes() + _probe(examples, check)).digest()
+        key = hashlib.sha256(number_rows(examples).tobytes() + _probe(examples, check, rule)).digest(), rule
         found = self._found.copy()  # simulated sites share a task between threads
         if key not in found:
-            found[key] = _group(examples, rows_N, check)
+            found[key] = _group(examples, check, rule)
             if len(self._found) >= _NUM_CACHED:
                 self._found.clear()
             self._found[key] = found[key]
         return found[key]
 
 
-def find_equal_by_copying(examples: Any, indices_N: Indices, digests_N: Digests) -> Indices:
-    """Return, for each of the examples at ``indices_N``, the position of the first that it is a copy of, or its own."""
-    contents_D, first_D, content_N, counts_D = np.unique(
-        digests_N, return_index=True, return_inverse=True, return_counts=True
-    )
-    repeated = np.flatnonzero((counts_D > 1) & (contents_D != UNKNOWN))
-    own_N = np.arange(len(digests_N))
-    if not len(repeated):
-        return own_N
-    if np.mean(counts_D == counts_D.min()) < _MIN_UNCOPIED:  # many patients share few rows, such as encoded diagnoses
-        return own_N
-    is_copied_D = np.zeros(len(counts_D), bool)
-    with reading_alike(examples) as read:
-        # The order of the digests is random, and does not depend on that of the examples.
-        sample_SF = np.stack([_list_numbers(read(index)) for index in indices_N[first_D[:_NUM_SAMPLED]].tolist()])
-        is_measured_F = _find_measurements(sample_SF)
-        if not is_measured_F.any():
-            return own_N
-        sample_SF = sample_SF[:, is_measured_F]
-        for content in repeated.tolist():
-            values_F = _list_numbers(read(int(indices_N[first_D[content]])))[is_measured_F]
-            margin = max(_MIN_MARGIN_BITS, _MARGIN_BITS / (counts_D[content] - 1))  # each further match is evidence
-            is_copied_D[content] = _count_bits(values_F, sample_SF) >= math.log2(len(counts_D)) + margin
-    return np.where(is_copied_D[content_N], first_D[content_N], own_N)
+def count_equal_rows(examples: Any, check: Callable[[], None]) -> int:
+    """Return how many records repeat another's measurements without being its proven copy. No named file is opened."""
+    record_N, is_file_N = _number_records(examples, check)
+    _, first_R = np.unique(record_N, return_index=True)
+    first_R = first_R[~is_file_N[first_R]]
+    return count_equal_measurements(examples, first_R, _hash_if_possible(examples, first_R, check))
 
 
-def _probe(examples: Any, check: Callable[[], None]) -> bytes:
+def find_originals(examples: Any, check: Callable[[], None]) -> Indices:
+    """Return, for each example, the position of the first one from the same stored row or file."""
+    record_N, _ = _number_records(examples, check)
+    return np.unique(record_N, return_index=True)[1][record_N]
+
+
+def _probe(examples: Any, check: Callable[[], None], rule: RowRule) -> bytes:
     """Return the digests of a few examples, without those that differ from one read to the next."""
     raw = list_raw_records(examples)
     if raw is not None:
         examples = raw
+    elif rule in (None, "patients"):  # the contents do not matter
+        return b""
     probes = np.linspace(0, len(examples) - 1, min(_NUM_PROBES, len(examples))).astype(np.int64)
     first, second = (_hash_if_possible(examples, probes, check) for _ in range(2))
     return np.compress(first == second, first).tobytes()
 
 
-def _group(examples: Any, rows_N: Indices, check: Callable[[], None]) -> People | None:
-    _, first_R = np.unique(rows_N, return_index=True)
-    files = _list_file_records(examples)
-    if files is None:
-        record_R = find_equal_by_copying(examples, first_R, _hash_if_possible(examples, first_R, check))
-    else:
-        record_R = np.unique(_hash_if_possible(files, first_R, check), return_inverse=True)[1]
-    record_N = renumber(record_R[rows_N])
+def _group(examples: Any, check: Callable[[], None], rule: RowRule) -> People | None:
+    record_N, is_file_N = _number_records(examples, check)
+    _, first_R = np.unique(record_N, return_index=True)
+    if rule == "copies":
+        record_N = renumber(_match_equal(_hash_if_possible(examples, first_R, check))[record_N])
+    elif rule == "guess" and not is_file_N.all():
+        record_N = renumber(guess_copies(examples, first_R, _hash_if_possible(examples, first_R, check))[record_N])
     num_records = int(record_N.max(initial=-1)) + 1
     if num_records == len(examples):
         return None
@@ -114,14 +107,22 @@ def _group(examples: Any, rows_N: Indices, check: Callable[[], None]) -> People 
     return People(range(num_records), list_members(record_N, num_records), record_N)
 
 
-def _list_file_records(examples: Any) -> list[Any] | None:
-    """Return each example's file names and label if a library's dataset exposes them, so that no file is opened."""
-    records = list_raw_records(examples)
-    if not records:
-        return None
-    if all(any(map(_is_file_name, _list_leaves(record))) for record in records):
-        return records
-    return None
+def _number_records(examples: Any, check: Callable[[], None]) -> tuple[Indices, Any]:
+    """Number the stored rows and files behind the examples. Also mark the examples that name a file."""
+    rows_N = number_rows(examples)
+    raw = list_raw_records(examples)
+    if not raw:
+        return rows_N, np.zeros(len(rows_N), bool)
+    is_file_N = np.array([any(map(_is_file_name, list_leaves(record))) for record in raw])
+    files = np.flatnonzero(is_file_N)
+    rows_N[files] = rows_N[files[_match_equal(_hash_if_possible(raw, files, check))]]
+    return renumber(rows_N), is_file_N
+
+
+def _match_equal(digests_N: Digests) -> Indices:
+    """Return the position of the first digest that equals each. An unreadable example equals no other."""
+    _, first, content_N = np.unique(digests_N, return_index=True, return_inverse=True)
+    return np.where(digests_N == UNKNOWN, np.arange(len(digests_N)), first[content_N])
 
 
 def _is_file_name(value: Any) -> bool:
@@ -132,47 +133,18 @@ def _hash_if_possible(examples: Any, indices: Indices, check: Callable[[], None]
     """Hash the examples. One with a value that cannot be compared must not affect the others."""
     with suppress(TypeError, ValueError):
         return hash_examples(examples, check, indices)
-    return hash_examples(examples, check, indices, lambda example: list(filter(can_hash, _list_leaves(example))))
+    return hash_examples(examples, check, indices, _unpack)
 
 
-def _list_leaves(value: Any) -> Iterator[Any]:
-    if is_dataclass(value):
-        value = [getattr(value, one.name) for one in fields(value)]
-    elif isinstance(value, Mapping):
-        value = list(value.values())
-    if isinstance(value, tuple | list):
-        for item in value:
-            yield from _list_leaves(item)
-    else:
-        yield value
-
-
-def _list_numbers(example: Any) -> npt.NDArray[np.float32]:
-    """Return evenly spaced real numbers and pixels, padded with NaN. Different patients can share tokens and codes."""
-    parts = [np.empty(0, np.float32)]
-    for leaf in _list_leaves(example):
-        with suppress(TypeError, ValueError, RuntimeError):
-            if hasattr(type(leaf), "detach") and leaf.is_floating_point():
-                leaf = leaf.detach().cpu().float()
-            values = np.asarray(leaf)
-            if values.dtype.kind == "f" or values.dtype == np.uint8:
-                parts.append(values.ravel().astype(np.float32))
-    joined = np.concatenate(parts)
-    if len(joined) > _NUM_VALUES:
-        return joined[np.linspace(0, len(joined) - 1, _NUM_VALUES).astype(np.int64)]
-    return np.pad(joined, (0, _NUM_VALUES - len(joined)), constant_values=np.nan)
-
-
-def _find_measurements(sample_SF: npt.NDArray[np.float32]) -> npt.NDArray[np.bool_]:
-    """Mark the columns with many different values, unless different examples often agree in all of them."""
-    num_values_F = 1 + (np.diff(np.sort(sample_SF, axis=0), axis=0) > 0).sum(axis=0)
-    is_measured_F: npt.NDArray[np.bool_] = num_values_F > _MAX_CATEGORIES
-    num_distinct = len({row.tobytes() for row in sample_SF[:, is_measured_F]})
-    return is_measured_F & (num_distinct >= _MIN_DISTINCT * len(sample_SF))
-
-
-def _count_bits(values_F: npt.NDArray[np.float32], sample_SF: npt.NDArray[np.float32]) -> float:
-    """Estimate how improbable it is that another patient has all of an example's measurements."""
-    frequency_F = np.maximum(1, (sample_SF == values_F).sum(axis=0)) / len(sample_SF)
-    is_known_F = ~np.isnan(values_F) & (values_F != 0)  # 0 often means missing
-    return float(-np.log2(frequency_F[is_known_F]).sum())
+def _unpack(value: Any, depth: int = 4) -> Any:
+    """Return a value that ``hash_record`` accepts, with the attributes of any object such as a graph or a date."""
+    if can_hash(value):
+        return value
+    leaves = []
+    for leaf in list_leaves(value):
+        if can_hash(leaf):
+            leaves.append(leaf)
+        elif depth:  # objects may refer to each other
+            with suppress(Exception):  # not every object offers its state
+                leaves.append(_unpack(leaf.__reduce_ex__(2)[1:3], depth - 1))
+    return leaves

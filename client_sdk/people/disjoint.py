@@ -13,15 +13,16 @@ from ...core.logs import log_event
 from ..held_out.keys import Keys, SplitDigest
 from ..held_out.records import measure_record, resolve_subsets
 from .contents import UNKNOWN, Digests, hash_examples, number_repeats, reading_alike, shorten
-from .copies import find_equal_by_copying
+from .copies import RowRule, find_originals
 from .identifiers import People, hash_ids
+from .measurements import guess_copies
 
 log = logging.getLogger(__name__)
 
-_MAX_CHANCE_BYTES = 256  # larger records that are equal count as one record, whichever rows they come from
+_MAX_CHANCE_BYTES = 256  # larger records that are equal may be one record, unless they are declared to be patients
 
 
-def fingerprint_records(training: Any, held_out: Any, check: Callable[[], None]) -> str:
+def fingerprint_records(training: Any, held_out: Any, check: Callable[[], None], rule: RowRule = None) -> str:
     """Return the SHA-256 of the held-out set, or "" if it shares a record with the training set.
 
     Every example is compared by content. Subsets of one dataset are also compared by index, which finds an overlap
@@ -39,8 +40,8 @@ def fingerprint_records(training: Any, held_out: Any, check: Callable[[], None])
     if not len(contents):
         return digest
     keys = shorten(_drop_unknown(hash_examples(training, check))), shorten(contents)
-    if np.isin(*keys).any():
-        keys = _number_equal_rows(training, held_out, check) or keys
+    if rule != "copies" and np.isin(*keys).any():
+        keys = _number_equal_rows(training, held_out, check, rule) or keys
     if np.isin(*keys).any():
         return ""
     return SplitDigest.of(digest, *keys)
@@ -68,17 +69,21 @@ def _drop_unknown(digests: Digests) -> Digests:
     return np.compress(digests != UNKNOWN, digests)
 
 
-def _number_equal_rows(training: Any, held_out: Any, check: Callable[[], None]) -> tuple[Keys, Keys] | None:
+def _number_equal_rows(
+    training: Any, held_out: Any, check: Callable[[], None], rule: RowRule
+) -> tuple[Keys, Keys] | None:
     """If both sets select from one table of short rows, return keys that tell its patients with equal rows apart."""
     (training_source, training_indices), (source, indices) = resolve_subsets(training), resolve_subsets(held_out)
     if training_source is training or source is held_out:
         return None
     with reading_alike(source) as read:
-        if any(measure_record(read(index))[1] > _MAX_CHANCE_BYTES for index in indices):
+        if rule != "patients" and any(measure_record(read(index))[1] > _MAX_CHANCE_BYTES for index in indices):
             return None
     digests = hash_examples(source, check)
     if training_source is not source and not np.array_equal(digests, hash_examples(training_source, check)):
         return None
     keys = shorten(digests)
-    keys = (keys + number_repeats(keys))[find_equal_by_copying(source, np.arange(len(keys)), digests)]
+    keys = (keys + number_repeats(keys))[find_originals(source, check)]
+    if rule == "guess":
+        keys = keys[guess_copies(source, np.arange(len(keys)), digests)]
     return keys[np.asarray(training_indices, np.int64)], keys[np.asarray(indices, np.int64)]

@@ -34,6 +34,7 @@ from ...privacy.secagg.client.policy import SumPolicy
 from ...privacy.secagg.parameters.descriptor import Mode
 from ..bundled_digests import SUCCESSORS
 from ..config import quote_toml
+from ..data_rules import EqualRows
 from ..ledger.settings import DatasetSettings
 from ..tables.options import fold_name
 from ..tables.registered import TABULAR_TASK, DataSettings
@@ -193,6 +194,8 @@ class TaskPolicy(Settings):
             securely aggregated.
         split_learning: What the site may send in every step of split learning. Activations can reveal the inputs to the
             server and the split worker. "activations" allows U-shaped plans only.
+        equal_rows: Whether the task's equal rows are copies of one record or different patients. It overrides the
+            task's own ``equal_rows``. ``foedus site approve --equal-rows`` sets it.
     """
 
     code_sha256: Annotated[str, Field(pattern=r"^(any|[0-9a-f]{64})$")]
@@ -200,6 +203,7 @@ class TaskPolicy(Settings):
     parameters: dict[str, ParameterLimits] | None = None
     protections: tuple[RegisteredProtection, ...] | None = None
     split_learning: Literal["none", "activations", "activations-and-labels"] = "none"
+    equal_rows: EqualRows | None = None
 
     def allows(self, code_sha256: str) -> bool:
         """Return whether the pin covers this code, or a released version of the same bundled task."""

@@ -1,6 +1,6 @@
 """Review one run at the running site: gather the facts, ask the task, and reserve the cost.
 
-Records are read only once the policy allows the run and the administrator has approved it, and never for a dry run.
+A review reads records only if the policy allows the run and the administrator has approved it, and never in a dry run.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial
 
 from ...core.class_names import parse_names
 from ...core.configuration import validate_json
@@ -39,8 +40,10 @@ from ..studies.cost import Cost, RunWork
 from ..studies.intake import check_proposal
 from ..studies.review import Review, RunRequest, TaskTraits, check_policy, conclude, outline_work, review_run
 from ..studies.review_notes import ReviewNotes, save_notes
+from ..surveys import SurveyStore, needs_survey
 from .base_state import review_base
 from .class_names import review_classes
+from .data_survey import survey_once
 from .task_facts import plan_noised_sums, plan_training, read_traits
 
 log = logging.getLogger(__name__)
@@ -66,10 +69,16 @@ class Assessor:
     budgets: PrivacyBudgets
     outbox: Outbox
 
+    def survey_tasks(self, control: Control) -> None:
+        """Survey the data of each allowed task that has no survey yet. No plan is involved."""
+        policy = load_policy(self.budgets.home)
+        for name in filter(partial(needs_survey, policy), self.tasks):
+            survey_once(self.budgets.home, policy, self._find_task(policy, name), control)
+
     def review_draft(self, message: ReviewRequest, control: Control) -> StudyReview:
         """Review a plan that is not submitted. Nothing is stored, and no record is read."""
         plan, policy = validate_json(Plan, message.plan_json, "the plan"), load_policy(self.budgets.home)
-        task = self._find_task(plan)
+        task = self._find_task(policy, plan.task)
         request = self._build_request(task, plan, message.id, message.num_sites, message.model_sha256)
         objections = _list_policy_objections(policy, request) + [_APPROVAL] * policy.approve_studies
         traits = self._read_traits(task, policy, plan, control)
@@ -81,7 +90,8 @@ class Assessor:
     def review_proposal(self, message: StudyProposal, control: Control) -> StudyReview:
         """Review a recorded run. If the site accepts it, its cost is reserved on return."""
         plan, policy = validate_json(Plan, message.request_json, "the plan"), load_policy(self.budgets.home)
-        task, run = self._find_task(plan), message.run
+        task = self._find_task(policy, plan.task)
+        run = message.run
         request = self._build_request(task, plan, run, message.num_sites, message.model_sha256, message.rounds_done)
         request = replace(request, calibrated_rounds=message.calibrated_rounds)
         objections = _list_policy_objections(policy, request) + self._check_consent(policy, run)
@@ -89,7 +99,12 @@ class Assessor:
         changes = _read_changes(task, policy, plan, control)
         if policy.approve_studies:
             rounds = request.rounds_done, request.rounds_trained, request.calibrated_rounds
-            save_notes(self.budgets.home, run, ReviewNotes(traits, message.model_sha256, *rounds, changes))
+            save_notes(
+                self.budgets.home, run, ReviewNotes(traits, message.model_sha256, *rounds, changes, message.labels_json)
+            )
+        if not any(one.scope == "study" for one in objections):
+            survey_once(self.budgets.home, policy, task, control, plan.training)
+            objections += SurveyStore(self.budgets.home).list_objections(policy, plan.task, task.code_sha256)
         numbering = ""
         if not any(one.scope == "study" for one in objections):
             self.budgets.studies.admit_code(run, task.code_sha256)
@@ -221,10 +236,10 @@ class Assessor:
             objections.append(Objection("policy/submitters", refusal.reason, "submitters", code=refusal.code))
         return objections
 
-    def _find_task(self, plan: Plan) -> SiteTask:
-        if plan.task not in self.tasks:
-            raise NotFound(f"there is no task {plan.task!r} at this site")
-        return refresh_task(self.tasks[plan.task])
+    def _find_task(self, policy: Policy, name: str) -> SiteTask:
+        if name not in self.tasks:
+            raise NotFound(f"there is no task {name!r} at this site")
+        return replace(refresh_task(self.tasks[name]), rules=SurveyStore(self.budgets.home).read_rules(policy, name))
 
     def _build_request(
         self, task: SiteTask, plan: Plan, run: str, num_sites: int, model_sha256: str, rounds_done: int = 0

@@ -60,6 +60,12 @@ class Reviewer:
     _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
     _closed: _Stop = field(default_factory=_Stop)
     _sweep: asyncio.Task[None] | None = None
+    _survey: asyncio.Task[None] | None = None
+
+    def survey_tasks(self) -> None:
+        """Survey the tasks' data in the background, ahead of any review. Only the first call has an effect."""
+        if self._survey is None:
+            self._survey = asyncio.create_task(self._survey_tasks())
 
     def begin_session(self) -> None:
         """Call this once a server has answered. It proposes its open runs again."""
@@ -78,6 +84,8 @@ class Reviewer:
         self.end_session()
         self._closed.set()
         tasks = [*(following.task for following in self._runs.values()), *self._dry_runs]
+        if self._survey is not None:
+            tasks.append(self._survey)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -142,6 +150,12 @@ class Reviewer:
                 sent, seen = review, (consent, self._stamp(review, stamp))
             with suppress(TimeoutError):
                 await asyncio.wait_for(stop.wait(), POLL_SECONDS)
+
+    async def _survey_tasks(self) -> None:
+        control = Control(check=self._closed.check, should_stop=self._closed.is_set)
+        async with self._turn:
+            with suppress(Interrupted, FoedusError):  # the first review tries again, and reports the error
+                await run_task_code(self.assessor.survey_tasks, control)
 
     async def _answer_draft(self, request: ReviewRequest) -> None:
         assess = partial(self.assessor.review_draft, request)

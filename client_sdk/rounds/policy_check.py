@@ -17,6 +17,7 @@ from ..isolation.site_tasks import SiteTask
 from ..policy import PolicyRefusal, WorkRequest, check, check_shared_noise, read_model_uses
 from ..policy.checks import check_code, check_hours, object_to_missing_roster_key, to_refusal
 from ..policy.schema import Policy
+from ..surveys import SurveyStore
 
 
 def get_protection(assignment: Assignment) -> Protection:
@@ -54,6 +55,9 @@ def check_assignment(
         keeps_optimizer_state=assignment.training.keep_optimizer_state,
     )
     refusal = check(policy, request)
+    if refusal:
+        return refusal
+    refusal = to_refusal(SurveyStore(home).list_objections(policy, assignment.task, task.code_sha256))
     if refusal:
         return refusal
     if trains:

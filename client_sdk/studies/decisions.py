@@ -13,7 +13,9 @@ import time
 
 from ...errors import ConfigError, NotFound
 from ...protos.bounds import printable
+from ..approval import load_policy
 from ..home import SiteHome
+from ..surveys import SurveyStore
 from .entries import Decision, Verdict
 from .overview import Study, find_study, list_studies
 from .record import StudyRecord
@@ -36,6 +38,10 @@ def approve_study(home: SiteHome, id: str, sha256: str, epsilon: float | None = 
         )
     if len(sha256) < MIN_DIGEST_LENGTH or not study.sha256.startswith(sha256.lower()):
         raise _make_changed_error(study.id, sha256)
+    # After an approval, the site's objection would tell the server that it has equal rows.
+    questions = SurveyStore(home).list_objections(load_policy(home, keep_copies=False), study.task, study.code_sha256)
+    if questions:
+        raise ConfigError(f"study {study.id} cannot be approved: {questions[0].reason}", hint=questions[0].fix)
     return _decide(home, study.id, "approved", study.sha256, choose_epsilon(study, epsilon))
 
 

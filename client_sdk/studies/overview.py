@@ -12,17 +12,21 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal, TypeAlias
 
+from ...core.class_names import parse_names
 from ...core.configuration import load
 from ...errors import ConfigError, NotFound
 from ...plan import Plan
 from ...privacy.events import NoiselessRelease
 from ..approval import load_policy
 from ..config import SiteConfig
+from ..data_rules import DataNotes
 from ..home import SiteHome
 from ..ledger.balance import compute_spent, list_uses
 from ..ledger.entries import Charge, Released
 from ..ledger.ledger import open_ledger
 from ..policy import Policy
+from ..storage.run_labels import LabelStore
+from ..surveys import SurveyStore
 from .cohorts import awaits_consent, describe_cohort
 from .conflicts import Outlook, SiteFiles, describe_conflict, review_open_run
 from .description import (
@@ -66,6 +70,8 @@ class Study:
         conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
         costs: What a run costs the training records, and the held-out ones.
         training_changes: How an open run differs from the code that its task was ported from.
+        records: What foedus does with the task's records in an open run, such as renumbering their classes.
+        questions: What it cannot know about them, each with the line that answers it.
         waiting_reason: Why it needs another approval, if its plan does not show that.
         new_sites: What an approval allows a new set of sites, if the study asks for one.
         deviation: Work that the server asked for beyond the plan, and that the policy did not forbid.
@@ -102,6 +108,8 @@ class Study:
     conflicts: tuple[str, ...] = ()
     costs: tuple[str, ...] = ()
     training_changes: tuple[str, ...] = ()
+    records: tuple[str, ...] = ()
+    questions: tuple[str, ...] = ()
     waiting_reason: str = ""
     new_sites: str = ""
     deviation: str = ""
@@ -327,6 +335,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     state: State = "running" if consent == "approved" else consent
     stated = terms.tabular if latest.kind == "query" and terms.tabular else terms.plan or terms.query
     changes = read_notes(files.home, latest.run).changes
+    data = _describe_data(files, history, latest)
     return replace(
         study,
         name=latest.name,
@@ -343,6 +352,8 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         if terms.plan and not terms.tabular
         else (),
         training_changes=(*changes.warnings, *changes.notes),
+        records=data.facts,
+        questions=data.questions,
         waiting_reason=history.waiting_reason if consent == "waiting" else "",
         new_sites=describe_cohort(subject),
         deviation=history.deviation,
@@ -365,6 +376,13 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         approved_epsilon=history.approval.epsilon if history.approval else None,
         spent_epsilon=spent,
     )
+
+
+def _describe_data(files: SiteFiles, history: History, latest: Proposal) -> DataNotes:
+    if history.is_done or latest.task not in files.policy.tasks:
+        return DataNotes()
+    labels = parse_names(read_notes(files.home, latest.run).labels_json) or LabelStore(files.home).read(latest.run)
+    return SurveyStore(files.home).describe(files.policy, latest.task, latest.code_sha256, labels)
 
 
 def _list_subgroups(terms: Terms) -> tuple[str, ...]:

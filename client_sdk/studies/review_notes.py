@@ -23,6 +23,7 @@ class ReviewNotes:
     rounds_trained: int = 0
     calibrated_rounds: int = 0
     changes: TrainingChanges = field(default_factory=TrainingChanges)
+    labels_json: str = ""
 
 
 def save_notes(home: SiteHome, run: str, notes: ReviewNotes) -> None:

@@ -32,6 +32,7 @@ from ..algorithm.runner import with_proximal_term
 from ..algorithm.shared_noise import build_clipped_sum
 from ..class_numbering import DeclaredNames, TaskClasses, choose_labels
 from ..cluster_settings import Precision
+from ..data_rules import EqualRows
 from ..devices.choice import UNSET, parse_device
 from ..dpsgd.build import build_dp_sgd
 from ..dpsgd.calibration import calibrate_dp_sgd, require_charged
@@ -50,7 +51,7 @@ from ..held_out.overlap import digest_set, sets_overlap
 from ..held_out.secret_splits import secret_splits
 from ..held_out.seed import SPLIT_SEED, draw_training_set, seed_data, split_seed
 from ..people.columns import Person, find_people, hide_person
-from ..people.copies import CopyFinder
+from ..people.copies import CopyFinder, choose_row_rule
 from ..people.disjoint import fingerprint_records
 from ..people.evaluation import order_by_person, regroup
 from ..people.identifiers import People, list_singly, select_people
@@ -187,6 +188,8 @@ class TorchTask:
         labels: The class names of all sites, in the order of the model's outputs. By default they come from the model's
             ``id2label`` or from the dataset. A site gives its targets the run's numbers; ``labels=()`` turns that off.
             See docs/guides/class-names.md.
+        equal_rows: Whether equal examples are "copies" of one record, which differential privacy then counts once, or
+            different "patients". A site with a budget asks if it finds equal measurements. Unused with ``person``.
     """
 
     name: str
@@ -213,6 +216,7 @@ class TorchTask:
     encoder_cache_bytes: int = 1 << 30
     recipe: Recipe | None = None
     labels: Sequence[Any] | None = None
+    equal_rows: EqualRows | None = None
 
     def __post_init__(self) -> None:
         problems = {
@@ -223,6 +227,9 @@ class TorchTask:
             ),
             f"precision = {self.precision!r}, expected one of {get_args(Precision)}": (
                 self.precision not in get_args(Precision)
+            ),
+            f"equal_rows = {self.equal_rows!r}, expected one of {get_args(EqualRows)}": (
+                self.equal_rows not in (None, *get_args(EqualRows))
             ),
             f"person = a {type(self.person).__name__}, expected a column's name, a position or a function": not (
                 self.person is None or callable(self.person) or type(self.person) in (str, int)
@@ -321,7 +328,7 @@ class TorchTask:
 
     def _group(self, examples: Examples, check: Callable[[], None]) -> People | None:
         if self.person is None:
-            return self._find_copies(examples, check)
+            return self._find_copies(examples, check, choose_row_rule(self.equal_rows))
         return self.find_people(examples, check)
 
     def draw_training_set(self, job: TrainingJob) -> Data:
@@ -625,7 +632,7 @@ class TorchTask:
             examples = distinct_examples(self.test_batches(() if held_out is None else held_out, cpu))
             if self.person is not None:
                 return fingerprint_people(training.examples, examples, self.person, check)
-            return fingerprint_records(training.examples, examples, check)
+            return fingerprint_records(training.examples, examples, check, choose_row_rule(self.equal_rows))
 
     def fingerprint_sample(self) -> str:
         """Return a cheap digest of both sets, which changes when records are added, removed or reordered."""

@@ -852,7 +852,10 @@ MUTATIONS = {
         "TorchTask.open_held_out_units", "test_private_evaluation_reads_a_record_once", "records is not None", "False"
     ),
     "copied-contents-missed": Mutation(
-        "find_equal_by_copying", "test_every_way_to_oversample", "not len(repeated)", "True"
+        "copies._group", "test_equal_contents_are_copies_only_if_declared", "rule == 'copies'", "False"
+    ),
+    "equal-rows-not-asked": Mutation(
+        "SurveyStore.list_objections", "test_a_site_with_a_budget_waits_for_the_answer", "not survey.num_equal", "True"
     ),
     "split-by-public-draws": Mutation(
         "secret_splits._deal",

@@ -23,6 +23,7 @@ from ....plan import ExamplePrivacy, LocalTraining
 from ...class_numbering import DeclaredNames
 from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
+from ...data_rules import DataRules, get_data_rules
 from ...held_out.secret_splits import get_split_secret
 from ...task import DpSgdParameters
 
@@ -88,6 +89,7 @@ class ClusterJob(Settings):
         correction: The algorithm's gradient correction, or None.
         device: The device type that the client has chosen for a task that names none.
         labels, declared_names: The run's class names and the task's own, so that no rank builds the model to read them.
+        data_rules: The site's rules for the task's data.
         has_checked_split: See ``TrainingJob``.
         split_secret: The secret of the site that creates the job, in hex, with which every rank splits the data alike.
         training, seed, run, round, rounds, site: See ``TrainingJob``. Evaluation uses only ``training.parameters``.
@@ -107,6 +109,7 @@ class ClusterJob(Settings):
     tuning: JobTuning | None = None
     unpadded: bool = False
     correction: JobCorrection | None = None
+    data_rules: DataRules = Field(default_factory=get_data_rules)
     has_checked_split: bool = False
     labels: tuple[str, ...] = ()
     declared_names: DeclaredNames | None = None

@@ -27,6 +27,7 @@ from ....core import logs
 from ....core.class_names import use_labels
 from ....core.memory import trim_heap
 from ....core.parameters import use_parameters
+from ...data_rules import use_data_rules
 from ...source.importer import unload_tasks
 from ..collective_errors import run_on_rank_0
 from ..elastic.control import ControlStore
@@ -171,7 +172,12 @@ def dispatch_job(rank: RankContext) -> None:
             from .train import train_or_evaluate as work
     job = rank.local.job
     parameters = job.training.parameters if job.training else {}
-    with use_parameters(parameters), use_labels(job.labels), use_declared_names(job.declared_names):
+    with (
+        use_parameters(parameters),
+        use_labels(job.labels),
+        use_declared_names(job.declared_names),
+        use_data_rules(job.data_rules),
+    ):
         with suppress(MetaTensorsKept):
             return work(rank)
         unload_tasks()

@@ -1,13 +1,19 @@
 """Copies of a record are one privacy unit, and different patients with equal rows are not."""
 
+from dataclasses import replace
+from datetime import date
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import torch
-from foedus import TorchTask, TrainingJob
+from foedus import TorchTask, TrainingJob, simulate
 from foedus.client_sdk.held_out.records import hash_record
 from foedus.client_sdk.people.contents import hash_examples
-from foedus.client_sdk.people.copies import CopyFinder
+from foedus.client_sdk.people.copies import CopyFinder, count_equal_rows
 from foedus.client_sdk.task import no_check
+from foedus.client_sdk.tasks.survey import find_equal_rows
+from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
@@ -38,8 +44,8 @@ def by_selection(_whole):
     return datasets.Dataset.from_dict({"text": ["the same"] * 200}).select(DRAWN)
 
 
-def list_groups(examples):
-    found = CopyFinder()(examples, no_check)
+def list_groups(examples, rule=None):
+    found = CopyFinder()(examples, no_check, rule)
     return found and [own.tolist() for own in found.examples if len(own) > 1]
 
 
@@ -54,13 +60,45 @@ EXPECTED = [[3, *range(200, 218, 2)], [7, *range(201, 218, 2)]]
         by_concatenation,
         by_selection,
         lambda _whole: (lambda rows: [rows[index] for index in DRAWN])([("the same", 0, []) for _ in range(200)]),
-        lambda _whole: TensorDataset(X[DRAWN], Y[DRAWN]),
-        lambda _whole: Augmented(X[DRAWN], Y[DRAWN]),
-        lambda _whole: [(X[index].tolist(), object()) for index in DRAWN],
     ],
 )
 def test_every_way_to_oversample(oversample):
-    assert list_groups(oversample(TensorDataset(torch.zeros(200, 1)))) == EXPECTED
+    examples = oversample(TensorDataset(X))
+    assert list_groups(examples) == list_groups(examples, "patients") == EXPECTED
+    assert count_equal_rows(examples, no_check) == 0
+
+
+@pytest.mark.parametrize(
+    "examples",
+    [
+        TensorDataset(X[DRAWN], Y[DRAWN]),
+        Augmented(X[DRAWN], Y[DRAWN]),
+        [(X[index].tolist(), object()) for index in DRAWN],
+    ],
+)
+def test_equal_contents_are_copies_only_if_declared(examples):
+    assert count_equal_rows(examples, no_check) == 18
+    assert list_groups(examples) is list_groups(examples, "patients") is None
+    assert list_groups(examples, "copies") == list_groups(examples, "guess") == EXPECTED
+
+
+@pytest.mark.parametrize("make", [lambda at: SimpleNamespace(x=X[at]), lambda at: date.fromordinal(1 + at)])
+def test_objects_are_compared_by_their_state(make):
+    assert list_groups([(make(index), 0) for index in DRAWN], "copies") == EXPECTED
+
+
+@pytest.mark.parametrize("rule", [None, "patients", "copies"])
+@pytest.mark.parametrize("odd", [(torch.zeros(6), 0), (X[30], object()), (X[0], 0), None])
+def test_one_record_does_not_regroup_the_others(rule, odd):
+    rows = [(X[index], 0) for index in list(range(20)) * 3]
+    rows += rows[:5]
+
+    def number(examples):
+        found = CopyFinder()(examples, no_check, rule)
+        return found.person_N[: len(rows)].tolist()
+
+    assert number([*rows, odd]) == number(rows)
+    assert max(number(rows)) + 1 == (20 if rule == "copies" else 60)
 
 
 def test_files_are_compared_by_name(tmp_path):
@@ -70,16 +108,20 @@ def test_files_are_compared_by_name(tmp_path):
     scans = [{"image": str(tmp_path / f"{index}.nii"), "label": 0} for index in DRAWN]
     opened = []
     assert list_groups(data.Dataset(scans, opened.append)) == EXPECTED
-    assert len(opened) <= 64
+    assert count_equal_rows(data.Dataset(scans, opened.append), no_check) == 0
+    (tmp_path / "0.nii").unlink()
+    assert list_groups(data.Dataset(scans, opened.append)) == EXPECTED
+    assert not opened
 
 
 def test_resampled_classes_and_rounded_measurements():
     rng = np.random.default_rng(0)
     measured = rng.normal([54, 26, 246, 150], [9, 3.4, 50, 23], (500, 4)).round()
     table = torch.from_numpy(np.c_[measured, rng.exponential(1, 500).round(1), rng.integers(3, size=(500, 8))])
-    assert len(list_groups(TensorDataset(table[np.r_[:200, np.repeat(np.r_[200:500], 10)]]))) >= 297
-    drawn = np.r_[rng.integers(160, size=160), rng.integers(160, 200, size=160)]
-    assert len(CopyFinder()(TensorDataset(X[drawn]), no_check)) == len(set(drawn))
+    assert count_equal_rows(TensorDataset(table[np.r_[:200, np.repeat(np.r_[200:500], 10)]]), no_check) == 2700
+    for drawn in (np.r_[rng.integers(190, size=2000), rng.integers(190, 200, size=2000)], rng.integers(10, size=99)):
+        assert count_equal_rows(TensorDataset(X[drawn]), no_check) == len(drawn) - len(set(drawn))
+        assert len(CopyFinder()(TensorDataset(X[drawn]), no_check, "copies")) == len(set(drawn))
 
 
 def test_a_dataset_with_its_own_generator_is_read_once():
@@ -91,7 +133,7 @@ def test_a_dataset_with_its_own_generator_is_read_once():
             return rng.random(3)
 
     for _ in range(3):
-        find(Own(X, Y), no_check)
+        find(Own(X, Y), no_check, "copies")
     assert len(reads) < 2 * len(X)
 
 
@@ -112,13 +154,19 @@ def draw_equal_rows():
 @pytest.mark.parametrize("rows", list(draw_equal_rows()))
 def test_different_patients_with_equal_rows_keep_their_weight(rows):
     assert len(np.unique(rows, axis=0)) < 2500
-    assert list_groups(TensorDataset(torch.from_numpy(rows))) is None
+    examples = TensorDataset(torch.from_numpy(rows))
+    assert list_groups(examples) is list_groups(examples, "guess") is None
+
+
+def test_categories_and_tokens_prompt_no_question():
+    asks = [count_equal_rows(TensorDataset(torch.from_numpy(rows)), no_check) > 0 for rows in draw_equal_rows()]
+    assert asks == [False, False, False, False, False, True, True, False]
 
 
 def test_a_changed_dataset_is_read_again():
     find = CopyFinder()
-    assert find(TensorDataset(torch.randn(218, 6), Y[DRAWN]), no_check) is None
-    assert len(find(TensorDataset(X[DRAWN], Y[DRAWN]), no_check)) == 200
+    assert find(TensorDataset(torch.randn(218, 6), Y[DRAWN]), no_check, "copies") is None
+    assert len(find(TensorDataset(X[DRAWN], Y[DRAWN]), no_check, "copies")) == 200
 
 
 def test_tensors_are_hashed_like_single_examples():
@@ -163,3 +211,27 @@ def test_dp_sgd_clips_a_record_with_its_copies(at_once):
 def test_private_evaluation_reads_a_record_once():
     task = make_task(Subset(TensorDataset(X), DRAWN))
     assert len(list(task.evaluate_examples(task.initial(0)))) == 200
+
+
+@pytest.mark.parametrize(("answer", "num_units"), [(None, 218), ("patients", 218), ("copies", 200)])
+def test_a_simulation_counts_equal_rows_as_patients_and_says_so(answer, num_units):
+    task = make_task(TensorDataset(X[DRAWN]), equal_rows=answer, examples_at_once=256)
+    privacy = {"unit": "example", "noise_multiplier": 1.0}
+    history = simulate({"a": task}, {"rounds": 1, "training": {"steps": 1}, "privacy": privacy})
+    assert ("equal_rows" in [one.code for one in history.notices]) == (answer is None)
+    assert len(list(task.evaluate_examples(history.model))) == num_units
+
+
+@pytest.mark.parametrize("width", [6, 600])
+def test_equal_rows_in_two_parts_of_a_table_overlap_only_as_copies(width):
+    table = TensorDataset(X.repeat(1, width // 6)[[*range(200), 0]])
+    parts = {"train_data": lambda: Subset(table, range(150)), "test_data": lambda: Subset(table, range(150, 201))}
+    task = replace(make_task(()), **parts)
+    assert find_equal_rows(task) == 1
+    assert replace(task, equal_rows="patients").fingerprint_split(no_check)
+    assert not replace(task, equal_rows="copies").fingerprint_split(no_check)
+
+
+def test_another_answer_is_refused():
+    with pytest.raises(ConfigError, match="equal_rows = True, expected one of"):
+        make_task((), equal_rows=True)

@@ -92,7 +92,7 @@ def test_a_table_with_few_different_rows_has_each_in_both_sets():
 
 def test_copies_on_both_sides_of_a_split_by_index_overlap():
     table = TensorDataset(torch.randn(300, 5, generator=torch.Generator().manual_seed(0))[[*range(300), 0]])
-    assert not fingerprint_records(Subset(table, range(250)), Subset(table, range(250, 301)), no_check)
+    assert not fingerprint_records(Subset(table, range(250)), Subset(table, range(250, 301)), no_check, "copies")
 
 
 def test_the_split_is_a_stored_format_and_needs_no_torch():

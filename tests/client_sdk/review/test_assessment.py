@@ -6,6 +6,7 @@ from contextlib import closing
 from dataclasses import replace
 
 import pytest
+from foedus.client_sdk.analytics.consent import declare_equal_rows
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.isolation.call import NO_CONTROL
@@ -19,16 +20,17 @@ from foedus.client_sdk.storage.outbox import Outbox
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.display import list_facts
 from foedus.client_sdk.studies.overview import list_studies
+from foedus.client_sdk.surveys import SurveyStore
 from foedus.client_sdk.task import TrainingJob
 from foedus.core.clock import SystemClock
-from foedus.errors import BudgetExhausted, Corrupt
+from foedus.errors import BudgetExhausted, ConfigError, Corrupt
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
 from foedus.privacy.events import Gaussian, NoiselessRelease
 from foedus.privacy.pki import certificates
 from foedus.privacy.pki.identity import Identity
 from foedus.protos.messages import Phase, ReviewRequest, StudyProposal
-from reviewed_sites import list_charges, list_reserving, make_task, write_policy
+from reviewed_sites import list_charges, list_reserving, make_rows, make_task, write_policy
 from scipy.optimize import brentq
 from scipy.stats import norm
 
@@ -91,6 +93,7 @@ class Site:
 def site(tmp_path):
     home = SiteHome(tmp_path)
     home.create()
+    SurveyStore(home).create()
     home.config.write_text('name = "anna"\nfederation = "f"\nserver = "127.0.0.1:1"\n')
     key, authority = certificates.new_authority("f", time.time(), 7200)
     request, identity = certificates.new_request(key, "anna"), Identity("f", "site", "anna")
@@ -295,3 +298,57 @@ def test_a_second_approval_limits_an_extended_run_to_its_true_cost(site):
     true = gaussian_epsilon(10 * brentq(lambda mu: gaussian_epsilon(mu) - 2, 0.1, 5))
     assert true <= approve_study(site.home, "r1", study.sha256).epsilon <= 1.1 * true
     assert f"ε = {study.noisy_epsilon:.3g}" in study.costs[0]
+
+
+def make_repeating_task(**changes):
+    """Return a task with 100 rows, of which 40 repeat another."""
+    rows = [(x.clone(), y) for x, y, _ in make_rows(1, 30) * 2][:100]
+    return make_task(person=None, train_data=lambda: rows, **changes)
+
+
+def count_reserved_units(site):
+    (held,) = site.budgets.ledger.list_reservations()
+    return round(10 / held.planned[0].use.events[0].sampling_probability)
+
+
+SAMPLED = {"steps": 1, "batch_size": 10}
+
+
+@pytest.mark.parametrize(("answer", "num_units"), [("copies", 60), ("patients", 100)])
+def test_a_site_with_a_budget_waits_for_the_answer(site, answer, num_units):
+    site.configure(make_repeating_task())
+    plan = with_noise(2.0, training=SAMPLED, evaluation={"every": 0})
+    review = site.review(plan)
+    assert [(one.rule, one.remedy) for one in review.objections] == [("data/equal-rows", "approval")]
+    assert "40" not in str(review.objections)
+    assert list_reserving(site.home) == []
+    declare_equal_rows(site.home, "risk", answer)
+    assert site.review(plan).accepts
+    assert count_reserved_units(site) == num_units
+
+
+def test_the_question_comes_before_the_approval_and_stays_at_the_site(site):
+    site.configure(make_repeating_task(), approves=True)
+    site.assessor.survey_tasks(NO_CONTROL)
+    assert rules(site.review(make_plan())) == ["study/approval"]
+    (study,) = list_studies(site.home)
+    assert "40 of the rows" in dict(list_facts(study))["open question"]
+    with pytest.raises(ConfigError, match="copies or patients"):
+        approve_study(site.home, study.id, study.sha256)
+    declare_equal_rows(site.home, "risk", "patients")
+    (study,) = list_studies(site.home)
+    assert not study.questions
+    assert approve_study(site.home, study.id, study.sha256).verdict == "approved"
+
+
+def test_later_records_cannot_cause_an_objection(site):
+    site.configure(make_task(person=None))
+    site.assessor.survey_tasks(NO_CONTROL)
+    site.configure(make_repeating_task())
+    assert site.review(make_plan()).accepts
+
+
+@pytest.mark.parametrize(("changes", "limits"), [({"equal_rows": "copies"}, {}), ({}, {"delta": 1e-5})])
+def test_nothing_waits_with_a_declaration_or_without_a_budget(site, changes, limits):
+    site.configure(make_repeating_task(**changes), **limits)
+    assert site.review(make_plan()).accepts

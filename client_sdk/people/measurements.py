@@ -1,0 +1,104 @@
+"""Estimate whether examples are equal in real-valued measurements, which different patients rarely are.
+
+The estimate only prompts a question, except for a task that was approved under release 0.4.0.
+
+Shape suffixes: N examples, D distinct contents, S sampled contents, F values of an example.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from .contents import UNKNOWN, Digests, list_leaves, reading_alike
+from .identifiers import Indices
+
+_NUM_SAMPLED = 512  # distinct examples, from which the frequency of each value is estimated
+_NUM_VALUES = 1024  # compared in each example
+_MAX_CATEGORIES = 16  # a column with more values is a measurement
+_MIN_DISTINCT = 0.95  # the share of different examples that their measurements must tell apart
+_MIN_DISTINCT_TO_ASK = 0.5
+_MIN_UNCOPIED = 0.1  # the share of contents that must have the fewest repeats
+_MARGIN_BITS, _MIN_MARGIN_BITS = 16, 6
+
+
+def count_equal_measurements(examples: Any, indices_N: Indices, digests_N: Digests) -> int:
+    """Return how many of the examples at ``indices_N`` equal an earlier one, or 0 if they hold no measurements."""
+    is_known_N = digests_N != UNKNOWN
+    _, first_D = np.unique(digests_N[is_known_N], return_index=True)
+    num_equal = int(is_known_N.sum()) - len(first_D)
+    if not num_equal:
+        return 0
+    sample_SF = _read_sample(examples, indices_N[is_known_N][first_D])
+    max_categories = min(_MAX_CATEGORIES, max(2, len(sample_SF) // 2))  # a small site has few values in any column
+    if not _find_measurements(sample_SF, max_categories, _MIN_DISTINCT_TO_ASK).any():
+        return 0
+    return num_equal
+
+
+def guess_copies(examples: Any, indices_N: Indices, digests_N: Digests) -> Indices:
+    """Return, for each example at ``indices_N``, the position of the first that 0.4.0 took for the same record."""
+    contents_D, first_D, content_N, counts_D = np.unique(
+        digests_N, return_index=True, return_inverse=True, return_counts=True
+    )
+    repeated = np.flatnonzero((counts_D > 1) & (contents_D != UNKNOWN))
+    own_N = np.arange(len(digests_N))
+    if not len(repeated):
+        return own_N
+    if np.mean(counts_D == counts_D.min()) < _MIN_UNCOPIED:  # many patients share few rows, such as encoded diagnoses
+        return own_N
+    sample_SF = _read_sample(examples, indices_N[first_D])
+    is_measured_F = _find_measurements(sample_SF, _MAX_CATEGORIES, _MIN_DISTINCT)
+    if not is_measured_F.any():
+        return own_N
+    sample_SF = sample_SF[:, is_measured_F]
+    is_copied_D = np.zeros(len(counts_D), bool)
+    with reading_alike(examples) as read:
+        for content in repeated.tolist():
+            values_F = _list_numbers(read(int(indices_N[first_D[content]])))[is_measured_F]
+            margin = max(_MIN_MARGIN_BITS, _MARGIN_BITS / (counts_D[content] - 1))  # each further match is evidence
+            is_copied_D[content] = _count_bits(values_F, sample_SF) >= math.log2(len(counts_D)) + margin
+    return np.where(is_copied_D[content_N], first_D[content_N], own_N)
+
+
+def _read_sample(examples: Any, indices_D: Indices) -> npt.NDArray[np.float32]:
+    """Read the first of these examples. They come in the order of their digests, which is random."""
+    with reading_alike(examples) as read:
+        return np.stack([_list_numbers(read(index)) for index in indices_D[:_NUM_SAMPLED].tolist()])
+
+
+def _list_numbers(example: Any) -> npt.NDArray[np.float32]:
+    """Return evenly spaced real numbers and pixels, padded with NaN. Different patients can share tokens and codes."""
+    parts = [np.empty(0, np.float32)]
+    for leaf in list_leaves(example):
+        with suppress(TypeError, ValueError, RuntimeError):
+            if hasattr(type(leaf), "detach") and leaf.is_floating_point():
+                leaf = leaf.detach().cpu().float()
+            values = np.asarray(leaf)
+            if values.dtype.kind == "f" or values.dtype == np.uint8:
+                parts.append(values.ravel().astype(np.float32))
+    joined = np.concatenate(parts)
+    if len(joined) > _NUM_VALUES:
+        return joined[np.linspace(0, len(joined) - 1, _NUM_VALUES).astype(np.int64)]
+    return np.pad(joined, (0, _NUM_VALUES - len(joined)), constant_values=np.nan)
+
+
+def _find_measurements(
+    sample_SF: npt.NDArray[np.float32], max_categories: int, min_distinct: float
+) -> npt.NDArray[np.bool_]:
+    """Mark the columns with many different values, unless different examples often agree in all of them."""
+    num_values_F = 1 + (np.diff(np.sort(sample_SF, axis=0), axis=0) > 0).sum(axis=0)
+    is_measured_F: npt.NDArray[np.bool_] = num_values_F > max_categories
+    num_distinct = len({row.tobytes() for row in sample_SF[:, is_measured_F]})
+    return is_measured_F & (num_distinct >= min_distinct * len(sample_SF))
+
+
+def _count_bits(values_F: npt.NDArray[np.float32], sample_SF: npt.NDArray[np.float32]) -> float:
+    """Estimate how improbable it is that another patient has all of an example's measurements."""
+    frequency_F = np.maximum(1, (sample_SF == values_F).sum(axis=0)) / len(sample_SF)
+    is_known_F = ~np.isnan(values_F) & (values_F != 0)  # 0 often means missing
+    return float(-np.log2(frequency_F[is_known_F]).sum())

@@ -1,0 +1,92 @@
+"""Survey a task's data when the site approves its code, so that its questions come before any study.
+
+The result is stored. A server therefore cannot repeat a survey with other parameters to learn about single records.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from ...core.inputs import read_text
+from ...core.logs import log_event
+from ...core.parameters import use_parameters
+from ...plan import LocalTraining
+from ...planning.tabular import TASK_NAME
+from ..approval import load_policy
+from ..data_rules import DataNotes
+from ..home import SiteHome
+from ..isolation.call import NO_CONTROL, Call, Control, Interrupted
+from ..isolation.pool import WorkerPool
+from ..isolation.site_tasks import IsolatedTask, SiteTask, call_task, get_name
+from ..isolation.task_spec import LoadTask, SiteFile
+from ..policy import Policy, check_code, check_hours
+from ..surveys import SurveyStore, needs_survey
+from ..task import Task
+from ..task_source import code_sha256
+from ..tasks.survey import DataSurvey, survey_task
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class SurveyData(Call[DataSurvey]):
+    """Read the task's data with the parameters of ``training``, or else with none."""
+
+    training: LocalTraining | None = None
+
+    def perform(self, task: Task, control: Control) -> DataSurvey:
+        with use_parameters(self.training.parameters if self.training else {}):
+            return survey_task(task, control.check)
+
+
+def survey_once(
+    home: SiteHome, policy: Policy, task: SiteTask, control: Control, training: LocalTraining | None = None
+) -> None:
+    """Store a survey at a running site, unless this version of the task has one or must not run now."""
+    if not _may_survey(policy, task) or check_hours(policy, datetime.now().time()):
+        return
+    if SurveyStore(home).read(get_name(task), task.code_sha256) is None:
+        _survey(home, policy, task, control, training)
+
+
+def survey_again(home: SiteHome, name: str) -> DataNotes:
+    """Store a new survey of a task in ``site.toml``, for a command of the administrator, and return its notes."""
+    policy = load_policy(home)
+    file = SiteFile(home.path.absolute(), read_text(home.config))
+    config = file.parse()
+    entry = config.tasks[name].entry
+    pool = WorkerPool(name, 0, config.hang_seconds)
+    task = IsolatedTask(LoadTask(file, name, code_sha256(entry, home.path)), entry, pool)
+    if config.split_worker or not _may_survey(policy, task):
+        return DataNotes()
+    try:
+        is_stored = _survey(home, policy, task, NO_CONTROL, None)
+    finally:
+        pool.cancel()
+        pool.join()
+    if not is_stored:
+        return DataNotes(facts=("The data could not be read; 'foedus site doctor' says why.",))
+    return SurveyStore(home).describe(policy, name, task.code_sha256)
+
+
+def _may_survey(policy: Policy, task: SiteTask) -> bool:
+    name = get_name(task)
+    if name == TASK_NAME and policy.data.tables:  # the built-in task has no data of its own
+        return False
+    return needs_survey(policy, name) and not check_code(policy, name, task.code_sha256)
+
+
+def _survey(home: SiteHome, policy: Policy, task: SiteTask, control: Control, training: LocalTraining | None) -> bool:
+    store = SurveyStore(home)
+    name = get_name(task)
+    try:
+        survey = call_task(replace(task, rules=store.read_rules(policy, name)), SurveyData(training), control)
+    except Interrupted:
+        raise
+    except Exception as error:  # noqa: BLE001  (the data may not be in place yet, or need a plan's parameters)
+        log_event(log, "data_not_surveyed", task=name, reason=type(error).__name__)
+        return False
+    store.save(name, task.code_sha256, survey)
+    return True

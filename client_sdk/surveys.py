@@ -1,0 +1,121 @@
+"""A site's folder ``surveys``: what each task's data showed, and which tasks an earlier release approved."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from ..core.class_names import Names
+from ..core.configuration import load
+from ..core.files import private_folder, storage_errors, write_private
+from ..errors import Corrupt, Objection
+from .approval import load_policy
+from .config import SiteConfig
+from .data_rules import DataNotes, DataRules, use_data_rules
+from .home import SiteHome
+from .policy import Policy
+from .tasks.survey import DataSurvey
+
+OPEN_QUESTION = "data/equal-rows"
+
+
+@dataclass(frozen=True, slots=True)
+class _Inherited:
+    """The pins of the tasks that the site had before release 0.5.0, and whether it has run release 0.4.0."""
+
+    pins: dict[str, list[str]] = field(default_factory=dict)
+    keeps_guesses: bool = False
+
+    def covers(self, policy: Policy, task: str) -> bool:
+        return task in policy.tasks and policy.tasks[task].code_sha256 in self.pins.get(task, ())
+
+
+_INHERITED = TypeAdapter(_Inherited)
+_SURVEY = TypeAdapter(tuple[str, DataSurvey])
+
+
+def needs_survey(policy: Policy, task: str) -> bool:
+    """Return whether a site has a use for a task's survey: a budget to protect, or an approval page."""
+    return policy.approve_studies or policy.limits_of(policy.dataset_of(task)).limited
+
+
+@dataclass(frozen=True, slots=True)
+class SurveyStore:
+    """A site's surveys. Its methods raise StoreError or Corrupt."""
+
+    home: SiteHome
+
+    def create(self) -> None:
+        """If the folder is missing, record the tasks that are approved already. Call this before approving any."""
+        if not self._inherited.exists():
+            self._write(self._inherited, _INHERITED.dump_json(self._read_inherited()))
+
+    def read(self, task: str, code_sha256: str) -> DataSurvey | None:
+        """Return the survey of this version of a task, if there is one."""
+        with suppress(OSError, ValueError):  # it can be repeated
+            surveyed, survey = _SURVEY.validate_json(self._locate(task).read_bytes())
+            if surveyed == code_sha256:
+                return survey
+        return None
+
+    def save(self, task: str, code_sha256: str, survey: DataSurvey) -> None:
+        """Replace a task's survey."""
+        self._write(self._locate(task), _SURVEY.dump_json((code_sha256, survey)))
+
+    def read_rules(self, policy: Policy, task: str) -> DataRules:
+        """Return the rules under which a task's code runs."""
+        if task not in policy.tasks:
+            return DataRules()
+        inherited = self._read_inherited()
+        return DataRules(policy.tasks[task].equal_rows, inherited.keeps_guesses and inherited.covers(policy, task))
+
+    def describe(self, policy: Policy, task: str, code_sha256: str, labels: Names = ()) -> DataNotes:
+        """Return the notes on a task's data for a run with these class names."""
+        survey = self.read(task, code_sha256) or DataSurvey()
+        with use_data_rules(self.read_rules(policy, task)):
+            return survey.describe(task, labels)
+
+    def list_objections(self, policy: Policy, task: str, code_sha256: str) -> list[Objection]:
+        """Return an objection while a budget is at stake, and nobody has said what the task's equal rows are."""
+        if task not in policy.tasks or not policy.limits_of(policy.dataset_of(task)).limited:
+            return []
+        survey = self.read(task, code_sha256)
+        if survey is None or not survey.num_equal:
+            return []
+        if survey.equal_rows or policy.tasks[task].equal_rows:
+            return []
+        if self._read_inherited().covers(policy, task):
+            return []
+        reason = "the site's administrator has yet to say whether the task's equal rows are copies or patients"
+        fix = f"run 'foedus site approve {task} --equal-rows copies' at the site, or '--equal-rows patients'"
+        return [Objection(OPEN_QUESTION, reason, f"tasks.{task}.equal_rows", fix, remedy="approval")]
+
+    def _read_inherited(self) -> _Inherited:
+        if not self._inherited.exists():
+            return self._list_approved()
+        with storage_errors(f"reading {self._inherited}"), suppress(ValueError):
+            return _INHERITED.validate_json(self._inherited.read_bytes())
+        raise Corrupt(f"{self._inherited} is damaged", hint="restore it, or write {} to it to treat every task as new")
+
+    def _list_approved(self) -> _Inherited:
+        if not self.home.policy.exists() or not self.home.config.exists():
+            return _Inherited()
+        stated = load(Policy, self.home.policy).tasks
+        resolved = load_policy(self.home, keep_copies=False).tasks
+        pins = {name: [task.code_sha256, resolved[name].code_sha256] for name, task in stated.items()}
+        ledger = self.home.path / load(SiteConfig, self.home.config).ledger.folder
+        return _Inherited(pins, (ledger / "records.key").exists())
+
+    @property
+    def _inherited(self) -> Path:
+        return self.home.surveys / "inherited.json"
+
+    def _locate(self, task: str) -> Path:
+        return self.home.surveys / f"task-{task}.json"
+
+    def _write(self, path: Path, content: bytes) -> None:
+        private_folder(self.home.surveys)
+        write_private(path, content)

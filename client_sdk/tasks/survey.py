@@ -1,0 +1,82 @@
+"""Survey a task's data: what foedus would do with the records, and what it has to ask."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from ...core.class_names import Names
+from ..class_numbering import TaskClasses, read_classes
+from ..data_rules import DataNotes, EqualRows
+from ..held_out.records import resolve_subsets
+from ..held_out.seed import split_seed
+from ..people.copies import RowRule, choose_row_rule, count_equal_rows
+from ..task import Task, no_check
+from .placement import find_torch_task
+
+if TYPE_CHECKING:
+    from .torch_task import TorchTask
+
+
+@dataclass(frozen=True, slots=True)
+class DataSurvey:
+    """What a task's data showed. It stays at the site.
+
+    Attributes:
+        num_equal: The rows that repeat another's measurements, and may be its copies or other patients.
+        equal_rows: What the task declares them to be.
+        notes: Everything that depends on neither a run's class names nor the site's answer.
+    """
+
+    num_equal: int = 0
+    equal_rows: EqualRows | None = None
+    classes: TaskClasses | None = None
+    notes: DataNotes = field(default_factory=DataNotes)
+
+    def describe(self, task: str, labels: Names) -> DataNotes:
+        """Return all notes for a run with these class names, under the current ``DataRules``."""
+        return self.notes + _describe_equal_rows(task, self.num_equal, choose_row_rule(self.equal_rows))
+
+
+def survey_task(task: Task, check: Callable[[], None] = no_check) -> DataSurvey:
+    """Read a task's data. This raises whatever its data functions raise."""
+    classes = read_classes(task, probe=True)
+    torch_task = find_torch_task(task)
+    if torch_task is None:
+        return DataSurvey(classes=classes)
+    return DataSurvey(find_equal_rows(torch_task, check), torch_task.equal_rows, classes)
+
+
+def find_equal_rows(task: TorchTask, check: Callable[[], None] = no_check) -> int:
+    """Return ``DataSurvey.num_equal``."""
+    from torch.utils.data import ConcatDataset
+
+    if task.person is not None:
+        return 0
+    task.layout()  # first, because the model function may draw a split and cache it
+    with split_seed():  # a sampler draws
+        opened = [task._list_records(data()) for data in (task.train_data, task.test_data)]
+    sets = [examples for examples in opened if examples is not None and len(examples)]
+    indices = [set(resolve_subsets(examples)[1]) for examples in sets]
+    if len(sets) == 2 and set.isdisjoint(*indices):  # parts of one table, which may each have one of two equal rows
+        return count_equal_rows(ConcatDataset(sets), check)  # type: ignore[arg-type]
+    return sum(count_equal_rows(examples, check) for examples in sets)
+
+
+def _describe_equal_rows(task: str, count: int, rule: RowRule) -> DataNotes:
+    if not count:
+        return DataNotes()
+    found = f"The measurements of {count:,} of the rows equal those of an earlier row."
+    if rule == "copies":
+        return DataNotes(facts=(f"{found} They are declared to be its copies, and count as one record with it.",))
+    if rule == "patients":
+        return DataNotes(facts=(f"{found} They are declared to be different patients.",))
+    question = f"{found} Are they copies, as from oversampling, or different patients, as with imputed values?"
+    if rule == "guess":
+        question += " Until you answer, the site keeps the guess of release 0.4.0."
+    answer = (
+        f"Answer with 'foedus site approve {task} --equal-rows copies' or '--equal-rows patients', "
+        'or with equal_rows="copies" or "patients" in the task.'
+    )
+    return DataNotes(questions=(f"{question} {answer}",))
