@@ -46,6 +46,7 @@ from ..protection.session.client import SecAggClient
 from ..protection.session.evaluation import mask_metrics
 from ..rounds.budget import PrivacyBudgets
 from ..rounds.task_thread import run_task_code
+from ..studies.privacy_unit import save_unit
 from ..tables.registered import TableEntry
 from .analysis_budget import QUERY_DATASET, record_exact_analyses, require_analysis_budget, require_query_budget
 from .findings import record_findings
@@ -251,6 +252,8 @@ class QueryResponder:
             self.accounts.charge(use)
         elif policy.analytics.max_epsilon is not None and policy.analytics.dataset is None:
             self.accounts.charge(replace(use, dataset=QUERY_DATASET))  # so that a restored site can recover it
+        elif query.noise is not None:  # the ledger may have no entry that states the unit
+            save_unit(self.home, session.run, unit)
         store.spend(session.sid, event)
         return counted.counters_K
 

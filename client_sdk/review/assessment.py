@@ -38,6 +38,7 @@ from ..storage.outbox import Outbox
 from ..storage.run_labels import LabelStore
 from ..studies.cost import Cost, RunWork
 from ..studies.intake import check_proposal
+from ..studies.privacy_unit import save_unit
 from ..studies.review import Review, RunRequest, TaskTraits, check_policy, conclude, outline_work, review_run
 from ..studies.review_notes import ReviewNotes, save_notes
 from ..surveys import SurveyStore, needs_survey
@@ -96,6 +97,8 @@ class Assessor:
         request = replace(request, calibrated_rounds=message.calibrated_rounds)
         objections = _list_policy_objections(policy, request) + self._check_consent(policy, run)
         traits = self._read_traits(task, policy, plan, control)
+        if traits.unit is not None:
+            save_unit(self.budgets.home, run, traits.unit, task.code_sha256)
         changes = _read_changes(task, policy, plan, control)
         if policy.approve_studies:
             rounds = request.rounds_done, request.rounds_trained, request.calibrated_rounds
@@ -216,17 +219,19 @@ class Assessor:
 
     def _read_traits(self, task: SiteTask, policy: Policy, plan: Plan, control: Control) -> TaskTraits:
         limits = policy.limits_of(policy.dataset_of(plan.task))
-        if not limits.limited and limits.unit == "example" and plan.evaluation.privacy is None:
+        affects_review = limits.limited or limits.unit == "person" or plan.evaluation.privacy is not None
+        if not affects_review and plan.example_privacy is None:
             return TaskTraits()
         if check_code(policy, plan.task, task.code_sha256) or check_hours(policy, datetime.now().time()):
             return TaskTraits()  # the code must not run
         try:
-            return read_traits(task, plan, control)
+            traits = read_traits(task, plan, control)
         except Interrupted:
             raise
         except Exception as error:  # noqa: BLE001  (its message may quote data, so only the log has it)
             log_event(log, "task_not_described", logging.WARNING, error, task=plan.task)
             return TaskTraits()
+        return traits if affects_review else TaskTraits(unit=traits.unit)
 
     def _check_consent(self, policy: Policy, run: str) -> list[Objection]:
         proposal, consent = self.budgets.studies.find_latest(run)

@@ -8,6 +8,13 @@ from ...core.output import format_time
 from .entries import Decision
 from .overview import Study
 
+_UNITS = {
+    "person": "person: ε covers all of a person's records at this site together",
+    "example": "example: ε covers one record, so a person with several records is protected less",
+    "unknown": "unknown: the site has not established whether the study's task or table names a person",
+    None: "",
+}
+
 
 def list_facts(study: Study) -> list[tuple[str, str]]:
     """Return the label and text of everything that a decision about a study rests on."""
@@ -36,6 +43,7 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
         *(("leaves the site", output) for output in study.outputs),
         *(("who learns what", f"{party}: {text}") for party, text in study.learns.items()),
         ("asks for", format_request(study) if study.sha256 else ""),
+        ("privacy unit", _UNITS[study.privacy_unit]),
         *(("privacy cost", cost) for cost in study.costs),
         ("spent", format_epsilon(study.spent_epsilon, study.max_epsilon)),
         *(("decision", format_decision(decision)) for decision in study.decisions),

@@ -43,6 +43,7 @@ from .entries import Decision, Disclosure, DisclosureKind, Proposal
 from .history import History
 from .intake import check_proposal
 from .messages import SentMessages, summarise_messages
+from .privacy_unit import StudyUnit, find_charged_unit, find_study_unit
 from .record import StudyRecord
 from .review_notes import read_notes
 from .terms import Terms, find_first_rounds, outline_tabular, read_terms
@@ -87,6 +88,7 @@ class Study:
         noisy_epsilon: The same without exact metrics. An approval limits the study to it by default.
         needs_epsilon: Whether an approval must state a limit, because the study's share of the budget is unknown.
         approved_epsilon: The most that the approval in force allows; None without such a limit.
+        privacy_unit: What its ε protects: "person", "example" or "unknown". None if it has no ε.
         spent_epsilon: What it has cost by itself; infinite without DP.
         max_epsilon: The dataset's whole budget, if it has one.
         unix_seconds: When the site first heard of it.
@@ -131,6 +133,7 @@ class Study:
     noisy_epsilon: float | None = None
     needs_epsilon: bool = False
     approved_epsilon: float | None = None
+    privacy_unit: StudyUnit | None = None
     spent_epsilon: float
     max_epsilon: float | None
     delta: float
@@ -297,6 +300,7 @@ def _summarise(history: History, entries: Sequence[LedgerEntry], files: SiteFile
         federation=uses[0].federation if uses else federation,
         code_sha256=next((use.code_sha256 for use in reversed(uses) if use.code_sha256), ""),
         dataset=dataset,
+        privacy_unit=find_charged_unit(uses),
         spent_epsilon=math.inf if is_exact else compute_spent(list_uses(entries, dataset), limits),
         max_epsilon=limits.max_epsilon,
         delta=limits.delta,
@@ -311,6 +315,7 @@ def _summarise(history: History, entries: Sequence[LedgerEntry], files: SiteFile
         return _describe(study, history, history.subject, files)
     except ConfigError as error:  # such as a plan whose plugin was removed, which must not hide the other studies
         state: State = "done" if history.is_done else "running"
+        study = replace(study, privacy_unit=study.privacy_unit or "unknown")
         return replace(study, name=history.subject.name, state=state, objection=f"its plan cannot be read: {error}")
 
 
@@ -333,6 +338,9 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     if terms.query is not None and not study.dataset and study.disclosures:  # the ledger does not have such a query
         spent = estimate_query_epsilon(terms.query, limits.delta, len(study.disclosures))
     state: State = "running" if consent == "approved" else consent
+    if history.is_done and state in ("waiting", "running"):
+        state = "done"
+    unit = find_study_unit(files, latest, terms, charged=study.privacy_unit, metrics=outlook.metrics, state=state)
     stated = terms.tabular if latest.kind == "query" and terms.tabular else terms.plan or terms.query
     changes = read_notes(files.home, latest.run).changes
     data = _describe_data(files, history, latest)
@@ -340,7 +348,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         study,
         name=latest.name,
         kind="tabular" if terms.tabular else latest.kind,
-        state="done" if history.is_done and state in ("waiting", "running") else state,
+        state=state,
         outcome=history.outcomes[history.proposals[-1].run] if history.is_done else "",
         submitter=latest.submitter,
         is_verified=latest.is_verified and not history.deviation,
@@ -374,6 +382,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         noisy_epsilon=noisy,
         needs_epsilon=needs_epsilon and limits.max_epsilon is not None,
         approved_epsilon=history.approval.epsilon if history.approval else None,
+        privacy_unit=unit,
         spent_epsilon=spent,
     )
 

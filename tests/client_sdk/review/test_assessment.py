@@ -20,6 +20,7 @@ from foedus.client_sdk.storage.outbox import Outbox
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.display import list_facts
 from foedus.client_sdk.studies.overview import list_studies
+from foedus.client_sdk.studies.review_notes import remove_notes
 from foedus.client_sdk.surveys import SurveyStore
 from foedus.client_sdk.task import TrainingJob
 from foedus.core.clock import SystemClock
@@ -258,6 +259,26 @@ def test_the_page_states_the_cost_under_this_policy(site):
         "training records: ε = 7",
         "held-out records: ε = 7",
     ]
+
+
+@pytest.mark.parametrize("limits", [{"max_epsilon": 8.0}, {"delta": 1e-5}])
+@pytest.mark.parametrize(("person", "unit"), [(2, "person"), (None, "example")])
+def test_the_page_states_the_unit_of_the_task(site, limits, person, unit):
+    site.configure(make_task(person=person), approves=True, **limits)
+    plan = with_noise(5.0)
+    site.review(plan)
+    (study,) = list_studies(site.home)
+    assert (study.state, study.privacy_unit) == ("waiting", unit)
+    approve_study(site.home, "r1", study.sha256, epsilon=4)
+    site.train(plan, [1])
+    remove_notes(site.home, "r1")
+    assert list_studies(site.home)[0].privacy_unit == unit
+
+
+def test_the_unit_of_code_that_must_not_run_is_unknown(site):
+    write_policy(site.home, {"approve_studies": True}, code_sha256="ef" * 32)
+    site.review(make_plan())
+    assert list_studies(site.home)[0].privacy_unit == "unknown"
 
 
 def test_an_approval_covers_metrics_that_draw_on_the_same_records(site):
