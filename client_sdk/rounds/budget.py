@@ -44,6 +44,7 @@ from ..ledger.ledger import open_ledger as open_ledger
 from ..ledger.settings import DatasetSettings
 from ..ledger.units import convert_uses, find_unit
 from ..policy import Policy
+from ..studies.cost import EXACT_BUFFERS
 from ..studies.entries import DisclosureKind
 from ..studies.gate import APPROVAL, StudyGate
 from ..studies.size import state_run
@@ -275,6 +276,15 @@ class PrivacyBudgets:
         self.studies.disclose(
             run, round, kind, header.num_bytes, header.sha256, model_sha256=model, update_sha256=update_sha256
         )
+
+    def require_private_buffers(self, use: Use) -> None:
+        """Check an evaluation with local buffers. Without DP-SGD, one training record moves every example's metrics."""
+        if not load(Policy, self.home.policy).limits_of(use.dataset).forbids_exact_metrics:
+            return
+        training = ("training", use.federation, use.run)
+        for one in list_uses(self.ledger.chain.entries(), use.dataset):
+            if (one.purpose, one.federation, one.run) == training and not one.events:
+                raise BudgetExhausted(EXACT_BUFFERS)
 
     def require_examples(self, use: Use, num_examples: int) -> None:
         """Check that metrics cover enough examples to be sent. The error does not reveal the count.

@@ -112,6 +112,8 @@ class JobExecutor:
             with self.accounts.home.open_scratch() as folder:
                 return await self.evaluate(use, await _store(model, folder))
         assignment = self.job.assignment
+        if model.buffers is not None:
+            await asyncio.to_thread(self.accounts.require_private_buffers, use)
         await asyncio.to_thread(self.accounts.charge, await self._attach_split(use))
         await self.reporter.report(use.run)
         state, policy = self._states.select(assignment), load(Policy, self.accounts.home.policy)

@@ -24,6 +24,10 @@ from ..ledger.forecast import (
 from ..ledger.reservations import PlannedUse, merge_planned
 
 NO_EVALUATION = "set evaluation.every = 0 to train without metrics"
+EXACT_BUFFERS = (
+    "the metrics would depend on local buffers, such as BatchNorm statistics, which distributed DP does not cover; "
+    f'remove aggregator.buffers = "local" if the model has none, use DP-SGD, or {NO_EVALUATION}'
+)
 _METRICS_SHARES = (1, 1 / 2, 1 / 4, 1 / 8)  # of the default ε, tried in turn
 
 
@@ -120,6 +124,8 @@ def _plan_evaluation(work: RunWork, budget: BudgetState, private_obstacle: str) 
     evaluation = work.plan.evaluation
     if evaluation.privacy is None and not budget.limits.forbids_exact_metrics:
         return Cost(_plan_releases(work, NoiselessRelease()), (), "exact")
+    if budget.limits.forbids_exact_metrics and _keeps_exact_buffers(work.plan):
+        return Cost((), (Objection("evaluation/not-private", EXACT_BUFFERS, code=BudgetExhausted.__name__),))
     if private_obstacle and evaluation.privacy is not None:
         return Cost((), (Objection("evaluation/not-private", private_obstacle, code="ConfigError"),))
     if private_obstacle:
@@ -136,6 +142,12 @@ def _plan_evaluation(work: RunWork, budget: BudgetState, private_obstacle: str) 
         if not cost.objections:
             return replace(cost, metrics_epsilon=target)
     return replace(cost, objections=tuple(_explain_no_room(work, one) for one in cost.objections))
+
+
+def _keeps_exact_buffers(plan: Plan) -> bool:
+    """Return whether the noise of a plan's sums leaves out buffers that its sites train and keep."""
+    relies_on_sum = plan.example_privacy is None and plan.secure.noise != "none"
+    return plan.trains and relies_on_sum and plan.aggregator.buffers == "local"
 
 
 def _try_private(work: RunWork, budget: BudgetState, evaluation: Evaluation, setting: str = "") -> Cost:

@@ -48,6 +48,10 @@ MUTATIONS = {
         "not query.has_expressions",
         "True",
     ),
+    "metrics-from-exact-buffers": Mutation(
+        "PrivacyBudgets.require_private_buffers",
+        "test_a_budget_refuses_metrics_from_buffers_that_distributed_dp_leaves_exact",
+    ),
     "formula-evades-cell-size": Mutation("derived.list_formulas", "test_min_cell_size_rules_out_a_formula"),
     "similar-subgroups": Mutation("flow_checks.check_flow", "test_subgroups_that_differ_by_one_person_are_refused"),
     "small-subgroup-difference": Mutation(

@@ -229,6 +229,16 @@ def test_dry_run_page_and_review_agree(site, limits, task, plan, expected):
     assert real.objections[1].reason in conflict
 
 
+@pytest.mark.parametrize(
+    ("buffers", "every", "objects"), [("local", 1, True), ("local", 0, False), ("average", 1, False)]
+)
+def test_metrics_from_local_buffers_under_distributed_dp_are_ruled_out_in_advance(site, buffers, every, objects):
+    secure = {"noise": "skellam", "noise_multiplier": 20.0}
+    keys = {"aggregator": {"buffers": buffers}, "evaluation": {"every": every}}
+    plan = make_plan(privacy=None, protection="masks", secure=secure, **keys)
+    assert ("evaluation/not-private" in rules(site.try_draft(plan))) == objects
+
+
 def test_the_limit_per_round_is_checked_on_the_real_rounds(site):
     site.configure(max_epsilon_per_round=0.99 * gaussian_epsilon(1 / 2.0))
     assert rules(site.review(with_noise(2.0, evaluation={"every": 0}))) == ["budget/max_epsilon_per_round"]

@@ -168,6 +168,33 @@ async def test_the_noise_of_a_secure_sum_is_charged_and_a_sum_without_is_refused
         assert refused(shown, "site-0")[1, 1][1] == "policy: the noise multiplier is 0, this site expects at least 1"
 
 
+# Training writes a record's value to a buffer, which is then the metric of every held-out example.
+BUFFERED = TASK.replace('arrays["w"] + 1', 'arrays["w"] + 1; arrays["running"] = np.full(2, 0.37, np.float32)').replace(
+    "evaluate=evaluate", 'evaluate=evaluate, evaluate_examples=lambda arrays: [{"loss": arrays["running"][0]}] * 5000'
+)
+
+
+@pytest.mark.usefixtures("without_review")
+async def test_a_budget_refuses_metrics_from_buffers_that_distributed_dp_leaves_exact(tmp_path):
+    operator = Ed25519PrivateKey.generate()
+    policies = ["datasets.toy.max_epsilon = 8.0\nsecure.min_noise_multiplier = 1.0\n", "", "", "", ""]
+    wanted = plan(
+        protection="masks",
+        cohort={"minimum": 5},
+        aggregator={"buffers": "local"},
+        secure={"scale": 256.0, "noise": "skellam", "noise_multiplier": 8.0},
+        evaluation={"every": 1, "privacy": {"bounds": {"loss": [0, 1]}, "target_epsilon": 1.0}},
+    )
+    async with loopback(tmp_path) as local:
+        homes = [await enrolled(local, f"s{n}", operator, source=BUFFERED, policy=p) for n, p in enumerate(policies)]
+        sign_roster(local, operator)
+        async with serving(local, *homes):
+            shown = await local.ended(await local.submit(wanted))
+    assert shown.rounds[0].evaluation_metrics["loss"] == pytest.approx(0.37, abs=0.01)  # sites without a budget
+    assert "local buffers" in refused(shown, "s0")[1, 2][1]
+    assert uses(homes[0]) == [("training", "toy"), ("sum", "toy")]
+
+
 async def test_answers_about_records_count_in_the_budget_of_the_dataset_that_they_are_of(tmp_path):
     budget = f'{POLICY}dataset = "patients"\n[datasets.patients]\nmax_epsilon = 1.3\n'
     noisy = {"multiplier": 4.0}  # ε = 1.05, or 1.54 for two
