@@ -1,7 +1,8 @@
 """Privacy events: descriptions of data releases, from which ``accounting`` computes ε.
 
 The privacy unit is an example or a person in DP-SGD, a site in client-level DP, and a person in federated analytics.
-Each event states its neighbouring relation: adding or removing one unit, or replacing it. Invalid fields raise
+Each event states its neighbouring relation. "add or remove" is the stored name of zero-out adjacency, which removes one
+unit's contribution and keeps the number of units (docs/design/privacy-accounting.md). Invalid fields raise
 ``ConfigError``.
 
 Class and field names are stored in hash-chained ledgers and must not change.
@@ -133,7 +134,7 @@ class PoissonSampledGaussian:
 class PoissonSampledReplacement:
     """Steps of ``PoissonSampledGaussian`` that sample people, with the example as the privacy unit.
 
-    Adding or removing an example replaces its person's clipped gradient with an arbitrary other one.
+    Blanking an example replaces its person's clipped gradient with an arbitrary other one.
     """
 
     adjacency: ClassVar[Adjacency] = "add or remove"

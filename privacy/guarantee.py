@@ -7,13 +7,13 @@ from collections.abc import Collection
 from dataclasses import asdict, dataclass
 from typing import Any, Literal, TypeAlias
 
-Unit: TypeAlias = Literal["example", "person"]  # whose addition or removal a guarantee covers
+Unit: TypeAlias = Literal["example", "person"]  # what a neighbouring dataset has blanked
 Coverage: TypeAlias = Literal[Unit, "both"]  # "both" describes a release that uses a fixed number of records per person
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Guarantee:
-    """The (ε, δ) guarantee for adding or removing one ``unit``. ε is infinite after a release without noise.
+    """The (ε, δ) guarantee for blanking one ``unit``. ε is infinite after a release without noise.
 
     Attributes:
         training_epsilon: for a record that was trained on.

@@ -1,7 +1,7 @@
 """Express a dataset's uses in one privacy unit, because losses per example and per person cannot be added.
 
 A loss per example gives no bound per person, whose number of examples is unknown. A loss per person does give a bound
-per example, but a larger one: removing an example replaces the person's contribution with another, which can be twice
+per example, but a larger one: blanking an example replaces the person's contribution with another, which can be twice
 as far away as zero.
 """
 

@@ -16,7 +16,7 @@ from ..events import (
     PoissonSampledReplacement,
     self_compose,
 )
-from .adjacency import require_one_adjacency
+from .adjacency import describe_adjacency, require_one_adjacency
 from .pld import COARSE, FINE, has_dp_accounting, has_loss_distributions, pld_epsilon
 from .prv import prv_epsilon
 from .renyi import epsilon as renyi_epsilon
@@ -36,7 +36,7 @@ class PrivacyLoss:
         epsilon: ε, which is infinite after a release without noise.
         delta: δ at which ε is stated.
         accountant: The accountant that was used. "rdp", an upper bound, replaces one that cannot handle the events.
-        adjacency: The neighbouring relation between datasets.
+        adjacency: The neighbouring relation between datasets. "add or remove" stands for zero-out.
         sampling: Description of the sampling assumption.
     """
 
@@ -53,7 +53,7 @@ class PrivacyLoss:
         """State the guarantee, naming its privacy unit."""
         return (
             f"ε = {self.epsilon:.4g} at δ = {self.delta:g}, by {_NAMES[self.accountant]}; neighbours: "
-            f"{self.adjacency} one{unit and ' '}{unit}; {self.sampling}"
+            f"{describe_adjacency(self.adjacency)} one{unit and ' '}{unit}; {self.sampling}"
         )
 
 

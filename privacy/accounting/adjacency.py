@@ -21,3 +21,8 @@ def require_one_adjacency(events: Iterable[Event]) -> Adjacency:
             hint="use either Poisson sampling or fixed-size batches for a dataset, not both",
         )
     return kinds[0] if kinds else "add or remove"
+
+
+def describe_adjacency(adjacency: str) -> str:
+    """Return the verb for a stored neighbouring relation, as in "zero out one person"."""
+    return "zero out" if adjacency == "add or remove" else adjacency

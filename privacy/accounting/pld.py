@@ -108,6 +108,7 @@ def _compose(noise_multiplier: float, sampling_probability: float, steps: int, i
 def _step_pld(noise_multiplier: float, sampling_probability: float, interval: float) -> Distribution:
     from dp_accounting.pld import privacy_loss_distribution
 
+    # The default relation has the same distribution as zero-out, which dp-accounting calls REPLACE_SPECIAL.
     return privacy_loss_distribution.from_gaussian_mechanism(
         noise_multiplier, value_discretization_interval=interval, sampling_prob=sampling_probability
     )

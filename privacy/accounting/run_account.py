@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass, replace
 
 from ..events import Event, event_from_dict, event_to_dict
 from .accountant import compute_privacy_loss
+from .adjacency import describe_adjacency
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,7 +38,7 @@ class RunAccount:
         left = "" if self.rounds_left is None else f"; the budget lasts {self.rounds_left} more {rounds}"
         return (
             f"ε = {self.epsilon:.4g}{budget} at δ = {self.delta:g} for each site{left}; neighbours: "
-            f"{self.adjacency} one site's updates; {self.sampling}"
+            f"{describe_adjacency(self.adjacency)} one site's updates; {self.sampling}"
         )
 
     def to_json(self) -> str:

@@ -11,7 +11,7 @@ MAX_DELTA_FACTOR = 100  # a bound whose δ has grown further is of little use, h
 
 
 def bound_several_sites(guarantees: Collection[Guarantee], num_sites: int) -> tuple[float, float]:
-    """Return an (ε, δ) for adding or removing one training unit at each of any ``num_sites`` sites.
+    """Return an (ε, δ) for blanking one training unit at each of any ``num_sites`` sites.
 
     It needs only the sites' own guarantees, and holds for any sampling rates and weights, also with shared noise.
     """
@@ -20,5 +20,5 @@ def bound_several_sites(guarantees: Collection[Guarantee], num_sites: int) -> tu
     composed = sum(sorted((one.unconditional_epsilon for one in guarantees), reverse=True)[:num_sites])
     if num_sites * largest >= composed or (num_sites - 1) * largest > math.log(MAX_DELTA_FACTOR):
         return composed, num_sites * delta
-    # Group privacy removes the person from one site after another.
+    # Group privacy blanks the person at one site after another.
     return num_sites * largest, delta * sum(math.exp(index * largest) for index in range(num_sites))

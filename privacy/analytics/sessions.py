@@ -97,7 +97,7 @@ def require_session(query: Query, session: SessionDescriptor) -> None:
 
 
 def build_query_event(query: Query, session: SessionDescriptor) -> Event:
-    """Return the privacy event for adding or removing one person at one site. At k sites, the sensitivity is k-fold."""
+    """Return the privacy event for blanking one person at one site. At k sites, the sensitivity is k-fold."""
     event = make_sum_event(session, l2=query.l2_sensitivity, l1=query.l1_sensitivity)
     if not query.has_units_step:
         return event

@@ -169,8 +169,8 @@ def _describe_ledgers(guarantees: Mapping[str, Guarantee | None]) -> str:
     missing = [site for site, one in guarantees.items() if one is None]
     units = " or ".join(sorted({one.unit for one in known}))
     return (
-        f"{_describe_weakest(guarantees)} (this run alone, the weakest of {len(known)} sites' ledgers; neighbours: add "
-        f"or remove one {units} at one site; their number in each training set and "
+        f"{_describe_weakest(guarantees)} (this run alone, the weakest of {len(known)} sites' ledgers; neighbours: "
+        f"zero out one {units} in the data that one site's task returns; their number and "
         "whether the sets overlap are public)"
         + (f"; unknown for {_list_names(missing)}, whose ledgers have not reported" if missing else "")
     )

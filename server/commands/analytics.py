@@ -166,6 +166,7 @@ def _describe_accuracy(answer: dict[str, Any]) -> str:
     if answer["epsilon"] is None:
         return f"from {answer['num_sites']} sites, without noise; the true value lies between FROM and TO"
     cost = f"ε = {answer['epsilon']:.4g} at δ = {answer['delta']:g} for each person at one site"
+    cost += ", or each row if its data name no person"
     return f"from {answer['num_sites']} sites, with noise: {cost}; FROM and TO are an approximate 95% interval"
 
 

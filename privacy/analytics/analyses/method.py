@@ -206,7 +206,7 @@ class Method(Settings):
         """Return the number of counts and of reals in a sum. Raise ``ValueError`` if the request is malformed."""
 
     def compute_sensitivity(self, context: Context) -> Shape | None:  # noqa: ARG002
-        """Return the sensitivity of the counts to adding or removing a record, or None if noise is not supported."""
+        """Return the sensitivity of the counts to blanking a record, or None if noise is not supported."""
         return None
 
     @abstractmethod

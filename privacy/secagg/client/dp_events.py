@@ -18,7 +18,7 @@ _NORM_MARGIN = 1 + 2.0**-20  # margin for checking the norm bound in floating po
 
 
 def make_site_event(session: SessionDescriptor) -> Event:
-    """Return the site-level event of releasing the sum, where the adjacent input omits one site's update.
+    """Return the site-level event of releasing the sum, where one site's update is zero in the adjacent input.
 
     In groups mode, pass the session of the site's group.
 
@@ -32,7 +32,7 @@ def make_site_event(session: SessionDescriptor) -> Event:
 def make_example_event(session: SessionDescriptor) -> Event:
     """Return the example-level event of releasing the sum.
 
-    Removing one example can change the update to any other within the norm bound, so the sensitivity is twice that of
+    Blanking one example can change the update to any other within the norm bound, so the sensitivity is twice that of
     ``make_site_event``.
     """
     l2, l1 = _norm_bounds(session)

@@ -22,7 +22,7 @@ def describe_privacy(results: Results) -> str:
     delta = "" if results.delta is None else f" at δ = {results.delta:g}"
     return (
         f"The results include noise for differential privacy: ε = {results.epsilon:.4g}{delta} for each person, "
-        "for all analyses together."
+        "for all analyses together. If a site's table names no person, each row counts as one."
     )
 
 

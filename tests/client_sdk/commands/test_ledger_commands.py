@@ -62,7 +62,7 @@ def test_what_was_spent_and_how_long_the_rest_lasts(home):
     assert unbounded == "  spent: ε is unbounded, because results left the site without differential privacy"
     assert unlimited == "  budget: no limit (max_epsilon is not set)"
     assert guarantee.startswith("patients: training records: not protected")  # exact metrics, and the split is unknown
-    assert "neighbours: add or remove one example; no amplification by sampling" in spent
+    assert "neighbours: zero out one example; no amplification by sampling" in spent
     assert "metrics sent 1 times, declared non-private" in spent
     assert budget == f"  budget: ε = 8, enough for {left} more rounds like the last"
 

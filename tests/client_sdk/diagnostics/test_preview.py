@@ -209,7 +209,7 @@ def train(""",
     only_with_shared_noise = {"colluders", "unmasked_epsilon"}
     assert set(shown["privacy_report"]) == {field.name for field in fields(PrivacyReport)} - only_with_shared_noise
     assert shown["privacy_report"]["training_epsilon"] == charge["epsilon"]
-    assert "neighbours: add or remove one" in charge["says"]
+    assert "neighbours: zero out one" in charge["says"]
     assert shown["upload"]["metrics"] == {}
     assert shown["evaluation"] is None  # its metrics have no noise
     assert not (home / "ledger").exists()

@@ -146,7 +146,7 @@ def test_one_event_costs_what_so_many_like_it_do(event: Event, times: int) -> No
 
 def test_privacy_loss_states_its_assumptions() -> None:
     assert str(compute_privacy_loss([dp_sgd(1.0, 0.01, 1000)], DELTA)) == (
-        "ε = 1.828 at δ = 1e-05, by privacy loss distributions; neighbours: add or remove one; assumes secret Poisson "
+        "ε = 1.828 at δ = 1e-05, by privacy loss distributions; neighbours: zero out one; assumes secret Poisson "
         "sampling in every step"
     )
     skellam = SkellamSum(l2_sensitivity=8.0, l1_sensitivity=64.0, variance=900.0)

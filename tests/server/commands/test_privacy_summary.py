@@ -21,7 +21,7 @@ def test_summary_shows_latest_account_budget_and_assumptions() -> None:
     first = compose_round([], (Gaussian(noise_multiplier=1.0),), 1e-5)
     second = attach_budget(compose_round([first], (Gaussian(noise_multiplier=1.0),), 1e-5), 8.0, 14)
     assert told(None, first.to_json(), second.to_json(), "") == (
-        "ε = 6.573 of 8 at δ = 1e-05 for each site; the budget lasts 14 more rounds; neighbours: add or remove one "
+        "ε = 6.573 of 8 at δ = 1e-05 for each site; the budget lasts 14 more rounds; neighbours: zero out one "
         "site's updates; no amplification by sampling; this covers the models, not training metrics and example counts"
     )
 
