@@ -9,6 +9,7 @@ import pandas as pd
 import pytest
 import torch
 from foedus import split_records
+from foedus.client_sdk.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.people.disjoint import fingerprint_records
 from foedus.client_sdk.task import no_check
 from foedus.errors import ConfigError
@@ -59,6 +60,73 @@ def test_records_keep_their_part_as_others_come_and_go(build, read, key, by_key)
         assert before == [set(part) for part in split_records(list(range(600)), [0.7, 0.2, 0.1], key=range(600))]
 
 
+@pytest.mark.parametrize(("build", "read", "key"), FORMS)
+@pytest.mark.parametrize("by_key", [False, True])
+def test_a_part_is_split_again_with_a_salt(build, read, key, by_key):
+    key = key if by_key else None
+    small, _ = split_records(build(list(range(30))), key=key)
+    rest, _ = split_records(build(list(range(600))), key=key)
+    for part in (small, build(read(rest)[::-1])):
+        with pytest.raises(ConfigError, match="part of an earlier split"):
+            split_records(part, key=key)
+    few, validation = (read(split_records(part, key=key, salt="validation")[1]) for part in (small, rest))
+    assert len(validation) / len(rest) == pytest.approx(0.2, abs=0.06)
+    assert few == [one for one in validation if one < 30]
+
+
+def test_a_nested_split_that_a_site_may_rely_on_stays(caplog):
+    rest, _ = split_records(range(600))
+    assert split_records(rest, [0.5, 0.5]) == split_records(range(600), [0.5, 0.3, 0.2])[:2]
+    with use_data_rules(DataRules(keeps_guesses=True)):
+        assert split_records(rest) == [rest, []]
+    assert caplog.text.count("salt=") == 2
+
+
+def test_a_tiny_table_may_have_an_empty_part(caplog):
+    tables = [list(range(start, start + 5)) for start in range(0, 200, 5)]
+    assert sum(not split_records(table)[1] for table in tables * 2) > 10
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    ("build", "read"),
+    [
+        (list, list),
+        (np.array, list),
+        (lambda ids: np.array(ids).astype(str), lambda part: part.astype(int)),
+        (lambda ids: pd.DataFrame({"id": ids, "dose": 0.1}), lambda part: part["id"]),
+        *(form[:2] for form in FORMS),
+    ],
+)
+@pytest.mark.parametrize("first", [4 * 10**9, 2**60])
+def test_long_ids_never_depend_on_their_order(build, read, first):
+    ids = list(range(first, first + 300))
+    if not isinstance(next(iter(build(ids))), str) or hasattr(build(ids), "iloc"):  # text is hashed exactly
+        with pytest.raises(ConfigError, match="long numbers"):
+            split_records(build(ids))
+    before, after = (set(read(split_records(build(one), salt="test")[1])) for one in (ids, ids[::-1]))
+    assert before == after
+    assert len(before) == pytest.approx(60, abs=25)
+
+
+def test_close_doubles_are_told_apart():
+    times = 1.7e9 + np.arange(600)[:, None] / 8
+    with pytest.raises(ConfigError, match="long numbers"):
+        split_records(times)
+    assert set(split_records(times, salt="a")[1].flat) == set(split_records(times[::-1], salt="a")[1].flat)
+
+
+def test_long_keys_are_exact():
+    ids = list(range(2**60, 2**60 + 300))
+    table = pd.DataFrame({"id": ids, "dose": 0.5})
+    assert list(split_records(table, key="id")[1].id) == split_records(ids, key=str)[1]
+    assert (
+        list(split_records(table, key=lambda row: row.id, salt="a")[1].id) == split_records(ids, key=str, salt="a")[1]
+    )
+    with pytest.raises(ConfigError, match="rounded"):
+        split_records(table, key=lambda row: row.id)
+
+
 def test_two_transforms_of_a_dataset_are_split_alike():
     with pytest.raises(ConfigError, match="a Noisy may transform them"):
         split_records(Subset(Noisy(range(100)), range(50)))
@@ -107,6 +175,7 @@ def test_the_split_is_a_stored_format_and_needs_no_torch():
         ([1], {"fractions": 0.2}, "pass a list"),
         ([1], {"fractions": [80, 20]}, "do not add up to 1"),
         ([1], {"fractions": [1.5, -0.5]}, "pass a list"),
+        ([1], {"salt": 1}, "pass text"),
         (DataLoader([1]), {}, "got a DataLoader"),
         ([1, 2], {"key": [1]}, "1 keys for 2 records"),
         ([{"a": 1}], {"key": "id"}, "cannot read a record's key"),
