@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 
+from ..core.configuration import load
 from ..errors import ConfigError
 from .cluster_settings import ClusterSettings
-from .config import TaskEntry
 from .data_rules import NO_RULES, DataRules
+from .config import SiteConfig, TaskEntry
 from .devices.choice import Devices
 from .devices.visibility import avoid_missing_compiler, restrict_gpus
+from .ledger.split_mode import read_split_secret
+from .legacy_splits import use_split_secret
 from .task import Task
 from .task_source import code_sha256, load_task
 from .tasks.placement import place_task
@@ -34,6 +38,11 @@ class InstalledTask:
 def make_tabular_entry(home: Path) -> TaskEntry:
     """Return the entry of the built-in tabular task, which ``site.toml`` does not list."""
     return TaskEntry(entry=f"{__package__}.tabular.task:build_task", parameters={"home": str(home.absolute())})
+
+
+def use_site_splits(home: Path) -> AbstractContextManager[None]:
+    """Make the tasks that are loaded and called within the block split their data as the site in ``home`` does."""
+    return use_split_secret(read_split_secret(home, load(SiteConfig, home / "site.toml").ledger))
 
 
 def load_tasks(

@@ -26,7 +26,6 @@ from ..errors import (
     ConnectionFailed,
     FoedusError,
     StaleRound,
-    TaskFailed,
     VersionMismatch,
 )
 from ..planning.tabular import TASK_NAME
@@ -504,7 +503,7 @@ class ServerConnection:
 
     def _find_code(self, task: str) -> str:
         """Return the digest of a task's code as it is now on disk, or "" if that is unknown."""
-        with suppress(KeyError, TaskFailed):
+        with suppress(KeyError, FoedusError):
             return refresh_task(self.tasks[task]).code_sha256
         return ""
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, cast
 from weakref import WeakKeyDictionary
@@ -24,11 +24,12 @@ from ..protos.messages import ActivityKind
 from .approval import load_policy
 from .cluster.elastic.slurm_records import scan_records, watch_records
 from .config import SiteConfig
-from .held_out.secret_splits import use_split_secret
 from .home import SiteHome
 from .isolation.site_tasks import OfferedTasks, SiteWorkers, assign_device, view_tasks
 from .isolation.task_spec import SiteFile
-from .ledger.record_key import read_split_secret
+from .ledger.record_key import open_record_key
+from .ledger.split_mode import read_split_secret
+from .legacy_splits import use_split_secret
 from .loading import InstalledTask, load_tasks
 from .monitoring.endpoint import serve_metrics
 from .rounds.budget import PrivacyBudgets, open_ledger
@@ -60,6 +61,7 @@ class Site:
     config: SiteConfig
     tasks: dict[str, InstalledTask]
     _workers: SiteWorkers | None = field(default=None, repr=False, compare=False, kw_only=True)
+    _split_secret: bytes | None = field(default=None, repr=False, compare=False, kw_only=True)  # when the tasks loaded
 
     @staticmethod
     def from_home(folder: str | Path, *, isolate: bool = True) -> Site:
@@ -79,11 +81,14 @@ class Site:
         load_policy(home)
         home.create()
         SurveyStore(home).create()
-        with use_split_secret(read_split_secret(home.path, config.ledger)):
+        secret = read_split_secret(home.path, config.ledger)
+        with use_split_secret(secret):
             if not isolate:
-                return Site(home, config, load_tasks(config.tasks, home.path, config.cluster, config.devices))
-            workers = SiteWorkers(file)
-            return Site(home, config, cast("dict[str, InstalledTask]", workers.load_tasks()), _workers=workers)
+                tasks = load_tasks(config.tasks, home.path, config.cluster, config.devices)
+                return Site(home, config, tasks, _split_secret=secret)
+            workers = SiteWorkers(replace(file, split_secret=secret.hex()))
+            tasks = cast("dict[str, InstalledTask]", workers.load_tasks())
+            return Site(home, config, tasks, _workers=workers, _split_secret=secret)
 
     def run(self, *, within: AbstractAsyncContextManager[object] | None = None) -> None:
         """Serve until SIGTERM or SIGINT. Unfinished work resumes at the next start.
@@ -114,7 +119,11 @@ class Site:
         _provide_threads(self.home.path)
         try:
             SurveyStore(self.home).create()
-            with use_split_secret(read_split_secret(self.home.path, self.config.ledger)):
+            open_record_key(self.home.path / self.config.ledger.folder, self.home.key)
+            secret = self._split_secret
+            if secret is None:
+                secret = read_split_secret(self.home.path, self.config.ledger)
+            with use_split_secret(secret):
                 await self._serve()
         finally:
             if self._workers is not None:

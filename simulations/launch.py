@@ -15,10 +15,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from ..client_sdk.config import LedgerSettings
 from ..client_sdk.enrolment import mark_split_worker
 from ..client_sdk.home import SiteHome
-from ..client_sdk.ledger.record_key import open_record_key
 from ..client_sdk.loading import InstalledTask
 from ..client_sdk.site import Site
 from ..client_sdk.task import Task
@@ -83,8 +81,6 @@ class RunningFederation(LocalFederation):
         for name, task in tasks.items():
             with homes[name].policy.open("a") as file:
                 file.write(f'\n[tasks."{task.name}"]\ncode_sha256 = "any"\n')
-            if getattr(task, "shares_test_set", False):  # its training set was divided under the public seed
-                open_record_key(homes[name].path / LedgerSettings().folder, keeps_public_splits=True)
             site = Site.from_home(homes[name].path, isolate=False)
             site.tasks[task.name] = InstalledTask(task, NO_DIGEST)
             self._threads[name] = BackgroundCall(site.serve())

@@ -199,7 +199,7 @@ def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | Non
     from ..config import SiteConfig
     from ..devices.visibility import avoid_missing_compiler
     from ..home import SiteHome
-    from ..loading import load_tasks
+    from ..loading import load_tasks, use_site_splits
     from ..task_source import load_task
     from .site import parse_parameter
 
@@ -212,6 +212,7 @@ def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | Non
     if entry not in config.tasks:
         known = ", ".join(config.tasks) or "none"
         raise ConfigError(f"there is no task {entry!r} in {path}", hint=f"with --home, name one of its tasks: {known}")
+    click.get_current_context().with_resource(use_site_splits(home))  # until the command ends
     listed = config.tasks[entry]
     listed = listed.model_copy(update={"parameters": {**listed.parameters, **given}})
     return load_tasks({entry: listed}, home.absolute(), config.cluster, config.devices)[entry].task

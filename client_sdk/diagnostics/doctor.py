@@ -33,7 +33,9 @@ from ..config import LedgerSettings, RecordsEntry, SiteConfig, TaskEntry
 from ..devices.choice import Devices
 from ..enrolment import recover
 from ..home import PIN_ROSTER_KEY, Credentials, SiteHome
+from ..ledger.split_mode import read_current_key, read_split_secret, require_mode
 from ..ledger_keeper import require_no_gap
+from ..legacy_splits import use_split_secret
 from ..loading import NO_CLUSTER, load_tasks
 from ..policy import Policy, check_membership
 from ..renewal import describe_expiry
@@ -114,9 +116,18 @@ def _examine_work(home: SiteHome, config: SiteConfig, policy: Policy | FoedusErr
     split = []
     if isinstance(policy, Policy):
         split = [name for name, task in policy.tasks.items() if task.split_learning != "none"]
-    tasks, codes, needed_bytes = check_tasks(
-        config.tasks, home.path, split, has_data=not config.split_worker, devices=config.devices, cluster=config.cluster
-    )
+    secret = b""
+    with suppress(FoedusError):  # check_ledger reports it
+        secret = read_split_secret(home.path, config.ledger)
+    with use_split_secret(secret):
+        tasks, codes, needed_bytes = check_tasks(
+            config.tasks,
+            home.path,
+            split,
+            has_data=not config.split_worker,
+            devices=config.devices,
+            cluster=config.cluster,
+        )
     ledger = check_ledger(home, config.ledger)
     if isinstance(policy, FoedusError):
         return [*tasks, fail_check("policy", policy), ledger], needed_bytes
@@ -256,8 +267,10 @@ def _read_split_layout(task: Task) -> Layout:
 def check_ledger(home: SiteHome, place: LedgerSettings) -> Finding:
     """Check that the privacy ledger is intact; otherwise the site refuses all work."""
     try:
-        entries = open_ledger(home, place).chain.entries()
+        chain = open_ledger(home, place).chain
+        entries = chain.entries()
         require_no_gap(home)
+        require_mode(read_current_key(chain))
         return Finding("ledger", True, f"intact, {len(entries)} entries")
     except FoedusError as error:
         return fail_check("ledger", error)

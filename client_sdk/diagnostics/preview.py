@@ -55,7 +55,7 @@ from ..home import SiteHome
 from ..ledger.balance import group_private_runs
 from ..ledger.entries import Use
 from ..ledger.units import find_unit
-from ..loading import InstalledTask, load_tasks
+from ..loading import InstalledTask, load_tasks, use_site_splits
 from ..policy import Policy, review_plan
 from ..protection.committee.preview import sign_member_record
 from ..protection.interface import PreviewRound, PreviewUpdate, UploadPreview
@@ -107,6 +107,13 @@ def preview(
         PolicyRefused: the site's policy forbids the round.
         InvalidUpdate, TaskFailed: the task's result cannot be sent.
     """
+    with use_site_splits(home):
+        return _preview_round(home, task, folder, model, plan, num_sites)
+
+
+def _preview_round(
+    home: Path, task: str, folder: Path, model: Path | None, plan: Path | None, num_sites: int
+) -> dict[str, Any]:
     site_home = SiteHome(home)
     config = load(SiteConfig, site_home.config)
     tasks = load_tasks(config.tasks, home, config.cluster, config.devices)

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import hashlib
 import random
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 import numpy as np
 
 from .imports import watch_imports
-from .secret_splits import get_split_secret, secret_splits, wrap_splitter
 
 T = TypeVar("T")
 
 # A constant, because a module is imported before any run exists, and a run may continue from another run's model.
 SPLIT_SEED = 0
-_MT_WORDS = 624  # in the state of a Mersenne Twister
+SEEDED_CONTEXTS: list[Callable[[], AbstractContextManager[None]]] = []  # entered with each seeded block
 GENERATOR_LOCK = threading.RLock()  # held by whoever has seeded the global generators
 
 
@@ -35,9 +33,8 @@ def split_seed() -> Iterator[None]:
             with foedus.split_seed():
                 x, _, y, _ = train_test_split(*load())
 
-    The seed is public, so draw nothing in the block that must stay secret. At a site, these two functions also use a
-    secret of the site, and meet the sizes of the parts only on average. ``split_records`` gives the same split
-    everywhere.
+    The seed is public, so draw nothing in the block that must stay secret. Prefer ``split_records``, which also keeps
+    each record in its set when the data changes.
     """
     with _seeded(SPLIT_SEED):
         yield
@@ -47,35 +44,30 @@ def reseed() -> None:
     """Return the generators to their state at the start of the enclosing ``split_seed``."""
     random.seed(SPLIT_SEED)
     np.random.seed(SPLIT_SEED)
-    generator = _find_torch_generator()
+    generator = find_torch_generator()
     if generator is not None:
         generator.manual_seed(SPLIT_SEED)
 
 
 @dataclass(frozen=True, slots=True)
 class SeededData(Generic[T]):
-    """A data function that is called under ``split_seed``, or under a site's secret seed if ``is_shuffle`` says so."""
+    """A data function that is called under ``split_seed``."""
 
     function: Callable[[], T]
-    is_shuffle: Callable[[], bool] | None = field(default=None, repr=False, compare=False)
+
+    @property
+    def has_public_seed(self) -> bool:
+        """Whether a call always uses ``SPLIT_SEED``."""
+        return True
 
     def __call__(self) -> T:
-        secret = get_split_secret()
-        if not secret or self.is_shuffle is None:
-            with split_seed():
-                return self.function()
-        data, is_random = call_and_watch(self.function, SPLIT_SEED)
-        if not is_random or not self.is_shuffle():
-            return data
-        del data  # it may be large
-        with _seeded(SPLIT_SEED):
-            _seed_secretly(secret)
+        with split_seed():
             return self.function()
 
 
-def seed_data(function: Callable[[], T], is_shuffle: Callable[[], bool] | None = None) -> SeededData[T]:
+def seed_data(function: Callable[[], T]) -> SeededData[T]:
     """Return a data function that always draws the same random numbers."""
-    return function if isinstance(function, SeededData) else SeededData(function, is_shuffle)
+    return function if isinstance(function, SeededData) else SeededData(function)
 
 
 def draw_training_set(
@@ -102,7 +94,7 @@ def draw_training_set(
         return None
 
     before = digest_held_out(SPLIT_SEED)
-    if before is None and not get_split_secret():
+    if before is None and seed_data(training).has_public_seed:
         return data
     del data  # it may be large
     if before is None:
@@ -112,21 +104,16 @@ def draw_training_set(
     return varied if digest_held_out(seed) == before and not overlaps(varied) else seed_data(training)()
 
 
-def call_and_watch(function: Callable[[], T], seed: int, *, counts_replaced: bool = True) -> tuple[T, bool]:
-    """Call a data function under ``seed``. Also return whether it drew from a global generator.
-
-    Without ``counts_replaced``, that is False if a split function has used the site's secret.
-    """
-    with _seeded(seed) as replaced:
+def call_and_watch(function: Callable[[], T], seed: int) -> tuple[T, bool]:
+    """Call a data function under ``seed``. Also return whether it drew from a global generator."""
+    with _seeded(seed):
         before = _read_states()
         data = seed_data(function).function()
-        if replaced and not counts_replaced:
-            return data, False
         return data, _read_states() != before
 
 
 @contextmanager
-def _seeded(seed: int) -> Iterator[list[str]]:
+def _seeded(seed: int) -> Iterator[None]:
     with GENERATOR_LOCK, ExitStack() as restore:
 
         def seed_torch() -> None:
@@ -137,34 +124,24 @@ def _seeded(seed: int) -> Iterator[list[str]]:
         def on_import(name: str) -> None:
             if name == "torch":  # a task that does not use torch must not pay for importing it
                 seed_torch()
-            wrap_splitter(name)
 
         restore.callback(random.setstate, random.getstate())
         restore.callback(np.random.set_state, np.random.get_state())
         random.seed(seed)
         np.random.seed(seed % (1 << 32))
-        if _find_torch_generator() is not None:
+        if find_torch_generator() is not None:
             seed_torch()
-        with watch_imports(on_import), secret_splits() as replaced:
-            yield replaced
+        restore.enter_context(watch_imports(on_import))
+        for context in SEEDED_CONTEXTS:
+            restore.enter_context(context())
+        yield
 
 
-def _seed_secretly(secret: bytes) -> None:
-    """Fill the generators' whole states. Their integer seeds have only 32 bits, all of which could be tried."""
-    words = np.frombuffer(hashlib.shake_256(b"seed" + secret).digest(3 * 4 * _MT_WORDS), "<u4").reshape(3, -1)
-    random.seed(words[0].tobytes())
-    np.random.seed(words[1])
-    generator = _find_torch_generator()
-    if generator is not None:
-        state = generator.get_state()  # three 64-bit fields precede the words, which have 64 bits each
-        state.numpy()[24 : 24 + 8 * _MT_WORDS].view(np.uint64)[:] = words[2]
-        generator.set_state(state)
-
-
-def _find_torch_generator() -> Any:
+def find_torch_generator() -> Any:
+    """Return PyTorch's global generator, or None if PyTorch is not imported."""
     return getattr(sys.modules.get("torch"), "default_generator", None)
 
 
 def _read_states() -> tuple[object, ...]:
-    generator, (_, keys, *rest) = _find_torch_generator(), np.random.get_state(legacy=True)
+    generator, (_, keys, *rest) = find_torch_generator(), np.random.get_state(legacy=True)
     return random.getstate(), np.asarray(keys).tobytes(), rest, generator and generator.get_state().numpy().tobytes()

@@ -27,9 +27,9 @@ from ..approval import list_changed_tasks
 from ..config import SiteConfig
 from ..data_rules import NO_RULES, DataRules, use_data_rules
 from ..devices.visibility import restrict_gpus
-from ..held_out.secret_splits import use_split_secret
 from ..home import SiteHome
-from ..ledger.record_key import read_split_secret
+from ..ledger.split_mode import read_split_secret
+from ..legacy_splits import get_split_secret, use_split_secret
 from ..loading import InstalledTask, load_tasks, make_tabular_entry
 from ..source.snapshot import OWN_PACKAGE, read_code
 from ..tables.registered import load_data_settings
@@ -91,7 +91,7 @@ class ConfiguredTasks(UserDict[str, Any]):
             log_event(log, "task_not_isolated", task=name, reason="this program has read it from Site.tasks")
             task.pool.retire()
             home = task.load.site.home
-            with use_split_secret(read_split_secret(home, config.ledger)):
+            with use_split_secret(get_task_secret(task)):
                 task = load_tasks({name: config.tasks[name]}, home, config.cluster, config.devices)[name]
             self.data[name] = task
         return task
@@ -253,6 +253,11 @@ def get_name(task: SiteTask) -> str:
     return task.name if isinstance(task, IsolatedTask) else task.task.name
 
 
+def get_task_secret(task: SiteTask) -> bytes:
+    """Return the split secret under which a task is loaded and called."""
+    return bytes.fromhex(task.load.site.split_secret) if isinstance(task, IsolatedTask) else get_split_secret()
+
+
 def refresh_task(task: SiteTask) -> SiteTask:
     """Return the version of a task that is now on disk, for the policy to check.
 
@@ -268,7 +273,9 @@ def refresh_task(task: SiteTask) -> SiteTask:
         raise TaskFailed(f"the task's code cannot be read; {SEE_LOG}") from None
     if sha256 != task.code_sha256 and task.load.site.parse().attestation is not None:
         raise TaskFailed(f"the code of task {task.name} has changed; restart the site so that it attests the new code")
-    return replace(task, load=replace(task.load, code_sha256=sha256))
+    site = task.load.site
+    site = replace(site, split_secret=read_split_secret(site.home, site.parse().ledger).hex())
+    return replace(task, load=replace(task.load, site=site, code_sha256=sha256))
 
 
 def call_task(task: SiteTask, call: Call[R], control: Control) -> R:

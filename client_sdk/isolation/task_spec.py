@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...core.configuration import validate
@@ -12,8 +12,7 @@ from ...plan import LocalTraining
 from ...planning.ported_training import PortedTraining, describe_ported
 from ..class_numbering import TaskClasses, read_classes
 from ..config import SiteConfig
-from ..held_out.secret_splits import set_split_secret
-from ..ledger.record_key import read_split_secret
+from ..legacy_splits import set_split_secret
 from ..loading import load_tasks, make_tabular_entry
 from ..task import Task, get_layout
 from ..task_source import require_code
@@ -27,6 +26,7 @@ class SiteFile:
 
     home: Path
     text: str
+    split_secret: str = field(default="", repr=False)  # in hex; a worker is replaced when it changes
 
     def parse(self) -> SiteConfig:
         """Return the settings; raise ``ConfigError`` if they are invalid."""
@@ -46,7 +46,7 @@ class LoadTask(Call[DeviceReport]):
         """Import the task; raise ``ConfigError`` on failure."""
         config = self.site.parse()
         entry = config.tasks.get(self.name) or make_tabular_entry(self.site.home)
-        set_split_secret(read_split_secret(self.site.home, config.ledger))
+        set_split_secret(bytes.fromhex(self.site.split_secret))
         require_code(entry.entry, self.site.home, self.code_sha256)
         return load_tasks({self.name: entry}, self.site.home, config.cluster, config.devices)[self.name].task
 

@@ -20,8 +20,10 @@ from ..home import SiteHome
 from .balance import Share, find_budget_unit, forecast_use, list_uses, require_budget, require_share, require_unreserved
 from .chain import Chain
 from .entries import Charge, Entry, Recovered, Released, Use
+from .record_key import read_record_key
 from .reservations import Reservation, list_reserved, read_reservations, write_reservations
 from .settings import DatasetSettings
+from .split_mode import resolve_key, settle_mode, uses_split
 from .summary import LedgerSummary, summarise
 from .witness import Witness
 
@@ -103,6 +105,8 @@ class Ledger:
             require_share(entries, use, limits, share)
             self._require_unreserved(entries, use, limits)
             unit = find_budget_unit([*list_uses(entries, use.dataset), use], limits)
+            if uses_split([use]):
+                settle_mode(self.chain.path.parent, entries)
             self._mark_next_charge(index, repeatable=repeatable)
             self.chain.append(
                 Charge(
@@ -163,7 +167,8 @@ class Ledger:
         """Return what the server is to keep."""
         with self.chain.held() as entries:
             hashes, repeats = self.chain.hashes, self._read_repeats()
-        return summarise(entries, hashes, repeats)
+            key = resolve_key(read_record_key(self.chain.path.parent), entries)
+        return replace(summarise(entries, hashes, repeats), record_key=key)
 
     def release(self, federation: str, run: str, round: int, sha256: str) -> None:
         """Bind an update to the latest charge of its round, so that it may be sent. Idempotent.

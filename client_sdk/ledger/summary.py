@@ -11,6 +11,7 @@ from itertools import accumulate, pairwise
 
 from ...errors import Corrupt
 from .entries import Charge, Entry, Recovered, Use, format_entry, parse_entry
+from .record_key import RecordKey, format_key, parse_key
 
 FORMAT = 1
 NUM_RECENT = 128  # entries whose hashes are listed, to tell where a ledger has forked
@@ -30,6 +31,7 @@ class LedgerSummary:
         merged: The same for other ledgers whose charges it has recovered.
         open_charges: How often each open charge has been reused, by position.
         rounds: The rounds of each use, whose own round and session are blank. The use charged last comes last.
+        record_key: The site's split mode and secret; None in a state of release 0.4.0.
     """
 
     num_entries: int
@@ -39,6 +41,7 @@ class LedgerSummary:
     merged: tuple[str, ...]
     open_charges: Mapping[int, int]
     rounds: Mapping[Use, Sequence[int]]
+    record_key: RecordKey | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +113,8 @@ def encode_summary(summary: LedgerSummary, num_bytes: int) -> bytes:
         "merged": summary.merged,
         "open_charges": list(summary.open_charges.items()),
     }
+    if summary.record_key is not None:
+        fields["record_key"] = format_key(summary.record_key)
     while True:
         content = zlib.compress(json.dumps(fields | {"rows": rows}).encode())
         if len(content) <= num_bytes:
@@ -134,6 +139,7 @@ def decode_summary(content: bytes) -> LedgerSummary:
         recent=tuple(fields["recent"]),
         merged=tuple(fields["merged"]),
         open_charges=dict(fields["open_charges"]),
+        record_key=parse_key(fields.get("record_key", "")),
         rounds=rounds,
     )
 

@@ -156,6 +156,7 @@ class Assessor:
         budget = self._read_budget(policy, request, earlier)
         if budget.limits.limited or plan.example_privacy is not None:
             ledger.witness.require_no_gap()
+        self.budgets.require_split(task)
         terms_sha256 = _hash_terms(request, budget, objections)
         held = ledger.find_reservation(request.federation, request.run)
         if held is not None and held.terms_sha256 == terms_sha256:

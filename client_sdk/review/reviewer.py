@@ -195,7 +195,8 @@ class Reviewer:
     def _stamp_files(self) -> tuple[object, ...]:
         budgets = self.assessor.budgets
         stamps: list[object] = []
-        for path in (budgets.home.policy, budgets.home.roster_key, budgets.ledger.reservations):
+        record_key = budgets.ledger.chain.path.with_name("records.key")
+        for path in (budgets.home.policy, budgets.home.roster_key, budgets.ledger.reservations, record_key):
             with suppress(OSError):
                 stamps.append((path, path.stat().st_ctime_ns))
         return (*stamps,)

@@ -13,7 +13,7 @@ from ...core.configuration import load
 from ...core.logs import log_event
 from ...core.parameters import list_statistics
 from ...core.protections import MODES
-from ...errors import BudgetExhausted, ConfigError, SiteVeto
+from ...errors import BudgetExhausted, ConfigError, SiteVeto, StoreError
 from ...plan import Evaluation, ExamplePrivacy, LocalTraining, Protection
 from ...privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
 from ...privacy.accounting.calibration import find_noise_multiplier
@@ -28,7 +28,7 @@ from ...privacy.secagg.parameters.descriptor import Noise, SessionDescriptor
 from ...protos.messages import Assignment, Phase, UploadHeader, Work
 from ..home import SiteHome
 from ..isolation.call import NO_CONTROL, Control, Interrupted
-from ..isolation.site_tasks import SiteTask, call_task, get_name
+from ..isolation.site_tasks import SiteTask, call_task, get_name, get_task_secret
 from ..ledger.balance import (
     RunStatement,
     Share,
@@ -42,6 +42,7 @@ from ..ledger.forecast import choose_metrics_epsilon
 from ..ledger.ledger import Ledger
 from ..ledger.ledger import open_ledger as open_ledger
 from ..ledger.settings import DatasetSettings
+from ..ledger.split_mode import read_current_key, require_mode
 from ..ledger.units import convert_uses, find_unit
 from ..policy import Policy
 from ..studies.cost import EXACT_BUFFERS
@@ -98,6 +99,7 @@ class PrivacyBudgets:
             ConfigError: the job requests DP-SGD, but the task, its data or the target ε do not support it.
         """
         policy = load(Policy, self.home.policy)
+        self.require_split(task)
         self.studies.admit_code(job.run, task.code_sha256)
         self.studies.admit_result(Work(job.run, job.round, phase))
         events, unit = (
@@ -127,6 +129,15 @@ class PrivacyBudgets:
             share.require(privacy.target_epsilon)  # a run that is cut off would spend its share on a useless model
         self.require(use)
         return use
+
+    def require_split(self, task: SiteTask) -> None:
+        """Check that the site knows its split mode, and that the task was loaded under it."""
+        key = read_current_key(self.ledger.chain)
+        require_mode(key)
+        if key.split_secret != get_task_secret(task):
+            raise StoreError(
+                "the site's split mode was recovered or changed after the task had loaded: restart the site"
+            )
 
     def find_metrics_epsilon(self, assignment: Assignment) -> float | None:
         """Return the ε, at the dataset's δ, of all of a run's metrics if the budget forbids exact ones, or None."""
@@ -260,6 +271,7 @@ class PrivacyBudgets:
         """
         events, unit = _plan_training(task, job, protection, control)
         self.charge(replace(use, events=events, unit=unit), repeatable=repeatable)
+        self.require_split(task)  # the charge may have waited for a recovery
         return next((event for event in events if isinstance(event, PoissonSampledGaussian)), None)
 
     def release(self, work: Work, sha256: str) -> None:

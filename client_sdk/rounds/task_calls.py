@@ -24,7 +24,6 @@ from ..algorithm.runner import dp_sgd_parameters, train_model
 from ..frozen import build_frozen, guard_base, remember_verified
 from ..held_out.keys import SplitDigest
 from ..held_out.overlap import keep_history
-from ..held_out.secret_splits import warn_of_positional_splits
 from ..isolation.call import Call, Control, Interrupted
 from ..ledger.members import name_split
 from ..storage.local_buffers import restore_local_buffers, save_local_buffers
@@ -265,7 +264,6 @@ class PlanDpSgd(Call[tuple[list[str], Coverage]]):
 
     def perform(self, task: Task, control: Control) -> tuple[list[str], Coverage]:
         parameters = dp_sgd_parameters(task, self.job.to_job(control))
-        warn_of_positional_splits()
         events = [event_to_json(event) for event in parameters.events] if parameters else []
         return events, getattr(parameters, "unit", "example")  # a task may return an object of its own
 

@@ -48,14 +48,13 @@ from ..dpsgd.tuning.calibration import calibrate_tuned
 from ..dpsgd.tuning.step import RoundTuning
 from ..dpsgd.units import plan_people
 from ..held_out.overlap import digest_set, sets_overlap
-from ..held_out.secret_splits import secret_splits
-from ..held_out.seed import SPLIT_SEED, draw_training_set, seed_data, split_seed
+from ..held_out.seed import SPLIT_SEED, draw_training_set, split_seed
+from ..legacy_splits import secret_splits, seed_sets, thin_units
 from ..people.columns import Person, find_people, hide_person
 from ..people.copies import CopyFinder, choose_row_rule
 from ..people.disjoint import fingerprint_records
 from ..people.evaluation import order_by_person, regroup
-from ..people.identifiers import People, list_singly, select_people
-from ..people.shuffles import ShuffleCheck, require_enough_left, thin_sets
+from ..people.identifiers import People
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
 from ..training.base_state import read_base_state, require_base_state
 from ..training.batch_types import map_batch
@@ -243,9 +242,9 @@ class TorchTask:
                 raise ConfigError(f"task {self.name!r} has {problem}")
         if self.labels is not None:
             object.__setattr__(self, "labels", validate_labels(self.labels, self.name))
-        shuffle = ShuffleCheck(self.train_data, self.test_data, self._list_records)
-        for name in ("train_data", "test_data"):
-            object.__setattr__(self, name, seed_data(getattr(self, name), shuffle))
+        training, held_out = seed_sets(self.train_data, self.test_data, self._list_records)
+        object.__setattr__(self, "train_data", training)
+        object.__setattr__(self, "test_data", held_out)
 
     def batches(self, data: Data, batch_size: int, device: torch.device, seed: int = BUILD_SEED) -> Batches:
         """Return the batches of the result of ``train_data`` or ``test_data``; raise ConfigError for other values."""
@@ -311,20 +310,7 @@ class TorchTask:
 
         A unit is a person, or else a record with its copies. ``examples`` is the training set or the held-out set.
         """
-        units = self._group(examples, check)
-        shuffle = getattr(self.test_data if held_out else self.train_data, "is_shuffle", None)
-        if shuffle is None or not shuffle.has_found:
-            return units
-        other = self.open_records(held_out=not held_out)
-        if other is None:  # a stream
-            return units
-        sizes = len(units or examples), len(self._group(other, check) or other)
-        if held_out:
-            kept = thin_sets(*reversed(sizes))[1]
-        else:
-            require_enough_left(*sizes)
-            kept = thin_sets(*sizes)[0]
-        return select_people(units or list_singly(len(examples)), kept)
+        return thin_units(self, examples, lambda records: self._group(records, check), held_out=held_out)
 
     def _group(self, examples: Examples, check: Callable[[], None]) -> People | None:
         if self.person is None:

@@ -1,26 +1,23 @@
-"""Real sites state a true ε when their code splits by position, and when patients come and go."""
+"""Real sites split as plain PyTorch does, and state a true ε when patients come and go."""
 
 import json
 
 import foedus
 import pytest
 import torch
-from foedus.client_sdk.config import LedgerSettings
-from foedus.client_sdk.held_out.secret_splits import use_split_secret
-from foedus.client_sdk.ledger.record_key import read_split_secret
-from reviewed_sites import README_PLAN, list_homes, make_rows, make_task, settle
+from reviewed_sites import README_PLAN, make_rows, make_task, settle
 from torch.utils.data import random_split
 
 pytestmark = pytest.mark.slow
 
 ON_IMPORT = """
-import foedus, torch
+import foedus, json, torch
 from torch.utils.data import random_split
 
 def task(out):
     training, held_out = random_split([(torch.ones(1), float(one)) for one in range(300)], [0.8, 0.2])
     with open(out, "w") as file:
-        file.write(str(held_out.indices))
+        json.dump([held_out.indices, hasattr(random_split, "__wrapped__")], file)
     loss = lambda model, batch: model(batch[0]).square().mean()
     return foedus.TorchTask(name="t", model=lambda: torch.nn.Linear(1, 1), loss=loss, train_data=lambda: training)
 """
@@ -49,15 +46,13 @@ def test_patients_come_and_go_between_runs_with_exact_metrics(person, tmp_path):
             present.update({site: rows[20:] for site, rows in everyone.items()})
 
 
-def test_a_worker_splits_with_the_secret_of_its_site(tmp_path):
+def test_a_new_site_does_not_patch_the_split_functions(tmp_path):
     (tmp_path / "task.py").write_text(ON_IMPORT)
     sites = {site: {"out": str(tmp_path / f"{site}.json")} for site in ("anna", "bert")}
-    with foedus.local_federation(f"{tmp_path}/task.py:task", sites=sites) as federation:
-        for site, home in list_homes(federation).items():
-            with use_split_secret(read_split_secret(home.path, LedgerSettings())), foedus.split_seed():
-                expected = random_split(range(300), [0.8, 0.2])[1].indices
-            assert json.loads((tmp_path / f"{site}.json").read_text()) == expected
-    assert (tmp_path / "anna.json").read_text() != (tmp_path / "bert.json").read_text()
+    with foedus.local_federation(f"{tmp_path}/task.py:task", sites=sites):
+        expected = random_split(range(300), [0.8, 0.2], torch.Generator().manual_seed(0))[1].indices
+        for site in sites:
+            assert json.loads((tmp_path / f"{site}.json").read_text()) == [expected, False]
 
 
 def test_a_task_that_is_divided_among_sites_evaluates_no_trained_record():
@@ -74,7 +69,7 @@ def test_a_task_that_is_divided_among_sites_evaluates_no_trained_record():
     assert run.curve("trained") == [(1, 0)]
 
 
-def test_sites_in_one_process_have_a_secret_each():
+def test_sites_in_one_process_use_the_public_seed():
     seen = {}
 
     def load(site):
@@ -87,5 +82,4 @@ def test_sites_in_one_process_have_a_secret_each():
     with foedus.local_federation(tasks) as federation:
         assert settle(federation.client, federation.client.submit(plan, make_task())).state == "finished"
     public = torch.randperm(200, generator=torch.Generator().manual_seed(0))[:160]
-    assert [len(one) for one in seen.values()] == [1, 1]
-    assert len({tuple(public.tolist())} | seen["anna"] | seen["bert"]) == 3
+    assert seen["anna"] == seen["bert"] == {tuple(public.tolist())}

@@ -862,20 +862,27 @@ MUTATIONS = {
         "SurveyStore.list_objections", "test_a_site_with_a_budget_waits_for_the_answer", "not survey.num_equal", "True"
     ),
     "split-by-public-draws": Mutation(
-        "secret_splits._deal",
+        "legacy_splits._deal",
         "test_the_split_is_secret_and_the_same_as_the_table_grows",
-        "(get_split_secret() or b'') + state",
+        "get_split_secret() + state",
         "state",
     ),
     "split-of-fixed-sizes": Mutation(
-        "secret_splits._deal",
+        "legacy_splits._deal",
         "test_records_are_assigned_independently",
         "np.searchsorted(draws[order], bounds)",
         "ends",
     ),
-    "shuffle-with-public-seed": Mutation("seed._seed_secretly", "test_the_seed_is_secret_and_the_sets_stay_disjoint"),
+    "shuffle-with-public-seed": Mutation(
+        "legacy_splits._seed_secretly", "test_the_seed_is_secret_and_the_sets_stay_disjoint"
+    ),
     "shuffle-not-thinned": Mutation(
-        "TorchTask.find_units", "test_private_releases_use_the_thinned_sets", "not shuffle.has_found", "True"
+        "thin_units", "test_private_releases_use_the_thinned_sets", "not function.is_shuffle.has_found", "True"
+    ),
+    "split-mode-not-stored": Mutation("settle_mode", "test_a_site_that_never_used_a_split_is_new"),
+    "split-mode-guessed": Mutation("require_mode", "test_a_state_without_a_mode_needs_a_declaration"),
+    "task-keeps-stale-split": Mutation(
+        "PrivacyBudgets.require_split", "test_a_task_that_was_loaded_under_another_mode_is_refused"
     ),
     "record-changes-sets-unseen": Mutation(
         "Members.extend",

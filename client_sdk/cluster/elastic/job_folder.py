@@ -24,7 +24,7 @@ from ...class_numbering import DeclaredNames
 from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
 from ...data_rules import DataRules, get_data_rules
-from ...held_out.secret_splits import get_split_secret
+from ...legacy_splits import get_split_secret
 from ...task import DpSgdParameters
 
 log = logging.getLogger(__name__)
@@ -62,11 +62,6 @@ class JobTuning(Settings):
 
     terms: DpSgdParameters
     sha256: str
-
-
-def _read_split_secret() -> str | None:
-    secret = get_split_secret()
-    return None if secret is None else secret.hex()
 
 
 class ClusterJob(Settings):
@@ -113,7 +108,7 @@ class ClusterJob(Settings):
     has_checked_split: bool = False
     labels: tuple[str, ...] = ()
     declared_names: DeclaredNames | None = None
-    split_secret: str | None = Field(default_factory=_read_split_secret, repr=False)
+    split_secret: str | None = Field(default_factory=lambda: get_split_secret().hex(), repr=False)
     seed: int = 0
     run: str = ""
     round: int = 0

@@ -1,4 +1,4 @@
-"""At a site, an unseeded split assigns each record by a secret draw of its own."""
+"""At a site that keeps the splits of release 0.4.0, an unseeded split assigns each record by a secret draw."""
 
 import logging
 
@@ -6,9 +6,7 @@ import numpy as np
 import pytest
 import torch
 from foedus import split_seed
-from foedus.client_sdk.held_out.secret_splits import use_split_secret, warn_of_positional_splits
-from foedus.client_sdk.ledger.record_key import open_record_key
-from foedus.errors import Corrupt
+from foedus.client_sdk.legacy_splits import describe_legacy_splits, use_split_secret, warn_of_positional_splits
 from scipy.stats import binom, kstest
 from sklearn.model_selection import train_test_split
 from torch.utils.data import random_split
@@ -93,8 +91,8 @@ def test_a_split_with_its_own_seed_stays_and_is_reported(caplog):
         return parts[0].indices, train_test_split(range(count), random_state=42)
 
     warn_of_positional_splits()
-    caplog.clear()
     at_site(by_fractions, 100)
+    caplog.clear()
     with caplog.at_level(logging.WARNING):
         warn_of_positional_splits()
         assert not caplog.records
@@ -103,12 +101,22 @@ def test_a_split_with_its_own_seed_stays_and_is_reported(caplog):
     assert [record.message for record in caplog.records] == ["split_by_position"] * 2
 
 
-def test_a_site_with_earlier_charges_keeps_its_splits(tmp_path):
-    key = open_record_key(tmp_path / "new")
-    (tmp_path / "new" / "ledger").write_text("a charge")
-    assert open_record_key(tmp_path / "new").split_secret == key.split_secret != b""
-    (tmp_path / "ledger").write_text("a charge")
-    assert open_record_key(tmp_path).split_secret == b""
-    (tmp_path / "records.key").write_text("{}")
-    with pytest.raises(Corrupt, match="damaged"):
-        open_record_key(tmp_path)
+@pytest.mark.parametrize(
+    ("split", "overridden"),
+    [
+        (by_fractions, []),
+        (lambda count: [train_test_split(range(count)) for _ in range(2)], []),
+        (lambda count: (torch.manual_seed(42), by_fractions(count)), ["own PyTorch seed"]),
+        (lambda count: (np.random.seed(42), by_sklearn(count)), ["own NumPy seed", "stratify"]),
+    ],
+)
+def test_the_site_is_told_once_what_its_secret_overrides(split, overridden, caplog, tmp_path):
+    secret = bytes(tmp_path)
+    for one in (b"", secret, secret):
+        at_site(split, 100, one)
+    assert not describe_legacy_splits().facts
+    with use_split_secret(secret):
+        _, *facts, way_out = describe_legacy_splits().facts
+    assert all(text in fact for text, fact in zip(overridden, facts, strict=True))
+    assert "--splits public" in way_out
+    assert caplog.messages == ["split_by_secret"] + ["split_overridden"] * len(overridden)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hmac
+import json
 import random
 import shutil
 import threading
@@ -15,10 +17,12 @@ from foedus.client_sdk.ledger.balance import list_uses, summarise_dataset
 from foedus.client_sdk.ledger.chain import Chain
 from foedus.client_sdk.ledger.entries import Charge, Recovered, Use
 from foedus.client_sdk.ledger.ledger import MAX_REPEATS, Ledger
+from foedus.client_sdk.ledger.record_key import open_record_key
 from foedus.client_sdk.ledger.recovery import Recovery, list_recovered_answers
 from foedus.client_sdk.ledger.reservations import PlannedUse, Reservation
 from foedus.client_sdk.ledger.sealing import Sealer
 from foedus.client_sdk.ledger.settings import DatasetSettings
+from foedus.client_sdk.ledger.split_mode import declare_mode, read_current_key
 from foedus.client_sdk.ledger.summary import summarise
 from foedus.client_sdk.ledger.witness import Link
 from foedus.core.clock import SystemClock
@@ -74,6 +78,20 @@ class Home:
         """Append charges without accounting for each."""
         with self.ledger.chain.held():
             self.ledger.chain.extend([build_charge(one) for one in uses])
+
+    def restart_without(self, *patterns):
+        for pattern in patterns:
+            for path in self.path.glob(pattern):
+                path.unlink()
+        open_record_key(self.path / "ledger", self.path / "key.pem")
+        return Home(self.path, self.states)
+
+    def declare(self, splits):
+        declare_mode(self.ledger.chain, self.path / "key.pem", splits, 1e9)
+
+    @property
+    def split_secret(self):
+        return read_current_key(self.ledger.chain).split_secret
 
     @property
     def uses(self):
@@ -367,3 +385,97 @@ def test_a_gap_stops_all_that_depends_on_the_history(home):
     assert home.uses == []
     assert home.train(1, event=NoiselessRelease()).rounds == [1]
     assert not any(isinstance(entry, Recovered) for entry in home.ledger.chain.entries())
+
+
+OLD_KEY = hmac.digest(b"old", b"foedus/records", "sha256")
+OLD_SECRET = hmac.digest(OLD_KEY, b"foedus/splits", "sha256")
+LOSSES = [("ledger/*", "counter"), ("ledger/records.key",), ("ledger/*key*",)]
+SNAPSHOT = ("ledger/ledger", "counter")  # from before the first training
+
+
+def make_old_home(tmp_path, *uses, public=False):
+    """Return a home and a server's state in the formats of release 0.4.0."""
+    home = Home(tmp_path / "old", [])
+    home.fill(uses)
+    (home.path / "ledger/records.key").write_text(json.dumps({"secret": OLD_KEY.hex(), "keeps_public_splits": public}))
+    home.states.append(home.sealer.seal(replace(home.ledger.summarise(), record_key=None)))
+    return home
+
+
+def test_a_site_that_never_used_a_split_is_new(tmp_path):
+    home = make_old_home(tmp_path, use(1, purpose="answer"))
+    snapshot = home.copy("snapshot")
+    assert home.split_secret == b""
+    assert home.connect().train(1).split_secret == b""
+    assert snapshot.connect().train(2).split_secret == b""
+
+
+@pytest.mark.parametrize("lost", [(), SNAPSHOT])
+@pytest.mark.parametrize(("public", "secret"), [(False, OLD_SECRET), (True, b"")], ids=["secret", "public"])
+def test_a_site_with_its_key_file_is_not_asked(tmp_path, lost, public, secret):
+    home = make_old_home(tmp_path, use(1, purpose="evaluation"), public=public)
+    assert home.restart_without(*lost).connect().train(2).split_secret == secret
+
+
+@pytest.mark.parametrize("lost", LOSSES)
+@pytest.mark.parametrize(("public", "secret"), [(False, OLD_SECRET), (True, b"")], ids=["secret", "public"])
+def test_the_mode_is_recovered_after_joining_again(tmp_path, lost, public, secret):
+    home = make_old_home(tmp_path, use(1), public=public)
+    (home.path / "key.pem").write_text("new")
+    assert home.connect().restart_without(*lost).connect().train(2).split_secret == secret
+
+
+@pytest.mark.parametrize("lost", LOSSES)
+@pytest.mark.parametrize(("splits", "secret"), [("secret", OLD_SECRET), ("public", b"")], ids=["secret", "public"])
+def test_a_state_without_a_mode_needs_a_declaration(tmp_path, lost, splits, secret):
+    home = make_old_home(tmp_path, use(1)).restart_without(*lost)
+    for _ in range(2):
+        with pytest.raises(Corrupt, match="--splits"):
+            home.connect().train(2)
+    assert home.rounds == [1]
+    home.declare(splits)
+    assert home.connect().train(2).split_secret == secret
+
+
+@pytest.mark.parametrize("lost", ["ledger/*", "ledger/ledger"])
+def test_a_site_whose_counter_shows_lost_charges_is_not_new(tmp_path, lost):
+    home = make_old_home(tmp_path, use(1)).restart_without(lost)
+    home.recovery.catch_up(b"", "unused")
+    with pytest.raises(Corrupt, match="--splits"):
+        home.train(2)
+    home.declare("secret")
+    assert home.train(2).split_secret == OLD_SECRET
+
+
+def test_an_older_state_or_snapshot_does_not_undo_a_declaration(tmp_path):
+    home = make_old_home(tmp_path, use(1)).connect().train(2)
+    snapshot = home.copy("snapshot")
+    home.declare("public")
+    assert home.connect().split_secret == snapshot.connect().split_secret == b""
+
+
+@pytest.mark.parametrize("trains_first", [False, True])
+def test_homes_that_share_a_ledger_share_the_mode(tmp_path, trains_first):
+    home = make_old_home(tmp_path, use(1)).connect().restart_without(*LOSSES[0])
+    other = Home(tmp_path / "other", [])
+    other.ledger = Ledger(Chain(home.ledger.chain.path, home.ledger.chain.counter), SystemClock())
+    other.restart_without("../old/ledger/records.key")
+    open_record_key(home.path / "ledger", other.path / "key.pem")
+    if trains_first:
+        other.train(1, federation="lungs")
+        with pytest.raises(Corrupt, match="--splits"):
+            home.connect().train(2)
+        other.declare("secret")
+    assert home.connect().train(2).split_secret == other.split_secret == OLD_SECRET
+
+
+def test_a_ledger_from_before_record_keys_keeps_public_splits(tmp_path):
+    home = Home(tmp_path / "home", [])
+    home.fill([use(1)])
+    assert home.restart_without().connect().connect().train(2).split_secret == b""
+
+
+def test_a_damaged_record_key_is_not_replaced(home):
+    (home.path / "ledger/records.key").write_text("{}")
+    with pytest.raises(Corrupt, match="damaged"):
+        home.train(1)

@@ -1,13 +1,13 @@
-"""A split that the data functions cut from their own shuffle is secret at a site, and thinned for private releases."""
+"""At a site that keeps the splits of release 0.4.0, a task's own shuffle is secret, and thinned under DP."""
 
 import random
+from dataclasses import replace
 
 import numpy as np
 import pytest
 import torch
 from foedus import TorchTask, TrainingJob
-from foedus.client_sdk.held_out.secret_splits import use_split_secret
-from foedus.client_sdk.people.shuffles import MAX_OVERFLOW, find_rate, thin_sets
+from foedus.client_sdk.legacy_splits import MAX_OVERFLOW, find_rate, thin_sets, use_split_secret
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
 from scipy.stats import binom
@@ -119,6 +119,16 @@ def test_a_small_site_refuses_before_it_loses_most_records():
     task = make_task(lambda: [TensorDataset(part) for part in torch.randperm(50).split([40, 10])])
     with use_split_secret(b"secret"), pytest.raises(ConfigError, match="too few"):
         task.private_terms(PRIVATE)
+
+
+@pytest.mark.parametrize("secret", [b"", b"secret"])
+def test_a_held_out_set_that_is_added_later_follows_the_training_set(secret):
+    split = cut(SHUFFLES[0])
+    base = TorchTask(name="t", model=list, loss=sum, train_data=lambda: split()[0])
+    task = replace(base, test_data=lambda: split()[1])
+    with use_split_secret(secret):
+        assert list_ids(task.train_data()) == list_ids(base.train_data())
+        assert list_ids(task.train_data()).isdisjoint(list_ids(task.test_data()))
 
 
 def test_training_needs_no_held_out_set():
