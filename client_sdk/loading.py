@@ -11,8 +11,8 @@ from pathlib import Path
 from ..core.configuration import load
 from ..errors import ConfigError
 from .cluster_settings import ClusterSettings
-from .data_rules import NO_RULES, DataRules
 from .config import SiteConfig, TaskEntry
+from .data_rules import NO_RULES, DataRules, get_data_rules
 from .devices.choice import Devices
 from .devices.visibility import avoid_missing_compiler, restrict_gpus
 from .ledger.split_mode import read_split_secret
@@ -80,5 +80,5 @@ def load_tasks(
 
             task = make_cluster_task(task, entry, code, base_folder, cluster)
             validate_slurm_task(task.task, entry.layout, cluster)
-        tasks[name] = InstalledTask(task, code)
+        tasks[name] = InstalledTask(task, code, rules=get_data_rules())
     return tasks

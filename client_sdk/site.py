@@ -25,12 +25,12 @@ from .approval import load_policy
 from .cluster.elastic.slurm_records import scan_records, watch_records
 from .config import SiteConfig
 from .home import SiteHome
-from .isolation.site_tasks import OfferedTasks, SiteWorkers, assign_device, view_tasks
+from .isolation.site_tasks import OfferedTasks, SiteWorkers, assign_device, load_site_task, view_tasks
 from .isolation.task_spec import SiteFile
 from .ledger.record_key import open_record_key
 from .ledger.split_mode import read_split_secret
 from .legacy_splits import use_split_secret
-from .loading import InstalledTask, load_tasks
+from .loading import InstalledTask
 from .monitoring.endpoint import serve_metrics
 from .rounds.budget import PrivacyBudgets, open_ledger
 from .session import ServerConnection
@@ -84,7 +84,7 @@ class Site:
         secret = read_split_secret(home.path, config.ledger)
         with use_split_secret(secret):
             if not isolate:
-                tasks = load_tasks(config.tasks, home.path, config.cluster, config.devices)
+                tasks = {name: load_site_task(home.path, config, name) for name in config.tasks}
                 return Site(home, config, tasks, _split_secret=secret)
             workers = SiteWorkers(replace(file, split_secret=secret.hex()))
             tasks = cast("dict[str, InstalledTask]", workers.load_tasks())

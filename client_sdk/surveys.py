@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,7 +12,7 @@ from pydantic import TypeAdapter
 from ..core.class_names import Names
 from ..core.configuration import load
 from ..core.files import private_folder, storage_errors, write_private
-from ..errors import Corrupt, Objection
+from ..errors import ConfigError, Corrupt, Objection
 from .approval import load_policy
 from .config import SiteConfig
 from .data_rules import DataNotes, DataRules, use_data_rules
@@ -40,6 +41,13 @@ _SURVEY = TypeAdapter(tuple[str, DataSurvey])
 def needs_survey(policy: Policy, task: str) -> bool:
     """Return whether a site has a use for a task's survey: a budget to protect, or an approval page."""
     return policy.approve_studies or policy.limits_of(policy.dataset_of(task)).limited
+
+
+def read_site_rules(home: Path, task: str) -> DataRules:
+    """Return a task's rules at the site in ``home``. Without a valid policy, which any job needs, there are none."""
+    with suppress(ConfigError):
+        return SurveyStore(SiteHome(home)).read_rules(load(Policy, SiteHome(home).policy), task)
+    return DataRules()
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,8 +114,15 @@ class SurveyStore:
         stated = load(Policy, self.home.policy).tasks
         resolved = load_policy(self.home, keep_copies=False).tasks
         pins = {name: [task.code_sha256, resolved[name].code_sha256] for name, task in stated.items()}
+        return _Inherited(pins, self._has_run_0_4())
+
+    def _has_run_0_4(self) -> bool:
+        """Look for what only that release writes. A home that shares the ledger may have upgraded its key already."""
         ledger = self.home.path / load(SiteConfig, self.home.config).ledger.folder
-        return _Inherited(pins, (ledger / "records.key").exists())
+        with suppress(OSError, ValueError, AttributeError):
+            if json.loads((ledger / "records.key").read_bytes()).get("splits", "secret") == "secret":
+                return True
+        return self.home.labels.exists()
 
     @property
     def _inherited(self) -> Path:

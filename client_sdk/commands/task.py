@@ -197,9 +197,11 @@ def load_entry(entry: str, parameters: tuple[str, ...]) -> Task:
 def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | None) -> Task:
     from ...core.configuration import load
     from ..config import SiteConfig
+    from ..data_rules import use_data_rules
     from ..devices.visibility import avoid_missing_compiler
     from ..home import SiteHome
     from ..loading import load_tasks, use_site_splits
+    from ..surveys import read_site_rules
     from ..task_source import load_task
     from .site import parse_parameter
 
@@ -213,6 +215,7 @@ def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | Non
         known = ", ".join(config.tasks) or "none"
         raise ConfigError(f"there is no task {entry!r} in {path}", hint=f"with --home, name one of its tasks: {known}")
     click.get_current_context().with_resource(use_site_splits(home))  # until the command ends
+    click.get_current_context().with_resource(use_data_rules(read_site_rules(home, entry)))
     listed = config.tasks[entry]
     listed = listed.model_copy(update={"parameters": {**listed.parameters, **given}})
     return load_tasks({entry: listed}, home.absolute(), config.cluster, config.devices)[entry].task

@@ -30,6 +30,7 @@ from ..analytics.records import read_records
 from ..approval import load_policy
 from ..cluster_settings import ClusterSettings
 from ..config import LedgerSettings, RecordsEntry, SiteConfig, TaskEntry
+from ..data_rules import use_data_rules
 from ..devices.choice import Devices
 from ..enrolment import recover
 from ..home import PIN_ROSTER_KEY, Credentials, SiteHome
@@ -40,6 +41,7 @@ from ..loading import NO_CLUSTER, load_tasks
 from ..policy import Policy, check_membership
 from ..renewal import describe_expiry
 from ..rounds.budget import open_ledger
+from ..surveys import read_site_rules
 from ..tables.registered import read_entry
 from ..task import Task
 from ..tasks.placement import find_torch_task
@@ -210,37 +212,40 @@ def check_tasks(
         return [Finding("tasks", True, NO_TASK)], {}, 0
     findings, codes, needed_bytes = [], {}, 0
     for name, entry in entries.items():
-        label = f"task {name}"
-        try:
-            installed = load_tasks({name: entry}, base_folder, cluster, devices)[name]
-            layout = _read_split_layout(installed.task) if name in split else installed.task.layout()
-            data = getattr(installed.task, "train_data", None)
-            examples = data() if callable(data) and has_data else None
-            examples = examples.dataset if hasattr(examples, "batch_sampler") else examples  # type: ignore[union-attr]  # a DataLoader
-        except FoedusError as error:
-            findings += [fail_check(label, error), *check_listed_gpus(name, devices)]
-            continue
-        except Exception as error:  # noqa: BLE001  # the site's own code may raise anything
-            hint = "run the task's code on its own and check its data paths"
-            findings.append(Finding(label, False, f"{type(error).__name__}: {error}", hint))
-            continue
-        codes[name] = installed.code_sha256
-        if name not in split:
-            needed_bytes = max(needed_bytes, (COPIES - 1) * round_bytes(layout) + model_bytes(layout))
-        detail = f"{layout.num_trainable:,} trainable values, code {installed.code_sha256[:12]}…"
-        if isinstance(examples, Sized):
-            detail += f", {len(examples):,} examples"
-            if not len(examples):
-                findings.append(Finding(label, False, detail, "there is nothing to train on: check the task's data"))
+        with use_data_rules(read_site_rules(base_folder, name)):
+            label = f"task {name}"
+            try:
+                installed = load_tasks({name: entry}, base_folder, cluster, devices)[name]
+                layout = _read_split_layout(installed.task) if name in split else installed.task.layout()
+                data = getattr(installed.task, "train_data", None)
+                examples = data() if callable(data) and has_data else None
+                examples = examples.dataset if hasattr(examples, "batch_sampler") else examples  # type: ignore[union-attr]  # a DataLoader
+            except FoedusError as error:
+                findings += [fail_check(label, error), *check_listed_gpus(name, devices)]
                 continue
-        findings.append(Finding(label, True, detail))
-        run_model = name not in split and entry.layout is None  # these models may not fit in this process
-        on_device = check_device(name, installed.task, devices, entry)
-        if has_data and name not in split and all(finding.ok for finding in on_device):
-            on_device += check_rehearsal(name, installed.task)
-        findings += on_device
-        if has_data:
-            findings += _check_examples(name, installed.task, run_model=run_model and all(f.ok for f in on_device))
+            except Exception as error:  # noqa: BLE001  # the site's own code may raise anything
+                hint = "run the task's code on its own and check its data paths"
+                findings.append(Finding(label, False, f"{type(error).__name__}: {error}", hint))
+                continue
+            codes[name] = installed.code_sha256
+            if name not in split:
+                needed_bytes = max(needed_bytes, (COPIES - 1) * round_bytes(layout) + model_bytes(layout))
+            detail = f"{layout.num_trainable:,} trainable values, code {installed.code_sha256[:12]}…"
+            if isinstance(examples, Sized):
+                detail += f", {len(examples):,} examples"
+                if not len(examples):
+                    findings.append(
+                        Finding(label, False, detail, "there is nothing to train on: check the task's data")
+                    )
+                    continue
+            findings.append(Finding(label, True, detail))
+            run_model = name not in split and entry.layout is None  # these models may not fit in this process
+            on_device = check_device(name, installed.task, devices, entry)
+            if has_data and name not in split and all(finding.ok for finding in on_device):
+                on_device += check_rehearsal(name, installed.task)
+            findings += on_device
+            if has_data:
+                findings += _check_examples(name, installed.task, run_model=run_model and all(f.ok for f in on_device))
     return findings, codes, needed_bytes
 
 

@@ -50,12 +50,14 @@ from ..algorithm.features import list_features
 from ..algorithm.runner import train_model
 from ..algorithm.shared_noise import compute_clipped_sum
 from ..config import SiteConfig
+from ..data_rules import use_data_rules
 from ..frozen import with_own_base
 from ..home import SiteHome
+from ..isolation.site_tasks import load_site_task
 from ..ledger.balance import group_private_runs
 from ..ledger.entries import Use
 from ..ledger.units import find_unit
-from ..loading import InstalledTask, load_tasks, use_site_splits
+from ..loading import InstalledTask, use_site_splits
 from ..policy import Policy, review_plan
 from ..protection.committee.preview import sign_member_record
 from ..protection.interface import PreviewRound, PreviewUpdate, UploadPreview
@@ -67,6 +69,7 @@ from ..rounds.encoding import encode_upload
 from ..rounds.evaluation import evaluate_task
 from ..rounds.validation import validate_result
 from ..studies.size import read_public_terms, state_run
+from ..surveys import read_site_rules
 from ..task import LocalResult, TrainingJob, job_seed
 from ..tasks.interchange.description import describe_task
 from ..tasks.interchange.importing import import_model
@@ -107,7 +110,7 @@ def preview(
         PolicyRefused: the site's policy forbids the round.
         InvalidUpdate, TaskFailed: the task's result cannot be sent.
     """
-    with use_site_splits(home):
+    with use_site_splits(home), use_data_rules(read_site_rules(home, task)):
         return _preview_round(home, task, folder, model, plan, num_sites)
 
 
@@ -116,7 +119,7 @@ def _preview_round(
 ) -> dict[str, Any]:
     site_home = SiteHome(home)
     config = load(SiteConfig, site_home.config)
-    tasks = load_tasks(config.tasks, home, config.cluster, config.devices)
+    tasks = {name: load_site_task(home, config, name) for name in config.tasks}
     if task not in tasks:
         raise ConfigError(
             f"there is no task {task!r} at this site", hint=f"installed tasks: {', '.join(tasks) or 'none'}"

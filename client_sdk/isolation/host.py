@@ -71,9 +71,10 @@ class Host:
         try:
             apply_changes(message["environment"])
             call = decode_call(message)
-            if isinstance(call, LoadTask):
-                self._task = call.load()
             rules = DataRules(**message["rules"])
+            if isinstance(call, LoadTask):
+                with use_data_rules(rules):  # a task may split its data on import
+                    self._task = call.load()
             with use_labels(tuple(message["labels"])), use_base_state(message["base_state"]), use_data_rules(rules):
                 return {"result": encode_result(call, call.perform(self._task, self._control))}
         except Interrupted:

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from ...core.logs import log_event
 from ...errors import ConfigError, TaskFailed
+from ..data_rules import NO_RULES, DataRules
 from ..tasks.placement import DeviceReport
 from .call import Call, Control, Interrupted
 from .environment import Environment
@@ -47,13 +48,13 @@ class WorkerPool:
         self._loading: set[WorkerProcess] = set()
         self._num_closing = 0
 
-    def start(self, load: LoadTask) -> DeviceReport:
+    def start(self, load: LoadTask, rules: DataRules = NO_RULES) -> DeviceReport:
         """Load the task in a worker, however long that takes, and return its device.
 
         Raises:
             ConfigError: The task cannot be loaded. The message may quote data.
         """
-        control = Control(hang_seconds=float("inf"))
+        control = Control(hang_seconds=float("inf"), rules=rules)
         worker, _ = self._acquire(load, control)
         try:
             return worker.call(load, control, Patience())
@@ -117,7 +118,7 @@ class WorkerPool:
             self._loading.add(worker)
             worker.cancelled |= worker in self._retired
         try:
-            worker.call(load, Control(hang_seconds=control.hang_seconds), self._patience[LoadTask])
+            worker.call(load, Control(hang_seconds=control.hang_seconds, rules=control.rules), self._patience[LoadTask])
         except (Interrupted, TaskFailed):
             worker.reusable = False
             raise

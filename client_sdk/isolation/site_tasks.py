@@ -32,6 +32,7 @@ from ..ledger.split_mode import read_split_secret
 from ..legacy_splits import get_split_secret, use_split_secret
 from ..loading import InstalledTask, load_tasks, make_tabular_entry
 from ..source.snapshot import OWN_PACKAGE, read_code
+from ..surveys import read_site_rules
 from ..tables.registered import load_data_settings
 from ..task import get_layout
 from ..task_source import code_sha256
@@ -92,7 +93,7 @@ class ConfiguredTasks(UserDict[str, Any]):
             task.pool.retire()
             home = task.load.site.home
             with use_split_secret(get_task_secret(task)):
-                task = load_tasks({name: config.tasks[name]}, home, config.cluster, config.devices)[name]
+                task = load_site_task(home, config, name)
             self.data[name] = task
         return task
 
@@ -161,17 +162,18 @@ class SiteWorkers:
                     log_event(
                         log, "task_not_isolated", task=name, reason="this program has imported one of its modules"
                     )
-                    tasks.update(load_tasks({name: entry}, self.file.home, config.cluster, config.devices))
+                    tasks[name] = load_site_task(self.file.home, config, name)
                     continue
                 grace = config.cluster.grace_seconds + CLUSTER_MARGIN_SECONDS if entry.layout else GRACE_SECONDS
                 self._pools.append(pool := WorkerPool(name, config.worker_idle_seconds, config.hang_seconds, grace))
                 load = LoadTask(self.file, name, code_sha256(entry.entry, self.file.home))
                 device = DeviceReport()
+                rules = read_site_rules(self.file.home, name)
                 if name in changed:  # importing the code would run it
                     log.warning("the code of task %s has changed; review it with 'foedus site approve'", name)
                 else:
-                    device = pool.start(load)
-                tasks[name] = task = IsolatedTask(load, entry.entry, pool, device=device)
+                    device = pool.start(load, rules)
+                tasks[name] = task = IsolatedTask(load, entry.entry, pool, device=device, rules=rules)
                 if name not in changed and config.worker_idle_seconds:
                     read_ported(task, NO_CONTROL)  # now, so that a review does not wait for another run's job
         except BaseException:
@@ -204,6 +206,12 @@ class SiteWorkers:
             pool.cancel()
         for pool in self._pools:
             pool.join()
+
+
+def load_site_task(home: Path, config: SiteConfig, name: str) -> InstalledTask:
+    """Load a task of ``site.toml`` into this process, under the site's rules for its data."""
+    with use_data_rules(read_site_rules(home, name)):
+        return load_tasks({name: config.tasks[name]}, home, config.cluster, config.devices)[name]
 
 
 def is_imported(entry: str, home: Path) -> bool:

@@ -17,6 +17,7 @@ from ..loading import load_tasks, make_tabular_entry
 from ..task import Task, get_layout
 from ..task_source import require_code
 from ..tasks.placement import DeviceReport, report_device
+from ..tasks.survey import DataSurvey, survey_task
 from .call import Call, Control
 
 
@@ -84,3 +85,14 @@ class ReadClasses(Call[TaskClasses | None]):
     def perform(self, task: Task, _control: Control) -> TaskClasses | None:
         with use_parameters(self.training.parameters):  # they may select the data
             return read_classes(task, probe=True)
+
+
+@dataclass(frozen=True, slots=True)
+class SurveyData(Call[DataSurvey]):
+    """Read the task's data with the parameters of ``training``, or else with none."""
+
+    training: LocalTraining | None = None
+
+    def perform(self, task: Task, control: Control) -> DataSurvey:
+        with use_parameters(self.training.parameters if self.training else {}):
+            return survey_task(task, control.check)

@@ -6,39 +6,25 @@ The result is stored. A server therefore cannot repeat a survey with other param
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import datetime
 
 from ...core.inputs import read_text
 from ...core.logs import log_event
-from ...core.parameters import use_parameters
 from ...plan import LocalTraining
 from ...planning.tabular import TASK_NAME
 from ..approval import load_policy
 from ..data_rules import DataNotes
 from ..home import SiteHome
-from ..isolation.call import NO_CONTROL, Call, Control, Interrupted
+from ..isolation.call import NO_CONTROL, Control, Interrupted
 from ..isolation.pool import WorkerPool
-from ..isolation.site_tasks import IsolatedTask, SiteTask, call_task, get_name
-from ..isolation.task_spec import LoadTask, SiteFile
+from ..isolation.site_tasks import IsolatedTask, SiteTask, call_task, get_name, refresh_task
+from ..isolation.task_spec import LoadTask, SiteFile, SurveyData
 from ..policy import Policy, check_code, check_hours
 from ..surveys import SurveyStore, needs_survey
-from ..task import Task
 from ..task_source import code_sha256
-from ..tasks.survey import DataSurvey, survey_task
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class SurveyData(Call[DataSurvey]):
-    """Read the task's data with the parameters of ``training``, or else with none."""
-
-    training: LocalTraining | None = None
-
-    def perform(self, task: Task, control: Control) -> DataSurvey:
-        with use_parameters(self.training.parameters if self.training else {}):
-            return survey_task(task, control.check)
 
 
 def survey_once(
@@ -62,7 +48,7 @@ def survey_again(home: SiteHome, name: str) -> DataNotes:
     if config.split_worker or not _may_survey(policy, task):
         return DataNotes()
     try:
-        is_stored = _survey(home, policy, task, NO_CONTROL, None)
+        is_stored = _survey(home, policy, refresh_task(task), NO_CONTROL, None)
     finally:
         pool.cancel()
         pool.join()

@@ -11,6 +11,7 @@ from ..class_numbering import TaskClasses, read_classes
 from ..data_rules import DataNotes, EqualRows
 from ..held_out.records import resolve_subsets
 from ..held_out.seed import split_seed
+from ..legacy_splits import describe_legacy_splits
 from ..people.copies import RowRule, choose_row_rule, count_equal_rows
 from ..task import Task, no_check
 from .placement import find_torch_task
@@ -44,8 +45,9 @@ def survey_task(task: Task, check: Callable[[], None] = no_check) -> DataSurvey:
     classes = read_classes(task, probe=True)
     torch_task = find_torch_task(task)
     if torch_task is None:
-        return DataSurvey(classes=classes)
-    return DataSurvey(find_equal_rows(torch_task, check), torch_task.equal_rows, classes)
+        return DataSurvey(classes=classes, notes=describe_legacy_splits())
+    num_equal = find_equal_rows(torch_task, check)
+    return DataSurvey(num_equal, torch_task.equal_rows, classes, describe_legacy_splits())
 
 
 def find_equal_rows(task: TorchTask, check: Callable[[], None] = no_check) -> int:
