@@ -16,10 +16,16 @@ UNKNOWN = "unknown"  # the run has names, and nothing says how the site numbers 
 CONFLICT = "conflict"  # this one never leaves the site
 
 # The source of a dataset's names.
-STATED = "stated"  # the user has set ``targets_match_classes``
+STATED = "stated"  # the user has set ``renumber_targets`` or ``targets_match_classes``
 MAPPING = "mapping"  # ``class_to_idx``
 COLUMN = "column"  # a ``ClassLabel``, which ``Dataset.map`` keeps even if it changes the numbers
 LIST = "list"  # ``classes``, whose order may mean nothing
+ENCODED = "encoded"  # the dataset itself converts its targets to the numbers of the task's declared names
+
+ANSWER = (
+    "pass renumber_targets=False to the task if its code already gives the targets the run's numbers, "
+    "or renumber_targets=True if they still follow the site's own class names"
+)
 
 _WORST_FIRST = (CONFLICT, PARTIAL, UNKNOWN, FULL, MATCHED)
 
@@ -29,9 +35,11 @@ class StoredNames:
     """The class names of a dataset, by number. An unused number has the name "".
 
     Attributes:
-        is_certain: False if the user's code may return other numbers than the names imply.
+        is_certain: Whether a library or a declaration supplies the names. Only these can name a model's outputs.
         is_consistent: False if the parts of a concatenated dataset have different names.
         is_refuted: True if the names are known not to describe all targets.
+        doubt: Why the loss may see other numbers than the names imply, or "" if a proof or a declaration rules it out.
+        counts: The number of records of each class, if it is known.
     """
 
     names: Names
@@ -39,6 +47,8 @@ class StoredNames:
     is_consistent: bool = True
     is_refuted: bool = False
     source: str = MAPPING
+    doubt: str = ""
+    counts: tuple[int, ...] = ()
 
     @property
     def has_order(self) -> bool:
@@ -54,11 +64,13 @@ class DeclaredNames:
         names: The task's ``labels``, or else its model's ``id2label``.
         is_explicit: Whether they are the task's ``labels``. An ``id2label`` may be left over from another head.
         num_classes: The number of classes that the model can predict, or 0 if unknown.
+        renumber_targets: The task's field of that name.
     """
 
     names: Names = ()
     is_explicit: bool = False
     num_classes: int = 0
+    renumber_targets: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,23 +80,31 @@ class TaskClasses:
     Attributes:
         sets: The names of the training set and of the held-out set, as far as the task has these sets.
         can_renumber: Whether foedus can change the numbers in the task's batches.
+        keeps_guesses: See ``DataRules``.
     """
 
     declared: DeclaredNames
     sets: tuple[StoredNames | None, ...] = (None,)
     can_renumber: bool = False
+    keeps_guesses: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Numbering:
-    """The result of a comparison. ``table`` has the run's number for each own one, and is empty if they are equal."""
+    """The result of a comparison.
+
+    Attributes:
+        table: The run's number for each own one. It is empty if they are equal.
+        doubt: The cause of an open question. The other fields are then a guess, which only ``keeps_guesses`` follows.
+    """
 
     status: str = ""
     table: tuple[int, ...] = ()
+    doubt: str = ""
 
 
 def read_classes(task: Any, *, probe: bool = False) -> TaskClasses | None:
-    """Return the classes of a task, or of one that it wraps. ``can_renumber`` needs ``probe``, which reads a batch."""
+    """Return the classes of a task, or of one that it wraps. A comparison needs ``probe`` and ``use_labels``."""
     while task is not None and not hasattr(task, "describe_classes"):
         task = getattr(task, "task", None)
     if task is None:
@@ -110,19 +130,22 @@ def choose_labels(classes: TaskClasses | None) -> Names:
     return _keep_valid(declared.names)
 
 
-def check_against_model(stored: StoredNames | None, declared: DeclaredNames) -> StoredNames | None:
-    """Return a dataset's names, as uncertain ones if the task may have mapped its targets to the declared names.
-
-    Transformers' examples do that with ``Dataset.map``, which leaves the names as they were.
-    """
-    if stored is None or stored.source == STATED:
-        return stored
-    if not _fits(stored.names, declared.names) or not _match(stored.names, declared.names).table:
+def apply_declarations(stored: StoredNames | None, declared: DeclaredNames) -> StoredNames | None:
+    """Return a dataset's names as far as they apply under the task's ``renumber_targets`` and declared names."""
+    if stored is None:
+        return None
+    if stored.source == ENCODED:
+        return replace(stored, doubt="") if declared.renumber_targets else stored
+    if declared.renumber_targets is False:
+        return None
+    if declared.renumber_targets:
+        return StoredNames(stored.names, is_consistent=stored.is_consistent and not stored.is_refuted, source=STATED)
+    if stored.source == STATED or not _fits(stored.names, declared.names) or _agrees(stored.names, declared.names):
         return stored
     if declared.is_explicit:
         return replace(stored, is_certain=stored.is_certain and stored.source != COLUMN)
     if stored.source == COLUMN or len(stored.names) == len(declared.names):
-        return replace(stored, is_certain=False, source=LIST)
+        return replace(stored, is_certain=False, source=LIST, doubt="the model's id2label contradicts the dataset")
     return stored
 
 
@@ -131,6 +154,8 @@ def compare_classes(labels: Names, classes: TaskClasses | None) -> Numbering:
     if classes is None:
         return Numbering(UNKNOWN * bool(labels))
     results = [(stored, compare_set(labels, classes.declared, stored)) for stored in classes.sets]
+    if any(result.doubt for _, result in results) and not classes.keeps_guesses:
+        return Numbering(CONFLICT)
     table = max((result.table for _, result in results), default=())
     if table and not classes.can_renumber:
         return Numbering(CONFLICT)
@@ -142,12 +167,12 @@ def compare_classes(labels: Names, classes: TaskClasses | None) -> Numbering:
         statuses = {result.status for stored, result in results if stored or result.status != UNKNOWN}
     if FULL in statuses and not classes.declared.is_explicit:
         statuses.discard(PARTIAL)
-        if not _agree([stored for stored in classes.sets if stored]):
+        if not _are_compatible([stored for stored in classes.sets if stored and stored.source != ENCODED]):
             statuses.add(PARTIAL)
     return Numbering(next((status for status in _WORST_FIRST if status in statuses), ""), table)
 
 
-def _agree(sets: Sequence[StoredNames]) -> bool:
+def _are_compatible(sets: Sequence[StoredNames]) -> bool:
     """Return whether nothing shows that one set numbers a class differently from the longest list among them."""
     longest = max((stored.names for stored in sets), key=len, default=())
     for stored in sets:
@@ -165,53 +190,56 @@ def compare_set(labels: Names, declared: DeclaredNames, stored: StoredNames | No
     if not labels and declared.is_explicit:
         result = compare_set(declared.names, declared, stored)
         if result.status == MATCHED:  # only with the task's own list
-            return Numbering(FULL, result.table)
+            return replace(result, status=FULL)
         return result
-    result = _compare_stored(labels, declared, stored)
-    if stored is None or not stored.is_refuted:
-        return result
-    if stored.is_certain and result.table:
-        return Numbering(CONFLICT)
-    if stored.is_certain or result.status not in (CONFLICT, PARTIAL) or _compare_declared(labels, declared).table:
-        return result
-    return Numbering(UNKNOWN * bool(labels))
-
-
-def _compare_stored(labels: Names, declared: DeclaredNames, stored: StoredNames | None) -> Numbering:
     if stored is None:
         return _compare_declared(labels, declared)
+    if stored.source == ENCODED:
+        return replace(_compare_declared(labels, declared), doubt=stored.doubt)
+    result = _compare_stored(labels, declared, stored)
+    if not stored.is_refuted:
+        return result
+    if stored.is_certain and result.table:
+        return replace(result, status=CONFLICT, table=())
+    if stored.is_certain or result.status not in (CONFLICT, PARTIAL) or _compare_declared(labels, declared).table:
+        return result
+    return Numbering(UNKNOWN, doubt=stored.doubt) if labels else Numbering()
+
+
+def _compare_stored(labels: Names, declared: DeclaredNames, stored: StoredNames) -> Numbering:
     if not stored.is_consistent:
         return Numbering(CONFLICT if labels else PARTIAL)
     if not labels:
         return Numbering(_count_names(stored.names, declared))
+    by_task = _compare_declared(labels, declared)
     if _fits(stored.names, labels):
-        if stored.is_certain:
-            return _match(stored.names, labels)
-        return _compare_uncertain(labels, declared, stored)
+        return _compare_order(labels, declared, stored, by_task)
     is_foreign = _is_foreign(stored.names, labels)
     if is_foreign and (are_indices(stored.names) or not stored.is_certain):  # the names say nothing about the targets
-        return _compare_declared(labels, declared)
+        return by_task
     if is_foreign and are_indices(labels):
         return Numbering(_count_names(stored.names, declared) or UNKNOWN)
-    if declared.names and _fits(declared.names, labels) and (is_foreign or not declared.is_explicit):
+    if by_task.status == MATCHED and (is_foreign or not declared.is_explicit):
         # The run has this task's own declared names, and the dataset has other words, as under a pretrained head.
-        return Numbering(_count_names(stored.names, declared) or UNKNOWN, _match(declared.names, labels).table)
+        return replace(by_task, status=_count_names(stored.names, declared) or UNKNOWN)
     return Numbering(CONFLICT)
 
 
-def _compare_uncertain(labels: Names, declared: DeclaredNames, stored: StoredNames) -> Numbering:
-    """Compare names that are among the run's, but are no reason to renumber."""
-    by_task = _compare_declared(labels, declared)
-    if by_task.table:
-        if _fits(stored.names, declared.names) and not _match(stored.names, declared.names).table:
+def _compare_order(labels: Names, declared: DeclaredNames, stored: StoredNames, by_task: Numbering) -> Numbering:
+    """Compare a dataset whose names are all among the run's. ``by_task`` is the result for the declared names."""
+    by_data = _match(stored.names, labels)
+    if by_task.table and _agrees(stored.names, declared.names):
+        if not stored.is_certain:
             return by_task
-        return Numbering(CONFLICT)
-    table = _match(stored.names, labels).table
-    if not table:
-        return Numbering(MATCHED)
-    if _differs(stored, table):
-        return Numbering(CONFLICT)
-    return Numbering(UNKNOWN)
+        if declared.is_explicit:
+            return by_data
+    if stored.is_certain:
+        return replace(by_data, doubt=stored.doubt) if by_data.table else by_data
+    if by_task.table or _differs(stored, by_data.table):
+        return Numbering(CONFLICT, doubt=stored.doubt)
+    if by_data.table:
+        return Numbering(UNKNOWN, doubt=stored.doubt)
+    return replace(by_data, doubt=stored.doubt) if stored.is_refuted else by_data
 
 
 def _differs(stored: StoredNames, table: tuple[int, ...]) -> bool:
@@ -226,8 +254,15 @@ def _compare_declared(labels: Names, declared: DeclaredNames) -> Numbering:
         return Numbering(UNKNOWN * bool(labels))
     if not labels:
         return Numbering(FULL)
+    if _agrees(declared.names, labels):
+        return Numbering(MATCHED)
+    if declared.renumber_targets is False:
+        return Numbering(CONFLICT if declared.is_explicit else UNKNOWN)
     if _fits(declared.names, labels):
-        return _match(declared.names, labels)
+        result = _match(declared.names, labels)
+        if declared.is_explicit or declared.renumber_targets:
+            return result
+        return replace(result, doubt="the targets need not follow the model's id2label")
     if not _is_foreign(declared.names, labels):
         return Numbering(CONFLICT)
     if not declared.is_explicit or are_indices(declared.names) or are_indices(labels):
@@ -250,6 +285,10 @@ def _locate(own: Names, labels: Names) -> list[int | None]:
 def _fits(own: Names, labels: Names) -> bool:
     positions = _locate(own, labels)
     return None not in positions and len(set(positions)) == len(positions) and len(own) <= len(labels)
+
+
+def _agrees(own: Names, labels: Names) -> bool:
+    return _fits(own, labels) and not _match(own, labels).table
 
 
 def _is_foreign(own: Names, labels: Names) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from ..client_sdk.class_numbering import CONFLICT, TaskClasses, choose_labels, compare_classes, read_classes
+from ..client_sdk.review.class_notes import explain_objection
 from ..client_sdk.task import Task
 from ..core.class_names import Names, use_labels
 from ..core.counts.labels import name_classes
@@ -30,9 +31,9 @@ def agree_on_labels(tasks: Mapping[str, Task], labels: Names) -> tuple[Names, li
     best = find_best_numbering(statuses.values())
     if sites := [site for site, status in statuses.items() if status == CONFLICT or is_outranked(status, best)]:
         raise ConfigError(
-            f"the class labels at {', '.join(sites[:10])} cannot be matched with the run's",
-            hint="list the classes of all sites as labels=[...] in the task, and set targets_match_classes on a "
-            "dataset class of your own; see docs/guides/class-names.md",
+            f"the class labels at {', '.join(sites[:10])} cannot be matched with the run's. "
+            f"At {sites[0]}: {explain_objection(labels, classes[sites[0]])}",
+            hint="see docs/guides/class-names.md",
         )
     reordered = [site for site, own in classes.items() if _is_reordered(labels, own)]
     return labels, [*check_numbering(statuses, has_names=bool(labels)), *report_reordering(reordered)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 
-from ...core.class_names import Names, locate_names, normalise_name
+from ...core.class_names import normalise_name
 from ...core.logs import log_event
 from ...errors import Objection
 from ...plan import LocalTraining
@@ -19,6 +19,7 @@ from ..isolation.site_tasks import SiteTask, call_task, get_name
 from ..isolation.task_spec import ReadClasses
 from ..storage.run_labels import LabelStore
 from ..studies.review import RunRequest
+from .class_notes import explain_objection
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +27,7 @@ MAX_ANSWERS = 2  # the second is for the operator's correction
 
 _FIX = (
     "name the classes of all sites with labels=[...] in the task or 'foedus task init --label', "
-    "set targets_match_classes on a dataset class of your own, and submit again"
+    "set the task's renumber_targets if the site's log asks for it, and submit again"
 )
 # One text for every cause, because the cause depends on the data.
 _CONFLICT = Objection(
@@ -76,12 +77,12 @@ def review_classes(
     if labels and classes and not accepted and not _may_answer(store, task, classes, numbering.status):
         return "", [_TOO_MANY]
     if numbering.status == CONFLICT:
-        log_event(log, "classes_differ", logging.WARNING, run=run, reason=_explain(labels, classes))
+        log_event(log, "classes_differ", logging.WARNING, run=run, reason=explain_objection(labels, classes))
         return "", [_CONFLICT]
     status = numbering.status
     if is_outranked(status, best):
         if not request.rounds_trained:
-            log_event(log, "classes_differ", logging.WARNING, run=run, reason=_explain(labels, classes))
+            log_event(log, "classes_differ", logging.WARNING, run=run, reason=explain_objection(labels, classes))
             return "", [_OUTRANKED]
         status = UNKNOWN  # leaving now would not undo its updates
     if numbering.table:
@@ -117,33 +118,9 @@ def _may_answer(store: LabelStore, task: SiteTask, classes: TaskClasses, status:
 
 def _fits_any_order(classes: TaskClasses) -> bool:
     """Return whether the result of a comparison is independent of the order of the run's names."""
-    if not classes.can_renumber:
+    declared = classes.declared
+    if not classes.can_renumber or declared.renumber_targets is False:
         return False
     if not any(classes.sets):
-        return True
-    return all(stored is not None and stored.is_certain for stored in classes.sets)
-
-
-def _explain(labels: Names, classes: TaskClasses | None) -> str:
-    """Return the cause of an objection, for the site's own log."""
-    if classes is None:
-        return "the task names no classes"
-    sets = [stored for stored in classes.sets if stored]
-    own = tuple(dict.fromkeys(name for stored in sets for name in stored.names if name)) or classes.declared.names
-    if not all(stored.is_consistent for stored in sets):
-        return "the parts of a ConcatDataset have different classes"
-    labels = labels or classes.declared.names
-    if not labels:
-        return f"the run has no class names, and a dataset does not name all {classes.declared.num_classes} classes"
-    if unknown := [name for name, found in zip(own, locate_names(own, labels), strict=True) if found is None]:
-        return f"the run has no class named {', '.join(map(repr, unknown[:10]))}"
-    if any(stored.is_refuted and stored.is_certain for stored in sets):
-        return "a dataset has targets beyond its class names; update the names, or set targets_match_classes = False"
-    if not all(stored.is_certain for stored in sets):
-        return (
-            "a dataset's class names have other numbers than the run's, but the task's code may change its targets; "
-            "set the dataset's targets_match_classes to True if they follow its names, and to False otherwise"
-        )
-    if sets and None in classes.sets:
-        return "one set needs other numbers, and the other has no names; give it classes and targets_match_classes"
-    return "the numbers differ from the run's, and foedus cannot change the targets of this task's batches"
+        return bool(declared.is_explicit or declared.renumber_targets or classes.keeps_guesses)
+    return all(stored and stored.is_certain and (classes.keeps_guesses or not stored.doubt) for stored in classes.sets)

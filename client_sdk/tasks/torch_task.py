@@ -32,7 +32,7 @@ from ..algorithm.runner import with_proximal_term
 from ..algorithm.shared_noise import build_clipped_sum
 from ..class_numbering import DeclaredNames, TaskClasses, choose_labels
 from ..cluster_settings import Precision
-from ..data_rules import EqualRows
+from ..data_rules import EqualRows, get_data_rules
 from ..devices.choice import UNSET, parse_device
 from ..dpsgd.build import build_dp_sgd
 from ..dpsgd.calibration import calibrate_dp_sgd, require_charged
@@ -91,15 +91,8 @@ from ..training.workers import WorkerOptions
 from .continual.torch_set import TorchSet
 from .pooled_metrics import PooledMetrics
 from .recipe import Recipe, apply_schedule, apply_settings, require_separate_records
-from .torch_classes import (
-    can_renumber,
-    describe_outputs,
-    find_table,
-    read_sets,
-    refute_names,
-    renumber,
-    validate_labels,
-)
+from .target_probe import TargetProbe
+from .torch_classes import describe_outputs, find_table, read_sets, renumber, validate_labels
 from .torch_evaluation import Evaluator
 from .torch_rehearsal import rehearse_evaluation, take_step
 from .torch_split import fingerprint_people, hash_sample, list_records
@@ -185,10 +178,12 @@ class TorchTask:
         encoder_cache_bytes: Memory in which DP-SGD on a CPU keeps the outputs of frozen encoders; 0 disables the cache.
         recipe: The settings and the schedule of ported code, which ``from_trainer`` and ``from_lightning`` fill in.
         labels: The class names of all sites, in the order of the model's outputs. By default they come from the model's
-            ``id2label`` or from the dataset. A site gives its targets the run's numbers; ``labels=()`` turns that off.
-            See docs/guides/class-names.md.
+            ``id2label`` or from the dataset. A site compares them with the run's; ``labels=()`` turns that off.
         equal_rows: Whether equal examples are "copies" of one record, which differential privacy then counts once, or
             different "patients". A site with a budget asks if it finds equal measurements. Unused with ``person``.
+        renumber_targets: What a site does if its class names have other numbers than the run's. True gives the targets
+            the run's numbers. False keeps them, because the task's code aligns them. By default, the site renumbers
+            only if it can prove that this is right, and otherwise objects. See docs/guides/class-names.md.
     """
 
     name: str
@@ -216,6 +211,7 @@ class TorchTask:
     recipe: Recipe | None = None
     labels: Sequence[Any] | None = None
     equal_rows: EqualRows | None = None
+    renumber_targets: bool | None = None
 
     def __post_init__(self) -> None:
         problems = {
@@ -232,6 +228,9 @@ class TorchTask:
             ),
             f"person = a {type(self.person).__name__}, expected a column's name, a position or a function": not (
                 self.person is None or callable(self.person) or type(self.person) in (str, int)
+            ),
+            f"renumber_targets = {self.renumber_targets!r}, expected True or False": (
+                not isinstance(self.renumber_targets, bool | None)
             ),
             "a train_function, which would ignore its optimizer and micro_batch_size: remove one or the other": bool(
                 self.train_function and (self.optimizer or self.micro_batch_size)
@@ -256,13 +255,13 @@ class TorchTask:
     def _find_table(self, data: Data) -> tuple[int, ...]:
         if self.labels == () or not (self.labels or get_run_labels()):
             return ()
-        return find_table(data, self.declare_classes)
+        return find_table(data, self.declare_classes, self._target_probe)
 
     def declare_classes(self) -> DeclaredNames:
         """Return the task's ``labels``, or else what its module says about its classes."""
         if self.labels is not None:
-            return DeclaredNames(tuple(self.labels), is_explicit=True, num_classes=len(self.labels))
-        declared = self._structure[1]
+            return DeclaredNames(tuple(self.labels), True, len(self.labels), self.renumber_targets)
+        declared = replace(self._structure[1], renumber_targets=self.renumber_targets)
         if declared.names or not isinstance(self.metrics, PooledMetrics) or callable(self.metrics.num_classes):
             return declared
         return replace(declared, num_classes=self.metrics.layout.num_classes)  # the last layer may not be the head
@@ -274,18 +273,17 @@ class TorchTask:
         self.layout()  # first, because the model function may draw a split and cache it
         declared = self.declare_classes()
         sets = read_sets(declared, self.train_data, self.test_data)
-        classes = TaskClasses(declared, tuple(names for _, names in sets) or (None,))
-        if not probe or not sets:
-            return replace(classes, can_renumber=probe and self.train_function is None)
+        can_renumber = probe and self.train_function is None
+        stored = tuple(names for _, names in sets) or (None,)
+        classes = TaskClasses(declared, stored, can_renumber, get_data_rules().keeps_guesses)
+        return self._target_probe.examine(classes, sets) if probe and sets else classes
 
-        def open_set(data: Data) -> Batches:
-            return self._open_batches(data, 1, torch.device("cpu"), BUILD_SEED)
+    @cached_property
+    def _target_probe(self) -> TargetProbe:
+        return TargetProbe(self._open_set, self.fresh, self.loss)
 
-        num_classes = len(get_run_labels() or self.labels or ())
-        classes = replace(classes, sets=refute_names(sets, open_set, num_classes or declared.num_classes))
-        if not num_classes or self.train_function is not None:
-            return classes
-        return replace(classes, can_renumber=all(can_renumber(open_set(data), num_classes) for data, _ in sets))
+    def _open_set(self, data: Data) -> Batches:
+        return self._open_batches(data, 1, torch.device("cpu"), BUILD_SEED)
 
     def _open_batches(self, data: Data, batch_size: int, device: torch.device, seed: int) -> Batches:
         workers = WorkerOptions(self.num_workers, pin_memory=True, seed=seed)
@@ -336,7 +334,7 @@ class TorchTask:
         return self._list_records(self.test_data() if held_out else self.train_data())
 
     def _list_records(self, data: Data | None) -> Examples | None:
-        return None if data is None else list_records(self.batches(data, 1, torch.device("cpu")))
+        return None if data is None else list_records(self._open_set(data))
 
     def training_batches(self, job: TrainingJob, device: torch.device, *, private: bool) -> Batches:
         """Return the training set's batches; with ``private``, raise ConfigError if DP-SGD cannot sample from it."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 import inspect
+import os
 from collections.abc import Mapping, MutableMapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from numbers import Integral
 from pathlib import PurePath
@@ -17,16 +19,17 @@ from torch.utils.data import ConcatDataset, Dataset, Subset
 
 from ...core.class_names import Names, are_placeholders
 from ...errors import ConfigError
-from ..class_numbering import COLUMN, LIST, STATED, StoredNames
+from ..class_numbering import COLUMN, ENCODED, LIST, STATED, StoredNames
+from ..data_rules import get_data_rules
 from .loading import Collate
 
 TARGET_KEYS = ("labels", "label", "targets", "target", "y")
 MAX_DEPTH = 16  # of nested datasets
 MAX_CLASSES = 1 << 20
 
-# The datasets of these packages return the numbers that their names imply.
 _LIBRARIES = ("torchvision.", "datasets.", "foedus.client_sdk.")
 _ACCESSORS = ("__getitem__", "__getitems__", "__iter__")
+_COLUMN_DOUBT = "a ClassLabel keeps its names even if Dataset.map or a transform changes the numbers"
 
 
 def find_stored_names(dataset: Any, outer: tuple[int, ...] = ()) -> StoredNames | None:
@@ -36,8 +39,10 @@ def find_stored_names(dataset: Any, outer: tuple[int, ...] = ()) -> StoredNames 
     """
     if dataset is None or id(dataset) in outer or len(outer) > MAX_DEPTH:
         return None
-    stated = inspect.getattr_static(dataset, "targets_match_classes", None)  # not that of a dataset that it wraps
-    if stated is False or _has_own_numbers(dataset):
+    stated = get_statement(dataset)
+    if stated is False:
+        return None
+    if (stated or get_data_rules().keeps_guesses) and _has_own_numbers(dataset):
         return None
     stored = _read_own_names(dataset) or _read_inner_names(dataset, (*outer, id(dataset)))
     if stored and stored.is_consistent and stated is True:
@@ -45,7 +50,14 @@ def find_stored_names(dataset: Any, outer: tuple[int, ...] = ()) -> StoredNames 
     return stored
 
 
+def get_statement(dataset: Any) -> Any:
+    """Return a dataset's own ``targets_match_classes``, and never that of a dataset that it wraps."""
+    return inspect.getattr_static(dataset, "targets_match_classes", None)
+
+
 def _read_own_names(dataset: Any) -> StoredNames | None:
+    if _is_from(dataset, "foedus.") and (names := getattr(dataset, "converted_classes", None)):
+        return StoredNames(tuple(names), is_certain=False, source=ENCODED, doubt=_COLUMN_DOUBT)
     stored = StoredNames(_read_attributes(dataset))
     if not stored.names:
         stored = StoredNames(_read_features(dataset), source=COLUMN)
@@ -53,14 +65,28 @@ def _read_own_names(dataset: Any) -> StoredNames | None:
         stored = replace(stored, source=LIST)
     if are_placeholders(stored.names):
         return None
-    return replace(stored, is_certain=_is_from_library(dataset) and getattr(dataset, "target_transform", None) is None)
+    if not _is_from(dataset, *_LIBRARIES):
+        return replace(stored, is_certain=False, doubt=_doubt_class(dataset))
+    if getattr(dataset, "target_transform", None) is not None:
+        return replace(stored, is_certain=False, doubt="the dataset has a target_transform")
+    if not _is_from(dataset, "torchvision."):
+        return replace(stored, doubt=_COLUMN_DOUBT)
+    if not _is_from(dataset, "torchvision.datasets.folder", "torchvision.datasets.vision"):
+        return replace(stored, doubt="the dataset's targets may have been edited")
+    if not _follows_folders(dataset):
+        return replace(stored, is_certain=not _has_own_numbers(dataset), doubt="the samples differ from their folders")
+    return stored
 
 
-def _is_from_library(dataset: Any) -> bool:
-    """Return whether a known library's code produces the dataset's examples, and none of the user's."""
+def _doubt_class(dataset: Any) -> str:
+    return f"the dataset class {type(dataset).__name__} may change the targets"
+
+
+def _is_from(dataset: Any, *packages: str) -> bool:
+    """Return whether the code of these packages produces the dataset's examples, and none of the user's."""
     modules = [kind.__module__ for kind in type(dataset).__mro__ if not vars(kind).keys().isdisjoint(_ACCESSORS)]
     modules = [module for module in modules if not module.startswith("torch.")]
-    return bool(modules) and all(module.startswith(_LIBRARIES) for module in modules)
+    return bool(modules) and all(module.startswith(packages) for module in modules)
 
 
 def _read_inner_names(dataset: Any, outer: tuple[int, ...]) -> StoredNames | None:
@@ -70,16 +96,20 @@ def _read_inner_names(dataset: Any, outer: tuple[int, ...]) -> StoredNames | Non
     keeps_targets = getattr(type(dataset), "__getitem__", None) in (Subset.__getitem__, ConcatDataset.__getitem__)
     keeps_targets = keeps_targets or getattr(dataset, "keeps_targets", False)
     first = min(found, key=lambda stored: (stored.is_consistent, stored.is_certain, -len(stored.names)))
+    first = replace(first, doubt=max(stored.doubt for stored in found))
     if len({stored.names for stored in found}) > 1:
+        first = replace(first, is_certain=False, doubt="the parts of the dataset have different class names")
         has_other_classes = len({frozenset(stored.names) for stored in found}) > 1
         if keeps_targets and (has_other_classes or all(stored.has_order for stored in found)):
-            return replace(first, is_certain=False, is_consistent=False)
-        return replace(first, is_certain=False, is_refuted=True)
-    if isinstance(dataset, ConcatDataset) and len(found) < len(dataset.datasets):  # a part has no names
-        return replace(first, is_certain=False)
-    if keeps_targets:
-        return first
-    return replace(first, is_certain=False)
+            return replace(first, is_consistent=False)
+        return replace(first, is_refuted=True)
+    if isinstance(dataset, ConcatDataset) and len(found) < len(dataset.datasets):
+        return replace(first, is_certain=False, doubt="a part of the ConcatDataset has no class names")
+    if not keeps_targets:
+        return replace(first, is_certain=False, doubt=_doubt_class(dataset))
+    if getattr(type(dataset), "__getitems__", None) not in (None, Subset.__getitems__):
+        return replace(first, doubt=_doubt_class(dataset))
+    return first
 
 
 def _list_inner(dataset: Any) -> list[Any]:
@@ -87,7 +117,7 @@ def _list_inner(dataset: Any) -> list[Any]:
     if isinstance(dataset, ConcatDataset):
         return list(dataset.datasets)
     inner = [getattr(dataset, name, None) for name in ("dataset", "subset", "own")]
-    if _is_from_library(dataset):
+    if _is_from(dataset, *_LIBRARIES):
         return inner
     for value in getattr(dataset, "__dict__", {}).values():
         has_names = any(hasattr(value, name) for name in ("class_to_idx", "classes", "features"))
@@ -98,7 +128,8 @@ def _list_inner(dataset: Any) -> list[Any]:
 
 def _has_own_numbers(dataset: Any) -> bool:
     """Return whether the user has renumbered the samples of a dataset like ``ImageFolder``, and left its names."""
-    samples, numbers = getattr(dataset, "samples", None), getattr(dataset, "class_to_idx", None)
+    samples = getattr(dataset, "samples", None)
+    numbers = getattr(dataset, "class_to_idx", None)
     if not isinstance(samples, list) or not isinstance(numbers, Mapping):
         return False
     pairs = (sample for sample in samples if isinstance(sample, tuple) and len(sample) == 2)
@@ -109,6 +140,27 @@ def _has_own_numbers(dataset: Any) -> bool:
             if folders and target not in folders:
                 return True
     return False
+
+
+def _follows_folders(dataset: Any) -> bool:
+    """Return whether every sample of a ``DatasetFolder`` lies in the folder of its target's class."""
+    with suppress(AttributeError, LookupError, TypeError, ValueError):
+        root = getattr(dataset, "root", "")
+        folders = {number: os.path.join(root, name, "") for name, number in dataset.class_to_idx.items()}  # noqa: PTH118
+        return all(str(path).startswith(folders[target]) for path, target in getattr(dataset, "samples", ()))
+    return False
+
+
+def list_targets(dataset: Any) -> Any:
+    """Return the stored target of each record as an array, without loading an example. It raises if there are none."""
+    if isinstance(dataset, Subset):
+        return list_targets(dataset.dataset)[list(dataset.indices)]
+    if isinstance(dataset, ConcatDataset):
+        return np.concatenate([list_targets(part) for part in dataset.datasets])
+    if _read_features(dataset):
+        key = next(key for key in TARGET_KEYS if key in dataset.features)
+        return dataset.with_format("numpy", columns=[key])[:][key]
+    return np.asarray([target for _, target in getattr(dataset, "samples", ())] or dataset.targets)
 
 
 def _read_attributes(dataset: Any) -> Names:

@@ -22,8 +22,8 @@ def check_numbering(numberings: Mapping[str, str], *, has_names: bool) -> Iterat
             yield Notice(
                 "labels_unverified",
                 f"The class labels at {_list(sites)} cannot be compared with the model's, so their numbers are used as "
-                f"they are. If they mean other classes, the model and its metrics are wrong. {_FIX} Set "
-                "targets_match_classes on a dataset class of your own. Upgrade any site of release 0.3.0 or earlier.",
+                f"they are. If they mean other classes, the model and its metrics are wrong. {_FIX} "
+                "Upgrade any site of release 0.3.0 or earlier.",
             )
     elif len(numberings) > 1 and any(numberings.values()):
         text = "The initial model has no class labels, so the sites' numbering of their classes cannot be compared."

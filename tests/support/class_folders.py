@@ -28,13 +28,44 @@ class Folders(torch.utils.data.Dataset):
         return self.rows[index]
 
 
+class VisionDataset(torch.utils.data.Dataset):
+    __module__ = "torchvision.datasets.vision"
+
+    def __getitem__(self, index):
+        raise NotImplementedError
+
+
+class ImageFolder(VisionDataset):
+    """A stand-in for torchvision's class, without a declaration. Its files are the rows of ``Folders``."""
+
+    __module__ = "torchvision.datasets.folder"
+
+    def __init__(self, classes, target_transform=None):
+        source = Folders(classes)
+        self.root = "scans"
+        self.classes = source.classes
+        self.class_to_idx = source.class_to_idx
+        self.target_transform = target_transform
+        self.targets = [target for _, target in source.rows]
+        self.samples = [(f"scans/{classes[target]}/{index}", target) for index, target in enumerate(self.targets)]
+        self.files = {path: inputs for (path, _), (inputs, _) in zip(self.samples, source.rows, strict=True)}
+
+    def __len__(self):
+        return len(self.samples)
+
+    def __getitem__(self, index):
+        path, target = self.samples[index]
+        return self.files[path], self.target_transform(target) if self.target_transform else target
+
+
 def build_task(data, **options):
     fields = {
         "model": lambda: torch.nn.Linear(3, 3),
+        "loss": ClassificationLoss(),
         "test_data": data,
         "metrics": foedus.PooledMetrics("multiclass", 3),
     }
-    return foedus.TorchTask(name="toy", loss=ClassificationLoss(), train_data=data, **fields | options)
+    return foedus.TorchTask(name="toy", train_data=data, **fields | options)
 
 
 def task_for(classes, seed=0):

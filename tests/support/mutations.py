@@ -1154,20 +1154,29 @@ MUTATIONS = {
     "site-with-fewer-classes-accepted": Mutation(
         "objections.is_outranked", "test_without_names_a_site_objects_only_if_another_has_more_classes"
     ),
-    "wrapped-dataset-renumbered": Mutation(
-        "class_numbering._compare_stored", "test_a_site_matches_only_what_is_unambiguous", "stored.is_certain:", "True:"
+    "open-question-ignored": Mutation(
+        "class_numbering.compare_classes",
+        "test_an_open_question_is_an_objection_and_counts_against_the_limit",
+        "not classes.keeps_guesses",
+        "False",
     ),
-    "own-dataset-class-trusted": Mutation(
-        "class_numbers._read_own_names",
-        "test_a_program_that_numbers_its_classes_itself_trains_as_without_names",
-        "_is_from_library(dataset)",
+    "lookup-in-the-loss-renumbered": Mutation(
+        "target_probe.TargetProbe._trace",
+        "test_aligned_folders_are_not_renumbered_again",
+        "outputs == list(range(len(labels)))",
         "True",
+    ),
+    "edited-samples-renumbered": Mutation(
+        "class_numbers._read_own_names",
+        "test_aligned_folders_are_not_renumbered_again",
+        "not _follows_folders(dataset)",
+        "False",
     ),
     "mapped-column-renumbered": Mutation(
-        "class_numbering.check_against_model",
-        "test_a_column_that_was_mapped_to_the_models_numbers_keeps_them",
-        "stored.source == STATED",
-        "True",
+        "class_numbers._read_own_names",
+        "test_aligned_columns_are_not_renumbered_again",
+        "replace(stored, doubt=_COLUMN_DOUBT)",
+        "stored",
     ),
     "one-set-renumbered": Mutation(
         "class_numbering.compare_classes",

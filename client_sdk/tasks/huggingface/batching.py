@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
+from ....core.class_names import locate_names
 from ....errors import ConfigError
 from ...people.columns import Person, read_id, read_ids
 from .encoding import TARGET_COLUMNS, Encoder, Example
@@ -46,6 +47,8 @@ def encode_dataset(data: Any, encoder: Encoder, person: Person | None = None) ->
 def _find_stored_names(rows: Any, encoder: Encoder) -> Sequence[str] | None:
     """Return the names of a ``datasets.ClassLabel`` column, whose numbering can differ from site to site."""
     names, source = _read_class_label(rows, encoder), encoder.source
+    if names and encoder.keeps_numbers and OBJECTIVES[source.objective].has_classes:
+        return [str(name) for name in source.class_names]
     if not names or not OBJECTIVES[source.objective].has_classes or source.labels:
         return names or None
     own = {str(name).casefold(): str(name) for name in source.class_names}
@@ -79,6 +82,13 @@ class _Encoded:
         if self.encode.stored_names is not None:
             return None
         return _read_class_label(self.rows, self.encode)
+
+    @property
+    def converted_classes(self) -> Sequence[str] | None:
+        """The names of a ``ClassLabel`` column whose numbers the encoder changes."""
+        names = self.encode.stored_names or ()
+        positions = locate_names(names, [str(name) for name in self.encode.source.class_names]) if names else []
+        return names if any(position not in (None, number) for number, position in enumerate(positions)) else None
 
 
 class _EncodedRows(_Encoded):

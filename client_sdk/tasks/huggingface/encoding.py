@@ -36,6 +36,7 @@ class Encoder:
     target: str | None
     max_length: int | None
     stored_names: Sequence[str] | None = None  # the dataset's own names for its integer labels
+    keeps_numbers: bool = False  # the integers are the model's, whatever names a ClassLabel column has
 
     def __call__(self, row: Row) -> Example:
         if not isinstance(row, Mapping):

@@ -75,7 +75,8 @@ def huggingface_task(
             "causal-lm" it is optional: if given, ``text`` is a prompt and only the target counts in the loss.
         labels: All class names, in the order of the model's outputs. Defaults to the model's ``id2label``. A row gives
             its label by name or, unless the names are numbers, by index. A ``ClassLabel`` column is matched by its
-            names. Without ``labels``, it is matched by index if its names differ but it has as many classes.
+            names, which needs ``renumber_targets=True`` if that changes its numbers. Without ``labels``, it is matched
+            by index if its names differ but it has as many classes.
         max_length: Number of tokens to which texts are truncated. Defaults to the model's limit. A completion keeps up
             to half of them if its prompt is long.
         head_only: Freeze the pretrained base, and train the head and any layer that the checkpoint lacks.
@@ -108,7 +109,8 @@ def huggingface_task(
     source = ModelSource(
         model, objective, labels, peft_config, frozen_a, tokenizer, dict(model_options or {}), head_only
     )
-    encoder, defaults = Encoder(source, columns, target, max_length), OBJECTIVES[objective]
+    encoder = Encoder(source, columns, target, max_length, keeps_numbers=options.get("renumber_targets") is False)
+    defaults = OBJECTIVES[objective]
     evaluation_loss = None
     if loss is None and isinstance(defaults.loss, TokenClassificationLoss):
         # The held-out loss stays a mean over examples, so that it does not depend on the batches.

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from class_folders import NAMES, task_for
+from class_folders import NAMES, ImageFolder, build_task, task_for
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.isolation.call import NO_CONTROL
 from foedus.client_sdk.loading import InstalledTask
@@ -54,6 +54,18 @@ def test_a_corrected_list_is_answered_and_so_is_any_that_includes_it(tmp_path):
     for run, labels in enumerate([NAMES, NAMES[::-1], ["Cyst", *map(str.upper, NAMES)]]):
         assert review(tmp_path, "benign", labels, str(run)) == ("matched", [])
         assert LabelStore(SiteHome(tmp_path)).read(str(run)) == tuple(labels)
+
+
+def test_an_open_question_is_an_objection_and_counts_against_the_limit(tmp_path):
+    def ask(run, labels, **options):
+        task = build_task(lambda: ImageFolder(NAMES), loss=lambda model, batch: model(batch[0]).sum(), **options)
+        request = SimpleNamespace(plan=PLAN, run=run, rounds_trained=0)
+        return rules(review_classes(SiteHome(tmp_path), InstalledTask(task, "", labels), request, "", NO_CONTROL))
+
+    assert ask("r1", NAMES) == []
+    assert ask("r2", NAMES[::-1]) == ["labels/conflict"]
+    assert ask("r3", NAMES[1:] + NAMES[:1]) == ["labels/too-many-lists"]
+    assert ask("r2", NAMES[::-1], renumber_targets=True) == []
 
 
 def test_the_names_of_a_run_cannot_change(tmp_path):

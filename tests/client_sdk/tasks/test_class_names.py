@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from foedus.cli import root
 from foedus.client_sdk.class_numbering import compare_classes
 from foedus.client_sdk.task import TrainingJob
-from foedus.client_sdk.training.class_numbers import find_stored_names, renumber_batch
+from foedus.client_sdk.training.class_numbers import renumber_batch
 from foedus.core.class_names import use_labels
 from foedus.errors import ConfigError
 from foedus.models.modelfile import ModelFile
@@ -140,14 +140,6 @@ def test_a_job_fails_without_naming_a_class_if_the_data_no_longer_matches():
     with pytest.raises(ConfigError, match="cannot be matched") as caught:
         task.train(task.initial(0).with_labels(["atypical", "benign", "cyst"]), JOB)
     assert "malignant" not in str(caught.value)
-
-
-def test_the_names_of_a_dataset_that_the_user_has_renumbered_are_ignored():
-    folders = {"class_to_idx": {"a": 0, "c": 1}, "classes": ["a", "c"]}
-    assert find_stored_names(SimpleNamespace(**folders, samples=[("x/c/1.png", 1)])).names == ("a", "c")
-    assert find_stored_names(SimpleNamespace(**folders, samples=[("x/c/1.png", 2)])) is None
-    rare = [("x/a/1.png", 0)] * 1001 + [("x/c/1.png", 2)]
-    assert find_stored_names(SimpleNamespace(**folders, samples=rare)) is None
 
 
 def test_tokens_and_label_columns_are_renumbered():

@@ -7,26 +7,13 @@ import foedus
 import numpy as np
 import pytest
 import torch
-from class_folders import NAMES, Folders, build_task
+from class_folders import NAMES, Folders, ImageFolder, build_task
 from foedus.client_sdk.class_numbering import compare_classes
+from foedus.client_sdk.data_rules import DataRules, use_data_rules
 from foedus.core.class_names import use_labels
 from torch.utils.data import ConcatDataset
 
 LACKING = NAMES[1:]
-
-
-class ImageFolder(torch.utils.data.Dataset):
-    __module__ = "torchvision.datasets.folder"
-
-    def __init__(self, classes, target_transform=None):
-        self.classes, self.rows, self.target_transform = list(classes), Folders(classes).rows, target_transform
-        self.class_to_idx = {name: number for number, name in enumerate(classes)}
-
-    def __len__(self):
-        return len(self.rows)
-
-    def __getitem__(self, index):
-        return self.rows[index]
 
 
 class Corrected(ImageFolder):
@@ -56,8 +43,8 @@ class Augmented:
         return self.base[index]
 
 
-def compare(task, labels):
-    with use_labels(labels):
+def compare(task, labels, keeps_guesses=False):
+    with use_labels(labels), use_data_rules(DataRules(keeps_guesses=keeps_guesses)):
         return compare_classes(labels, task.describe_classes(probe=True)).status
 
 
@@ -79,6 +66,7 @@ def read_targets(task, labels, key=1):
 def test_a_program_that_numbers_its_classes_itself_trains_as_without_names(kind, classes, labels):
     def train(labels):
         tasks = {f"s{i}": build_task(lambda own=own: kind(own), labels=labels) for i, own in enumerate(classes)}
+        tasks = {site: replace(task, renumber_targets=False) for site, task in tasks.items()}
         return foedus.simulate(tasks, rounds=1, training={"epochs": 1, "learning_rate": 0.5}).model
 
     model = train(labels)
@@ -94,7 +82,7 @@ def test_a_program_that_numbers_its_classes_itself_trains_as_without_names(kind,
         (ImageFolder(NAMES, torch.tensor), None, "matched"),
         (Augmented(ImageFolder(LACKING)), None, "conflict"),
         (Augmented(ImageFolder(NAMES[::-1])), ImageFolder(NAMES[::-1]), "conflict"),
-        (ImageFolder(LACKING).rows, ImageFolder(LACKING), "conflict"),
+        (Folders(LACKING).rows, ImageFolder(LACKING), "conflict"),
         (Table(NAMES[::-1]), ImageFolder(LACKING), "conflict"),
         (Table(NAMES[::-1]), Table(NAMES), "unknown"),
         (Augmented(Folders(LACKING).rows, classes=LACKING), None, "conflict"),
@@ -106,7 +94,9 @@ def test_a_program_that_numbers_its_classes_itself_trains_as_without_names(kind,
     ],
 )
 def test_a_site_objects_to_evidence_of_other_numbers(train, test, expected):
-    assert compare(build_task(lambda: train, test_data=lambda: test, labels=NAMES), NAMES) == expected
+    task = build_task(lambda: train, test_data=lambda: test, labels=NAMES)
+    assert compare(task, NAMES, keeps_guesses=True) == expected
+    assert compare(task, NAMES) == ("matched" if expected == "matched" else "conflict")
 
 
 def test_a_wrapper_is_renumbered_once_the_user_vouches_for_it():
@@ -137,9 +127,11 @@ def test_a_column_that_was_mapped_to_the_models_numbers_keeps_them(own):
     module = torch.nn.Linear(3, 3)
     module.config = SimpleNamespace(id2label=dict(enumerate(NAMES)))
     task = build_task(lambda: rows, model=lambda: module)
-    assert compare(task, NAMES) == "unknown"
+    assert compare(task, NAMES) == "conflict"
+    assert compare(task, NAMES, keeps_guesses=True) == "unknown"
     assert compare(replace(task, labels=NAMES), NAMES) == "conflict"
-    assert read_targets(task, NAMES, "label") == [NAMES.index(name) for name in own]
+    with use_data_rules(DataRules(keeps_guesses=True)):
+        assert read_targets(task, NAMES, "label") == [NAMES.index(name) for name in own]
 
 
 def test_a_simulation_warns_about_class_weights_if_it_reorders_a_full_list():

@@ -379,11 +379,27 @@ def test_class_label_column_is_never_renumbered_silently(classify, folders, tmp_
         encode("a", "c")
 
 
+@pytest.mark.parametrize(("is_mapped", "answer"), [(True, False), (False, True)])
+def test_a_class_label_column_in_another_order_needs_an_answer(classify, is_mapped, answer):
+    rows = datasets.Dataset.from_dict({"text": [WORDS[0]] * 2, "label": ["y", "x"]}).class_encode_column("label")
+    if is_mapped:
+        rows = rows.map(lambda row: {"label": 1 - row["label"]})
+
+    def read_targets(**options):
+        task = classify(labels=["y", "x"], train_data=rows, **options)
+        (batch,) = task.batches(task.train_data(), 2, torch.device("cpu"))
+        return batch["labels"].tolist()
+
+    with pytest.raises(ConfigError, match="ClassLabel"):
+        read_targets()
+    assert read_targets(renumber_targets=answer) == [0, 1]
+
+
 def test_a_class_label_column_names_the_model_and_its_export(classify, tmp_path):
     def build(*names):
         features = datasets.Features({"text": datasets.Value("string"), "label": datasets.ClassLabel(names=names)})
         rows = datasets.Dataset.from_dict({"text": [WORDS[0]] * 2, "label": ["x", "y"]}, features)
-        return classify(labels=None, train_data=rows, model_options={"num_labels": 2})
+        return classify(labels=None, train_data=rows, model_options={"num_labels": 2}, renumber_targets=True)
 
     initial, site = build("x", "y").initial(0), build("y", "x")
     with use_labels(initial.layout.labels):
