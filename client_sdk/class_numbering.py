@@ -132,10 +132,8 @@ def choose_labels(classes: TaskClasses | None) -> Names:
 
 def apply_declarations(stored: StoredNames | None, declared: DeclaredNames) -> StoredNames | None:
     """Return a dataset's names as far as they apply under the task's ``renumber_targets`` and declared names."""
-    if stored is None:
-        return None
-    if stored.source == ENCODED:
-        return replace(stored, doubt="") if declared.renumber_targets else stored
+    if stored is None or stored.source == ENCODED:
+        return stored
     if declared.renumber_targets is False:
         return None
     if declared.renumber_targets:
@@ -192,10 +190,8 @@ def compare_set(labels: Names, declared: DeclaredNames, stored: StoredNames | No
         if result.status == MATCHED:  # only with the task's own list
             return replace(result, status=FULL)
         return result
-    if stored is None:
+    if stored is None or stored.source == ENCODED:
         return _compare_declared(labels, declared)
-    if stored.source == ENCODED:
-        return replace(_compare_declared(labels, declared), doubt=stored.doubt)
     result = _compare_stored(labels, declared, stored)
     if not stored.is_refuted:
         return result

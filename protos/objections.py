@@ -13,6 +13,7 @@ from .v1 import common_pb2
 _RANKED_NUMBERINGS = ("partial", "full", "matched")
 NUMBERINGS = ("", "unknown", *_RANKED_NUMBERINGS)
 AWAITS_APPROVAL = "study/approval"  # the rule of a review that another one follows once the study is approved
+LABELS_CONFLICT = "labels/conflict"  # the rule of a site whose class numbers are wrong or in question
 NEW_COHORT = "study/sites"  # the rule of an exact query whose set of sites needs the site's consent
 
 _REMEDIES: dict[str, Remedy] = {remedy: remedy for remedy in get_args(Remedy)}

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from ..client_sdk.class_numbering import CONFLICT, TaskClasses, choose_labels, compare_classes, read_classes
-from ..client_sdk.review.class_notes import explain_objection
 from ..client_sdk.task import Task
+from ..client_sdk.tasks.class_notes import explain_objection
 from ..core.class_names import Names, use_labels
 from ..core.counts.labels import name_classes
 from ..core.notice import Notice

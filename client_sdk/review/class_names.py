@@ -10,7 +10,7 @@ from ...core.logs import log_event
 from ...errors import Objection
 from ...plan import LocalTraining
 from ...planning.notices.class_names import RENUMBERED
-from ...protos.objections import is_outranked
+from ...protos.objections import LABELS_CONFLICT, is_outranked
 from ..class_numbering import CONFLICT, MATCHED, UNKNOWN, TaskClasses, compare_classes
 from ..home import SiteHome
 from ..isolation.call import Control, Interrupted
@@ -19,7 +19,7 @@ from ..isolation.site_tasks import SiteTask, call_task, get_name
 from ..isolation.task_spec import ReadClasses
 from ..storage.run_labels import LabelStore
 from ..studies.review import RunRequest
-from .class_notes import explain_objection
+from ..tasks.class_notes import explain_objection
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ _FIX = (
 )
 # One text for every cause, because the cause depends on the data.
 _CONFLICT = Objection(
-    "labels/conflict",
+    LABELS_CONFLICT,
     "the site cannot match its class labels with the run's; its log says why",
     fix=_FIX,
     code="ConfigError",

@@ -57,7 +57,7 @@ def get_statement(dataset: Any) -> Any:
 
 def _read_own_names(dataset: Any) -> StoredNames | None:
     if _is_from(dataset, "foedus.") and (names := getattr(dataset, "converted_classes", None)):
-        return StoredNames(tuple(names), is_certain=False, source=ENCODED, doubt=_COLUMN_DOUBT)
+        return StoredNames(tuple(names), is_certain=False, source=ENCODED)
     stored = StoredNames(_read_attributes(dataset))
     if not stored.names:
         stored = StoredNames(_read_features(dataset), source=COLUMN)

@@ -11,7 +11,7 @@ from ...errors import Objection
 from ...plan import Cohort, Plan
 from ...planning.sampling import count_sites_to_answer
 from ...protos.messages import StudyReview
-from ...protos.objections import list_lasting
+from ...protos.objections import LABELS_CONFLICT, list_lasting
 from ..monitoring.refusals import group_sites
 
 _REUSED = "policy/model-reused"
@@ -128,7 +128,10 @@ def _find_obstacle(
     accepted = {site: review for site, review in reviews.items() if site in willing}
     spends_budget = any(review.has_budget for review in accepted.values())
     # A budget is spent for good. A plan that states no size was not written for half of its sites.
-    if spends_budget and expects_all(plan.cohort) and plan.cohort.minimum == 1 and len(refusing) >= len(willing):
+    # Nor should it lose a site to a question about class numbers, which one line answers.
+    has_question = any(one.rule == LABELS_CONFLICT for site in refusing for one in reviews[site].objections)
+    states_no_size = expects_all(plan.cohort) and plan.cohort.minimum == 1
+    if spends_budget and states_no_size and (has_question or len(refusing) >= len(willing)):
         return (
             f"{len(refusing)} of {total} sites refused the run, which would spend the others' privacy budgets; to go "
             "on without them, remove them from the run"

@@ -75,7 +75,7 @@ def huggingface_task(
             "causal-lm" it is optional: if given, ``text`` is a prompt and only the target counts in the loss.
         labels: All class names, in the order of the model's outputs. Defaults to the model's ``id2label``. A row gives
             its label by name or, unless the names are numbers, by index. A ``ClassLabel`` column is matched by its
-            names, which needs ``renumber_targets=True`` if that changes its numbers. Without ``labels``, it is matched
+            names; pass ``renumber_targets=False`` if you have changed its numbers. Without ``labels``, it is matched
             by index if its names differ but it has as many classes.
         max_length: Number of tokens to which texts are truncated. Defaults to the model's limit. A completion keeps up
             to half of them if its prompt is long.

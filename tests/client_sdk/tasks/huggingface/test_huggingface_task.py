@@ -379,8 +379,8 @@ def test_class_label_column_is_never_renumbered_silently(classify, folders, tmp_
         encode("a", "c")
 
 
-@pytest.mark.parametrize(("is_mapped", "answer"), [(True, False), (False, True)])
-def test_a_class_label_column_in_another_order_needs_an_answer(classify, is_mapped, answer):
+@pytest.mark.parametrize(("is_mapped", "answer"), [(True, False), (False, True), (False, None)])
+def test_a_class_label_column_is_read_by_name_unless_it_is_aligned(classify, is_mapped, answer):
     rows = datasets.Dataset.from_dict({"text": [WORDS[0]] * 2, "label": ["y", "x"]}).class_encode_column("label")
     if is_mapped:
         rows = rows.map(lambda row: {"label": 1 - row["label"]})
@@ -390,8 +390,6 @@ def test_a_class_label_column_in_another_order_needs_an_answer(classify, is_mapp
         (batch,) = task.batches(task.train_data(), 2, torch.device("cpu"))
         return batch["labels"].tolist()
 
-    with pytest.raises(ConfigError, match="ClassLabel"):
-        read_targets()
     assert read_targets(renumber_targets=answer) == [0, 1]
 
 

@@ -33,9 +33,11 @@ def describe_numbering(labels: Names, classes: TaskClasses | None) -> DataNotes:
         if (numbering.table or is_converted) and not has_conflict:
             records = _describe_records(part, stored, numbering.table)
             facts.append(f"{records} get the run's class numbers: {_join(changes)}.")
+        if is_converted and declared.renumber_targets is None and part == "training":
+            facts.append(f"huggingface_task reads a ClassLabel column by its names; {_KEEP}.")
         if numbering.doubt:
             listed = f" ({_join(changes)})" if changes else ""
-            answer = ANSWER if classes.can_renumber or is_converted else f"align them yourself; {_KEEP}"
+            answer = ANSWER if classes.can_renumber else f"align them yourself; {_KEEP}"
             questions.setdefault(
                 numbering.doubt,
                 f"The class labels have other numbers in the run{listed}, but {numbering.doubt}. "
