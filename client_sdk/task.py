@@ -23,6 +23,7 @@ from ..models.site_state import NoSiteState, SiteState
 from ..plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
 from ..privacy.events import PoissonSampledGaussian
 from ..privacy.guarantee import Coverage
+from .mean_metrics import MetricFindings
 
 _unpadded = ContextVar("foedus_unpadded_evaluation", default=False)
 _evaluation: ContextVar[tuple[JobOrigin, SiteState]] = ContextVar("foedus_evaluation")
@@ -220,6 +221,7 @@ class EvaluationOutline:
         splits_metrics: True if foedus runs code for whole datasets on single examples. Otherwise the task's author has
             defined each metric per example, so it is a mean whatever its name.
         unit: The privacy unit, for a task whose ``privacy_unit`` reads records.
+        find_means: Returns which of the split metrics are means. Calling it may read the shapes of a record.
     """
 
     has_held_out: bool = True
@@ -229,9 +231,12 @@ class EvaluationOutline:
     obstacle: str = ""
     splits_metrics: bool = False
     unit: Coverage | None = None
+    find_means: Callable[[], MetricFindings] | None = None
 
     def is_non_mean(self, metric: str) -> bool:
-        """Return whether the average of a metric's per-example values is known to be wrong."""
+        """Return whether the average of a metric's per-example values may be wrong."""
+        if self.find_means is not None:
+            return not self.find_means().is_mean(metric)
         return self.splits_metrics and needs_whole_dataset(metric)
 
 

@@ -1,4 +1,4 @@
-"""Infer from a metric's name whether lower or higher values are better, and whether it is a mean over examples."""
+"""Infer from a metric's name whether lower or higher values are better."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _HIGHER = _compile(
     ndcg mrr hit_rate psnr ssim reward (?:log)?likelihood
     """
 )
-_PER_EXAMPLE = re.compile(r"per_example|token_f1|(?:precision|recall|ap)_at_(?:\d+|k)$")
+_PER_EXAMPLE = re.compile(r"token_f1|(?:precision|recall|ap)_at_(?:\d+|k)$")
 _NOT_MEANS = _compile(
     """
     n?rmse rmsle rmsd rmspe root_mean median medae wape wmape mase perplexity ppl wer cer eer ece fpr fnr fid
@@ -49,6 +49,26 @@ _AMBIGUOUS = _compile(
     savings? free skill std stdev stddev stderr sd var variance minus inv inverse no non neg negative
     """
 )
+_REGRESSION_ERROR = _compile("[nr]?mse n?rmse n?mae medae [sw]?mape")
+# These words leave the direction of a known name as it is.
+_QUALIFIERS = _compile(
+    """
+    val valid validation eval test train dev global pooled epoch mean avg average median macro micro weighted balanced
+    binary multiclass multilabel top at k score rate root rms squared absolute neg negative log per example character
+    token word pixel [mnsl]
+    """
+)
+
+
+def is_standard_name(metric: str) -> bool:
+    """Return whether the whole name implies its direction, and not just a part of it as in ``map_bias``."""
+    goal = infer_goal(metric)
+    name = _to_snake_case(metric)
+    if goal is None:
+        return False
+    if _LOWER.search(name) and _HIGHER.search(name) and not name.endswith("_loss"):
+        return False
+    return not re.search("[a-z]", _QUALIFIERS.sub("", _HIGHER.sub("", _LOWER.sub("", name))))
 
 
 @lru_cache(maxsize=256)
@@ -59,6 +79,8 @@ def infer_goal(metric: str) -> Literal["min", "max"] | None:
         return None
     lower = bool(_LOWER.search(name))
     higher = bool(_HIGHER.search(name)) and not name.endswith(("_loss", "_error"))  # "dice_loss" is a loss
+    if _REGRESSION_ERROR.search(name) and set(_HIGHER.findall(name)) <= {"map", "ap"}:
+        higher = False  # a regression has no average precision, so this is a quantity such as arterial pressure
     if lower == higher:
         return None
     if negated and not re.search("likelihood|log_loss|error|deviance|brier|mse|mae", name):
@@ -66,13 +88,17 @@ def infer_goal(metric: str) -> Literal["min", "max"] | None:
     return "min" if lower != bool(negated) else "max"
 
 
-def needs_whole_dataset(metric: str) -> bool:
-    """Return whether the name is that of a well-known metric that is not a mean over examples.
+def declares_mean(metric: str) -> bool:
+    """Return whether the name has "per_example", which declares a mean over examples."""
+    return "per_example" in _to_snake_case(metric)
 
-    A name with "per_example" declares a mean. So do those of the scores of one ranking or one answer.
-    """
+
+def needs_whole_dataset(metric: str) -> bool:
+    """Guess from the name that a metric is not a mean. This serves only hints, and tasks of release 0.4.0."""
     name = _to_snake_case(metric)
-    return not _PER_EXAMPLE.search(name) and bool(_NOT_MEANS.search(name))
+    if declares_mean(metric) or _PER_EXAMPLE.search(name):
+        return False
+    return bool(_NOT_MEANS.search(name))
 
 
 def _to_snake_case(metric: str) -> str:

@@ -52,7 +52,7 @@ _COUNTERS_PER_METRIC = 3  # example count, and the high and low word of the tota
 _COUNTS_SHARE = 0.75  # of the squared sensitivity; a ratio of counts is noisier than a mean
 
 OMISSION_REASONS = {
-    NOT_A_MEAN: "it is not a mean over examples, and the task has no counts for it",
+    NOT_A_MEAN: "it is not known to be a mean over examples, and the task has no counts for it",
     MOSTLY_CLIPPED: "most of its values lie outside its bounds",
     MISSING: f"over {_MAX_SKIPPED:.0%} of the examples have no value",
     TOO_FEW: "the site holds out too few examples for the noise",

@@ -25,7 +25,7 @@ with explain_imports():
     )
 
 from ..client_sdk.people.columns import remove_person
-from ..client_sdk.task import Measurement, evaluates_unpadded
+from ..client_sdk.task import EvaluationOutline, Measurement, evaluates_unpadded
 from ..client_sdk.tasks.torch_task import TorchTask
 from ..client_sdk.training.datasets import Data, distinct_examples, visits_all
 from ..client_sdk.training.loading import Batches, Examples
@@ -201,6 +201,11 @@ class _SiteTask(TorchTask):
     evaluator: _CachedEvaluator
     share: slice  # this site's part of the test set in private evaluation
     shares_test_set = True
+
+    def outline_evaluation(self) -> EvaluationOutline:
+        if self.metrics is not self.evaluator.task.metrics or self.mean_metrics is not None:
+            return TorchTask.outline_evaluation(self)
+        return self.evaluator.task.outline_evaluation()  # its metrics are tested once for all sites
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         data = self.test_data()

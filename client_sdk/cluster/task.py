@@ -6,7 +6,7 @@ import os
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -46,6 +46,7 @@ from ..task import (
     no_check,
     no_report,
 )
+from ..tasks.means.torch_means import find_means
 from ..tasks.recipe import apply_settings, require_separate_records
 from ..tasks.torch_task import TorchTask
 from ..training.datasets import Data
@@ -207,8 +208,8 @@ class ClusterTask:
         return self.task.describe_counts(model)
 
     def outline_evaluation(self) -> EvaluationOutline:
-        """Delegate to ``TorchTask.outline_evaluation``."""
-        return self.task.outline_evaluation()
+        """Delegate to ``TorchTask.outline_evaluation``. Metrics are tested on the CPU, as the ranks hold the GPUs."""
+        return replace(self.task.outline_evaluation(), find_means=partial(find_means, self.task, CPU))
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield the metrics of each example, in the order of ``evaluate_units``."""

@@ -161,6 +161,9 @@ class Assessor:
         held = ledger.find_reservation(request.federation, request.run)
         if held is not None and held.terms_sha256 == terms_sha256:
             return conclude(plan, objections, Cost(held.planned, held.objections, held.metrics, held.metrics_epsilon))
+        has_private_metrics = plan.evaluation.privacy is not None or budget.limits.forbids_exact_metrics
+        if has_private_metrics and plan.evaluation.every and not request.rounds_trained:
+            traits = self._probe_metrics(task, plan, traits, control)
         work = outline_work(policy, request, budget, traits)
         if budget.is_limited or not request.rounds_trained:
             work = self._read_work(task, request, work, budget, control)
@@ -233,6 +236,15 @@ class Assessor:
             log_event(log, "task_not_described", logging.WARNING, error, task=plan.task)
             return TaskTraits()
         return traits if affects_review else TaskTraits(unit=traits.unit)
+
+    def _probe_metrics(self, task: SiteTask, plan: Plan, traits: TaskTraits, control: Control) -> TaskTraits:
+        try:
+            return read_traits(task, plan, control, probe=True)
+        except Interrupted:
+            raise
+        except Exception as error:  # noqa: BLE001  (its message may quote data, so only the log has it)
+            log_event(log, "task_not_described", logging.WARNING, error, task=plan.task)
+            return traits
 
     def _check_consent(self, policy: Policy, run: str) -> list[Objection]:
         proposal, consent = self.budgets.studies.find_latest(run)

@@ -1,4 +1,4 @@
-"""Calls into task code for the review of a run. Only ``plan_training`` reads records."""
+"""Calls into task code for the review of a run. Only ``plan_training`` and a probe read records."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ class ChecksSplit(Call[bool]):
         return isinstance(task, SplitTask)
 
 
-def read_traits(task: SiteTask, plan: Plan, control: Control) -> TaskTraits:
-    """Return what the task says about itself under a plan."""
-    described = call_task(task, DescribeEvaluation(plan.training, plan.evaluation), control)
+def read_traits(task: SiteTask, plan: Plan, control: Control, *, probe: bool = False) -> TaskTraits:
+    """Return what the task says about itself under a plan. With ``probe``, also test its metrics."""
+    described = call_task(task, DescribeEvaluation(plan.training, plan.evaluation, probe), control)
     obstacle = described.obstacle
     if plan.evaluation.privacy is None:
         obstacle = find_default_obstacle(plan) or obstacle

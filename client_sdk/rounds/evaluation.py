@@ -33,6 +33,7 @@ from ...privacy.evaluation import (
     sensitivity,
 )
 from ...privacy.events import Gaussian
+from ..data_rules import DataNotes
 from ..held_out.overlap import SplitHistory, check_overlap
 from ..task import (
     EvaluationOutline,
@@ -122,10 +123,11 @@ def require_per_example(task: Task) -> PerExampleTask:
     return task
 
 
-def find_private_obstacle(task: Task, evaluation: Evaluation) -> str:
-    """Return why a task cannot evaluate privately, with the fix, or "". This reads no record.
+def find_private_obstacle(task: Task, evaluation: Evaluation, *, probe: bool = False) -> str:
+    """Return why a task cannot evaluate privately, with the fix, or "".
 
-    Without ``evaluation.privacy``, the question is whether the site's default private metrics can serve.
+    Without ``evaluation.privacy``, the question is whether the site's default private metrics can serve. Only
+    ``probe`` tests the task's own metrics, which reads the shapes of a record.
     """
     if not isinstance(task, PerExampleTask):
         return (
@@ -140,15 +142,28 @@ def find_private_obstacle(task: Task, evaluation: Evaluation) -> str:
     is_counted = outline.may_count and metric in COUNTED_NAMES
     if outline.counts is not None:
         is_counted = metric in outline.counts.metrics
-    if outline.is_non_mean(metric) and not is_counted:
-        return (
-            f"the plan's metric {metric!r} is not a mean over examples, so private evaluation needs counts for it, "
-            f"which task {task.name!r} lacks; give the task metrics=PooledMetrics(...) and choose one of its metrics, "
-            'such as "auc", or set evaluation.metric = "loss"'
-        )
-    if evaluation.privacy is None and outline.metrics is not None and metric not in outline.metrics:
+    if outline.metrics is not None and metric not in outline.metrics:
         return f"task {task.name!r} has no metric {metric!r}; set evaluation.metric to {' or '.join(outline.metrics)}"
+    if outline.find_means is not None:
+        if not probe or not outline.has_held_out:
+            return ""
+        if obstacle := outline.find_means().obstacle:
+            return obstacle
+    if not is_counted and outline.is_non_mean(metric):
+        return (
+            f"the plan's metric {metric!r} is not known to be a mean over the examples of task {task.name!r}, so "
+            "private evaluation would omit it; if it is one, list it in the task's mean_metrics, or else give the task "
+            'metrics=PooledMetrics(...) and choose one of its metrics, such as "auc", or set evaluation.metric = "loss"'
+        )
     return ""
+
+
+def describe_metrics(task: Task) -> DataNotes:
+    """Return the metrics that private evaluation would omit, and the questions about them."""
+    outline = outline_evaluation(task)
+    if outline.find_means is None or not outline.has_held_out:
+        return DataNotes()
+    return outline.find_means().describe()
 
 
 def evaluate_units(

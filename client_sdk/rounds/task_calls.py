@@ -218,14 +218,16 @@ class EvaluationSupport:
 
 @dataclass(frozen=True, slots=True)
 class DescribeEvaluation(Call[EvaluationSupport]):
-    """Describe a task's evaluation under a plan's settings, without reading a record."""
+    """Describe a task's evaluation under a plan's settings. It reads no record, unless ``probe`` is set."""
 
     training: LocalTraining
     evaluation: Evaluation
+    probe: bool = False
 
     def perform(self, task: Task, _control: Control) -> EvaluationSupport:
         with use_parameters(self.training.parameters):
-            outline, obstacle = outline_evaluation(task), find_private_obstacle(task, self.evaluation)
+            outline = outline_evaluation(task)
+            obstacle = find_private_obstacle(task, self.evaluation, probe=self.probe)
             return EvaluationSupport(outline.has_held_out, obstacle, outline.unit or get_privacy_unit(task))
 
 

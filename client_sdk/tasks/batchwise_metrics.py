@@ -17,6 +17,10 @@ class BatchwiseMetrics(ABC, Generic[Part, Result]):
         """Evaluate a PyTorch model, as the ``metrics`` of a ``TorchTask``."""
         return self.combine([self.measure_batch(model, batch) for batch in batches], model, batches)
 
+    def list_means(self) -> Sequence[str] | None:
+        """Return the names of all metrics that are means over examples, or None to have them tested."""
+        return None
+
     @abstractmethod
     def measure_batch(self, model: Any, batch: Any) -> Part:
         """Run the model on a batch, and return a small, picklable summary on the CPU."""

@@ -85,6 +85,10 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
             return layout
         return replace(layout, ranks=bool(number <= MAX_CURVES), calibration=self.scores != "margins")
 
+    def list_means(self) -> Sequence[str] | None:
+        """Return the built-in metrics that need no counts."""
+        return () if self.layout.is_segmentation else ("accuracy",)
+
     def measure_batch(self, model: Any, batch: Any) -> Predictions:
         """Run a PyTorch model on a batch, and return its predictions."""
         from ..losses import predict  # imports torch, which array tasks do not need

@@ -50,6 +50,7 @@ from ..dpsgd.units import plan_people
 from ..held_out.overlap import digest_set, sets_overlap
 from ..held_out.seed import SPLIT_SEED, draw_training_set, split_seed
 from ..legacy_splits import secret_splits, seed_sets, thin_units
+from ..mean_metrics import MetricFindings
 from ..people.columns import Person, find_people, hide_person
 from ..people.copies import CopyFinder, choose_row_rule
 from ..people.disjoint import fingerprint_records
@@ -89,6 +90,7 @@ from ..training.trainer import (
 from ..training.update import Updater
 from ..training.workers import WorkerOptions
 from .continual.torch_set import TorchSet
+from .means.torch_means import find_means
 from .pooled_metrics import PooledMetrics
 from .recipe import Recipe, apply_schedule, apply_settings, require_separate_records
 from .target_probe import TargetProbe
@@ -184,6 +186,8 @@ class TorchTask:
         renumber_targets: What a site does if its class names have other numbers than the run's. True gives the targets
             the run's numbers. False keeps them, because the task's code aligns them. By default, the site renumbers
             only if it can prove that this is right, and otherwise objects. See docs/guides/class-names.md.
+        mean_metrics: The names of all of the task's own metrics that are means over examples. Private evaluation omits
+            the others. By default, foedus tests the metrics on synthetic examples.
     """
 
     name: str
@@ -212,6 +216,7 @@ class TorchTask:
     labels: Sequence[Any] | None = None
     equal_rows: EqualRows | None = None
     renumber_targets: bool | None = None
+    mean_metrics: Sequence[str] | None = None
 
     def __post_init__(self) -> None:
         problems = {
@@ -232,6 +237,7 @@ class TorchTask:
             f"renumber_targets = {self.renumber_targets!r}, expected True or False": (
                 not isinstance(self.renumber_targets, bool | None)
             ),
+            f"mean_metrics = {self.mean_metrics!r}, expected a list of names": isinstance(self.mean_metrics, str),
             "a train_function, which would ignore its optimizer and micro_batch_size: remove one or the other": bool(
                 self.train_function and (self.optimizer or self.micro_batch_size)
             ),
@@ -548,6 +554,7 @@ class TorchTask:
             has_held_out=getattr(self.test_data, "function", None) is not no_test_data,
             may_count=False,
             splits_metrics=True,
+            find_means=partial(find_means, self),
             obstacle="; ".join((self.recipe and self.recipe.private_obstacle) or ()),
         )
         if self.metrics is None:
@@ -745,6 +752,11 @@ class TorchTask:
     def rehearsals(self) -> Rehearsals:
         """The record of the task's steps on synthetic values."""
         return Rehearsals()
+
+    @cached_property
+    def probed_metrics(self) -> dict[str, MetricFindings]:
+        """The results of testing the metrics on synthetic examples, by the plan's parameters."""
+        return {}
 
     @cached_property
     def _find_copies(self) -> CopyFinder:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 
 from ...core.counts.layout import COUNTED_NAMES
-from ...core.metric_direction import infer_goal, needs_whole_dataset
+from ...core.metric_direction import infer_goal, is_standard_name
 from ...core.notice import Notice
 from ...plan import Plan
 from ...protos.messages import StudyReview
@@ -73,20 +73,13 @@ def describe_private_metrics(plan: Plan) -> Iterator[Notice]:
     if privacy is None or not plan.evaluation.every:
         return
     counted = [name for name in privacy.bounds if name in COUNTED_NAMES]
-    means = {name: one for name, one in privacy.bounds.items() if not needs_whole_dataset(name)}
+    means = {name: one for name, one in privacy.bounds.items() if name not in counted}
     if bounds := ", ".join(f"{name} to [{low:g}, {high:g}]" for name, (low, high) in means.items()):
         text = f"Evaluation metrics are noisy means of per-example values, after clipping {bounds}."
         yield Notice("evaluation_private", f"{text} Values outside the bounds bias the mean.", "info")
     if names := ", ".join(counted):
         text = f"Private evaluation computes {names} from noisy counts if the task has PooledMetrics."
         yield Notice("evaluation_private_counts", text, "info")
-    if names := ", ".join(name for name in privacy.bounds if name not in means and name not in counted):
-        text = (
-            f"Private evaluation omits {names}, unless the task has its own evaluate_examples, because these are not "
-            "means over examples. Use the metrics of PooledMetrics, or release means such as the squared error and "
-            "convert them."
-        )
-        yield Notice("evaluation_not_a_mean", text)
 
 
 def check_bounds(plan: Plan, metrics: Mapping[str, float]) -> Iterator[Notice]:
@@ -114,9 +107,9 @@ def describe_direction(plan: Plan) -> Iterator[Notice]:
     text = f"metric {evaluation.metric!r}: {better} is better"
     if evaluation.target is not None:
         text += f", and the run ends at {evaluation.target:g} or {better}"
-    if evaluation.goal or infer_goal(evaluation.metric):
+    if evaluation.goal or is_standard_name(evaluation.metric):
         source = "set by evaluation.goal" if evaluation.goal else "inferred from the name"
         yield Notice("metric_direction", f"{text} ({source})", "info")
     else:
         fix = 'set goal = "min" or "max" under [evaluation]'
-        yield Notice("metric_direction", f"{text} (assumed, because it cannot be inferred from the name); {fix}")
+        yield Notice("metric_direction", f"{text} (assumed, because the name is not a standard one); {fix}")

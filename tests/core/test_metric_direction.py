@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 from foedus import ArrayTask, simulate
 from foedus.core.metric_direction import infer_goal
-from foedus.plan import Evaluation
+from foedus.plan import Evaluation, Plan
+from foedus.planning.notices.evaluation import describe_direction
 
 NAMES = {
     "min": """loss Loss val_loss eval/loss valLoss valloss loss_val rmse RMSE valRMSE test-mae mse sMAPE logloss
@@ -20,6 +21,22 @@ NAMES = {
 def test_names(goal):
     names = NAMES[goal].split()
     assert {name: infer_goal(name) for name in names} == dict.fromkeys(names, goal)
+
+
+@pytest.mark.parametrize(
+    ("metric", "better", "level"),
+    [
+        *((name, "lower", "info") for name in NAMES["min"].split()),
+        *((name, "higher", "info") for name in NAMES["max"].split()),
+        *((name, "lower", "warning") for name in ("map_mae", "rmse_MAP", "error_detection_rate")),
+        *((name, "higher", "warning") for name in ("map_bias", "weight_loss_auc", "tpr_at_1_fpr")),
+    ],
+)
+def test_a_direction_from_part_of_a_name_is_a_warning(metric, better, level):
+    plan = Plan(name="toy", task="toy", rounds=1, training={"steps": 1}, evaluation={"metric": metric})
+    (notice,) = describe_direction(plan)
+    assert notice.level == level
+    assert f"{better} is better" in notice.text
 
 
 def test_goal_overrides_the_name():

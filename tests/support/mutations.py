@@ -727,6 +727,12 @@ MUTATIONS = {
         "name in non_means",
         "False",
     ),
+    "metrics-tested-on-records": Mutation(
+        "_Probe._synthesize",
+        "test_the_probe_sees_no_value_of_a_record_and_runs_once",
+        "synthesize(self._source.original, _EXAMPLES[number], number)",
+        "self._source.original",
+    ),
     "noisy-metrics-pass-for-exact": Mutation(
         "SiteWorker._choose_default_evaluation",
         "test_an_older_server_gets_no_noisy_metrics",

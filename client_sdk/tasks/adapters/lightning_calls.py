@@ -20,6 +20,7 @@ from torch import Tensor
 
 from ....core.metric_direction import needs_whole_dataset
 from ....errors import ConfigError
+from ...data_rules import get_data_rules
 from ...training.batch_types import batch_leaves
 from ..recipe import RunPosition, current_position
 from ..torch_evaluation import evaluates_separately
@@ -250,7 +251,7 @@ class LightningCalls:
             module.trainer.callback_metrics.update(log.reduce())
             getattr(module, f"on_{stage}_epoch_end")()
         values = log.reduce()
-        if evaluates_separately():
+        if evaluates_separately() and get_data_rules().keeps_guesses:  # such a task also reports untested metrics
             values |= dict.fromkeys(log.list_non_means(), math.nan)
         return {f"{stage}_loss" if name == "loss" else name: value for name, value in values.items()}
 

@@ -30,6 +30,10 @@ class LabelMetrics(BatchwiseMetrics[Tensor, dict[str, float]]):
     perplexity: bool = False
     shift: bool = False
 
+    def list_means(self) -> Sequence[str]:
+        """Declare the accuracy a mean. As in the private loss, every sequence then counts equally."""
+        return ("accuracy",)
+
     def measure_batch(self, model: Any, batch: Any) -> Tensor:
         """Return the number of correct predictions, the total cross-entropy and the number of labels."""
         logits, labels = predict(model, batch)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 
-from ....core.metric_direction import POOLED_PREFIX, infer_goal
+from ....core.metric_direction import POOLED_PREFIX
 from ....core.notice import Notice
 from ....plan import Plan
 from ....privacy.evaluation import MISSING, MOSTLY_CLIPPED, NOT_A_MEAN, OMISSION_REASONS, TOO_FEW
@@ -18,7 +18,7 @@ _MAX_RELATIVE_ERROR = 0.1  # for a metric whose value exceeds 0.5
 _USELESS_FACTOR = 3  # with this multiple of the tolerated error, a metric cannot tell a good model from a bad one
 
 _FIXES = {
-    NOT_A_MEAN: "Give the task metrics=PooledMetrics(...), whose metrics are computed from noisy counts.",
+    NOT_A_MEAN: "If it is one, list it in the task's mean_metrics. For an AUC or F1, use metrics=PooledMetrics(...).",
     MOSTLY_CLIPPED: "Give it wider bounds under [evaluation.privacy].",
     MISSING: "Private evaluation sees each example alone; metrics of a whole dataset need PooledMetrics.",
     TOO_FEW: "Raise evaluation.every, or hold out more examples.",
@@ -63,7 +63,7 @@ def adapt_to_default(notices: Iterable[Notice], *, is_last: bool) -> Iterator[No
 
 
 def check_deciding_metric(plan: Plan, metrics: Mapping[str, float], errors: Mapping[str, float]) -> Iterator[Notice]:
-    """Warn if the noise, or the mean over single examples, may mislead the choice of the best model or the target."""
+    """Warn if the noise may mislead the choice of the best model or the target."""
     evaluation = plan.evaluation
     metric = evaluation.metric
     if metric not in metrics:
@@ -82,12 +82,6 @@ def check_deciding_metric(plan: Plan, metrics: Mapping[str, float], errors: Mapp
             yield Notice("metric_noisy", text, "info")
         else:
             yield Notice("metric_noisy", text)
-    if infer_goal(metric) is None:
-        text = (
-            f"Private evaluation computes {metric} on each example alone and averages the results. That is its value "
-            "over the dataset only if it is a mean over examples."
-        )
-        yield Notice("metric_assumed_mean", f"{text} Otherwise choose another evaluation.metric.")
 
 
 def warn_of_omitted(site: str, omitted: Mapping[str, str]) -> Iterator[Notice]:

@@ -90,13 +90,6 @@ def simulate_privately(task, **bounds):
     return {notice.code for notice in history.notices}
 
 
-@pytest.mark.parametrize("name", ["rmse", "valAUC", "macro_f1", "r2", "perplexity", "mse", "accuracy", "mape"])
-def test_metrics_that_are_not_means_get_a_warning(name):
-    task = replace(TASK, metrics=lambda *_: {name: 0.1}, test_data=lambda: DATA[-3:])
-    warned = "evaluation_not_a_mean" in simulate_privately(task, loss=[0, 9], **{name: [0, 1]})
-    assert warned == (name not in ("mse", "accuracy", "mape"))
-
-
 @pytest.mark.parametrize(("high", "warned"), [(0.8, True), (2, False)])
 def test_tight_bounds_get_a_warning(caplog, high, warned):
     task = replace(TASK, metrics=lambda _, batches: {"mae": torch.cat(list(batches)).mean()})
@@ -124,6 +117,7 @@ def test_task_with_a_pipeline_is_evaluated_privately_in_the_worker(tmp_path):
     evaluation = Evaluation(privacy={"bounds": {"loss": [0, 4], "value": [0, 1]}, "noise_multiplier": 0.001})
     found = evaluate_task(task, task.initial(0), evaluation, 1)
     assert found.metrics == pytest.approx(TASK.evaluate(TASK.initial(0)).metrics, abs=1e-3)
+    assert task.outline_evaluation().find_means().by_name == {"value": "mean"}
     assert task.fingerprint_split(no_check) == TASK.fingerprint_split(no_check) != ""
 
 
@@ -142,8 +136,8 @@ def test_sklearn_overlap_is_found(estimator, classes, feature, disjoint):
     assert bool(task.fingerprint_split(no_check)) == disjoint
 
 
-@pytest.mark.parametrize(("name", "is_kept"), [("recall_at_10", True), ("token_f1", True), ("recall", False)])
-def test_only_metrics_that_foedus_splits_are_judged_by_their_names(name, is_kept):
+@pytest.mark.parametrize(("name", "is_kept"), [("per_example_f1", True), ("recall", False)])
+def test_only_metrics_that_foedus_splits_need_a_test_or_a_declaration(name, is_kept):
     settings = Evaluation(privacy={"bounds": {"loss": [0, 9], name: [0, 1]}, "noise_multiplier": 0.001})
     split = replace(TASK, metrics=lambda *_: {name: 0.25}, test_data=lambda: DATA[-30:])
     own = ArrayTask(

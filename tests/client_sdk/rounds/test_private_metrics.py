@@ -124,9 +124,9 @@ def test_a_run_names_the_metrics_that_are_no_means_instead_of_reporting_them():
         (TORCH, "loss", True, ""),
         (TORCH, "accuracy", True, "has no metric 'accuracy'"),
         (replace(TORCH, metrics=read_nothing), "accuracy", True, ""),
-        (replace(TORCH, metrics=read_nothing), "auc", True, "metrics=PooledMetrics"),
+        (replace(TORCH, metrics=read_nothing), "auc", True, ""),
         (replace(TORCH, metrics=PooledMetrics("binary")), "auc", True, ""),
-        (replace(TORCH, metrics=PooledMetrics("multiclass", 100)), "auc", True, "needs counts"),
+        (replace(TORCH, metrics=PooledMetrics("multiclass", 100)), "auc", True, "has no metric 'auc'"),
         (TorchTask(name="toy", model=TORCH.model, loss=TORCH.loss, train_data=read_nothing), "loss", False, ""),
         (make_task(), "loss", False, "no evaluate_examples"),
         (make_task(evaluate=read_nothing), "loss", True, "no evaluate_examples"),
@@ -170,7 +170,7 @@ def test_the_server_rejects_invalid_settings_of_a_site(text):
 
 
 @pytest.mark.slow
-def test_lightning_metrics_are_judged_by_their_class_and_not_only_by_their_name():
+def test_lightning_metrics_are_judged_by_their_behaviour():
     lightning, torchmetrics = pytest.importorskip("lightning"), pytest.importorskip("torchmetrics")
     from foedus import from_lightning
 
@@ -185,7 +185,7 @@ def test_lightning_metrics_are_judged_by_their_class_and_not_only_by_their_name(
 
         def validation_step(self, batch):
             for name in ("hits", "score"):
-                getattr(self, name).update(batch[0][:, 0], batch[1])
+                getattr(self, name).update(batch[0][:, 0].clamp(0, 1), batch[1])
                 self.log(name, getattr(self, name))
             self.log("positives", batch[1].sum().float(), reduce_fx="sum")
 

@@ -251,6 +251,7 @@ def test_a_torch_task_needs_one_argument(algorithm, private):
             train_data=lambda data=data: data,
             test_data=lambda data=data: data,
             metrics=PooledMetrics("multiclass", 3, extra=lambda _model, _batches: {"one": 1.0}),
+            mean_metrics=["one"],
             evaluation_batch_size=16,
         )
         for data in (TensorDataset(features[labels == i].float(), labels[labels == i]) for i in range(3))

@@ -1,0 +1,1 @@
+"""Find the metrics that are means over examples, which private evaluation can compute from single examples."""

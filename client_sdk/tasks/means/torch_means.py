@@ -1,0 +1,45 @@
+"""Find a torch task's means: from a declaration, or else from one test."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import torch
+
+from ....core.parameters import current_parameters, to_json
+from ...mean_metrics import MetricFindings
+from ...training.order import length_of
+from ..batchwise_metrics import BatchwiseMetrics
+from ..pooled_metrics import PooledMetrics
+from ..torch_evaluation import Evaluator
+from .probe import probe_metrics
+
+if TYPE_CHECKING:
+    from ..torch_task import TorchTask
+
+
+def find_means(task: TorchTask, device: torch.device | None = None) -> MetricFindings:
+    """Return which of the task's metrics are means. A test runs on ``device``, by default the task's."""
+    metrics = task.metrics
+    built_in = None
+    if isinstance(metrics, BatchwiseMetrics):
+        built_in = metrics.list_means()
+    if built_in is not None:
+        metrics = metrics.extra if isinstance(metrics, PooledMetrics) else None
+    declared = MetricFindings.declare([*(built_in or ()), *(task.mean_metrics or ())])
+    if metrics is None or task.mean_metrics is not None:
+        return declared
+    key = to_json(current_parameters())
+    if key not in task.probed_metrics:
+        task.layout()  # the model function is the first that may draw a split and cache it
+        examples = task.test_data()
+        if examples is None or length_of(examples) == 0:  # such a site must agree with the others
+            examples = task.train_data()
+            if not length_of(examples):  # a training stream may be endless
+                return replace(declared, others="untested")
+        data = task.test_batches(examples, device or task.checked_device)
+        evaluator = replace(Evaluator.for_task(task), metrics=metrics)
+        task.probed_metrics[key] = probe_metrics(evaluator, task.fresh(), data)
+    found = task.probed_metrics[key]
+    return replace(found, by_name={**found.by_name, **declared.by_name})
