@@ -98,7 +98,14 @@ def use_labels(names: Names) -> Iterator[None]:
 
     A site sets the names that it has reviewed, even if there are none, so a model file cannot replace them.
     """
-    token = _run_labels.set(choose_run_labels(names))
+    with replace_labels(choose_run_labels(names)):
+        yield
+
+
+@contextmanager
+def replace_labels(names: Names) -> Iterator[None]:
+    """Number the classes by ``names`` within the block, whatever an enclosing block has set."""
+    token = _run_labels.set(names)
     try:
         yield
     finally:

@@ -7,14 +7,14 @@ import math
 import statistics
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from ...algorithms.tuning.algorithm import DROWNED
 from ...core.class_names import get_run_labels, use_labels
 from ...core.parameters import use_parameters
-from ...errors import FoedusError
+from ...errors import ConfigError, FoedusError
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
 from ...models.site_state import SiteState
@@ -191,6 +191,9 @@ def _count_records(task: TorchTask, data: Any, *, held_out: bool, is_private: bo
     detail = f"{len(examples):,} returned, {sum(sizes):,} used, {sum(groups):,} grouped"
     if groups:
         detail += f" into {len(groups):,} {'records with copies' if task.person is None else 'people'}"
+    with suppress(ConfigError):  # the notes have the question
+        if not task._find_table(data) and not getattr(data, "converted_classes", None):
+            detail += ", 0 renumbered"
     return detail
 
 

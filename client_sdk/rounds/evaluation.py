@@ -33,7 +33,6 @@ from ...privacy.evaluation import (
     sensitivity,
 )
 from ...privacy.events import Gaussian
-from ..data_rules import DataNotes
 from ..held_out.overlap import SplitHistory, check_overlap
 from ..task import (
     EvaluationOutline,
@@ -156,14 +155,6 @@ def find_private_obstacle(task: Task, evaluation: Evaluation, *, probe: bool = F
             'metrics=PooledMetrics(...) and choose one of its metrics, such as "auc", or set evaluation.metric = "loss"'
         )
     return ""
-
-
-def describe_metrics(task: Task) -> DataNotes:
-    """Return the metrics that private evaluation would omit, and the questions about them."""
-    outline = outline_evaluation(task)
-    if outline.find_means is None or not outline.has_held_out:
-        return DataNotes()
-    return outline.find_means().describe()
 
 
 def evaluate_units(

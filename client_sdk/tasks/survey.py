@@ -6,14 +6,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from ...core.class_names import Names
-from ..class_numbering import TaskClasses, read_classes
+from ...core.class_names import Names, get_run_labels, replace_labels
+from ..class_numbering import TaskClasses, choose_labels, read_classes
 from ..data_rules import DataNotes, EqualRows
 from ..held_out.records import resolve_subsets
 from ..held_out.seed import split_seed
 from ..legacy_splits import describe_legacy_splits
 from ..people.copies import RowRule, choose_row_rule, count_equal_rows
-from ..task import Task, no_check
+from ..task import Task, no_check, outline_evaluation
+from .class_notes import describe_numbering
 from .placement import find_torch_task
 
 if TYPE_CHECKING:
@@ -37,17 +38,36 @@ class DataSurvey:
 
     def describe(self, task: str, labels: Names) -> DataNotes:
         """Return all notes for a run with these class names, under the current ``DataRules``."""
-        return self.notes + _describe_equal_rows(task, self.num_equal, choose_row_rule(self.equal_rows))
+        rows = _describe_equal_rows(task, self.num_equal, choose_row_rule(self.equal_rows))
+        return rows + describe_numbering(labels, self.classes) + self.notes
 
 
 def survey_task(task: Task, check: Callable[[], None] = no_check) -> DataSurvey:
     """Read a task's data. This raises whatever its data functions raise."""
-    classes = read_classes(task, probe=True)
+    classes = _probe_classes(task)
     torch_task = find_torch_task(task)
     if torch_task is None:
         return DataSurvey(classes=classes, notes=describe_legacy_splits())
     num_equal = find_equal_rows(torch_task, check)
     return DataSurvey(num_equal, torch_task.equal_rows, classes, describe_legacy_splits())
+
+
+def describe_metrics(task: Task) -> DataNotes:
+    """Return the metrics that private evaluation would omit, and the questions about them."""
+    outline = outline_evaluation(task)
+    if outline.find_means is None or not outline.has_held_out:
+        return DataNotes()
+    return outline.find_means().describe()
+
+
+def _probe_classes(task: Task) -> TaskClasses | None:
+    """Probe the targets under the run's class names or, before any run, under a name for each output."""
+    classes = read_classes(task)
+    if classes is None or not (classes.declared.names or any(classes.sets)):
+        return classes
+    labels = get_run_labels() or choose_labels(classes) or tuple(map(str, range(classes.declared.num_classes)))
+    with replace_labels(labels):
+        return read_classes(task, probe=True)
 
 
 def find_equal_rows(task: TorchTask, check: Callable[[], None] = no_check) -> int:

@@ -1,11 +1,14 @@
 """A site's review of a whole run, with a real task, ledger and record of studies."""
 
+import json
 import math
+import shutil
 import time
 from contextlib import closing
 from dataclasses import replace
 
 import pytest
+from class_folders import NAMES, ImageFolder, build_task
 from foedus.client_sdk.analytics.consent import declare_equal_rows
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.home import SiteHome
@@ -383,3 +386,33 @@ def test_later_records_cannot_cause_an_objection(site):
 def test_nothing_waits_with_a_declaration_or_without_a_budget(site, changes, limits):
     site.configure(make_repeating_task(**changes), **limits)
     assert site.review(make_plan()).accepts
+
+
+@pytest.mark.parametrize("labels", [None, NAMES])
+@pytest.mark.parametrize("is_aligned", [False, True])
+def test_the_approval_page_shows_renumbering_or_asks(site, labels, is_aligned):
+    task = replace(build_task(lambda: ImageFolder(["atypical", "malignant"]), labels=labels), name="risk")
+    if is_aligned:
+        task = replace(task, loss=lambda model, batch, loss=task.loss: loss(model, (batch[0], 2 * batch[1])))
+    site.configure(task, approves=True)
+    site.assessor.survey_tasks(NO_CONTROL)
+    assert rules(site.review(make_plan(), labels_json=json.dumps(NAMES))) == ["study/approval"]
+    (study,) = list_studies(site.home)
+    assert ("20 of 40 training records get the run's class numbers: malignant 1 → 2." in study.records) != is_aligned
+    assert any("renumber_targets" in question for question in study.questions) == is_aligned
+
+
+@pytest.mark.parametrize(("release", "num_units"), [("0.3.0", 100), ("0.4.0", 60)])
+def test_a_task_of_an_earlier_release_keeps_its_result_until_the_answer(site, release, num_units):
+    site.configure(make_repeating_task())
+    shutil.rmtree(site.home.surveys)
+    if release == "0.4.0":
+        (site.home.path / "ledger").mkdir(0o700, exist_ok=True)
+        (site.home.path / "ledger/records.key").write_text(json.dumps({"secret": CODE, "keeps_public_splits": False}))
+    SurveyStore(site.home).create()
+    plan = with_noise(2.0, training=SAMPLED, evaluation={"every": 0})
+    assert site.review(plan).accepts
+    assert count_reserved_units(site) == num_units
+    assert "--equal-rows" in list_studies(site.home)[0].questions[0]
+    write_policy(site.home, {"datasets": {"risk": {"max_epsilon": 8.0}}}, code_sha256=CODE)  # another approval
+    assert rules(site.review(plan, "r2")) == ["data/equal-rows"]

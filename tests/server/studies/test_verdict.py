@@ -14,6 +14,7 @@ REVIEWS = {
     "y": StudyReview("r", SHA256, (), "exact"),
     "b": StudyReview("r", SHA256, (), "private", has_budget=True),
     "n": StudyReview("r", SHA256, (Objection("policy/protection", "plain updates", fix="use masks"),)),
+    "q": StudyReview("r", SHA256, (Objection("labels/conflict", "other class numbers"),)),
     "t": StudyReview("r", SHA256, (Objection("policy/hours", "night", remedy="time"),)),
     "e": StudyReview("r", SHA256, (NO_METRICS,)),
     "E": StudyReview("r", SHA256, (NO_METRICS,), has_budget=True),
@@ -39,6 +40,9 @@ def judge(answers, keys=(), **options):
         ("y?n", {"minimum": 2}, "accepted"),
         ("yn", {"minimum": 3}, "accepted"),  # it waits for more sites to enrol
         ("bbn", {}, "accepted"),
+        ("bbbq", {}, "refused"),
+        ("bbbq", {"minimum": 3}, "accepted"),
+        ("yyyq", {}, "accepted"),
         ("bbnn", {}, "refused"),
         ("bbnn", {"minimum": 2}, "accepted"),
         ("yyt", {}, "waiting"),
