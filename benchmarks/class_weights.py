@@ -73,6 +73,7 @@ def measure(name: str, method: str, seed: int) -> tuple[float, float]:
             train_data=lambda: list(zip(features[indices], labels[indices], strict=True)),
             test_data=lambda: [(features[-1], labels[-1])],
             metrics=score,
+            public_class_weights=True,
         )
 
     parts = np.split(np.arange(size), (np.cumsum(SITE_FRACTIONS[:-1]) * size).astype(int))

@@ -7,6 +7,7 @@ from ..task import DpSgdParameters
 from ..training.loading import Batches
 from .checks.probe import Runner
 from .checks.validation import choose_path
+from .checks.weighting import settle_clipping
 from .encoder_cache.encoders import disable_frozen_dropout
 from .encoder_cache.runner import cache_encoders
 from .encoder_cache.store import OutputStore
@@ -39,6 +40,7 @@ def build_dp_sgd(
     module = runner.model
     if terms.privacy.tune == "auto":
         disable_frozen_dropout(module)
+    losses = settle_clipping(runner, losses, data)
     path = choose_path(module, data, losses, at_once, runner)
     return DpSgd(
         module,
@@ -56,4 +58,5 @@ def build_dp_sgd(
         runner=runner,
         cache=cache_encoders(runner, data, losses, path, store, settings),
         ranks=ranks,
+        weights=losses.weights,
     )

@@ -2,15 +2,17 @@
 
 A weighted mean over one example cancels its weight, and clipping erases what a weight adds to a gradient's norm. So a
 weighted mean gets a constant divisor, and each example is clipped to a *share* of the clip norm: its weight divided by
-the largest one. See docs/design/class-weights.md.
+the largest one. ``WeightRules`` says when that is allowed. See docs/design/class-weights.md.
 
 Shape suffixes: B examples, C classes, T targets of one example.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import torch
@@ -18,7 +20,12 @@ from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from ..data_rules import get_data_rules
+from .failures import log_locally
 from .per_sample_gradients import DenseGradient, PerSampleGradient
+from .weight_rules import get_weight_rules
+
+log = logging.getLogger(__name__)
 
 # An entry among the per-sample gradients, so that it is averaged over a person's examples too. It holds the share and
 # the scale minus 1, which makes a missing entry equal to zeros. The spaces set it apart from parameter names.
@@ -62,7 +69,8 @@ class _Targets:
         heaviest: The largest such weight.
         counted: False for targets that are ignored.
         divisor: What a weighted mean divides the weights by, or 1.
-        used: False for targets whose loss got no gradient, as under a mask. None until the backward pass.
+        num_averaged: The number of targets that the call averages, or 1.
+        coefficients: The factor of each target's loss in the whole loss; 0 under a mask. None until the backward pass.
     """
 
     weights: Tensor
@@ -70,29 +78,29 @@ class _Targets:
     heaviest: Tensor
     counted: Tensor
     divisor: Tensor
-    used: Tensor | None = None
+    num_averaged: Tensor | int = 1
+    coefficients: Tensor | None = None
 
     def note_use(self, grad: Tensor) -> None:
-        self.used = _to_plain(grad) != 0
+        self.coefficients = _to_plain(grad).detach().to(self.weights.dtype) / self.num_averaged
 
     def summarise(self, size: int) -> Tensor:
-        """Return each example's share and scale, [B, 2]. Both are 0 for an example without targets.
+        """Return the squared norms of each example's weights, of a reference and of weights of 1, [3, B].
 
-        The share compares the L2 norm of the example's weights with that of a reference: one target of the heaviest
-        class among others of the lightest. If all were of the heaviest, no image with a small lesion would come close.
+        The reference is one target of the heaviest class among others of the lightest. If all were of the heaviest, no
+        image with a small lesion would come close.
         """
-        if self.used is None:
-            return self.weights.new_zeros(size, 2)
-        kept = (self.counted & self.used).expand_as(self.weights)
-        own_BT, lightest_BT, heaviest_BT = (
-            torch.where(kept, values.square(), 0).reshape(size, -1)
-            for values in (self.weights, self.lightest, self.heaviest)
+        if self.coefficients is None:
+            return self.weights.new_zeros(3, size)
+        factors = self.counted * self.coefficients
+        if get_data_rules().keeps_guesses:
+            factors = factors != 0
+        own_BT, lightest_BT, heaviest_BT, plain_BT = (
+            torch.where(factors != 0, factors * values / self.divisor, 0).square().reshape(size, -1)
+            for values in (self.weights, self.lightest, self.heaviest, self.divisor)
         )
-        count_B = kept.reshape(size, -1).sum(1)
         reference_B = lightest_BT.sum(1) + (heaviest_BT - lightest_BT).amax(1)
-        shares_B = (own_BT.sum(1) / reference_B).sqrt().clamp(MIN_SHARE, 1.0)
-        scales_B = (reference_B / count_B).sqrt() / self.divisor
-        return torch.where(count_B[:, None] > 0, torch.stack([shares_B, scales_B], 1), 0)
+        return torch.stack([own_BT.sum(1), reference_B, plain_BT.sum(1)])
 
 
 class ClassWeights(TorchFunctionMode):
@@ -112,38 +120,68 @@ class ClassWeights(TorchFunctionMode):
     def run(self, func: Callable[..., Tensor], args: Any, kwargs: Mapping[str, Any]) -> Tensor:
         """Call a weighted loss function, without letting its mean cancel the weights."""
         target, weight = args[1], kwargs[_WEIGHT_ARGUMENTS[func]]
-        divides_by_weights = _is_mean(kwargs) and not target.is_floating_point()
+        rules = get_weight_rules()
+        weight = _to_plain(weight)
+        if rules.seen is not None:
+            rules.seen.append(weight)
+        if not rules.allows(weight):  # on a branch that the rehearsal did not reach; a refusal would reveal a record
+            _warn_of_ignored_weights()
+            return func(*args, **{**kwargs, _WEIGHT_ARGUMENTS[func]: None})
+        is_mean = _is_mean(kwargs)
+        divides_by_weights = is_mean and not target.is_floating_point()
         if divides_by_weights:
             kwargs = {**kwargs, "size_average": None, "reduce": None, "reduction": "sum"}
         loss = func(*args, **kwargs)
         with torch.no_grad():
-            target, weight = _to_plain(target), _to_plain(weight)
+            target = _to_plain(target)
             weight = weight.to(torch.promote_types(weight.dtype, torch.float32))
             if func is functional.binary_cross_entropy_with_logits:
                 targets = _weigh_binary(target, weight)
             else:
                 targets = _weigh_classes(target, weight, kwargs)
+        if is_mean:
+            targets.num_averaged = targets.counted.sum().clamp(min=1)
         if divides_by_weights:
             targets.divisor = _expect_mean_weight(weight)
             # Activation checkpointing recomputes the loss without this division, so it must not see its operands.
             with torch.autograd.graph.saved_tensors_hooks(Tensor.detach, Tensor.detach):
-                loss = loss / (targets.counted.sum().clamp(min=1) * targets.divisor).to(loss.dtype)
-        if loss.requires_grad and targets.weights.numel():
+                loss = loss / (targets.num_averaged * targets.divisor).to(loss.dtype)
+        if rules.factor is not None:
+            with torch.autograd.graph.saved_tensors_hooks(Tensor.detach, Tensor.detach):
+                return loss * rules.factor
+        if rules.clips_by_class and loss.requires_grad and targets.weights.numel():
             loss.register_hook(targets.note_use)  # type: ignore[no-untyped-call]
             self._calls.append(targets)
         return loss
 
     def summarise(self, size: int) -> dict[str, PerSampleGradient]:
-        """Return the ``WEIGHTING`` entry after the backward pass, if any. Of several losses, the largest share applies.
+        """Return the ``WEIGHTING`` entry after the backward pass, if any.
 
         The first dimension of each loss's targets must hold the ``size`` examples in order.
         """
         if not self._calls:
             return {}
-        best_B2, *others = (targets.summarise(size) for targets in self._calls)
+        norms = [targets.summarise(size) for targets in self._calls]
+        if not get_data_rules().keeps_guesses:  # release 0.4.0 takes the largest share of several losses
+            norms = [torch.stack(norms).sum(0)]
+        best_B2, *others = (_compare_norms(*one) for one in norms)
         for other_B2 in others:
             best_B2 = torch.where(other_B2[:, :1] > best_B2[:, :1], other_B2, best_B2)
         return {WEIGHTING: DenseGradient(torch.where(best_B2[:, :1] > 0, best_B2 - 1, 0))}
+
+
+def _compare_norms(own_B: Tensor, reference_B: Tensor, plain_B: Tensor) -> Tensor:
+    """Return each example's share and scale, [B, 2]. Both are 0 for an example without targets."""
+    shares_B = (own_B / reference_B).sqrt().clamp(MIN_SHARE, 1.0)
+    scales_B = (reference_B / plain_B).sqrt()
+    return torch.where(plain_B[:, None] > 0, torch.stack([shares_B, scales_B], 1), 0)
+
+
+@cache
+def _warn_of_ignored_weights() -> None:
+    reason = "DP-SGD ignores class weights that are not known to be public"
+    hint = "write them as numbers, or give the task public_class_weights=True if they depend on no record"
+    log_locally(log, "dp_sgd_class_weights_ignored", reason=reason, hint=hint)
 
 
 def _weigh_classes(target: Tensor, weight_C: Tensor, kwargs: Mapping[str, Any]) -> _Targets:

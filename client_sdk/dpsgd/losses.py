@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -11,6 +11,7 @@ from torch import Tensor
 from ..training.attention_masks import keep_attention_masks
 from ..training.trainer import Loss
 from .sampling import concatenate, group_by_shape
+from .weight_rules import WeightRules
 
 NEEDS_BATCH = "more than 1 value per channel"  # from BatchNorm's error message
 
@@ -35,10 +36,12 @@ class Losses:
     Attributes:
         loss: Scalar loss of a batch, applied to one example at a time.
         example_losses: One loss for each of the B examples of a batch. Replaces ``loss`` if given.
+        weights: The rules for class weights.
     """
 
     loss: Loss
     example_losses: Loss | None
+    weights: WeightRules = field(default_factory=WeightRules)
 
     def __call__(self, model: Any, batch: Any, size: int) -> Tensor:
         """Return the losses of ``size`` examples, [B], or their sum if there is no ``example_losses``.
@@ -47,7 +50,7 @@ class Losses:
             UnsupportedLoss: the result has the wrong shape, or a normalization layer needs several examples.
         """
         try:
-            with keep_attention_masks():
+            with keep_attention_masks(), self.weights.use(model):
                 return self._compute(model, batch, size)
         except ValueError as error:
             if NEEDS_BATCH not in str(error):

@@ -10,9 +10,10 @@ import copy
 import gc
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
+
+from torch import Tensor
 
 from ...core.logs import log_event
 from ...core.memory import trim_heap
@@ -27,13 +28,14 @@ from ..training.rng import isolated_randomness, seed_everything
 from ..training.trainer import module_mode
 from .checks.faults import explain_machine_fault, find_working_example
 from .checks.learnability import require_learnable
-from .checks.passes import Passes
+from .checks.passes import Passes, open_passes, trial_mode
 from .checks.probe import Runner
 from .checks.synthetic import stack_singles
-from .clipper import Clipper, SingleExampleClipper, trainable_parameters
+from .checks.weighting import require_usable_weights
+from .clipper import Clipper, trainable_parameters
 from .failures import collect_failures
 from .losses import Losses
-from .model_state import frozen_statistics
+from .weight_rules import WeightRules
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +63,7 @@ def rehearse(
     Raises:
         ConfigError: DP-SGD would fail, or train on noise alone (``CannotLearn``).
     """
-    with _trial_mode(runner, data):
+    with trial_mode(runner, data):
         load = _try_model(runner, losses, data)
         if load is None:
             return False
@@ -84,7 +86,7 @@ def rehearse(
 def try_example(runner: Runner, losses: Losses, clipper: Clipper, data: Batches, *, writes_frozen: bool) -> bool | None:
     """Return whether a synthetic example has a gradient in a trained model, or None if its values may be at fault."""
     data = replace(data, check=no_check)  # the training is over, and a cancellation should not discard it
-    with _trial_mode(runner, data):
+    with trial_mode(runner, data):
         try:
             load = find_working_example(Passes(runner, losses, clipper, data, writes_frozen=writes_frozen))
         except ConfigError:
@@ -159,21 +161,16 @@ def _identify(job: TrainingJob) -> tuple[str, str]:
     return job.run, repr(job.training.parameters)
 
 
-@contextmanager
-def _trial_mode(runner: Runner, data: Batches) -> Iterator[None]:
-    with isolated_randomness(0, data.device), module_mode(runner.model, training=True), frozen_statistics(runner.model):
-        yield
-
-
 def _try_model(runner: Runner, losses: Losses, data: Batches) -> Callable[[], Any] | None:
     """Diagnose the model and the loss, and return the result of ``find_working_example``."""
-    clipper: Clipper = SingleExampleClipper(runner.model)
-    if runner.is_sharded:
-        clipper = runner.build_clipper(runner.model)
-    passes = Passes(runner, losses, clipper, data)
+    seen: list[Tensor] = []
+    passes = open_passes(runner, replace(losses, weights=WeightRules(seen=seen)), data)
     require_learnable(passes)
     load = find_working_example(passes)
     passes.state.verify()
+    written = losses.weights.written
+    if runner.any(bool(seen or written.values or written.has_others)):
+        require_usable_weights(runner, losses, data)
     unused = [name for name in trainable_parameters(runner.model) if name not in passes.reached]
     if passes.reached and unused:
         reason = f"DP-SGD adds noise to {len(unused)} tensors, such as {unused[0]!r}, that got no gradient in a trial"

@@ -30,6 +30,7 @@ from .rehearsal import try_example
 from .sampling import MicroBatch
 from .tuning.step import RoundTuning
 from .units import UnitClipper
+from .weight_rules import WeightRules
 
 CPU_BATCH_SIZE = 512  # a larger physical batch loses more time to page faults than it saves in calls
 
@@ -61,6 +62,7 @@ class DpSgd:
         runner: Runs the forward passes. By default the module is called as it is.
         cache: Replaces ``runner`` for the examples of the training set, and reuses the outputs of frozen encoders.
         ranks: The processes that take the step together.
+        weights: The rules for class weights.
     """
 
     module: nn.Module
@@ -80,10 +82,12 @@ class DpSgd:
     runner: Runner | None = None
     cache: Runner | None = None
     ranks: Ranks = field(default_factory=Ranks)
+    weights: WeightRules = field(default_factory=WeightRules)
 
     def __post_init__(self) -> None:
         self._parameters = trainable_parameters(self.module)
-        self._losses, self._runner = Losses(self.loss, self.losses), self.runner or Runner(self.module)
+        self._losses = Losses(self.loss, self.losses, self.weights)
+        self._runner = self.runner or Runner(self.module)
         noise = self.noise or GaussianNoise(self.ranks.draw_secret())
         self._mechanism = DpSgdMechanism(self.terms, noise, self.ranks.partition)
         clipper = self.clipper

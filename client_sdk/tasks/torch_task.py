@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import chain
 from typing import Any, Literal, cast, get_args
@@ -32,11 +32,12 @@ from ..algorithm.runner import with_proximal_term
 from ..algorithm.shared_noise import build_clipped_sum
 from ..class_numbering import DeclaredNames, TaskClasses, choose_labels
 from ..cluster_settings import Precision
-from ..data_rules import EqualRows, get_data_rules
+from ..data_rules import DataNotes, EqualRows, get_data_rules
 from ..devices.choice import UNSET, parse_device
 from ..dpsgd.build import build_dp_sgd
 from ..dpsgd.calibration import calibrate_dp_sgd, require_charged
 from ..dpsgd.checks.validation import infer_example_losses
+from ..dpsgd.checks.weighting import describe_weights
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.losses import Losses
 from ..dpsgd.model_state import ModelState
@@ -47,6 +48,7 @@ from ..dpsgd.step import DpSgd
 from ..dpsgd.tuning.calibration import calibrate_tuned
 from ..dpsgd.tuning.step import RoundTuning
 from ..dpsgd.units import plan_people
+from ..dpsgd.weight_rules import WeightRules
 from ..held_out.overlap import digest_set, sets_overlap
 from ..held_out.seed import SPLIT_SEED, draw_training_set, split_seed
 from ..legacy_splits import secret_splits, seed_sets, thin_units
@@ -56,6 +58,7 @@ from ..people.copies import CopyFinder, choose_row_rule
 from ..people.disjoint import fingerprint_records
 from ..people.evaluation import order_by_person, regroup
 from ..people.identifiers import People
+from ..source.callers import list_calling_files
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
 from ..training.base_state import read_base_state, require_base_state
 from ..training.batch_types import map_batch
@@ -188,6 +191,11 @@ class TorchTask:
             only if it can prove that this is right, and otherwise objects. See docs/guides/class-names.md.
         mean_metrics: The names of all of the task's own metrics that are means over examples. Private evaluation omits
             the others. By default, foedus tests the metrics on synthetic examples.
+        public_class_weights: Declares that the loss's class weights depend on no record. DP-SGD asks for this unless
+            they are written in the task's source or the plan. If they are counted from the data, ε does not hold.
+        clip_by_class: Whether DP-SGD clips the examples of lighter classes to less, which keeps the effect of class
+            weights. By default it does so if they weight the whole loss.
+        source_files: The files in which DP-SGD looks for class weights. Those that create the task are added.
     """
 
     name: str
@@ -217,6 +225,9 @@ class TorchTask:
     equal_rows: EqualRows | None = None
     renumber_targets: bool | None = None
     mean_metrics: Sequence[str] | None = None
+    public_class_weights: bool = False
+    clip_by_class: bool | None = None
+    source_files: tuple[str, ...] = field(default=(), repr=False, compare=False)
 
     def __post_init__(self) -> None:
         problems = {
@@ -245,6 +256,7 @@ class TorchTask:
         for problem, applies in problems.items():
             if applies:
                 raise ConfigError(f"task {self.name!r} has {problem}")
+        object.__setattr__(self, "source_files", tuple(dict.fromkeys([*self.source_files, *list_calling_files()])))
         if self.labels is not None:
             object.__setattr__(self, "labels", validate_labels(self.labels, self.name))
         training, held_out = seed_sets(self.train_data, self.test_data, self._list_records)
@@ -477,7 +489,7 @@ class TorchTask:
             data = self.training_batches(job, self.checked_device, private=True)
         data, layout = replace(data, device=self.checked_device), self.layout()
         module = self.fresh().to(data.device)
-        runner, losses = AutocastRunner(module, self.precision, data.device), Losses(self.loss, self.example_losses)
+        runner, losses = AutocastRunner(module, self.precision, data.device), self.private_losses
 
         def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
             uncharged, store = replace(job, charged_rate=None), OutputStore(self.encoder_cache_bytes)
@@ -489,6 +501,19 @@ class TorchTask:
             return rehearse(runner, losses, data, job, self.privacy_unit, step)
         finally:
             state.restore()
+
+    @cached_property
+    def private_losses(self) -> Losses:
+        """The losses that DP-SGD trains on."""
+        weights = WeightRules(self.source_files, self.public_class_weights, self.clip_by_class)
+        return Losses(self.loss, self.example_losses, weights)
+
+    def describe_class_weights(self) -> DataNotes:
+        """Return what DP-SGD does with class weights. Raise ConfigError if it cannot read the training set."""
+        device = self.checked_device
+        runner = AutocastRunner(self.fresh().to(device), self.precision, device)
+        data = for_poisson_sampling(self.batches(self.train_data(), 1, device))
+        return describe_weights(runner, self.private_losses, data)
 
     def _read_tuning(self, terms: DpSgdParameters, job: TrainingJob) -> RoundTuning | None:
         if terms.privacy.tune != "auto":
@@ -510,7 +535,7 @@ class TorchTask:
             AutocastRunner(module, self.precision, data.device),
             Ranks(),
             data,
-            infer_example_losses(Losses(self.loss, self.example_losses), lambda: module),
+            infer_example_losses(self.private_losses, lambda: module),
             terms,
             seed=job.seed,
             at_once=self.examples_at_once or self.micro_batch_size,

@@ -72,5 +72,9 @@ def make_task(model, device, variant):
             return replace(task, loss=lambda m, b: cross_entropy((m(b[0]) + prior).flatten(0, 1), b[1].flatten()))
         case "class-weights":
             weight = torch.linspace(1, 9, cluster_models.VOCABULARY, dtype=torch.float64).to(device)
-            return replace(task, loss=lambda m, b: cross_entropy(m(b[0]).flatten(0, 1), b[1].flatten(), weight))
+            return replace(
+                task,
+                loss=lambda m, b: cross_entropy(m(b[0]).flatten(0, 1), b[1].flatten(), weight),
+                public_class_weights=True,
+            )
     raise ValueError(variant)

@@ -979,8 +979,23 @@ MUTATIONS = {
     "share-from-a-masked-loss": Mutation(
         "_Targets.summarise",
         "test_an_example_that_a_weighted_loss_masks_keeps_the_whole_clip_norm",
-        "self.counted & self.used",
+        "self.counted * self.coefficients",
         "self.counted",
+    ),
+    "counted-weights-accepted": Mutation(
+        "weighting.require_usable_weights", "test_counted_weights_are_refused_on_both_neighbours"
+    ),
+    "counted-weights-applied": Mutation(
+        "ClassWeights.run",
+        "test_counted_weights_that_the_rehearsal_misses_keep_the_sensitivity",
+        "not rules.allows(weight)",
+        "False",
+    ),
+    "counted-weights-compared-with-the-plan": Mutation(
+        "written_weights.read_written_weights",
+        "test_the_server_cannot_test_a_guess_of_a_count",
+        "written.has_others",
+        "False",
     ),
     "class-weights-cancel": Mutation(
         "ClassWeights.run",

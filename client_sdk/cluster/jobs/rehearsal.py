@@ -10,7 +10,6 @@ import torch
 from ....errors import ConfigError
 from ....models.layout import Layout
 from ...dpsgd.checks.probe import randomize
-from ...dpsgd.losses import Losses
 from ...dpsgd.rehearsal import rehearse
 from ...people.identifiers import People
 from ...task import DpSgdParameters, TrainingJob, no_check
@@ -40,7 +39,7 @@ def run_rehearsal_job(rank: RankContext) -> None:
     def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
         return take_step(build_rank_dp_sgd(model, task, synthetic, job.seed, terms, size, people), layout, job)
 
-    losses, replicas = Losses(task.loss, task.example_losses), model.mesh.layout.dp
+    losses, replicas = task.private_losses, model.mesh.layout.dp
     has_stepped = rehearse(RankRunner(model), losses, data, job, task.privacy_unit, step, replicas)
     commit_result(rank, JobResult(num_examples=0, num_steps=int(has_stepped), metrics={}))
 

@@ -60,7 +60,7 @@ def build_rank_dp_sgd(
         runner,
         MeshRanks(model),
         data,
-        infer_example_losses(Losses(task.loss, task.example_losses), partial(build_on_meta, task)),
+        infer_example_losses(task.private_losses, partial(build_on_meta, task)),
         terms,
         seed=seed,
         at_once=at_once,

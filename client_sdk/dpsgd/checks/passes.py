@@ -6,7 +6,7 @@ import math
 import traceback
 import warnings
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -19,11 +19,13 @@ from ....errors import CannotLearn
 from ...training.batch_types import to_device
 from ...training.examples import read_example
 from ...training.loading import CPU, Batches, collate_copies
-from ...training.rng import seed_everything
-from ..clipper import Clipper, trainable_parameters
+from ...training.rng import isolated_randomness, seed_everything
+from ...training.trainer import module_mode
+from ..class_weights import read_shares
+from ..clipper import Clipper, SingleExampleClipper, trainable_parameters
 from ..clipping import ClipBound
 from ..losses import Losses
-from ..model_state import ModelState
+from ..model_state import ModelState, frozen_statistics
 from .index_bounds import check_indices
 from .probe import Noiseless, Runner, spread_indices
 from .synthetic import Template, describe_schema
@@ -83,6 +85,7 @@ class Pass:
         is_task_error: The task's collate function, forward pass or loss raised it, so its input may be the cause.
         is_detached: No trainable parameter got a gradient.
         reads: The forward pass's uses of values, if they were traced.
+        share: The share of the clip norm under class weights.
     """
 
     loss: float = math.nan
@@ -91,6 +94,7 @@ class Pass:
     is_task_error: bool = False
     is_detached: bool = False
     reads: ValueReads = field(default_factory=ValueReads)
+    share: float = 1.0
 
 
 class Passes:
@@ -98,13 +102,14 @@ class Passes:
 
     Attributes:
         data: The training set, of which only the structure, dtypes and shapes of a few examples are used.
+        losses: The losses of the next pass.
         reached: The parameters that have had a gradient.
     """
 
     def __init__(
         self, runner: Runner, losses: Losses, clipper: Clipper, data: Batches, *, writes_frozen: bool = True
     ) -> None:
-        self.runner, self.data, self._losses, self._clipper = runner, data, losses, clipper
+        self.runner, self.data, self.losses, self._clipper = runner, data, losses, clipper
         self.state = ModelState(runner.model, losses.loss, losses.example_losses, writes_frozen=writes_frozen)
         self.reached: set[str] = set()
         self._names = trainable_parameters(runner.model).keys()
@@ -157,7 +162,7 @@ class Passes:
                 if trace:
                     outcome.reads = stack.enter_context(trace_value_reads())
                 try:
-                    return self._losses(model, batch, size)
+                    return self.losses(model, batch, size)
                 except Exception:
                     outcome.is_task_error = True
                     raise
@@ -177,8 +182,24 @@ class Passes:
         self.reached |= reached
         clipped = self._clipper.clip(gradients, 1, _UNCLIPPED)
         outcome.loss, outcome.is_detached = float(values[-1]), not reached
+        outcome.share = float(read_shares(gradients, torch.ones(1)))
         if reached and clipped.norms_B.isfinite().all():
             outcome.sketch = torch.cat([_sketch(value) for value in clipped.sums.values()]).cpu()
+
+
+@contextmanager
+def trial_mode(runner: Runner, data: Batches) -> Iterator[None]:
+    """Run the model as in training, without changing its statistics or the random generators."""
+    with isolated_randomness(0, data.device), module_mode(runner.model, training=True), frozen_statistics(runner.model):
+        yield
+
+
+def open_passes(runner: Runner, losses: Losses, data: Batches) -> Passes:
+    """Return passes with the clipper that supports the most models."""
+    clipper: Clipper = SingleExampleClipper(runner.model)
+    if runner.is_sharded:
+        clipper = runner.build_clipper(runner.model)
+    return Passes(runner, losses, clipper, data)
 
 
 def _sketch(gradient: Tensor) -> Tensor:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torch import nn
 
@@ -55,7 +55,7 @@ def infer_example_losses(losses: Losses, model: Callable[[], nn.Module]) -> Loss
     """
     loss = losses.loss
     if losses.example_losses is None and isinstance(loss, PerExampleLoss) and _is_independent(model(), loss):
-        return Losses(loss, loss.per_example)
+        return replace(losses, example_losses=loss.per_example)
     return losses
 
 

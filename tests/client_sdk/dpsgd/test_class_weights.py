@@ -19,6 +19,7 @@ from foedus.client_sdk.loading import load_tasks
 from foedus.client_sdk.losses import BinaryLoss, ClassificationLoss
 from foedus.client_sdk.task import TrainingJob
 from foedus.core.configuration import load
+from foedus.errors import CannotLearn
 from foedus.models.structure import find_structure
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch import nn
@@ -209,7 +210,7 @@ def test_an_example_that_a_weighted_loss_masks_keeps_the_whole_clip_norm():
             losses = losses + weighted_each(logits, labels) * (labels == 2)
         return losses
 
-    task, (*others, labelled) = make_task(example_losses=each), draw_records(30)
+    task, (*others, labelled) = make_task(example_losses=each, clip_by_class=True), draw_records(30)
     others = [record for record in others if record[1] != 2]
     change = clipped_sum(task, [*others, labelled]) - clipped_sum(task, others)
     assert np.linalg.norm(change) == pytest.approx(TIGHT, rel=1e-3)
@@ -229,7 +230,9 @@ def test_shares_are_not_taken_from_reordered_examples():
 @pytest.mark.parametrize("clipping", ["flat", "per-layer"])
 @pytest.mark.parametrize("weights", [[1e30, 1, 1], [-5, 1, 2], [0, 0, 0], [0, 1, 9], [np.nan, 1, 2], [np.inf, 1, 2]])
 def test_no_weights_exceed_the_clip_norm(weights, clipping):
-    task = make_task(nn.CrossEntropyLoss(torch.tensor(weights, dtype=torch.float32)))
+    task = make_task(
+        nn.CrossEntropyLoss(torch.tensor(weights, dtype=torch.float32)), public_class_weights=True, clip_by_class=True
+    )
     for record in draw_records(3):
         assert np.linalg.norm(clipped_sum(task, [record], clipping=clipping)) <= TIGHT * (1 + 1e-4)
 
@@ -377,6 +380,17 @@ def test_a_cluster_keeps_the_weights(layout, tmp_path):
     start = cluster.initial(0)
     found = start.trainable_D - cluster.train_privately(start, make_job(5, TIGHT)).model.trainable_D
     assert_close(found, reference(cluster.task, cluster.task.train_data(), weigh_sum))
+
+
+@pytest.mark.slow
+def test_a_cluster_refuses_counted_weights(tmp_path):
+    counted = "12 / torch.bincount(torch.tensor([row[1] for row in rows]))"
+    (tmp_path / "counted.py").write_text(CLUSTER_TASK.replace("torch.tensor([1.0, 4.0, 20.0])", counted))
+    entry = 'tasks.t = { entry = "counted.py:make", layout = { dp = 2, shard = true } }'
+    (tmp_path / "site.toml").write_text(f'name = "a"\nfederation = "f"\nserver = "localhost:1"\n{entry}')
+    config = load(SiteConfig, tmp_path / "site.toml")
+    with pytest.raises(CannotLearn, match="counted"):
+        load_tasks(config.tasks, tmp_path, config.cluster)["t"].task.private_terms(make_job(5, TIGHT))
 
 
 def test_one_very_rare_class_leaves_the_others_a_useful_share():

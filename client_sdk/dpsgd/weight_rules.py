@@ -1,0 +1,87 @@
+"""Which class weights DP-SGD may use, and how. See docs/design/class-weights.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from ...core.parameters import current_parameters
+from ..data_rules import get_data_rules
+from ..source.callers import read_sources
+from .written_weights import WrittenWeights, read_written_weights
+
+
+@dataclass(frozen=True, slots=True)
+class WeightRules:
+    """What is declared or proven about a task's class weights.
+
+    Attributes:
+        files: The task's source files.
+        is_public: The task declares that its weights depend on no record.
+        clips_by_class: Whether examples are clipped to shares, or None until ``settle_clipping`` has decided.
+        factor: Multiplies every weighted loss, in a trial.
+        seen: Collects the weights of every call, in a trial.
+        model: The model of the running pass.
+    """
+
+    files: tuple[str, ...] = ()
+    is_public: bool = True
+    clips_by_class: bool | None = True
+    factor: float | None = None
+    seen: list[Tensor] | None = None
+    model: Any = None
+    _written: dict[str, WrittenWeights] = field(default_factory=dict)
+
+    @property
+    def written(self) -> WrittenWeights:
+        """The weights in the task's source, under the current plan."""
+        parameters = current_parameters()
+        key = repr(parameters)
+        if key not in self._written:
+            self._written[key] = read_written_weights(read_sources(self.files), parameters)
+        return self._written[key]
+
+    def allows(self, weight: Tensor) -> bool:
+        """Return whether a loss may use these weights."""
+        if self.is_public or self.is_written(weight) or self._is_received(weight):
+            return True
+        return get_data_rules().keeps_guesses and not self.written.counts
+
+    def is_written(self, weight: Tensor) -> bool:
+        """Return whether the weights equal some in the task's source, up to rounding."""
+        values = np.array(weight.flatten().tolist())
+        tolerance = max(1e-6, torch.finfo(torch.result_type(weight, 1.0)).eps)
+        candidates = (one for one in self.written.values if len(one) in (1, len(values)))
+        return any((abs(values - one) <= tolerance * abs(one)).all() for one in candidates if np.isfinite(one).all())
+
+    def _is_received(self, weight: Tensor) -> bool:
+        """Return whether the tensor is a buffer that the global model overwrites."""
+        return isinstance(self.model, nn.Module) and any(
+            buffer is weight and name not in module._non_persistent_buffers_set
+            for module in self.model.modules()
+            for name, buffer in module._buffers.items()
+        )
+
+    @contextmanager
+    def use(self, model: Any) -> Iterator[None]:
+        """Apply the rules to a forward pass of the model."""
+        token = _rules.set(replace(self, model=model))
+        try:
+            yield
+        finally:
+            _rules.reset(token)
+
+
+_rules: ContextVar[WeightRules | None] = ContextVar("foedus_weight_rules", default=None)
+
+
+def get_weight_rules() -> WeightRules:
+    """Return the rules of the running forward pass."""
+    return _rules.get() or WeightRules()
