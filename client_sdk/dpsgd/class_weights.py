@@ -123,7 +123,7 @@ class ClassWeights(TorchFunctionMode):
         rules = get_weight_rules()
         weight = _to_plain(weight)
         if rules.seen is not None:
-            rules.seen.append(weight)
+            rules.seen.append(weight.detach() if weight.grad_fn else weight)
         if not rules.allows(weight):  # on a branch that the rehearsal did not reach; a refusal would reveal a record
             _warn_of_ignored_weights()
             return func(*args, **{**kwargs, _WEIGHT_ARGUMENTS[func]: None})

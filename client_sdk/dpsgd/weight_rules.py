@@ -29,6 +29,7 @@ class WeightRules:
         factor: Multiplies every weighted loss, in a trial.
         seen: Collects the weights of every call, in a trial.
         model: The model of the running pass.
+        trials: The outcome of the latest trial, by the plan's parameters.
     """
 
     files: tuple[str, ...] = ()
@@ -37,6 +38,7 @@ class WeightRules:
     factor: float | None = None
     seen: list[Tensor] | None = None
     model: Any = None
+    trials: dict[str, Any] = field(default_factory=dict)
     _written: dict[str, WrittenWeights] = field(default_factory=dict)
 
     @property

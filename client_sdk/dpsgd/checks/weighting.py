@@ -13,6 +13,7 @@ from itertools import product
 import torch
 from torch import Tensor
 
+from ....core.parameters import current_parameters
 from ....errors import CannotLearn
 from ...data_rules import DataNotes, get_data_rules
 from ...training.loading import Batches
@@ -91,7 +92,10 @@ def settle_clipping(runner: Runner, losses: Losses, data: Batches) -> Losses:
         return losses
     clips_by_class = get_data_rules().keeps_guesses
     if not clips_by_class and (rules.is_public or rules.written.values):
-        trial = _run_trial(runner, losses, data)
+        key = repr(current_parameters())
+        if runner.any(key not in rules.trials):  # the rehearsal ran in another process
+            _run_trial(runner, losses, data)
+        trial = rules.trials[key]
         clips_by_class = bool(trial.weights and trial.is_whole)
         if trial.weights and not trial.is_whole:
             log_locally(log, "dp_sgd_class_weights_partial", reason="the loss has unweighted terms", hint=_ALIKE)
@@ -156,6 +160,7 @@ def _run_trial(runner: Runner, losses: Losses, data: Batches) -> _Trial:
         trial.is_whole = bool((rest_NS - rest_NS[0]).norm() <= _ROUNDING * rest_NS.norm())
         has_small_share = runner.any(any(full.share < _LARGE_SHARE for full, _ in pairs))
         trial.is_main = has_small_share and bool(((full_NS - rest_NS).norm(dim=1) > rest_NS.norm(dim=1)).all())
+    rules.trials[repr(current_parameters())] = trial
     return trial
 
 
