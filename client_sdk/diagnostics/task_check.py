@@ -165,13 +165,13 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
 
 def _check_records(report: TaskReport, task: Task, plan: Plan) -> None:
     torch_task = find_torch_task(task)
-    notes = survey_task(task).describe(task.name, get_run_labels())
+    is_private = plan.example_privacy is not None or plan.evaluation.privacy is not None
     if torch_task is not None:
-        is_private = plan.example_privacy is not None or plan.evaluation.privacy is not None
         for name, data in (("training", torch_task.train_data()), ("held-out", torch_task.test_data())):
             if data is not None:
                 counts = _count_records(torch_task, data, held_out=name == "held-out", is_private=is_private)
                 report.add(f"{name} records", counts)
+    notes = survey_task(task, is_private=is_private).describe(task.name, get_run_labels())
     for fact in notes.facts:
         report.add("records", fact)
     for question in notes.questions:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ...core.class_names import Names, get_run_labels, replace_labels
@@ -42,14 +44,20 @@ class DataSurvey:
         return rows + describe_numbering(labels, self.classes) + self.notes
 
 
-def survey_task(task: Task, check: Callable[[], None] = no_check) -> DataSurvey:
-    """Read a task's data. This raises whatever its data functions raise."""
+def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private: bool = True) -> DataSurvey:
+    """Read a task's data, and raise whatever its data functions raise. Most notes matter only if ``is_private``."""
     classes = _probe_classes(task)
     torch_task = find_torch_task(task)
-    if torch_task is None:
+    if torch_task is None or not is_private:
         return DataSurvey(classes=classes, notes=describe_legacy_splits())
     num_equal = find_equal_rows(torch_task, check)
-    return DataSurvey(num_equal, torch_task.equal_rows, classes, describe_legacy_splits())
+    notes = describe_legacy_splits()
+    if not hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
+        for describe in (torch_task.describe_class_weights, partial(describe_metrics, task)):
+            check()
+            with suppress(Exception):  # the task need not support DP; if it must, its review reports the error
+                notes += describe()
+    return DataSurvey(num_equal, torch_task.equal_rows, classes, notes)
 
 
 def describe_metrics(task: Task) -> DataNotes:
@@ -71,14 +79,14 @@ def _probe_classes(task: Task) -> TaskClasses | None:
 
 
 def find_equal_rows(task: TorchTask, check: Callable[[], None] = no_check) -> int:
-    """Return ``DataSurvey.num_equal``."""
+    """Call both data functions, and return ``DataSurvey.num_equal``."""
     from torch.utils.data import ConcatDataset
 
-    if task.person is not None:
-        return 0
     task.layout()  # first, because the model function may draw a split and cache it
     with split_seed():  # a sampler draws
         opened = [task._list_records(data()) for data in (task.train_data, task.test_data)]
+    if task.person is not None:
+        return 0
     sets = [examples for examples in opened if examples is not None and len(examples)]
     indices = [set(resolve_subsets(examples)[1]) for examples in sets]
     if len(sets) == 2 and set.isdisjoint(*indices):  # parts of one table, which may each have one of two equal rows
