@@ -3,7 +3,7 @@
 name: foedus
 
 x-foedus: &foedus
-  image: foedus:0.4.0
+  image: foedus:0.5.0
   build:
     context: ..
     dockerfile: deploy/Dockerfile
