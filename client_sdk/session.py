@@ -113,9 +113,10 @@ MIN_HEARTBEAT_SECONDS = 1.0  # between the heartbeats that report a change of ac
 EARLY_HEARTBEATS_PER_SECOND = 200  # of all sites of a cohort together
 POLICY_POLL_SECONDS = 2.0
 RETIRED_CHANNEL_SECONDS = 600.0  # grace period for transfers on the old channel after a certificate renewal
-# Servers of releases 0.1.0 and 0.2.0 both report 0.1.0, and refuse a site that is more than one minor version newer.
-RELEASED_SERVER = "this server runs foedus 0.1.0"
+# A server refuses a site that is more than one minor version newer, although Hello negotiates every feature.
+RELEASED_SERVER = "this server runs foedus 0.1.0"  # release 0.2.0 says so too
 VERSION_FOR_RELEASED_SERVER = "0.2.0"
+VERSIONS_BY_REFUSAL = {RELEASED_SERVER: VERSION_FOR_RELEASED_SERVER, "this server runs foedus 0.3.0": "0.4.0"}
 
 
 @dataclass(slots=True)
@@ -244,8 +245,9 @@ class ServerConnection:
                 self._report_attestation(failure)
                 _require_running(*background)
                 announced, self._version = self._version, __version__
-                if announced == __version__ and _is_from_released_server(failure):
-                    self._version = VERSION_FOR_RELEASED_SERVER
+                accepted = _find_accepted_version(failure)
+                if announced == __version__ and accepted != __version__:
+                    self._version = accepted
                     continue
                 if isinstance(failure, FATAL_ERRORS):
                     raise failure
@@ -593,8 +595,12 @@ class ServerConnection:
         return self._attester.open_channel(self._server.current)
 
 
-def _is_from_released_server(failure: FoedusError | None) -> bool:
-    return isinstance(failure, VersionMismatch) and str(failure).startswith(RELEASED_SERVER)
+def _find_accepted_version(failure: FoedusError | None) -> str:
+    """Return the newest version that a server accepts if it has refused the site's own, and otherwise that one."""
+    for refusal, version in VERSIONS_BY_REFUSAL.items():
+        if isinstance(failure, VersionMismatch) and str(failure).startswith(refusal):
+            return version
+    return __version__
 
 
 def _require_running(*tasks: asyncio.Task[None]) -> None:
