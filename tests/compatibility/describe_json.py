@@ -165,6 +165,15 @@ def run_study_commands(federation):
         found.pop(f"foedus server audit-log $.data[].fields.{key}", None)
 
 
+def run_commands_of_0_4(federation):
+    run = federation.finish(federation.submit_plan(sites=5, rounds=1, seed=8)).id
+    federation.json("run", "submit", "plan.toml", "--dry-run")
+    evaluation = federation.json("run", "evaluate", run)["id"]
+    federation.finish(evaluation)
+    federation.json("run", "show", evaluation)
+    federation.json("ledger", "recover", "--assume", "unused", "--home", "site-0")
+
+
 def run_attestation_command(federation):
     config = Path("site-0/site.toml")
     original = config.read_text()
@@ -200,6 +209,7 @@ def run_administration_commands(federation):
 if __name__ == "__main__":
     is_from_0_2 = sys.argv[1] != "0.1.0"
     is_from_0_3 = sys.argv[1] not in ("0.1.0", "0.2.0")
+    is_from_0_4 = sys.argv[1] not in ("0.1.0", "0.2.0", "0.3.0")
     with RecordingFederation(Path.cwd()) as federation:
         federation.start_server()
         for index in range(5):
@@ -208,6 +218,8 @@ if __name__ == "__main__":
         run_training_commands(federation)
         if is_from_0_2:
             run_commands_of_0_2(federation)
+        if is_from_0_4:
+            run_commands_of_0_4(federation)
         if is_from_0_3:
             run_analysis_commands(federation)
             run_study_commands(federation)

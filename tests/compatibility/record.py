@@ -8,7 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from release import RELEASES, V0_1, V0_2
+from release import RELEASES, V0_1, V0_2, V0_4
 
 HERE = Path(__file__).resolve().parent
 BUNDLED_TASKS = (
@@ -16,6 +16,7 @@ BUNDLED_TASKS = (
     "foedus.examples.shakespeare.task:task_for",
     "foedus.simulations.datasets.classifier:classifier",
 )
+USER = {"LOGNAME": "administrator"}  # each approval stores it
 NOT_MODULES = ("foedus.deploy.", "foedus.docs.", "foedus.examples.flower", "foedus.templates.")
 
 
@@ -55,8 +56,12 @@ def record_homes(release, code, folder):
 
 def record_studies(release, code, folder):
     if release not in (V0_1, V0_2):
-        user = {"LOGNAME": "administrator"}  # each approval stores it
-        code.python(HERE / "write_studies.py", release.recorded / "studies.tar.xz", cwd=folder, env=user)
+        code.python(HERE / "write_studies.py", release.recorded / "studies.tar.xz", cwd=folder, env=USER)
+
+
+def record_splits(release, code, folder):
+    if release is V0_4:
+        code.python(HERE / "write_splits.py", release.recorded / "splits.tar.xz", cwd=folder, env=USER)
 
 
 def write_metadata(release, code):
@@ -74,6 +79,7 @@ PARTS = {
     "json": record_json,
     "homes": record_homes,
     "studies": record_studies,
+    "splits": record_splits,
 }
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The current code opens the signed studies that 0.3.0 left in mid-round, and finishes them.
+"""The current code opens the signed studies that a release left in mid-round, and finishes them.
 
 See ``write_studies.py`` for the recording.
 """
@@ -10,60 +10,35 @@ import numpy as np
 import pytest
 from foedus.server.config import ServerHome
 from hosted_homes import extract_released_homes
-from release import CURRENT, V0_3
+from release import V0_3, V0_4
 from release_federation import reference_model
-from release_state import assert_includes, assert_migration_keeps_rows, read_reported, set_clock_after_kill
+from release_state import (
+    assert_includes,
+    assert_migration_keeps_rows,
+    finish_study,
+    list_uses,
+    read_reported,
+    set_clock_after_kill,
+)
 from release_studies import ANALYSIS, StudyFederation
+
+pytestmark = pytest.mark.parametrize("release", [V0_3, V0_4], ids=lambda release: release.name)
 
 each_federation = pytest.mark.parametrize("name", ["homomorphic", "tuned"])
 each_delay = pytest.mark.parametrize("delay", ["minutes", "years"])
 
 
 @pytest.fixture
-def unpack(tmp_path, monkeypatch):
+def unpack(tmp_path, monkeypatch, release):
     with ExitStack() as stack:
 
         def unpack(name, delay="years"):
-            federation = StudyFederation(extract_released_homes(tmp_path, V0_3, name, "studies"))
+            federation = StudyFederation(extract_released_homes(tmp_path, release, name, "studies"))
             if delay == "minutes":
                 set_clock_after_kill(federation, monkeypatch)
             return stack.push(federation)  # stops the processes; entering it would create a new server home
 
         yield unpack
-
-
-def list_uses(entries, purpose):
-    uses = [entry["use"] for entry in entries if entry["entry"] == "Charge"]
-    return [use for use in uses if use["purpose"] == purpose]
-
-
-def finish_study(federation, server=CURRENT, first_site=CURRENT):
-    """Finish the interrupted run, and check that it needed no new approval and charged each round once."""
-    reported = read_reported(federation)
-    run = reported["run"]
-    federation.environment = server.environment
-    federation.start_server()
-    assert federation.show(run).state == "running"
-    federation.start(0, first_site)
-    for index in federation.sites[1:]:
-        federation.start(index)
-    shown = federation.finish(run)
-
-    def list_charged_rounds(site):
-        return [use["round"] for use in list_uses(site["ledger export"], "training") if use["run"] == run]
-
-    def find_study(site):
-        return next(study for study in site["site studies"] if study["id"] == run)
-
-    for index, before in zip(federation.sites, reported["sites"], strict=True):
-        after = federation.describe_site(index)
-        assert list_charged_rounds(before) == [1, 2]
-        assert list_charged_rounds(after) == [1, 2, 3]
-        assert_includes(after["ledger export"][: len(before["ledger export"])], before["ledger export"])
-        study = find_study(after)
-        assert (study["is_verified"], study["deviation"]) == (True, "")
-        assert_includes(study["decisions"], find_study(before)["decisions"])
-    return shown
 
 
 def check_decrypted_model(federation, run):
@@ -74,8 +49,8 @@ def check_decrypted_model(federation, run):
 
 
 @each_federation
-def test_migration_keeps_every_row(unpack, name):
-    assert_migration_keeps_rows(ServerHome(unpack(name).folder / "server"), V0_3)
+def test_migration_keeps_every_row(unpack, release, name):
+    assert_migration_keeps_rows(ServerHome(unpack(name).folder / "server"), release)
 
 
 @each_federation
@@ -119,7 +94,7 @@ def test_exact_analysis_keeps_its_results_and_dictionary(unpack):
 
 @each_delay
 @pytest.mark.slow
-@pytest.mark.sample("years")
+@pytest.mark.sample("years-0.4.0")
 def test_homomorphic_run_finishes(unpack, delay):
     federation = unpack("homomorphic", delay)
     check_decrypted_model(federation, finish_study(federation).id)
@@ -128,14 +103,14 @@ def test_homomorphic_run_finishes(unpack, delay):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("outdated", ["server", "first_site"])
-def test_homomorphic_run_finishes_after_a_partial_upgrade(unpack, outdated):
-    release = V0_3.export()
+def test_homomorphic_run_finishes_after_a_partial_upgrade(unpack, release, outdated):
+    old = release.export()
     federation = unpack("homomorphic")
-    check_decrypted_model(federation, finish_study(federation, **{outdated: release}).id)
+    check_decrypted_model(federation, finish_study(federation, **{outdated: old}).id)
     if outdated == "server":
-        assert federation.json("server", "status")["version"] == V0_3.name
+        assert federation.json("server", "status")["version"] == release.name
     else:
-        assert f"imported {release.path}" in federation.log("site-0")
+        assert f"imported {old.path}" in federation.log("site-0")
 
 
 @each_delay

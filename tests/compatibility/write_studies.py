@@ -15,10 +15,11 @@ of the tuned run, and ``resumed.json`` holds the results that the stored updates
 import json
 import shutil
 import signal
+import sqlite3
 import sys
 import tarfile
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import foedus
@@ -56,8 +57,14 @@ def start_federation(name, num_sites, task, policy):
         yield federation
 
 
+def checkpoint_database(folder):
+    """Empty the server's write-ahead log, whose earlier ledger states are encrypted and do not compress."""
+    with closing(sqlite3.connect(folder / "server/state/foedus.db")) as database:
+        database.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
+
 def interrupt(federation, run, command):
-    """Kill all processes in round 2, and copy the homes. ``command`` shows the earlier study."""
+    """Kill all processes in mid-round, and copy the homes. ``command`` shows the earlier study."""
     reported = {"run": run, "command": command, "output": federation.json(*command)}
     (federation.folder / "order").write_text(run)
     federation.approve_everywhere()
@@ -67,6 +74,7 @@ def interrupt(federation, run, command):
     copy = Path(federation.folder.name)
     for name in (*federation.processes, "researcher"):
         shutil.copytree(federation.folder / name, copy / name)
+    checkpoint_database(copy)
     shutil.copy(federation.roster_key, copy)
     reported["sites"] = [federation.describe_site(index) for index in federation.sites]
     (copy / "reported.json").write_text(json.dumps(reported))

@@ -12,6 +12,7 @@ from foedus.server.storage.database import open_store
 from foedus.server.storage.database.migrations import MIGRATIONS
 from foedus.server.storage.database.postgres import VERSION_TABLE
 from foedus.simulations import local
+from release import CURRENT
 
 FIGURE = r"[εδ] = [\d.e-]+"
 
@@ -63,3 +64,37 @@ def assert_migration_keeps_rows(home, release):
     with closing(open_store(home, config)) as new:
         assert new.backend.read_version() == len(MIGRATIONS)
         assert read_rows(new, columns) == before
+
+
+def list_uses(entries, purpose):
+    uses = [entry["use"] for entry in entries if entry["entry"] == "Charge"]
+    return [use for use in uses if use["purpose"] == purpose]
+
+
+def finish_study(federation, server=CURRENT, first_site=CURRENT, rounds=3):
+    """Finish the interrupted run, and check that it needed no new approval and charged each round once."""
+    reported = read_reported(federation)
+    run = reported["run"]
+    federation.environment = server.environment
+    federation.start_server()
+    assert federation.show(run).state == "running"
+    federation.start(0, first_site)
+    for index in federation.sites[1:]:
+        federation.start(index)
+    shown = federation.finish(run)
+
+    def list_charged_rounds(site):
+        return [use["round"] for use in list_uses(site["ledger export"], "training") if use["run"] == run]
+
+    def find_study(site):
+        return next(study for study in site["site studies"] if study["id"] == run)
+
+    for index, before in zip(federation.sites, reported["sites"], strict=True):
+        after = federation.describe_site(index)
+        assert list_charged_rounds(before) == list(range(1, rounds))
+        assert list_charged_rounds(after) == list(range(1, rounds + 1))
+        assert_includes(after["ledger export"][: len(before["ledger export"])], before["ledger export"])
+        study = find_study(after)
+        assert (study["is_verified"], study["deviation"]) == (True, "")
+        assert_includes(study["decisions"], find_study(before)["decisions"])
+    return shown
