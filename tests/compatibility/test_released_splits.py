@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 
 import numpy as np
 import pytest
+from foedus.privacy.committee.protocol.descriptor import RoundDescriptor
 from foedus.server.config import ServerHome
 from foedus.server.storage.database import open_store
 from hosted_homes import extract_released_homes
@@ -39,6 +40,7 @@ def released_rows(federation):
     return json.loads((federation.folder / "rows.json").read_text())
 
 
+@pytest.mark.slow
 def test_recording_has_secret_splits_thinning_and_copies(released_rows):
     import torch  # the other tests do without it
     from release_split_task import NUM_ROWS, NUM_TRAINING, SPLITS, load_table
@@ -69,7 +71,8 @@ def test_recording_has_the_formats_of_the_release(federation):
         assert len(store.query("SELECT * FROM ledger_states")) == 5
         assert store.query("SELECT * FROM roster_members")
         assert store.query("SELECT * FROM run_labels")
-        assert {row[0] for row in store.query("SELECT version FROM committee_stages")} == {3}
+        ((descriptor,),) = store.query("SELECT descriptor FROM committee_stages WHERE round = 3")
+    assert RoundDescriptor.from_bytes(descriptor).noise_step is not None, "only protocol 3 quantises by the noise"
 
 
 def test_migration_keeps_every_row(federation):
