@@ -1,10 +1,10 @@
-"""Released sites state the size that they need only in words. The run still waits for the offline fifth site."""
+"""Sites before 0.4.0 state the size that they need only in words. The run still waits for the offline fifth site."""
 
 import time
 
 import numpy as np
 import pytest
-from release import CURRENT, RELEASES
+from release import CURRENT, RELEASES, V0_1, V0_2, V0_3
 from release_federation import MASKS, TASK, Federation, reference_model
 
 pytestmark = pytest.mark.slow
@@ -47,4 +47,7 @@ def test_run_waits_for_the_size_that_a_released_site_needs(tmp_path, release):
             path.write_text(f"smallest_cohort = 6\n{text}")
         shown = federation.wait(federation.submit_plan(sites=4, rounds=1, seed=2), seconds=120)
         assert shown.state == "failed"
-        assert "allow rounds of 5, not 6" in shown.reason
+        if release in (V0_1, V0_2, V0_3):
+            assert "allow rounds of 5, not 6" in shown.reason
+        else:  # later sites object in their review
+            assert "smallest_cohort is 6" in shown.reason
