@@ -41,7 +41,7 @@ class MetricFindings:
             return True
         if finding == "non-mean":
             return False
-        if get_data_rules().keeps_guesses:
+        if get_data_rules().tolerates_doubt:
             return not needs_whole_dataset(name)
         return finding == "untested" and name == "accuracy"  # foedus defines this name as a mean
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -78,24 +79,30 @@ class SurveyStore:
         if task not in policy.tasks:
             return DataRules()
         inherited = self._read_inherited()
-        return DataRules(policy.tasks[task].equal_rows, inherited.keeps_guesses and inherited.covers(policy, task))
+        is_inherited = inherited.covers(policy, task)
+        return DataRules(policy.tasks[task].equal_rows, is_inherited and inherited.keeps_guesses, is_inherited)
 
     def describe(self, policy: Policy, task: str, code_sha256: str, labels: Names = ()) -> DataNotes:
         """Return the notes on a task's data for a run with these class names."""
         survey = self.read(task, code_sha256) or DataSurvey()
         with use_data_rules(self.read_rules(policy, task)):
-            return survey.describe(task, labels)
+            return survey.describe(shlex.join([task, "--home", str(self.home.path)]), labels)
 
     def list_objections(self, policy: Policy, task: str, code_sha256: str) -> list[Objection]:
         """Return an objection while a budget is at stake, and nobody has said what the task's equal rows are."""
-        if task not in policy.tasks or not policy.limits_of(policy.dataset_of(task)).limited:
+        if not policy.limits_of(policy.dataset_of(task)).limited:
             return []
         survey = self.read(task, code_sha256)
-        if survey is None or not survey.num_equal:
+        if survey is None:
             return []
-        if survey.equal_rows or policy.tasks[task].equal_rows:
+        if not survey.num_equal:
             return []
-        if self._read_inherited().covers(policy, task):
+        rules = self.read_rules(policy, task)
+        if survey.equal_rows:
+            return []
+        if rules.equal_rows:
+            return []
+        if rules.is_inherited:
             return []
         reason = "the site's administrator has yet to say whether the task's equal rows are copies or patients"
         fix = f"run 'foedus site approve {task} --equal-rows copies' at the site, or '--equal-rows patients'"

@@ -190,7 +190,8 @@ def _count_records(task: TorchTask, data: Any, *, held_out: bool, is_private: bo
     groups = [size for size in sizes if size > 1]
     detail = f"{len(examples):,} returned, {sum(sizes):,} used, {sum(groups):,} grouped"
     if groups:
-        detail += f" into {len(groups):,} {'records with copies' if task.person is None else 'people'}"
+        one, several = ("record", "records") if task.person is None else ("person", "people")
+        detail += f" into {len(groups):,} {one if len(groups) == 1 else several}"
     with suppress(ConfigError):  # the notes have the question
         if not task._find_table(data) and not getattr(data, "converted_classes", None):
             detail += ", 0 renumbered"

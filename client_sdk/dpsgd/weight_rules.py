@@ -54,7 +54,7 @@ class WeightRules:
         """Return whether a loss may use these weights."""
         if self.is_public or self.is_written(weight) or self._is_received(weight):
             return True
-        return get_data_rules().keeps_guesses and not self.written.counts
+        return get_data_rules().tolerates_doubt and not self.written.counts
 
     def is_written(self, weight: Tensor) -> bool:
         """Return whether the weights equal some in the task's source, up to rounding."""

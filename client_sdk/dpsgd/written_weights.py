@@ -38,8 +38,10 @@ _FUNCTIONS: dict[Any, Callable[..., Any]] = {
     **{name: getattr(np, name) for name in ("sum", "mean", "min", "max", "sqrt", "log")},
     "len": len,
     "get": dict.get,
+    "values": lambda counts: list(counts.values()),
 }
-_COUNTING = re.compile(r"(bin|value_)?counts?|count_nonzero|Counter|unique|histc|compute_class_weight|sum|mean|len")
+_COUNTING = re.compile(r"(bin|value_)?counts?|count_nonzero|Counter|unique|histc|compute_class_weight|sum|mean")
+_LENGTHS = ("len", "size", "shape", "numel")
 _UNKNOWN = object()
 _MAX_VALUES = 64
 _MAX_STEPS = 10_000
@@ -194,6 +196,8 @@ class _Evaluator:
         match node:
             case ast.Constant(value):
                 return [value]
+            case ast.Attribute(value, "shape" | "size" as name):
+                self._counts |= self._appears_to_count(name, [value])
             case ast.Name() | ast.Attribute():
                 return self._evaluate(*self._names.look_up(node) or ast.iter_child_nodes(node))
             case ast.List(items) | ast.Tuple(items):
@@ -233,14 +237,14 @@ class _Evaluator:
         if returned := self._names.look_up(node):
             return self._evaluate(*returned)
         values = self._apply(_FUNCTIONS.get(name, lambda *_: _UNKNOWN), *operands)
-        if _COUNTING.fullmatch(name) and any(one is _UNKNOWN for one in values):
+        if (_COUNTING.fullmatch(name) or name in _LENGTHS) and any(one is _UNKNOWN for one in values):
             self._counts |= self._appears_to_count(name, operands)
         return values
 
     def _appears_to_count(self, name: str, operands: Sequence[ast.AST]) -> bool:
         """Return False for a length outside a quotient, and for a normalisation such as ``w / w.sum()``."""
         formulas = [node for node in self._active if isinstance(node, ast.BinOp | ast.AugAssign)]
-        if name == "len" and not any(isinstance(formula.op, ast.Div) for formula in formulas):
+        if name in _LENGTHS and not any(isinstance(formula.op, ast.Div) for formula in formulas):
             return False
         terms = set()
         for formula in formulas:

@@ -56,13 +56,20 @@ def _locate_examples(examples: Any) -> tuple[list[Any], Indices, Indices]:
     return [source for _, source in sources.values()], places[:, 0], places[:, 1]
 
 
-def number_rows(examples: Any) -> Indices:
-    """Number the stored rows behind the examples in order of appearance."""
+def number_rows(examples: Any, *, across_lists: bool = False) -> Indices:
+    """Number the stored rows behind the examples in order of appearance.
+
+    With ``across_lists``, an object in two lists is one row. The parts of ``split_records`` were fixed without that.
+    """
     sources, source_N, index_N = _locate_examples(examples)
     rows_N, start = np.zeros(len(index_N), np.int64), 0
     for number, source in enumerate(sources):
         own = source_N == number
-        rows_N[own] = start + renumber(_list_stored_rows(source))[index_N[own]]
+        stored = _list_stored_rows(source)
+        if across_lists and _holds_objects(source):
+            rows_N[own] = -stored[index_N[own]]
+        else:
+            rows_N[own] = start + renumber(stored)[index_N[own]]
         start += len(source)
     return renumber(rows_N)
 
@@ -91,9 +98,16 @@ def _list_stored_rows(dataset: Any) -> Indices:
     """Return a number for each row of a dataset, which two rows share only if they are stored once."""
     if has_class(dataset, "datasets.arrow_dataset", "Dataset") and dataset._indices is not None:  # after select()
         return np.array(dataset._indices.column(0), np.int64)
-    if not isinstance(dataset, list | tuple) or not dataset or isinstance(dataset[0], int | float | str | bytes):
+    if not _holds_objects(dataset):
         return np.arange(len(dataset))
     return np.fromiter(map(id, dataset), np.int64, len(dataset))
+
+
+def _holds_objects(dataset: Any) -> bool:
+    """Return whether a dataset is a list whose items have an identity. Python shares equal numbers and texts."""
+    if not isinstance(dataset, list | tuple) or not dataset:
+        return False
+    return not isinstance(dataset[0], int | float | str | bytes)
 
 
 def hash_examples(

@@ -19,6 +19,7 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 
 from ...core.logs import log_event
+from ...errors import ConfigError
 from ..data_rules import EqualRows, get_data_rules
 from ..held_out.records import can_hash
 from .contents import UNKNOWN, Digests, hash_examples, list_leaves, list_raw_records, number_rows, renumber
@@ -34,7 +35,9 @@ _NUM_CACHED = 4
 
 
 def choose_row_rule(declared: EqualRows | None) -> RowRule:
-    """Return how to treat the equal rows of a task that has ``declared`` this. The site's policy takes precedence."""
+    """Return how to treat the equal rows of a task that has ``declared`` this."""
+    if declared == "copies":  # the site's answer may be older than the code that makes them
+        return declared
     rules = get_data_rules()
     answer = rules.equal_rows or declared
     if answer is None and rules.keeps_guesses:
@@ -50,7 +53,10 @@ class CopyFinder:
 
     def __call__(self, examples: Any, check: Callable[[], None], rule: RowRule = None) -> People | None:
         """Return the examples of each record, or None if no record has a copy."""
-        key = hashlib.sha256(number_rows(examples).tobytes() + _probe(examples, check, rule)).digest(), rule
+        key = (
+            hashlib.sha256(number_rows(examples, across_lists=True).tobytes() + _probe(examples, check, rule)).digest(),
+            rule,
+        )
         found = self._found.copy()  # simulated sites share a task between threads
         if key not in found:
             found[key] = _group(examples, check, rule)
@@ -83,6 +89,11 @@ def _probe(examples: Any, check: Callable[[], None], rule: RowRule) -> bytes:
         return b""
     probes = np.linspace(0, len(examples) - 1, min(_NUM_PROBES, len(examples))).astype(np.int64)
     first, second = (_hash_if_possible(examples, probes, check) for _ in range(2))
+    if rule == "copies" and len(probes) and (first != second).all():
+        raise ConfigError(
+            "equal rows are declared to be copies, but cannot be found, because each read of an example gives another",
+            hint="name each example's record with the task's person, or oversample with a Subset",
+        )
     return np.compress(first == second, first).tobytes()
 
 
@@ -109,7 +120,7 @@ def _group(examples: Any, check: Callable[[], None], rule: RowRule) -> People | 
 
 def _number_records(examples: Any, check: Callable[[], None]) -> tuple[Indices, Any]:
     """Number the stored rows and files behind the examples. Also mark the examples that name a file."""
-    rows_N = number_rows(examples)
+    rows_N = number_rows(examples, across_lists=True)
     raw = list_raw_records(examples)
     if not raw:
         return rows_N, np.zeros(len(rows_N), bool)

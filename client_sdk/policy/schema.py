@@ -194,8 +194,8 @@ class TaskPolicy(Settings):
             securely aggregated.
         split_learning: What the site may send in every step of split learning. Activations can reveal the inputs to the
             server and the split worker. "activations" allows U-shaped plans only.
-        equal_rows: Whether the task's equal rows are copies of one record or different patients. It overrides the
-            task's own ``equal_rows``. ``foedus site approve --equal-rows`` sets it.
+        equal_rows: Whether the task's equal rows are copies of one record or different patients. They are copies
+            if this or the task says so. ``foedus site approve --equal-rows`` sets it.
     """
 
     code_sha256: Annotated[str, Field(pattern=r"^(any|[0-9a-f]{64})$")]

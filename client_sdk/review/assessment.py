@@ -44,7 +44,7 @@ from ..studies.review_notes import ReviewNotes, save_notes
 from ..surveys import SurveyStore, needs_survey
 from .base_state import review_base
 from .class_names import review_classes
-from .data_survey import survey_once
+from .data_survey import survey_now
 from .task_facts import plan_noised_sums, plan_training, read_traits
 
 log = logging.getLogger(__name__)
@@ -71,10 +71,10 @@ class Assessor:
     outbox: Outbox
 
     def survey_tasks(self, control: Control) -> None:
-        """Survey the data of each allowed task that has no survey yet. No plan is involved."""
+        """Survey the data of each allowed task. No plan is involved."""
         policy = load_policy(self.budgets.home)
         for name in filter(partial(needs_survey, policy), self.tasks):
-            survey_once(self.budgets.home, policy, self._find_task(policy, name), control)
+            survey_now(self.budgets.home, policy, self._find_task(policy, name), control)
 
     def review_draft(self, message: ReviewRequest, control: Control) -> StudyReview:
         """Review a plan that is not submitted. Nothing is stored, and no record is read."""
@@ -106,8 +106,7 @@ class Assessor:
                 self.budgets.home, run, ReviewNotes(traits, message.model_sha256, *rounds, changes, message.labels_json)
             )
         if not any(one.scope == "study" for one in objections):
-            survey_once(self.budgets.home, policy, task, control, plan.training)
-            objections += SurveyStore(self.budgets.home).list_objections(policy, plan.task, task.code_sha256)
+            objections += self._check_data(task, policy, request, control)
         numbering = ""
         if not any(one.scope == "study" for one in objections):
             self.budgets.studies.admit_code(run, task.code_sha256)
@@ -245,6 +244,17 @@ class Assessor:
         except Exception as error:  # noqa: BLE001  (its message may quote data, so only the log has it)
             log_event(log, "task_not_described", logging.WARNING, error, task=plan.task)
             return traits
+
+    def _check_data(self, task: SiteTask, policy: Policy, request: RunRequest, control: Control) -> list[Objection]:
+        """Object to an open question. Only an approval repeats a survey, or a server could search for a record."""
+        store = SurveyStore(self.budgets.home)
+        plan = request.plan
+        if objections := store.list_objections(policy, plan.task, task.code_sha256):
+            return objections
+        may_select_data = policy.approve_studies and plan.training.parameters and not request.rounds_trained
+        if may_select_data or store.read(plan.task, task.code_sha256) is None:
+            survey_now(self.budgets.home, policy, task, control, plan.training)
+        return store.list_objections(policy, plan.task, task.code_sha256)
 
     def _check_consent(self, policy: Policy, run: str) -> list[Objection]:
         proposal, consent = self.budgets.studies.find_latest(run)

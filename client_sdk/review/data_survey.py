@@ -1,7 +1,4 @@
-"""Survey a task's data when the site approves its code, so that its questions come before any study.
-
-The result is stored. A server therefore cannot repeat a survey with other parameters to learn about single records.
-"""
+"""Survey a task's data when the site approves its code, so that its questions come before any study."""
 
 from __future__ import annotations
 
@@ -27,14 +24,13 @@ from ..task_source import code_sha256
 log = logging.getLogger(__name__)
 
 
-def survey_once(
+def survey_now(
     home: SiteHome, policy: Policy, task: SiteTask, control: Control, training: LocalTraining | None = None
 ) -> None:
-    """Store a survey at a running site, unless this version of the task has one or must not run now."""
+    """Store a survey at a running site, unless the task must not run now."""
     if not _may_survey(policy, task) or check_hours(policy, datetime.now().time()):
         return
-    if SurveyStore(home).read(get_name(task), task.code_sha256) is None:
-        _survey(home, policy, task, control, training)
+    _survey(home, policy, task, control, training)
 
 
 def survey_again(home: SiteHome, name: str) -> DataNotes:
@@ -74,5 +70,8 @@ def _survey(home: SiteHome, policy: Policy, task: SiteTask, control: Control, tr
     except Exception as error:  # noqa: BLE001  (the data may not be in place yet, or need a plan's parameters)
         log_event(log, "data_not_surveyed", task=name, reason=type(error).__name__)
         return False
+    earlier = store.read(name, task.code_sha256)
+    if training is not None and earlier is not None:  # one plan's parameters must not close another's question
+        survey = replace(earlier, num_equal=max(earlier.num_equal, survey.num_equal))
     store.save(name, task.code_sha256, survey)
     return True

@@ -39,7 +39,7 @@ class DataSurvey:
     notes: DataNotes = field(default_factory=DataNotes)
 
     def describe(self, task: str, labels: Names) -> DataNotes:
-        """Return all notes for a run with these class names, under the current ``DataRules``."""
+        """Return all notes for a run with these class names. ``task`` holds the arguments of ``site approve``."""
         rows = _describe_equal_rows(task, self.num_equal, choose_row_rule(self.equal_rows))
         return rows + describe_numbering(labels, self.classes) + self.notes
 

@@ -25,6 +25,7 @@ from release_state import (
     set_clock_after_kill,
 )
 from release_studies import StudyFederation
+from reviewed_sites import until
 
 NUM_TRIED = 9  # rows on which DP-SGD tries the model before it trains; thinning may have dropped them
 
@@ -112,7 +113,7 @@ def test_agreement_run_finishes_on_the_same_rows(federation, released_rows, monk
 @pytest.mark.timeout(800)
 @pytest.mark.parametrize("ledgers", ["kept", "lost"])
 def test_new_study_uses_the_same_rows_and_units(federation, released_rows, ledgers):
-    """A site that has lost its ledger's folder recovers from the state that 0.4.0 sealed."""
+    """A site that has lost its ledger's folder recovers from the state that 0.4.0 sealed, which has no mode."""
     reported = read_reported(federation)
     federation.start_server()
     federation.json("run", "stop", reported["run"], "--yes")
@@ -120,6 +121,9 @@ def test_new_study_uses_the_same_rows_and_units(federation, released_rows, ledge
         if ledgers == "lost":
             shutil.rmtree(federation.home(index) / "ledger")
         federation.start(index)
+    for index in federation.sites if ledgers == "lost" else ():
+        until((federation.home(index) / "ledger/ledger").exists)
+        federation.json("ledger", "recover", "--splits", "secret", "--home", federation.home(index))
     run = run_sampled_study(federation, seed=3)
 
     for index, released in enumerate(released_rows):

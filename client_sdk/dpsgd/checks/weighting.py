@@ -66,7 +66,7 @@ class _Trial:
 def require_usable_weights(runner: Runner, losses: Losses, data: Batches) -> None:
     """Raise CannotLearn if the task has to answer a question about its class weights. Collective."""
     trial = _run_trial(runner, losses, data)
-    questions = _list_questions(runner, losses, trial, keeps_guesses=get_data_rules().keeps_guesses)
+    questions = _list_questions(runner, losses, trial, tolerates_doubt=get_data_rules().tolerates_doubt)
     if questions:
         raise CannotLearn(questions[0][0], hint=questions[0][1])
 
@@ -74,7 +74,7 @@ def require_usable_weights(runner: Runner, losses: Losses, data: Batches) -> Non
 def describe_weights(runner: Runner, losses: Losses, data: Batches) -> DataNotes:
     """Return what DP-SGD does with the class weights, or the open questions. ``runner`` has the task's own model."""
     trial = _run_trial(runner, losses, data)
-    questions = _list_questions(runner, losses, trial, keeps_guesses=False)
+    questions = _list_questions(runner, losses, trial, tolerates_doubt=False)
     clips_by_class = losses.weights.clips_by_class
     if clips_by_class is None:
         clips_by_class = trial.is_whole
@@ -102,12 +102,12 @@ def settle_clipping(runner: Runner, losses: Losses, data: Batches) -> Losses:
     return replace(losses, weights=replace(rules, clips_by_class=clips_by_class))
 
 
-def _list_questions(runner: Runner, losses: Losses, trial: _Trial, *, keeps_guesses: bool) -> list[tuple[str, str]]:
+def _list_questions(runner: Runner, losses: Losses, trial: _Trial, *, tolerates_doubt: bool) -> list[tuple[str, str]]:
     rules = losses.weights
     if trial.is_per_batch:
         return [_PER_BATCH]
     is_untried = trial.is_whole is None and not trial.weights  # only the source can tell
-    if keeps_guesses:
+    if tolerates_doubt:
         is_doubtful = not all(map(replace(rules, model=runner.model).allows, trial.weights))
         is_doubtful |= is_untried and rules.written.counts
     else:
@@ -119,7 +119,7 @@ def _list_questions(runner: Runner, losses: Losses, trial: _Trial, *, keeps_gues
     is_undecided = trial.is_main and not trial.is_whole
     if trial.is_whole is None:
         is_undecided = bool(trial.weights or rules.written.values or rules.is_public)
-    if is_undecided and rules.clips_by_class is None and not keeps_guesses:
+    if is_undecided and rules.clips_by_class is None and not tolerates_doubt:
         questions.append(_NOT_WHOLE)
     return questions
 

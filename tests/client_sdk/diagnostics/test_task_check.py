@@ -30,6 +30,9 @@ LOSSES = {
 def make(fault=""):
     x = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
     rows = [(row, 1 if fault == "ignored" else int(row[0] > 0)) for row in x]
+    if fault == "repeats":
+        rows[1] = rows[2] = rows[0]
+        rows[4] = rows[3][0].clone(), rows[3][1]
     if fault == "records":
         rows[7], rows[17], rows[43] = None, (x[17], 5), None
     return foedus.TorchTask(
@@ -150,3 +153,12 @@ def test_the_doctor_reports_examples_that_raise(tmp_path, fault, ok, detail):
     (finding,) = (one for one in findings if one.name == "training examples of risk")
     assert finding.ok == ok
     assert finding.detail.startswith(detail)
+
+
+@pytest.mark.parametrize(("plan", "grouped"), [("plain", "0 grouped"), ("private", "3 grouped into 1 record")])
+def test_the_records_are_counted(plan, grouped):
+    data, _ = report("--with", "fault=repeats", plan=f"{plan}.toml")
+    details = {check["name"]: check["detail"] for check in data["checks"]}
+    assert details["training records"] == f"40 returned, 40 used, {grouped}, 0 renumbered"
+    assert details["held-out records"] == "20 returned, 20 used, 0 grouped, 0 renumbered"
+    assert ("--equal-rows" in str(data)) == (plan == "private")

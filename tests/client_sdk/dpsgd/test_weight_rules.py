@@ -232,3 +232,16 @@ def test_the_weight_of_one_finding_keeps_its_recall_and_the_risk_of_another():
     risks = task.load_module(history.model)(values[:, :4]).sigmoid().detach()
     assert abs(risks[:, 0].mean() - findings[:, 0].mean()) < 0.03
     assert (risks[died, 1] > 0.5).float().mean() > 0.7
+
+
+@pytest.mark.parametrize(
+    ("weight", "counts"),
+    [
+        ("[sum(N.values()) / n for n in N.values()]", False),
+        ("1 / frame.groupby('y').size().values", True),
+        ("y[y == 0].shape[0] / y[y == 1].shape[0]", True),
+    ],
+)
+def test_sizes_of_the_data_are_counts_and_written_ones_are_not(weight, counts):
+    source = f"N = {{'a': 900, 'b': 100}}\nCrossEntropyLoss(weight=torch.tensor({weight}))"
+    assert read_written_weights([source.encode()], {}).counts == counts

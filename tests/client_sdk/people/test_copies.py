@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from foedus import TorchTask, TrainingJob, simulate
+from foedus.client_sdk.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.held_out.records import hash_record
 from foedus.client_sdk.people.contents import hash_examples
 from foedus.client_sdk.people.copies import CopyFinder, count_equal_rows
@@ -59,6 +60,7 @@ EXPECTED = [[3, *range(200, 218, 2)], [7, *range(201, 218, 2)]]
         lambda whole: Subset(Subset(whole, range(199, -1, -1)), [-1 - index for index in DRAWN]),
         by_concatenation,
         by_selection,
+        lambda whole: (lambda rows: ConcatDataset([rows, [rows[3], rows[7]] * 9]))(list(whole)),
         lambda _whole: (lambda rows: [rows[index] for index in DRAWN])([("the same", 0, []) for _ in range(200)]),
     ],
 )
@@ -133,8 +135,15 @@ def test_a_dataset_with_its_own_generator_is_read_once():
             return rng.random(3)
 
     for _ in range(3):
-        find(Own(X, Y), no_check, "copies")
+        find(Own(X, Y), no_check, "guess")
     assert len(reads) < 2 * len(X)
+    with pytest.raises(ConfigError, match="cannot be found"):
+        find(Own(X, Y), no_check, "copies")
+
+
+def test_a_sites_answer_does_not_overrule_declared_copies():
+    with use_data_rules(DataRules(equal_rows="patients")):
+        assert len(make_task((), equal_rows="copies").find_units(TensorDataset(X[DRAWN]))) == 200
 
 
 def draw_equal_rows():

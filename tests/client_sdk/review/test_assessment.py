@@ -27,6 +27,7 @@ from foedus.client_sdk.studies.review_notes import remove_notes
 from foedus.client_sdk.surveys import SurveyStore
 from foedus.client_sdk.task import TrainingJob
 from foedus.core.clock import SystemClock
+from foedus.core.parameters import current_parameters
 from foedus.errors import BudgetExhausted, ConfigError, Corrupt
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
@@ -375,11 +376,25 @@ def test_the_question_comes_before_the_approval_and_stays_at_the_site(site):
     assert approve_study(site.home, study.id, study.sha256).verdict == "approved"
 
 
-def test_later_records_cannot_cause_an_objection(site):
+@pytest.mark.parametrize("approves", [False, True])
+def test_only_an_approved_plans_parameters_are_surveyed(site, approves):
+    rows = make_repeating_task().train_data()
+    site.configure(make_task(person=None, train_data=lambda: rows[: current_parameters().get("size", 60)]), approves)
+    site.assessor.survey_tasks(NO_CONTROL)
+    plan = make_plan(training=FULL_BATCH | {"parameters": {"size": 100}})
+    site.review(plan)
+    (study,) = list_studies(site.home)
+    approve_study(site.home, study.id, study.sha256)
+    assert ("data/equal-rows" in rules(site.review(plan))) == approves
+
+
+def test_later_records_prompt_the_question_only_at_the_next_start(site):
     site.configure(make_task(person=None))
     site.assessor.survey_tasks(NO_CONTROL)
     site.configure(make_repeating_task())
     assert site.review(make_plan()).accepts
+    site.assessor.survey_tasks(NO_CONTROL)
+    assert "data/equal-rows" in rules(site.review(make_plan()))
 
 
 @pytest.mark.parametrize(("changes", "limits"), [({"equal_rows": "copies"}, {}), ({}, {"delta": 1e-5})])

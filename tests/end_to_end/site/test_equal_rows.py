@@ -70,7 +70,7 @@ def test_patients_with_imputed_values_keep_their_risk(tmp_path):
             tmp_path, "site", "join", invitation, "--home", "anna", "--task", entry, "--with", "size=1000", *limits
         )
         assert "398 of the rows" in joined
-        assert "foedus site approve risk --equal-rows" in joined
+        assert "foedus site approve risk --home anna --equal-rows" in joined
         homes["anna"] = anna = SiteHome(tmp_path / "anna")
         for site in homes:
             federation.start_site(site)
