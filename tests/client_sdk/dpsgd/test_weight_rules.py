@@ -127,6 +127,8 @@ def test_weights_from_a_file_need_a_declaration_or_an_earlier_approval(load):
     with use_data_rules(APPROVED_EARLIER):
         assert_share(load(FROM_A_FILE), 1 / 19)
         assert load(FROM_A_FILE).describe_class_weights().questions
+    with use_data_rules(DataRules(is_inherited=True)):  # release 0.3.0 had no shares
+        assert_share(load(FROM_A_FILE), 1)
 
 
 def test_weights_of_a_batch_are_refused_despite_a_declaration(load):
