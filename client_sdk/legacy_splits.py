@@ -56,7 +56,7 @@ _HINT = (
 )
 
 _secret: ContextVar[bytes | None] = ContextVar("foedus_split_secret", default=None)
-_block: ContextVar[_SeededBlock] = ContextVar("foedus_seeded_block")
+_block: ContextVar[_SeededBlock] = ContextVar("foedus_replaced_splits")
 _process_secret = b""
 _wrapped: set[str] = set()
 _positional: set[str] = set()  # the functions that have split by position, and have not been reported
@@ -103,11 +103,13 @@ def describe_legacy_splits() -> DataNotes:
     return DataNotes(facts=(*facts, f"To avoid this, {_HINT}."))
 
 
-def _report(event: str, fact: str) -> None:
+def _is_new(fact: str) -> bool:
+    """Keep a fact for ``describe_legacy_splits``, and return whether it has yet to be logged."""
     facts = _facts.setdefault(get_split_secret(), [])
-    if fact not in facts:
-        facts.append(fact)
-        log_event(log, event, logging.WARNING, reason=fact, hint=_HINT)
+    if fact in facts:
+        return False
+    facts.append(fact)
+    return True
 
 
 @contextmanager
@@ -214,19 +216,23 @@ def _applies(function: str, library: str, stratify: object = None, *, is_seeded:
         return False
     block = _block.get()
     block.has_replaced = True
-    _report(
-        "split_by_secret",
+    fact = (
         f"This site keeps the secret splits of release 0.4.0: {function} meets its sizes only on average, and no "
-        "global seed reproduces its parts in another program.",
+        "global seed reproduces its parts in another program."
     )
+    if _is_new(fact):
+        log_event(log, "split_by_secret", logging.WARNING, reason=fact, hint=_HINT)
     if _read_seeds()[library] not in (block.seeds[library], None):
-        _report(
-            "split_overridden",
+        fact = (
             f"The site's secret overrides the program's own {library} seed in {function}, so the site trains on "
-            "records that the program sets aside elsewhere. Do not use those as a test set.",
+            "records that the program sets aside elsewhere. Do not use those as a test set."
         )
+        if _is_new(fact):
+            log_event(log, "split_overridden", logging.WARNING, reason=fact, hint=_HINT)
     if stratify is not None:
-        _report("split_overridden", f"The site's secret overrides stratify in {function}, so a part may lack a class.")
+        fact = f"The site's secret overrides stratify in {function}, so a part may lack a class."
+        if _is_new(fact):
+            log_event(log, "split_overridden", logging.WARNING, reason=fact, hint=_HINT)
     return True
 
 
@@ -349,11 +355,12 @@ class ShuffleCheck:
             with suppress(Exception):  # the task's code may raise anything, which its own job then reports
                 self._found[key] = self._compare()
             if self._found[key]:
-                _report(
-                    "split_by_shuffle",
+                fact = (
                     "This site keeps the secret splits of release 0.4.0: the task's own shuffle runs under a secret "
-                    "seed, and private releases leave some records out.",
+                    "seed, and private releases leave some records out."
                 )
+                if _is_new(fact):
+                    log_event(log, "split_by_shuffle", logging.WARNING, reason=fact, hint=_HINT)
         return self._found[key]
 
     def _compare(self) -> bool:

@@ -856,7 +856,10 @@ MUTATIONS = {
         " and (not _is_exact_metrics(use))",
     ),
     "copies-clipped-apart": Mutation(
-        "TorchTask._group", "test_dp_sgd_clips_a_record_with_its_copies", "self._find_copies(examples, check)", "None"
+        "TorchTask._group",
+        "test_dp_sgd_clips_a_record_with_its_copies",
+        "self._find_copies(examples, check, choose_row_rule(self.equal_rows))",
+        "None",
     ),
     "copies-evaluated-again": Mutation(
         "TorchTask.open_held_out_units", "test_private_evaluation_reads_a_record_once", "records is not None", "False"

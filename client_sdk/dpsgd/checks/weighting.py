@@ -96,7 +96,8 @@ def settle_clipping(runner: Runner, losses: Losses, data: Batches) -> Losses:
         if runner.any(key not in rules.trials):  # the rehearsal ran in another process
             _run_trial(runner, losses, data)
         trial = rules.trials[key]
-        clips_by_class = bool(trial.weights and trial.is_whole)
+        is_public = rules.is_public or all(map(rules.is_written, trial.weights))  # a task of 0.3.0 runs with others
+        clips_by_class = bool(is_public and trial.weights and trial.is_whole)
         if trial.weights and not trial.is_whole:
             log_locally(log, "dp_sgd_class_weights_partial", reason="the loss has unweighted terms", hint=_ALIKE)
     return replace(losses, weights=replace(rules, clips_by_class=clips_by_class))

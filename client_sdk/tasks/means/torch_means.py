@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import Any
 
 import torch
 
@@ -15,12 +15,9 @@ from ..pooled_metrics import PooledMetrics
 from ..torch_evaluation import Evaluator
 from .probe import probe_metrics
 
-if TYPE_CHECKING:
-    from ..torch_task import TorchTask
 
-
-def find_means(task: TorchTask, device: torch.device | None = None) -> MetricFindings:
-    """Return which of the task's metrics are means. A test runs on ``device``, by default the task's."""
+def find_means(task: Any, device: torch.device | None = None) -> MetricFindings:
+    """Return which of a ``TorchTask``'s metrics are means. A test runs on ``device``, by default the task's."""
     metrics = task.metrics
     built_in = None
     if isinstance(metrics, BatchwiseMetrics):
@@ -41,5 +38,5 @@ def find_means(task: TorchTask, device: torch.device | None = None) -> MetricFin
         data = task.test_batches(examples, device or task.checked_device)
         evaluator = replace(Evaluator.for_task(task), metrics=metrics)
         task.probed_metrics[key] = probe_metrics(evaluator, task.fresh(), data)
-    found = task.probed_metrics[key]
+    found: MetricFindings = task.probed_metrics[key]
     return replace(found, by_name={**found.by_name, **declared.by_name})
