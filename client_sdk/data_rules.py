@@ -1,4 +1,4 @@
-"""What a site has settled about a task's data, and what foedus has to ask.
+"""A site's settings for a task's data, and the open questions about it.
 
 foedus acts on what is declared or proven. Where it can only guess, it asks the site's administrator.
 """

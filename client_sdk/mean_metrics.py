@@ -1,4 +1,4 @@
-"""What is known about whether each of a task's metrics is a mean over examples."""
+"""Classify a task's metrics as means over examples or as other statistics."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from .written_weights import WrittenWeights, read_written_weights
 
 @dataclass(frozen=True, slots=True)
 class WeightRules:
-    """What is declared or proven about a task's class weights.
+    """The declarations and checks that apply to a task's class weights.
 
     Attributes:
         files: The task's source files.

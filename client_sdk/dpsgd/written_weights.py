@@ -49,7 +49,7 @@ _MAX_STEPS = 10_000
 
 @dataclass(frozen=True, slots=True)
 class WrittenWeights:
-    """What the source passes to loss functions as class weights.
+    """The class weights that the source passes to loss functions.
 
     Attributes:
         values: The weights that follow from numbers in the source and the plan, flattened.

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class DataSurvey:
-    """What a task's data showed. It stays at the site.
+    """The result of inspecting a task's data. It stays at the site.
 
     Attributes:
         num_equal: The rows that repeat another's measurements, and may be its copies or other patients.
