@@ -841,6 +841,7 @@ class Evaluation(Settings):
         protection: With "masks", the server learns only the sums behind "loss", ``metric`` and ``metrics``.
         metrics: For "masks" without ``privacy``: further metrics to pool.
         privacy: Differential privacy for the metrics. Can be combined with ``protection``.
+        first: Also evaluate after round 1. With automatic DP-SGD settings, that measures the untrained model.
     """
 
     every: Annotated[int, Field(ge=0)] = 1
@@ -850,6 +851,12 @@ class Evaluation(Settings):
     protection: Literal["none", "masks"] = "none"
     metrics: Annotated[tuple[MetricName, ...], Field(max_length=62)] = ()
     privacy: EvaluationPrivacy | None = None
+    first: bool = False
+
+    @model_serializer(mode="wrap")
+    def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Leave out the unused key that earlier releases reject."""
+        return {key: value for key, value in handler(self).items() if (key, value) != ("first", False)}
 
     @property
     def is_pooled(self) -> bool:
@@ -875,7 +882,20 @@ class Evaluation(Settings):
 
     def due(self, round: int, rounds: int) -> bool:
         """Return whether to evaluate after ``round`` in a run of ``rounds`` rounds."""
-        return bool(self.every) and (round % self.every == 0 or round >= rounds)
+        if not self.every:
+            return False
+        if self.first and round == 1:
+            return True
+        return round % self.every == 0 or round >= rounds
+
+    def count(self, rounds: int) -> int:
+        """Return the number of evaluations in a run of ``rounds`` rounds."""
+        if not self.every:
+            return 0
+        regular = -(-rounds // self.every)
+        if self.first and min(self.every, rounds) > 1:
+            return regular + 1
+        return regular
 
     def improves(self, value: float, best: float | None) -> bool:
         """Return whether ``value`` is better than ``best``."""
@@ -1028,9 +1048,7 @@ class Plan(_AdaptiveSettings):
     @property
     def num_evaluations(self) -> int:
         """Number of planned evaluations."""
-        if not self.evaluation.every:
-            return 0
-        return -(-self.last_round // self.evaluation.every)
+        return self.evaluation.count(self.last_round)
 
     @model_validator(mode="before")
     @classmethod

@@ -14,6 +14,7 @@ OPTIMIZER_STATE = "optimizer-state"  # the feature of a site that follows traini
 PRIVATE_COORDINATORS = "private-coordinators"  # see ``_needs_private_coordinator``
 RECORD_FLOW = "record-flow"  # the feature of a site that follows Step.flow and the keys of ``Query.is_extended``
 SAME_CODE = "same-code"  # the feature of a site that checks Assignment.code_sha256
+SHORT_ROUNDS = "short-rounds"  # see ``needs_short_rounds``
 STATED_DEFAULTS = "stated-defaults"  # the feature of a site whose digests cover training.stated_defaults
 
 
@@ -26,6 +27,8 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
             required[AGREEMENT_RULE] = "support for robust rules in the coordinates of DP-SGD"
     if _needs_private_coordinator(settings):
         required[PRIVATE_COORDINATORS] = "support for privacy.tune and evaluation.privacy under this coordinator"
+    if isinstance(settings, Plan) and needs_short_rounds(settings):
+        required[SHORT_ROUNDS] = "support for the schedule of this run"
     if settings.protection == "homomorphic":
         required[HOMOMORPHIC] = "homomorphic encryption (the extra [homomorphic])"
     if settings.shares_noise:
@@ -40,6 +43,13 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
     if settings.compression is not None and settings.compression.name not in ("none", "auto"):
         required[f"compression:{settings.compression.name}"] = f"the codec {settings.compression.name!r}"
     return required
+
+
+def needs_short_rounds(plan: Plan) -> bool:
+    """Return whether a plan has a schedule, or a version of the rule "agreement", that release 0.4.0 lacks."""
+    if plan.aggregator.name == AGREEMENT and plan.aggregator.parameters:
+        return True
+    return plan.evaluation.first
 
 
 def _needs_private_coordinator(settings: Plan | Assignment) -> bool:

@@ -15,6 +15,7 @@ from ...protos.features import (
     PRIVATE_COORDINATORS,
     RECORD_FLOW,
     SAME_CODE,
+    SHORT_ROUNDS,
     STATED_DEFAULTS,
 )
 from ...protos.messages import BATCHES, INLINE_MODELS, SHARED_NOISE, SPLIT_LEARNING
@@ -30,5 +31,5 @@ def list_features(colluding_all_but: int | None = None) -> frozenset[str]:
     limits = [f"{COLLUDING_ALL_BUT}{colluding_all_but}"] if colluding_all_but else []
     fixed = (ANALYSES, OPTIMIZER_STATE, STATED_DEFAULTS, SHARED_NOISE, SPLIT_LEARNING, BATCHES, INLINE_MODELS)
     extras = [HOMOMORPHIC] if cipher.is_installed() else []
-    extras += [AUTO_COMPRESSION, AGREEMENT_RULE, SAME_CODE, RECORD_FLOW, PRIVATE_COORDINATORS]
+    extras += [AUTO_COMPRESSION, AGREEMENT_RULE, SAME_CODE, RECORD_FLOW, PRIVATE_COORDINATORS, SHORT_ROUNDS]
     return frozenset({*algorithms, *codecs, *limits, *fixed, *extras})
