@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 import torch
 from foedus import TorchTask, simulate
+from foedus.algorithms.private_training.automatic import FIRST_SHARE
 from foedus.algorithms.tuning.statistics import Floats, RecordGradient, encode_record, lacks_signal
-from foedus.client_sdk.dpsgd.tuning.calibration import FIRST_SHARE
 from foedus.models.layout import infer_layout
 from foedus.models.structure import find_structure
 from foedus.privacy.accounting.calibration import find_noise_multiplier

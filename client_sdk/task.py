@@ -13,6 +13,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from ..algorithms.interface import Tensors, Vector
 from ..algorithms.interface.correction import GradientCorrector
+from ..algorithms.private_training.interface import DpSgdParameters as DpSgdParameters
 from ..core.clock import Clock, SystemClock
 from ..core.counts.layout import CountLayout
 from ..core.metric_direction import needs_whole_dataset
@@ -21,54 +22,11 @@ from ..models.layout import Layout
 from ..models.modelfile import Model
 from ..models.site_state import NoSiteState, SiteState
 from ..plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
-from ..privacy.events import PoissonSampledGaussian
 from ..privacy.guarantee import Coverage
 from .mean_metrics import MetricFindings
 
 _unpadded = ContextVar("foedus_unpadded_evaluation", default=False)
 _evaluation: ContextVar[tuple[JobOrigin, SiteState]] = ContextVar("foedus_evaluation")
-
-
-@dataclass(frozen=True, slots=True)
-class DpSgdParameters:
-    """DP-SGD parameters of one round at one site.
-
-    Attributes:
-        privacy: The plan's DP-SGD settings.
-        num_examples: Number of privacy units in the dataset, which is treated as public.
-        batch_size: Expected batch size, by which the noisy gradient sum is divided.
-        steps: Maximum number of steps.
-        noise_multiplier: Standard deviation of the noise, divided by the clip norm.
-        unit: The privacy unit, which is sampled and clipped, and which ``num_examples`` and ``batch_size`` count.
-        measurement: With ``privacy.tune = "auto"``, the release of statistics in this round, if any.
-        trains: False in a round that only measures. The other fields then describe the later rounds.
-        momentum: The momentum that automatic settings add to plain SGD.
-        relative_size: The rounded size, in units of that from which automatic settings take more steps.
-    """
-
-    privacy: ExamplePrivacy
-    num_examples: int
-    batch_size: int
-    steps: int
-    noise_multiplier: float
-    unit: Coverage = "example"
-    measurement: PoissonSampledGaussian | None = None
-    trains: bool = True
-    momentum: float = 0.0
-    relative_size: float = 1.0
-
-    @property
-    def sampling_probability(self) -> float:
-        """Poisson sampling rate; ``sample_rate`` in Opacus."""
-        return self.batch_size / self.num_examples
-
-    @property
-    def events(self) -> tuple[PoissonSampledGaussian, ...]:
-        """Privacy events to charge to the ledger before the round starts."""
-        steps = PoissonSampledGaussian(
-            noise_multiplier=self.noise_multiplier, sampling_probability=self.sampling_probability, steps=self.steps
-        )
-        return tuple(event for event in (steps if self.trains else None, self.measurement) if event is not None)
 
 
 @dataclass(frozen=True, slots=True)

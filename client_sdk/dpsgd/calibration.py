@@ -1,31 +1,10 @@
-"""Calibration of DP-SGD steps, sample rate and noise multiplier to a site's dataset size."""
+"""The check that calibrated DP-SGD parameters match the ledger's charge."""
 
 from __future__ import annotations
 
-from ...errors import ConfigError, TaskFailed
-from ...plan import ExamplePrivacy, LocalTraining
-from ...privacy.accounting.calibration import find_noise_multiplier
+from ...errors import TaskFailed
+from ...plan import ExamplePrivacy
 from ..task import DpSgdParameters, TrainingJob
-from ..training.schedule import planned_steps
-
-
-def calibrate_dp_sgd(
-    privacy: ExamplePrivacy, training: LocalTraining, num_examples: int, rounds: int
-) -> DpSgdParameters:
-    """Compute the DP-SGD parameters of one of ``rounds`` equal rounds. The result is deterministic.
-
-    A dataset smaller than the plan's batch size is used whole in every step.
-
-    Raises:
-        ConfigError: the dataset is empty, or the target ε is unreachable.
-    """
-    if num_examples < 1:
-        raise ConfigError("DP-SGD cannot run: the training set has no examples")
-    batch_size, steps = min(training.batch_size, num_examples), planned_steps(training, num_examples)
-    noise_multiplier = privacy.noise_multiplier or find_noise_multiplier(
-        privacy.target_epsilon or 0.0, privacy.delta, batch_size / num_examples, steps * rounds
-    )
-    return DpSgdParameters(privacy, num_examples, batch_size, steps, noise_multiplier)
 
 
 def require_charged(parameters: DpSgdParameters, job: TrainingJob, num_read: int) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from ...algorithms.personal.base import LAST_ROW
+from ...algorithms.private_training.fixed import calibrate_dp_sgd
 from ...core.counts.layout import CountLayout
 from ...core.counts.predictions import CountedMetrics
 from ...core.parameters import DICTIONARY, current_parameters
@@ -26,7 +27,6 @@ from ...planning.tabular.preprocessing import Classes, Preprocessing
 from ...privacy.analytics.dictionary import hash_dictionary
 from ...privacy.guarantee import Coverage
 from ..algorithm.runner import with_proximal_term
-from ..dpsgd.calibration import calibrate_dp_sgd
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob
 from ..tasks.continual.row_set import RowSet
 from ..tasks.pooled_metrics import PooledMetrics

@@ -17,6 +17,7 @@ with explain_imports():
     from torch import nn
     from torch.utils.data import Subset, default_collate
 
+from ...algorithms.private_training.selection import select_private_training
 from ...core.counts.layout import CountLayout
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
@@ -35,7 +36,7 @@ from ..cluster_settings import Precision
 from ..data_rules import DataNotes, EqualRows, get_data_rules
 from ..devices.choice import UNSET, parse_device
 from ..dpsgd.build import build_dp_sgd
-from ..dpsgd.calibration import calibrate_dp_sgd, require_charged
+from ..dpsgd.calibration import require_charged
 from ..dpsgd.checks.validation import infer_example_losses
 from ..dpsgd.checks.weighting import describe_weights
 from ..dpsgd.encoder_cache.store import OutputStore
@@ -45,7 +46,6 @@ from ..dpsgd.precision import AutocastRunner
 from ..dpsgd.ranks import Ranks
 from ..dpsgd.rehearsal import Rehearsals, rehearse
 from ..dpsgd.step import DpSgd
-from ..dpsgd.tuning.calibration import calibrate_tuned
 from ..dpsgd.tuning.step import RoundTuning
 from ..dpsgd.units import plan_people
 from ..dpsgd.weight_rules import WeightRules
@@ -444,12 +444,9 @@ class TorchTask:
             self.rehearsals.require(job, partial(self._rehearse, job, data))
         people = self.find_units(data.examples, data.check)
         num_units = len(data.examples if people is None else people)
-        if job.privacy.tune == "auto":
-            terms = calibrate_tuned(job.privacy, job.training, num_units, job.rounds, job.round)
-            if terms.momentum and find_structure(self.layout()).is_lora_only:
-                terms = replace(terms, momentum=0.0)  # one step that overshoots can ruin a pretrained model
-        else:
-            terms = calibrate_dp_sgd(job.privacy, job.training, num_units, job.rounds)
+        terms = select_private_training(job).calibrate(num_units, job.round)
+        if terms.momentum and find_structure(self.layout()).is_lora_only:
+            terms = replace(terms, momentum=0.0)  # one step that overshoots can ruin a pretrained model
         return replace(terms, unit=self.privacy_unit)
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:

@@ -12,23 +12,15 @@ from dataclasses import replace
 import numpy as np
 import numpy.typing as npt
 
+from ...algorithms.private_training.interface import planned_steps as planned_steps
 from ...errors import ConfigError
-from ...plan import UNLIMITED_STEPS, LocalTraining
+from ...plan import UNLIMITED_STEPS
 from ...planning.learning_rate import learning_rate as learning_rate
 from ..task import TrainingJob
 
 Indices = npt.NDArray[np.int64]
 
 OVERRUN_SECONDS = 10.0
-
-
-def planned_steps(training: LocalTraining, num_examples: int) -> int:
-    """Return the number of optimizer steps in a round; 0 for an empty dataset."""
-    if not num_examples:
-        return 0
-    if training.steps is not None:
-        return training.steps
-    return (training.epochs or 0) * _steps_per_epoch(num_examples, training.batch_size)
 
 
 def epoch_order(seed: int, epoch: int, num_examples: int) -> Indices:

@@ -19,11 +19,10 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from ...client_sdk.dpsgd.calibration import calibrate_dp_sgd
+from ...algorithms.private_training.selection import select_private_training
 from ...client_sdk.dpsgd.clipper import GhostClipper
 from ...client_sdk.dpsgd.mechanism import GaussianNoise
 from ...client_sdk.dpsgd.step import DpSgd
-from ...client_sdk.dpsgd.tuning.calibration import calibrate_tuned
 from ...client_sdk.task import DpSgdParameters
 from ...client_sdk.training.checkpoint import Progress
 from ...client_sdk.training.trainer import Batches
@@ -148,12 +147,10 @@ def make_plan_terms(plan: Plan, num_examples: int) -> DpSgdParameters:
         raise ConfigError(
             f"plan {plan.name!r} has no DP-SGD to audit", hint='add a [privacy] table with unit = "example"'
         )
-    if plan.is_tuned:  # round 1 takes no step, and the measurements are not audited
-        per_round, rounds = calibrate_tuned(privacy, plan.training, num_examples, plan.rounds, 2), plan.rounds - 1
-    else:
-        per_round, rounds = calibrate_dp_sgd(privacy, plan.training, num_examples, plan.rounds), plan.rounds
+    method = select_private_training(plan, plan.rounds)
+    per_round = method.calibrate(num_examples, method.first_training_round)  # measurements are not audited
     rate = Fraction(per_round.batch_size, num_examples)
-    return make_audit_terms(privacy, per_round.noise_multiplier, rate, per_round.steps * rounds)
+    return make_audit_terms(privacy, per_round.noise_multiplier, rate, per_round.steps * method.num_training_rounds)
 
 
 def audit_canaries(terms: DpSgdParameters) -> list[AuditFinding]:

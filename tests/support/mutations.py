@@ -269,7 +269,10 @@ MUTATIONS = {
         "()",
     ),
     "uncharged-statistics": Mutation(
-        "calibrate_tuned", "test_all_rounds_together_spend_the_target_epsilon", "measurements.get(round)", "None"
+        "AutomaticDpSgd.calibrate",
+        "test_all_rounds_together_spend_the_target_epsilon",
+        "measurements.get(round)",
+        "None",
     ),
     "unscaled-groups": Mutation(
         "clip_factors",

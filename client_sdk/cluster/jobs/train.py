@@ -9,12 +9,13 @@ import torch
 from torch import nn
 from torch.utils.data import Subset
 
+from ....algorithms.private_training.fixed import calibrate_dp_sgd
 from ....core.counts.predictions import CountedMetrics
 from ....errors import ConfigError
 from ....models.layout import Layout
 from ....models.modelfile import ModelFile
 from ....plan import LocalTraining
-from ...dpsgd.calibration import calibrate_dp_sgd, require_charged
+from ...dpsgd.calibration import require_charged
 from ...dpsgd.encoder_cache.store import OutputStore
 from ...dpsgd.tuning.step import RoundTuning
 from ...dpsgd.units import plan_people

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 from dp_accounting import dp_event, pld
-from foedus.client_sdk.dpsgd.calibration import calibrate_dp_sgd
+from foedus.algorithms.private_training.fixed import calibrate_dp_sgd
 from foedus.client_sdk.ledger.entries import Use
 from foedus.client_sdk.ledger.settings import DatasetSettings
 from foedus.client_sdk.policy import Policy

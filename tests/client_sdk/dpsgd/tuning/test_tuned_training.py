@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 import torch
 from foedus import TorchTask
+from foedus.algorithms.private_training.fixed import calibrate_dp_sgd
 from foedus.algorithms.tuning.algorithm import GAIN, NOISE, SETTINGS, STATISTICS
 from foedus.algorithms.tuning.statistics import estimate_scales
 from foedus.client_sdk.algorithm.runner import dp_sgd_parameters
-from foedus.client_sdk.dpsgd.calibration import calibrate_dp_sgd
 from foedus.client_sdk.dpsgd.clipper import GhostClipper, SingleExampleClipper
 from foedus.client_sdk.dpsgd.clipping import ClipBound, ClipGroup
 from foedus.client_sdk.losses import BinaryLoss, ClassificationLoss, RegressionLoss

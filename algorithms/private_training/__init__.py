@@ -1,0 +1,1 @@
+"""The schedule and the privacy cost of training with DP-SGD."""

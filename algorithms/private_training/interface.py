@@ -1,0 +1,139 @@
+"""What sites, the server and the planner need to know about a method of private training."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import ClassVar
+
+from ...errors import ConfigError
+from ...plan import ExamplePrivacy, LocalTraining
+from ...privacy.events import Event, PoissonSampledGaussian, self_compose
+from ...privacy.guarantee import Coverage
+
+
+@dataclass(frozen=True, slots=True)
+class DpSgdParameters:
+    """DP-SGD parameters of one round at one site.
+
+    Attributes:
+        privacy: The plan's DP-SGD settings.
+        num_examples: Number of privacy units in the dataset, which is treated as public.
+        batch_size: Expected batch size, by which the noisy gradient sum is divided.
+        steps: Maximum number of steps.
+        noise_multiplier: Standard deviation of the noise, divided by the clip norm.
+        unit: The privacy unit, which is sampled and clipped, and which ``num_examples`` and ``batch_size`` count.
+        measurement: With ``privacy.tune = "auto"``, the release of statistics in this round, if any.
+        trains: False in a round that only measures. The other fields then describe the later rounds.
+        momentum: The momentum that automatic settings add to plain SGD.
+        relative_size: The rounded size, in units of that from which automatic settings take more steps.
+    """
+
+    privacy: ExamplePrivacy
+    num_examples: int
+    batch_size: int
+    steps: int
+    noise_multiplier: float
+    unit: Coverage = "example"
+    measurement: PoissonSampledGaussian | None = None
+    trains: bool = True
+    momentum: float = 0.0
+    relative_size: float = 1.0
+
+    @property
+    def sampling_probability(self) -> float:
+        """Poisson sampling rate; ``sample_rate`` in Opacus."""
+        return self.batch_size / self.num_examples
+
+    @property
+    def events(self) -> tuple[PoissonSampledGaussian, ...]:
+        """Privacy events to charge to the ledger before the round starts."""
+        steps = PoissonSampledGaussian(
+            noise_multiplier=self.noise_multiplier, sampling_probability=self.sampling_probability, steps=self.steps
+        )
+        return tuple(event for event in (steps if self.trains else None, self.measurement) if event is not None)
+
+
+@dataclass(frozen=True)
+class PrivateTraining:
+    """The schedule and the privacy cost of a run's training. This base class describes a run without DP-SGD.
+
+    All methods are pure, so the server and the sites get the same answers. Rounds are numbered from 1.
+
+    Attributes:
+        rounds: The number of rounds over which a target ε is spread. An extended run has more.
+        first_training_round: The rounds before it only measure statistics of the gradients.
+        algorithm_name: The algorithm that carries these statistics to the server, and its settings back.
+        implied_training: The method's own defaults for ``[training]``.
+    """
+
+    privacy: ExamplePrivacy | None
+    training: LocalTraining
+    rounds: int
+
+    first_training_round: ClassVar[int] = 1
+    algorithm_name: ClassVar[str | None] = None
+    implied_training: ClassVar[Mapping[str, str]] = {}
+
+    @property
+    def measuring_rounds(self) -> list[int]:
+        """The rounds in which sites release statistics, from which the server chooses the settings."""
+        return []
+
+    def measures(self, round: int) -> bool:
+        return round in self.measuring_rounds
+
+    def trains(self, round: int) -> bool:
+        return round >= self.first_training_round
+
+    def count_training_rounds(self, last_round: int) -> int:
+        """Return the number of rounds that train, up to and including ``last_round``."""
+        return last_round - self.first_training_round + 1
+
+    @property
+    def num_training_rounds(self) -> int:
+        """The number of rounds that train before any extension, but at least 1."""
+        return max(1, self.count_training_rounds(self.rounds))
+
+    @property
+    def replaces_optimizer(self) -> bool:
+        """Whether sites train with SGD even if their task has its own optimizer."""
+        return False
+
+    @property
+    def max_path_factor(self) -> float:
+        """An upper bound on the factor by which a site lengthens the distance of the plan's steps."""
+        return 1.0
+
+    @property
+    def upload_noise(self) -> float | None:
+        """The deviation of the noise in each uploaded value at the peak learning rate, if all sites have the same."""
+        return None
+
+    def calibrate(self, num_units: int, round: int) -> DpSgdParameters:
+        """Return a round's parameters for a dataset size. Their ``events`` are the round's privacy cost.
+
+        Two rounds have the same parameters if they agree in ``measures`` and ``trains``.
+
+        Raises:
+            ConfigError: The run has no DP-SGD, the dataset is empty, or the target ε is unreachable.
+        """
+        raise ConfigError("DP-SGD needs privacy settings, but the run has none")
+
+    def forecast_events(self, latest: tuple[Event, ...]) -> list[Event]:
+        """Return events that cost as much as all rounds together, given those of the latest round."""
+        return [self_compose(event, self.num_training_rounds) for event in latest]
+
+    def describe(self) -> str:
+        """Return one sentence for a site's administrator."""
+        return "Every round trains with the plan's settings."
+
+
+def planned_steps(training: LocalTraining, num_examples: int) -> int:
+    """Return the number of optimizer steps in a round; 0 for an empty dataset."""
+    if not num_examples:
+        return 0
+    if training.steps is not None:
+        return training.steps
+    return (training.epochs or 0) * math.ceil(num_examples / training.batch_size)
