@@ -13,6 +13,7 @@ from typing import get_args
 from pydantic import BaseModel
 
 from ..aggregators.registry import aggregator_for
+from ..algorithms.private_training.selection import select_private_training
 from ..core.conflict import Conflict
 from ..core.notice import Notice
 from ..plan import (
@@ -108,8 +109,7 @@ def _weights_by_examples(plan: Plan) -> bool:
 
 def _may_have_optimizer_state(plan: Plan) -> bool:
     """A task may bring its own optimizer, unless tuning replaces it."""
-    privacy = plan.example_privacy
-    return bool(plan.training.momentum) or privacy is None or not privacy.tunes("learning_rate")
+    return bool(plan.training.momentum) or not select_private_training(plan).replaces_optimizer
 
 
 def _equals(key: str, *values: str, protects: Predicate = lambda _: False) -> Condition:

@@ -6,8 +6,8 @@ import math
 from collections.abc import Mapping
 
 from ..algorithms.interface import Vector
-from ..algorithms.tuning.algorithm import NOISE, AutoTune
-from ..algorithms.tuning.length import MAX_DOUBLINGS
+from ..algorithms.private_training.selection import select_private_training
+from ..algorithms.tuning.algorithm import NOISE
 from ..plan import AggregatorPlan
 from ..privacy.committee.limits import COORDINATE_RULES, count_tolerated
 from ..privacy.committee.protocol.quantise import PUBLIC_BITS
@@ -37,33 +37,29 @@ def averages_rounding(rule: AggregatorPlan, num_updates: int) -> bool:
 
 
 def find_upload_noise(assignment: Assignment) -> float | None:
-    """Return a lower bound on the deviation of the noise that every site adds to each value of its upload.
-
-    In the units "noise" of ``AutoTune``, all rounds together have the deviation 1 at the peak learning rate.
-    """
-    algorithm, training = assignment.algorithm, assignment.training
-    if algorithm is None or algorithm.name != AutoTune.name or algorithm.options.get("units") != "noise":
-        return None
-    if assignment.privacy is None or assignment.staleness or assignment.compression is not None:
+    """Return a lower bound on the deviation of the noise that every site adds to each value of its upload."""
+    method = select_private_training(assignment)
+    training = assignment.training
+    if method.upload_noise is None or assignment.staleness or assignment.compression is not None:
         return None
     if training.optimizer != "sgd" or training.warmup_steps or training.max_seconds:  # they depend on the site
         return None
-    num_rounds = max(1, assignment.rounds - 1)  # round 1 only measures
+    num_rounds = method.num_training_rounds
     first, total = 0, _POINTS
     if training.schedule_span == "run":
-        earlier = min(max(1, assignment.work.round - 1), num_rounds) - 1
+        earlier = min(max(1, method.count_training_rounds(assignment.work.round)), num_rounds) - 1
         first, total = earlier * _POINTS, num_rounds * _POINTS
     # Schedules do not rise, so the ends of the intervals bound the rates of a site with any number of steps.
     unit = training.model_copy(update={"learning_rate": 1.0})
     squares = sum(learning_rate(unit, first + 1 + point, total) ** 2 for point in range(_POINTS))
-    return math.sqrt(squares / _POINTS / num_rounds) or None
+    return method.upload_noise * math.sqrt(squares / _POINTS) or None
 
 
 def fits_public_ranges(assignment: Assignment, state: Mapping[str, Vector]) -> bool:
     """Return whether the longest update that clipping allows a site of median size fits the public ranges.
 
     Args:
-        state: The state of ``AutoTune``, which is empty before the first measurement.
+        state: The algorithm's state, which is empty before the first measurement.
     """
     privacy, training = assignment.privacy, assignment.training
     if NOISE not in state or privacy is None or not training.steps:
@@ -71,9 +67,8 @@ def fits_public_ranges(assignment: Assignment, state: Mapping[str, Vector]) -> b
     level = float(state[NOISE][0])
     if level > _MAX_NOISE_LEVEL:
         return False
-    longest = training.steps / (1 - training.momentum) / level
-    if privacy.lengthens:
-        longest *= 2**MAX_DOUBLINGS
+    method = select_private_training(assignment)
+    longest = method.max_path_factor * training.steps / (1 - training.momentum) / level
     # The learning rate scales the update and its noise alike.
-    deviations = longest * math.sqrt(max(1, assignment.rounds - 1))
+    deviations = longest * math.sqrt(method.num_training_rounds)
     return deviations * 2 * STEPS_PER_DEVIATION <= 1 << PUBLIC_BITS - 1

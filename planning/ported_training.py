@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from ..algorithms.private_training.selection import select_private_training
 from ..core.notice import Notice
 from ..plan import LocalTraining, Plan
 
@@ -143,7 +144,7 @@ def _list_replaced(plan: Plan) -> list[str]:
     privacy, training, notes = plan.example_privacy, plan.training, ["the plan sets the length of training"]
     if privacy is not None:
         notes.append("DP-SGD replaces the batch size, the sampling and the gradient clipping")
-    if privacy is not None and privacy.tunes("learning_rate"):
+    if select_private_training(plan).replaces_optimizer:
         notes.append('tune = "auto" replaces the optimizer and its schedule')
     elif plan.rounds > 1 and not training.keep_optimizer_state:
         notes.append("the optimizer's state is reset in each round (see training.keep_optimizer_state)")

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from ..algorithms.tuning.statistics import count_statistics
+from ..algorithms.private_training.selection import select_private_training
 from ..core.conflict import Conflict
 from ..core.notice import Notice
 from ..models.layout import Layout
-from ..models.structure import find_structure
 from ..plan import TUNED_STEPS, ExamplePrivacy, Plan
 
 FEW_STEPS = 20
@@ -16,8 +15,9 @@ FEW_STEPS = 20
 
 def count_shared_statistics(privacy: ExamplePrivacy | None, layout: Layout) -> int:
     """Return the number of statistics that follow the gradients in a masked sum, which only a tuned run has."""
-    is_tuned = privacy is not None and privacy.noise == "shared" and privacy.tune == "auto"
-    return count_statistics(find_structure(layout)) if is_tuned else 0
+    if privacy is None or privacy.noise != "shared":
+        return 0
+    return select_private_training(privacy).count_statistics(layout)
 
 
 def describe_shared_noise(plan: Plan) -> Iterator[Notice]:
@@ -31,7 +31,8 @@ def describe_shared_noise(plan: Plan) -> Iterator[Notice]:
         "policy.toml. An attempt at a round that fails after the uploads have begun is charged as a step.",
         "info",
     )
-    if (steps := plan.rounds - plan.is_tuned) < FEW_STEPS:
+    steps = select_private_training(plan).count_training_rounds(plan.rounds)
+    if steps < FEW_STEPS:
         text = (
             f"With shared noise a round is one step, so the run takes only {steps} in all and may learn little. "
             f"Set rounds to about {TUNED_STEPS}; with target_epsilon, that costs no more privacy."
@@ -104,7 +105,7 @@ def list_shared_noise_conflicts(plan: Plan) -> Iterator[Conflict]:
             "remove aggregator.weighting",
         ),
         "algorithm": (
-            plan.algorithm is not None and not plan.is_tuned,
+            plan.algorithm is not None and plan.algorithm.name != select_private_training(plan).algorithm_name,
             "sites do not train a local model",
             "remove [algorithm]",
         ),

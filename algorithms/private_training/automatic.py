@@ -6,11 +6,14 @@ import math
 from dataclasses import dataclass, replace
 
 from ...errors import ConfigError
+from ...models.layout import Layout
+from ...models.structure import count_group_values, find_structure
 from ...plan import AlgorithmPlan, ExamplePrivacy
 from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.events import Event, PoissonSampledGaussian
 from ..tuning.algorithm import AutoTune, list_measured_rounds
 from ..tuning.length import MAX_DOUBLINGS, Lengthening, choose_lengthening
+from ..tuning.statistics import count_statistics
 from .interface import DpSgdParameters, PrivateTraining, planned_steps
 
 FIRST_SHARE, LATER_SHARE = 0.06, 0.04  # of the run's Gaussian budget, for round 1 and for all later measurements
@@ -54,6 +57,15 @@ class AutomaticDpSgd(PrivateTraining):
     def whole_noise(self) -> float:
         """The noise multiplier of one release that would cost the run's whole ε."""
         return find_noise_multiplier(self.privacy.target_epsilon or 0.0, self.privacy.delta, 1.0, 1)
+
+    def count_statistics(self, layout: Layout) -> int:
+        return count_statistics(find_structure(layout))
+
+    def count_learning_values(self, layout: Layout) -> int:
+        structure = find_structure(layout)
+        if structure.head and structure.has_frozen_part:  # a noisy body barely moves, so only the head must learn
+            return count_group_values(layout)[-2]
+        return layout.num_trainable
 
     def choose_lengthening(self, num_units: int) -> Lengthening:
         """Return what a site adds to the plan's steps, as far as the plan leaves that open."""

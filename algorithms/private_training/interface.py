@@ -5,9 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import ClassVar
 
 from ...errors import ConfigError
+from ...models.layout import Layout
 from ...plan import ExamplePrivacy, LocalTraining
 from ...privacy.events import Event, PoissonSampledGaussian, self_compose
 from ...privacy.guarantee import Coverage
@@ -87,6 +89,11 @@ class PrivateTraining:
     def trains(self, round: int) -> bool:
         return round >= self.first_training_round
 
+    def group_rounds(self, first: int, last: int) -> list[range]:
+        """Split the rounds from ``first`` to ``last`` into ranges whose rounds have the same parameters."""
+        starts = {first, last + 1, *self.measuring_rounds, *(number + 1 for number in self.measuring_rounds)}
+        return [range(start, end) for start, end in pairwise(sorted(starts)) if first <= start <= last]
+
     def count_training_rounds(self, last_round: int) -> int:
         """Return the number of rounds that train, up to and including ``last_round``."""
         return last_round - self.first_training_round + 1
@@ -110,6 +117,14 @@ class PrivateTraining:
     def upload_noise(self) -> float | None:
         """The deviation of the noise in each uploaded value at the peak learning rate, if all sites have the same."""
         return None
+
+    def count_statistics(self, layout: Layout) -> int:
+        """Return the number of statistics that a site uploads with its update."""
+        return 0
+
+    def count_learning_values(self, layout: Layout) -> int:
+        """Return the number of trainable values whose noise can keep the model from learning."""
+        return layout.num_trainable
 
     def calibrate(self, num_units: int, round: int) -> DpSgdParameters:
         """Return a round's parameters for a dataset size. Their ``events`` are the round's privacy cost.

@@ -15,6 +15,7 @@ from ...algorithms.interface import Algorithm, Correction, Feature, Tensors
 from ...algorithms.interface.correction import GradientCorrector
 from ...algorithms.interface.training_set import TrainingSet
 from ...algorithms.personal.base import LocalTensors
+from ...algorithms.private_training.selection import select_private_training
 from ...algorithms.registry import algorithm_for, count_trainings
 from ...algorithms.tuning.algorithm import unsupported_task_error
 from ...core.parameters import use_parameters
@@ -54,7 +55,7 @@ def dp_sgd_parameters(task: Task, job: TrainingJob) -> DpSgdParameters | None:
         if job.privacy.noise == "shared":
             require_shared_noise(task, job)
         parameters = as_private(task).private_terms(_share_budget(task, job))
-        if job.privacy.tune == "auto" and job.round == 1 and getattr(parameters, "measurement", None) is None:
+        if not select_private_training(job).trains(job.round) and getattr(parameters, "measurement", None) is None:
             raise unsupported_task_error(task.name)
         if (algorithm := algorithm_for(job.algorithm)) is not None:  # an unsuitable task must cost no budget
             validate_task(algorithm, task)

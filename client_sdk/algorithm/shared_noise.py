@@ -8,6 +8,7 @@ from typing import Protocol, runtime_checkable
 import numpy as np
 import numpy.typing as npt
 
+from ...algorithms.private_training.selection import select_private_training
 from ...core.parameters import use_parameters
 from ...errors import ConfigError
 from ...models.modelfile import Model
@@ -62,8 +63,7 @@ def require_shared_noise(task: Task, job: TrainingJob) -> SharedNoiseTask:
             f"task {task.name!r} does not support shared noise",
             hint=f"use a TorchTask, or {USE_LOCAL_NOISE}",
         )
-    is_tuned = job.privacy is not None and job.privacy.tunes("learning_rate")  # then no run uses the task's optimizer
-    if callable(getattr(task, "optimizer", None)) and not is_tuned:
+    if callable(getattr(task, "optimizer", None)) and not select_private_training(job).replaces_optimizer:
         raise ConfigError(
             f"task {task.name!r} has its own optimizer, but with shared noise the server takes every step",
             hint=f"replace the task's optimizer with the plan's [server_optimizer], or {USE_LOCAL_NOISE}",

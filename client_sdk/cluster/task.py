@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from ...algorithms.interface.training_set import TrainingSet
+from ...algorithms.private_training.selection import select_private_training
 from ...core.class_names import choose_run_labels, get_run_labels
 from ...core.counts.layout import CountLayout, Counts
 from ...core.counts.predictions import CountedMetrics
@@ -282,7 +283,7 @@ class ClusterTask:
         """Run a training job, with DP-SGD if ``dpsgd`` is given."""
         received.layout.require(self.layout(), f"task {self.name!r}")
         corrector = with_proximal_term(received, job).corrector
-        tuned = dpsgd if dpsgd and dpsgd.privacy.tune == "auto" else None
+        tuned = dpsgd if select_private_training(job).measuring_rounds else None
         scheduled = RoundTuning(tuned, received.layout, job).job if tuned else job
         probed = 0  # probed blocks also count as progress
 
@@ -460,7 +461,7 @@ def _write_round(folder: JobFolder, job: TrainingJob, terms: DpSgdParameters | N
     }
     if terms is None:
         return fields
-    if terms.privacy.tune != "auto":
+    if not select_private_training(job).measuring_rounds:
         return fields | {"privacy": resolve_privacy(terms)}
     return fields | {"privacy": terms.privacy, "tuning": write_tuning(folder, terms, job.broadcast)}
 

@@ -13,6 +13,7 @@ from typing import Any
 from ... import __version__
 from ...algorithms.compression.uploads import UpdateCompressor, uses_error_feedback
 from ...algorithms.extras import build_update_layout
+from ...algorithms.private_training.selection import select_private_training
 from ...algorithms.registry import algorithm_for
 from ...core.clock import SystemClock
 from ...core.configuration import load
@@ -340,7 +341,7 @@ def _compute_training_charge(budgets: PrivacyBudgets, use: Use, task: str, plan:
     if plan.example_privacy is None or charge["epsilon"] is None:
         return charge
     total = charge["run_epsilon"] = budgets.forecast_run_epsilon(task, RUN, plan.rounds, use, plan.example_privacy)
-    if plan.is_tuned:
+    if not select_private_training(plan).trains(1):
         charge["says"] += f"; round 1 only measures and sends a zero update, and all rounds cost ε = {total:.3g}"
     return charge
 

@@ -11,14 +11,14 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
+from ...algorithms.private_training.selection import select_private_training
 from ...algorithms.tuning.algorithm import DROWNED
 from ...core.class_names import get_run_labels, use_labels
 from ...core.parameters import use_parameters
 from ...errors import ConfigError, FoedusError
-from ...models.layout import Layout, Role
+from ...models.layout import Layout
 from ...models.modelfile import Model
 from ...models.site_state import SiteState
-from ...models.structure import find_structure
 from ...plan import DEFAULT_MIN_SITES, Plan
 from ..algorithm.runner import dp_sgd_parameters, train_model
 from ..algorithm.shared_noise import compute_clipped_sum
@@ -133,7 +133,7 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
             )
             steps = f"{terms.steps} step{'s' * (terms.steps != 1)}"
             detail = f"{steps} per round with {units}, noise multiplier {terms.noise_multiplier:.3g}"
-            report.add("DP-SGD", detail + ", chosen automatically" * plan.is_tuned)
+            report.add("DP-SGD", f"{detail}. {select_private_training(plan).describe()}")
             report.findings.append(_check_noise(plan, terms, initial.layout, num_sites or plan.cohort.count or 0))
     with report.attempt("records"), use_parameters(plan.training.parameters), use_labels(initial.layout.labels):
         _check_records(report, task, plan)
@@ -205,21 +205,22 @@ def _check_training(task: Task, plan: Plan, initial: Model, job: TrainingJob) ->
         one_step = replace(job, training=job.training.model_copy(update={"steps": 1, "epochs": None}))
         if not validate_result(train_model(task, initial, one_step), [plan.evaluation.metric]).num_examples:
             return Finding("training", False, "there is nothing to train on", "check the task's data")
-    return Finding("training", True, "round 1, which estimates statistics" if plan.is_tuned else "one step")
+    detail = "one step" if select_private_training(plan).trains(1) else "round 1, which estimates statistics"
+    return Finding("training", True, detail)
 
 
 def _check_noise(plan: Plan, terms: DpSgdParameters, layout: Layout, num_sites: int) -> Finding:
     """Compare the noise in the run's mean gradient with the clip norm, supposing that all sites are like this one."""
-    structure, sites = find_structure(layout), num_sites or DEFAULT_MIN_SITES
-    # Automatic settings barely move a noisy body, so a pretrained model fails only if its head does.
-    head = structure.groups["head"] if plan.is_tuned and structure.head and structure.has_frozen_part else None
-    size = sum(tensor.size for tensor in layout.of(Role.TRAINABLE) if head is None or tensor.name in head)
-    averaged = terms.steps * (plan.rounds - plan.is_tuned) * sites ** (2 if plan.shares_noise else 1)
-    relative = terms.noise_multiplier / terms.batch_size * math.sqrt(size / averaged)
+    method = select_private_training(plan, plan.rounds)
+    sites = num_sites or DEFAULT_MIN_SITES
+    averaged = terms.steps * method.num_training_rounds * sites ** (2 if plan.shares_noise else 1)
+    relative = terms.noise_multiplier / terms.batch_size * math.sqrt(method.count_learning_values(layout) / averaged)
     detail = f"{relative:.2g} times as long as a clipped gradient, averaged over the run and {sites} such sites"
     if relative <= DROWNED:
         return Finding("noise", True, detail)
-    hint = "train fewer parameters, add records or raise ε" + ', or set privacy.tune = "auto"' * (not plan.is_tuned)
+    hint = "train fewer parameters, add records or raise ε"
+    if not method.measuring_rounds:
+        hint += ', or set privacy.tune = "auto"'
     return Finding("noise", True, f"warning: it will drown the gradients: {detail}", hint)
 
 

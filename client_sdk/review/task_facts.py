@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from itertools import pairwise
 
 from ...algorithms.personalised import find_personal
-from ...algorithms.tuning.algorithm import list_measured_rounds
+from ...algorithms.private_training.selection import select_private_training
 from ...errors import ConfigError
 from ...plan import Plan
 from ...planning.outline import outline_round
@@ -52,18 +51,15 @@ def plan_training(task: SiteTask, work: RunWork, site: str, control: Control) ->
     Raises:
         ConfigError: The task, its data or the target ε do not support DP-SGD.
     """
-    plan, rounds = work.plan, work.calibrated_rounds
-    measured = list_measured_rounds(rounds) if plan.is_tuned else []
+    method = select_private_training(work.plan, work.calibrated_rounds)
     by_kind: dict[tuple[bool, bool], tuple[Event, ...]] = {}
     training: list[PlannedUse] = []
-    # Rounds differ only in whether they measure, and the first of a tuned run does nothing else.
-    starts = {work.trained + 1, plan.rounds + 1, *measured, *(number + 1 for number in measured)}
-    for first, end in pairwise(sorted(start for start in starts if work.trained < start <= plan.rounds + 1)):
-        kind = (first in measured, first == 1)
+    for rounds in method.group_rounds(work.trained + 1, work.plan.rounds):
+        kind = (method.measures(rounds[0]), method.trains(rounds[0]))
         if kind not in by_kind:
-            by_kind[kind], unit = _plan_round(task, work, site, first, control)
+            by_kind[kind], unit = _plan_round(task, work, site, rounds[0], control)
             work = replace(work, use=replace(work.use, unit=unit))
-        training += plan_rounds(work, by_kind[kind], first, end - 1)
+        training += plan_rounds(work, by_kind[kind], rounds[0], rounds[-1])
     return replace(work, training=training)
 
 

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
 from ...algorithms.personalised import find_personal
+from ...algorithms.private_training.selection import select_private_training
 from ...core.configuration import load
 from ...core.logs import log_event
 from ...core.parameters import list_statistics
@@ -16,11 +17,10 @@ from ...core.protections import MODES
 from ...errors import BudgetExhausted, ConfigError, SiteVeto, StoreError
 from ...plan import Evaluation, ExamplePrivacy, LocalTraining, Protection
 from ...privacy.accounting.accountant import PrivacyLoss, compute_privacy_loss
-from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.query import DELTA
 from ...privacy.evaluation import calibrate
-from ...privacy.events import Event, NoiselessRelease, PoissonSampledGaussian, event_from_json, self_compose
+from ...privacy.events import Event, NoiselessRelease, PoissonSampledGaussian, event_from_json
 from ...privacy.guarantee import Coverage, Unit
 from ...privacy.secagg.client.dp_events import get_incurred_event, make_example_event, make_site_event
 from ...privacy.secagg.client.state import SiteState
@@ -202,10 +202,9 @@ class PrivacyBudgets:
     def forecast_run_epsilon(
         self, task: str, run: str, rounds: int, planned: Use | None = None, privacy: ExamplePrivacy | None = None
     ) -> float:
-        """Return the ε of a run's training: that of ``rounds`` trainings like the latest, or more if already charged.
+        """Return the ε of a run's training: the forecast for ``rounds`` rounds, or more if already charged.
 
         ``planned`` is a training that is not charged yet. The result is infinite if there is no training at all.
-        The rounds of a tuned run differ, so its forecast is the target of ``privacy``, converted to the site's δ.
         """
         policy = load(Policy, self.home.policy)
         dataset, this_run = policy.dataset_of(task), ("training", self.federation, run)
@@ -216,10 +215,7 @@ class PrivacyBudgets:
         if not uses or not all(use.events for use in uses):
             return math.inf
         uses = convert_uses(uses, find_unit(uses, "example"))
-        forecast = [self_compose(event, max(1, rounds)) for event in uses[-1].events]
-        if privacy is not None and privacy.tune == "auto" and privacy.target_epsilon:
-            multiplier = find_noise_multiplier(privacy.target_epsilon, privacy.delta, 1.0, 1)
-            forecast = [PoissonSampledGaussian(noise_multiplier=multiplier, sampling_probability=1.0, steps=1)]
+        forecast = select_private_training(privacy, rounds).forecast_events(uses[-1].events)
         delta = policy.limits_of(dataset).delta
         return max(compute_privacy_loss(events, delta).epsilon for events in (forecast, list_events(uses)))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 
 from ...algorithms.compression.uploads import find_secagg_obstacle
-from ...algorithms.tuning.algorithm import AutoTune
+from ...algorithms.private_training.selection import select_private_training
 from ...core.protections import MODES
 from ...errors import SiteVeto
 from ...plan import Protection
@@ -98,7 +98,8 @@ def _check_shared_step(home: SiteHome, policy: Policy, assignment: Assignment) -
     if not assignment.shares_noise:
         return None
     training, privacy = assignment.training, assignment.privacy
-    has_algorithm = assignment.algorithm is not None and assignment.algorithm.name != AutoTune.name
+    method = select_private_training(assignment)
+    has_algorithm = assignment.algorithm is not None and assignment.algorithm.name != method.algorithm_name
     has_other_route = has_algorithm or assignment.compression or assignment.split or assignment.staleness
     is_masked = get_protection(assignment) == "masks" and assignment.work.phase is Phase.TRAIN
     if has_other_route or not is_masked or training.steps != 1 or (privacy and privacy.clipping == "adaptive"):

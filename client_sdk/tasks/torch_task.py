@@ -513,7 +513,7 @@ class TorchTask:
         return describe_weights(runner, self.private_losses, data)
 
     def _read_tuning(self, terms: DpSgdParameters, job: TrainingJob) -> RoundTuning | None:
-        if terms.privacy.tune != "auto":
+        if not select_private_training(terms.privacy).measuring_rounds:
             return None
         return RoundTuning(terms, self.layout(), job)
 
@@ -691,8 +691,8 @@ class TorchTask:
             method = dp_sgd = self._build_dp_sgd(terms, job, module, data, people, tuning)
             if tuning is not None:
                 job = tuning.job
-                if terms.privacy.tunes("learning_rate"):  # it is chosen for SGD
-                    optimizer = None
+            if select_private_training(terms.privacy).replaces_optimizer:
+                optimizer = None
         job = apply_schedule(self.recipe, job, last_step, plan.num_examples)
         updater = Updater(
             module,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from ...algorithms.private_training.interface import PrivateTraining
+from ...algorithms.private_training.selection import select_private_training
 from ...plan import Gossip
 from ...privacy.committee.limits import describe_opened
 from ...privacy.committee.upload_limits import RoundShape, UploadLimits
@@ -20,7 +22,7 @@ def describe_disclosure(outline: RoundOutline) -> dict[str, str]:
     if not plan.trains:
         return {"server": "the sites' metrics, but no update", "sites": "the model"}
     if plan.gossip is not None:
-        return _describe_gossip(plan.gossip, is_tuned=plan.is_tuned)
+        return _describe_gossip(plan.gossip, select_private_training(plan))
     if session is not None:
         return _describe_session(plan.protection, session)
     if plan.split is not None:
@@ -63,10 +65,10 @@ def _describe_session(protection: str, session: SessionDescriptor) -> dict[str, 
     return learns
 
 
-def _describe_gossip(gossip: Gossip, *, is_tuned: bool) -> dict[str, str]:
+def _describe_gossip(gossip: Gossip, method: PrivateTraining) -> dict[str, str]:
     masked = gossip.mixing == "masked"
     learns = {"server": "who sends to whom, but no trained model"}
-    if is_tuned:
+    if method.measuring_rounds:
         learns["server"] += "; each site's differentially private statistics of its gradients, without masks"
     if gossip.topology == "leader":
         return learns | {"leader": "every site's model in the rounds that it leads", "sites": _MODELS}

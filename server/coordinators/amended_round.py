@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
+from ...algorithms.private_training.selection import select_private_training
 from ...plan import Plan
-from ...planning.tuning import is_measured_round
 from ...protos.messages import Phase, Work
 from ..federation import Federation
 from ..rounds.buffer import list_buffered, list_training, make_training_work
@@ -75,7 +75,7 @@ def _amend_open_round(
         return RoundChange(round.number, (round.target, quorum)), set()
     if amended.buffer is not None and not (amended.mode.hides_updates and fed.participations.num_asked(work)):
         size = amended.buffer.size
-        if is_measured_round(amended, round.number):
+        if select_private_training(amended).measures(round.number):
             size = max(size, round.target)
         return RoundChange(round.number, (size, amended.fewest_updates)), involved
     return protection.amend(run, round, amended, involved)

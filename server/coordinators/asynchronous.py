@@ -16,8 +16,8 @@ from collections.abc import Iterable
 from functools import partial
 from itertools import groupby
 
+from ...algorithms.private_training.selection import select_private_training
 from ...errors import StaleRound
-from ...planning.tuning import is_measured_round
 from ...protos.messages import Outcome, Release, Work
 from ..collection import Collection, choose_lenience, count_half, limit_stragglers
 from ..federation import Federation
@@ -73,7 +73,7 @@ async def gather_updates(fed: Federation, run: Run, round: Round) -> Round:
     ends = now + (cohort.round_seconds or float("inf"))
     collection = Collection(round.target, 1, cohort.deadline_seconds, ends)  # sites joining later may reach the quorum
     collection.accepted.update(part.site for _, part in list_buffered(fed, run))
-    lenience = choose_lenience(run.plan, waits_for_all=is_measured_round(run.plan, round.number))
+    lenience = choose_lenience(run.plan, waits_for_all=select_private_training(run.plan).measures(round.number))
     collection.limits = limit_stragglers(cohort, _count_pacing(run, round), now, lenience)
     collection.ask([part.site for _, part in training], now)
     for number, parts in groupby(training, key=lambda each: each[0]):
@@ -123,7 +123,7 @@ async def evaluate_last(fed: Federation, run: Run, round: Round) -> Round:
 
 def _count_pacing(run: Run, round: Round) -> int:
     """Return the number of updates that start the straggler limit. The fastest site must not measure alone."""
-    if is_measured_round(run.plan, round.number):
+    if select_private_training(run.plan).measures(round.number):
         return max(round.quorum, count_half(len(round.available)))
     return round.quorum
 
@@ -182,7 +182,8 @@ def _assign_idle_sites(
 
 def cancel_outdated(fed: Federation, run: Run, number: int) -> None:
     """Cancel training whose update would be too stale for round ``number``, so that the site starts again."""
-    if is_measured_round(run.plan, number) or is_measured_round(run.plan, number - 1):
+    method = select_private_training(run.plan)
+    if method.measures(number) or method.measures(number - 1):
         parts = (*list_training(fed, run), *list_buffered(fed, run))
         cancel_training(fed, run, parts, "the automatic DP-SGD settings are being renewed")
     # Under secure aggregation, buffered updates are checked when the participants are chosen.

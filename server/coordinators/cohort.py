@@ -6,10 +6,10 @@ import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from ...algorithms.private_training.selection import select_private_training
 from ...plan import Cohort
 from ...planning.byzantine import count_outvoting
 from ...planning.sampling import SampledCohort, sample_poisson, sample_uniform
-from ...planning.tuning import is_measured_round
 from ...privacy.mechanisms.central_dp import count_rest_rounds, sampling_probability
 from ..federation import Federation
 from ..monitoring.notice_sources.metrics import format_choices
@@ -59,7 +59,7 @@ def find_pool(fed: Federation, run: Run, attempt: Attempt) -> Pool:
     eligible, obstacle, settings = request.eligible, request.obstacle, [plan.cohort]
     if plan.buffer is not None:
         settings = [plan.cohort.model_copy(update={"minimum": max(plan.cohort.minimum, plan.fewest_updates)})]
-    if plan.gossip is not None and plan.is_tuned and number == 1:
+    if plan.gossip is not None and not select_private_training(plan).trains(number):
         settings = _raise_minimum(settings, count_outvoting(plan))
     reference = plan.aggregator.reference or find_cyclic_holder(fed, run, number)
     size, too_few = fit_size(fed, run, number, eligible, request.needs, reference)
@@ -110,7 +110,7 @@ def sample_cohort(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -> Sa
             continue
         if plan.buffer is not None:
             size = plan.buffer.size
-            if is_measured_round(plan, attempt.number):
+            if select_private_training(plan).measures(attempt.number):
                 size = max(size, selection.target)
             return SampledCohort((), size, plan.fewest_updates)  # sites are assigned when idle
         if plan.gossip is not None:

@@ -10,6 +10,7 @@ import statistics
 from typing import Final
 
 from ...aggregators.gossip.topology import choose_cyclic_site
+from ...algorithms.private_training.selection import select_private_training
 from ...algorithms.tuning.algorithm import choose_units
 from ...errors import StaleRound
 from ...planning.byzantine import count_outvoting
@@ -51,7 +52,7 @@ def build_peers(fed: Federation, run: Run, round: Round, phase: Phase) -> Peers 
 def _find_typical_examples(fed: Federation, run: Run, number: int) -> int:
     """Return the mean size of the sites that last trained in a tuned run, or the median if some may be Byzantine."""
     plan = run.plan
-    if plan.gossip is None or not plan.is_tuned:
+    if plan.gossip is None or not select_private_training(plan).measuring_rounds:
         return 0
     if plan.gossip.topology == "leader" and choose_units(plan) != "noise":  # its rule weights or selects the updates
         return 0
@@ -91,7 +92,7 @@ def list_leader_candidates(fed: Federation, run: Run, round: Round) -> frozenset
 
 def _list_model_holders(fed: Federation, run: Run, round: Round) -> frozenset[str]:
     """Return the sites that hold a model when the round starts. Empty if all start from the initial model."""
-    if run.plan.is_tuned and round.number == 2:  # round 1 only measures, whatever mixing has rounded
+    if 1 < round.number <= select_private_training(run.plan).first_training_round:  # no site has trained yet
         return frozenset()
     holders = fed.gossip.list_holders(run.id, round.number)
     if run.plan.gossip is None or run.plan.gossip.topology != "cyclic" or len(holders) == 1:

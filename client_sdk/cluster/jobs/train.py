@@ -10,6 +10,7 @@ from torch import nn
 from torch.utils.data import Subset
 
 from ....algorithms.private_training.fixed import calibrate_dp_sgd
+from ....algorithms.private_training.selection import select_private_training
 from ....core.counts.predictions import CountedMetrics
 from ....errors import ConfigError
 from ....models.layout import Layout
@@ -126,7 +127,7 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
         parameters, tuning = read_privacy(rank, training_job, plan.num_examples)
     if tuning is not None:
         training_job, plan = tuning.job, replace(plan, num_steps=parameters.steps if parameters.trains else 0)
-        if parameters.privacy.tunes("learning_rate"):  # it is chosen for SGD
+        if select_private_training(parameters.privacy).replaces_optimizer:
             task = replace(task, optimizer=None)
     training_job = apply_schedule(task.recipe, training_job, plan.num_steps, plan.num_examples)
     size = micro_batch_size(settings, job.layout, training_job.training.batch_size)

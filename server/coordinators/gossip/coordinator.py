@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from ....aggregators.gossip.topology import build_graph
+from ....algorithms.private_training.selection import select_private_training
 from ....planning.byzantine import count_outvoting
 from ....protos.messages import Delivery, Outcome, Phase, Release, Work
 from ...collection import LENIENCE, CollectionState, count_half, limit_stragglers
@@ -61,7 +62,7 @@ async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
         reason = f"round {round.number}: {len(exchange.trained)} sites have trained, the quorum is {round.quorum}"
         return await _retry_exchange(fed, run, round, exchange, reason, spare=len(parts) - round.quorum)
     state = await choose_settings(fed, run, round, dict(exchange.trained))
-    if plan.is_tuned and state is None and round.base_aggregator_sha256 is None:
+    if state is None and not select_private_training(plan).trains(round.number):
         needed = count_outvoting(plan)
         reason = f'round {round.number}: privacy.tune = "auto" needs valid statistics from {needed} sites'
         return await _retry_exchange(fed, run, round, exchange, reason, spare=len(parts) - needed)

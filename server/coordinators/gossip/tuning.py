@@ -13,11 +13,11 @@ import numpy as np
 from ....aggregators.decision import WeightedSum
 from ....algorithms.extras import decode_extras, list_uploads
 from ....algorithms.interface import Vector
+from ....algorithms.private_training.selection import select_private_training
 from ....core.notice import Notice
 from ....errors import InvalidUpdate
 from ....plan import Plan
 from ....planning.byzantine import count_outvoting
-from ....planning.tuning import is_measured_round
 from ....protos.messages import Evaluation
 from ...federation import Federation
 from ...model_update.aggregate import Aggregate
@@ -34,7 +34,7 @@ async def choose_settings(
 ) -> WrittenFile | None:
     """Write the algorithm's next state. Return None if the round does not measure, or too few sites have."""
     plan = run.plan
-    if not is_measured_round(plan, round.number):
+    if not select_private_training(plan).measures(round.number):
         return None
     extras = _read_extras(fed, run, round, reports)
     if len(extras) < count_outvoting(plan):

@@ -8,6 +8,7 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
+from ....algorithms.private_training.selection import select_private_training
 from ....core.parameters import STATISTICS
 from ....errors import FoedusError
 from ....plan import Plan
@@ -40,8 +41,9 @@ def list_settings(plan: Mapping[str, Any]) -> list[tuple[str, str]]:
     except (ValidationError, FoedusError):  # from a newer server
         return []
     shown = _omit(hide_internals(plan), *IN_HEADING)
-    if parsed.is_tuned and (parsed.training.schedule, parsed.training.schedule_span) == ("linear", "run"):
-        shown["training"] = _omit(shown["training"], "schedule", "schedule_span")
+    implied = select_private_training(parsed).implied_training
+    if implied and all(getattr(parsed.training, key) == value for key, value in implied.items()):
+        shown["training"] = _omit(shown["training"], *implied)
     if parsed.example_privacy is not None:  # the sites decide whether it protects examples or people
         shown["privacy"] = _omit(shown["privacy"], "unit")
     if not parsed.trains:

@@ -14,6 +14,7 @@ import numpy.typing as npt
 
 from ....aggregators.decision import WeightedSum
 from ....algorithms.extras import build_update_layout
+from ....algorithms.private_training.selection import select_private_training
 from ....algorithms.tuning.algorithm import read_tuning
 from ....algorithms.tuning.direction import choose_rate, precondition
 from ....core.files import atomic_write
@@ -47,7 +48,8 @@ def unmask_gradient_step(state: MaskingServer, round: ClosedRound, row: Callable
     total = unmask_sum(session, masks, ((site, read_vector(session, row(site))) for site in masks.survivors))
     mean = decode_gradient_mean(total.sum_D, len(total.survivors), model.layout.num_trainable)
     update_D = _compute_update(round, plan.example_privacy, mean)
-    extras_E = _list_extras(mean, len(total.survivors), _count_steps(round))
+    method = select_private_training(plan, round.run.announced_rounds)
+    extras_E = _list_extras(mean, len(total.survivors), method.num_training_rounds)
     with atomic_write(path := round.temporary.add("sum"), durable=False) as file:
         for values in (update_D, extras_E, model.vector(Role.BUFFER)):
             file.write(values.astype("<f4").data)
@@ -57,15 +59,12 @@ def unmask_gradient_step(state: MaskingServer, round: ClosedRound, row: Callable
     return UnmaskedAggregate((step,), WeightedSum(np.ones(1)), scores, total_weight=mean.num_examples)
 
 
-def _count_steps(round: ClosedRound) -> int:
-    """Return the planned number of steps. The first round of a tuned run takes none."""
-    return max(1, round.run.announced_rounds - round.run.plan.is_tuned)
-
-
 def _compute_update(round: ClosedRound, privacy: ExamplePrivacy, mean: GradientMean) -> npt.NDArray[np.float64]:
-    plan, context, num_steps = round.run.plan, round.context, _count_steps(round)
-    training, gradient_D = plan.training, privacy.clip_norm * mean.mean_D
-    if plan.is_tuned:
+    context = round.context
+    method = select_private_training(round.run.plan, round.run.announced_rounds)
+    num_steps = method.num_training_rounds
+    training, gradient_D = method.training, privacy.clip_norm * mean.mean_D
+    if method.measuring_rounds:
         if context.aggregator_state is None:  # the first round only measures
             return np.zeros_like(gradient_D)
         structure = find_structure(context.model.layout)
@@ -74,11 +73,12 @@ def _compute_update(round: ClosedRound, privacy: ExamplePrivacy, mean: GradientM
         gradient_D = precondition(context.model.layout, tuning, mean.mean_D) / training.learning_rate
     if training.weight_decay:
         gradient_D += training.weight_decay * context.model.vector(Role.TRAINABLE)
-    return -learning_rate(training, min(context.number - plan.is_tuned, num_steps) - 1, num_steps) * gradient_D
+    step = min(method.count_training_rounds(context.number), num_steps) - 1
+    return -learning_rate(training, step, num_steps) * gradient_D
 
 
 def _list_extras(mean: GradientMean, num_sites: int, num_steps: int) -> npt.NDArray[np.float64]:
-    """Return the extras of ``AutoTune``, which expects the noise of one site and averages it over the sites."""
+    """Return the algorithm's extras. It expects the noise of one site and averages it over the sites."""
     if mean.statistics is None:
         return np.zeros(0)
     noise = np.array([mean.statistics.deviation, mean.deviation * math.sqrt(num_steps)]) * math.sqrt(num_sites)
