@@ -22,6 +22,7 @@ from ..models.layout import Layout
 from ..models.modelfile import Model
 from ..models.site_state import NoSiteState, SiteState
 from ..plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
+from ..privacy.events import PoissonSampledGaussian
 from ..privacy.guarantee import Coverage
 from .mean_metrics import MetricFindings
 
@@ -79,6 +80,7 @@ class TrainingJob:
             ``correct_module``.
         charged_rate: The sampling rate of DP-SGD that the site's ledger was charged for, if any.
         charged_steps: The number of steps that were charged for at that rate.
+        charged_events: All events of that charge, with their noise. They cover every training of the round.
         has_checked_split: The ledger has found the training set and the held-out set disjoint for this job.
         begin_step: The built-in loop calls this with the step's number and the optimizers, for a task's own schedule.
     """
@@ -100,6 +102,7 @@ class TrainingJob:
     corrector: GradientCorrector | None = None
     charged_rate: float | None = None
     charged_steps: int | None = None
+    charged_events: tuple[PoissonSampledGaussian, ...] = ()
     has_checked_split: bool = False
     begin_step: Callable[[int, Sequence[Any]], None] = field(default=no_preparation, repr=False, compare=False)
 

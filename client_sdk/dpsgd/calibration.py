@@ -2,30 +2,36 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from ...errors import TaskFailed
 from ...plan import ExamplePrivacy
+from ...privacy.events import PoissonSampledGaussian
 from ..task import DpSgdParameters, TrainingJob
 
 
 def require_charged(parameters: DpSgdParameters, job: TrainingJob, num_read: int) -> None:
     """Raise TaskFailed unless training on ``num_read`` examples is what the ledger was charged for.
 
-    The data is read again after the charge. The noise follows from the sampling rate and the steps.
+    The data is read again after the charge. Every event must have the charged noise, sampling rate and steps.
     """
-    if num_read != parameters.num_examples or not _is_charged(parameters, job):
-        raise TaskFailed(
-            "the size of the training set changed while the job was starting, so its privacy charge does not apply",
-            hint="the next attempt uses the new data; if this recurs, make train_data return the same set in a round",
-        )
+    hint = "the next attempt uses the new data; if this recurs, make train_data return the same set in a round"
+    changed = "changed while the job was starting, so its privacy charge does not apply"
+    if num_read != parameters.num_examples:
+        raise TaskFailed(f"the size of the training set {changed}", hint=hint)
+    if parameters.events != _list_charged(parameters, job):
+        raise TaskFailed(f"the DP-SGD settings or the size of the training set {changed}", hint=hint)
 
 
-def _is_charged(parameters: DpSgdParameters, job: TrainingJob) -> bool:
+def _list_charged(parameters: DpSgdParameters, job: TrainingJob) -> tuple[PoissonSampledGaussian, ...]:
+    """Return the events charged for one training. Values that the job does not state are taken from ``parameters``."""
     if job.charged_rate is None:  # no ledger is involved
-        return True
-    event = parameters.events[0]
-    if event.sampling_probability != job.charged_rate:
-        return False
-    return job.charged_steps in (None, event.steps)
+        return parameters.events
+    first, *others = job.charged_events or parameters.events
+    steps = job.charged_steps  # fewer than the event's if the algorithm trains several times
+    if steps is None:
+        steps = parameters.events[0].steps
+    return replace(first, sampling_probability=job.charged_rate, steps=steps), *others
 
 
 def resolve_privacy(parameters: DpSgdParameters) -> ExamplePrivacy:

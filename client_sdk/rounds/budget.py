@@ -261,14 +261,20 @@ class PrivacyBudgets:
         *,
         repeatable: bool = False,
     ) -> PoissonSampledGaussian | None:
-        """Charge a planned training anew, because the data may have changed. Return DP-SGD's first event, if any.
+        """Call ``charge_round``, and return only its first event."""
+        return next(iter(self.charge_round(use, task, job, protection, control, repeatable=repeatable)), None)
+
+    def charge_round(
+        self, use: Use, task: SiteTask, job: TrainingJob, protection: Protection, control: Control, *, repeatable: bool
+    ) -> tuple[PoissonSampledGaussian, ...]:
+        """Charge a planned training anew, because the data may have changed. Return DP-SGD's events.
 
         See ``Ledger.charge`` for ``repeatable``.
         """
         events, unit = _plan_training(task, job, protection, control)
         self.charge(replace(use, events=events, unit=unit), repeatable=repeatable)
         self.require_split(task)  # the charge may have waited for a recovery
-        return next((event for event in events if isinstance(event, PoissonSampledGaussian)), None)
+        return tuple(event for event in events if isinstance(event, PoissonSampledGaussian))
 
     def release(self, work: Work, sha256: str) -> None:
         """Authorise sending a training result, whether plain or masked.

@@ -165,14 +165,17 @@ class JobExecutor:
             await asyncio.to_thread(self.accounts.ledger.close_charge, use)
 
     async def _charge(self, use: Use, *, repeatable: bool = False) -> JobSettings:
-        """Charge a training, and return its settings with the steps and the split that were charged for."""
-        use, charge = await self._attach_split(use), partial(self.accounts.charge_training, repeatable=repeatable)
-        event = await run_task_code(charge, use, self.task, self.training, self._protection, self.job.control)
+        """Charge a training, and return its settings with the events and the split that were charged for."""
+        use = await self._attach_split(use)
+        charge = partial(self.accounts.charge_round, repeatable=repeatable)
+        events = await run_task_code(charge, use, self.task, self.training, self._protection, self.job.control)
         await self.reporter.report(use.run)
         settings = replace(JobSettings.from_job(self.training), has_checked_split=bool(use.split))
-        if event is None:
+        if not events:
             return settings
-        return replace(settings, charged_rate=event.sampling_probability, charged_steps=event.steps)
+        return replace(
+            settings, charged_rate=events[0].sampling_probability, charged_steps=events[0].steps, charged_events=events
+        )
 
     async def _call(self, call: Call[R], model: StoredModel, control: Control) -> R:
         try:

@@ -16,7 +16,7 @@ from ...models.frozen_base import FrozenBase, Manifest, locate_tensors
 from ...models.modelfile import Model, ModelFile, parse_round_model, write_round_model
 from ...models.site_state import NoSiteState, SiteState
 from ...plan import AlgorithmPlan, Evaluation, ExamplePrivacy, LocalTraining
-from ...privacy.events import event_to_json
+from ...privacy.events import PoissonSampledGaussian, event_to_json
 from ...privacy.guarantee import Coverage
 from ...protos.messages import Work
 from ..algorithm.broadcast import read_broadcast
@@ -49,6 +49,7 @@ class JobSettings:
     algorithm: AlgorithmPlan | None = None
     charged_rate: float | None = None
     charged_steps: int | None = None
+    charged_events: tuple[PoissonSampledGaussian, ...] = ()
     has_checked_split: bool = False
 
     @staticmethod

@@ -556,14 +556,20 @@ MUTATIONS = {
     "no-charge-before-training": Mutation(
         "JobExecutor._charge",
         "test_in_an_asynchronous_run_each_training_is_charged_whenever_its_update_comes",
-        "self.accounts.charge_training",
+        "self.accounts.charge_round",
         "lambda *_, **__: None",
     ),
     "uncharged-steps": Mutation(
-        "calibration._is_charged",
+        "calibration._list_charged",
         "test_more_steps_at_the_charged_rate_are_refused",
-        "job.charged_steps in (None, event.steps)",
-        "True",
+        "job.charged_steps",
+        "None",
+    ),
+    "uncharged-events": Mutation(
+        "require_charged",
+        "test_training_that_differs_from_any_charged_event_is_refused",
+        "parameters.events != _list_charged(parameters, job)",
+        "False",
     ),
     "no-budget-limit": Mutation(
         "balance.require_budget",

@@ -13,7 +13,9 @@ from foedus.client_sdk.rounds.executor import JobExecutor
 from foedus.client_sdk.rounds.job import Job, build_training_job
 from foedus.client_sdk.task import evaluates_unpadded, no_check, no_report
 from foedus.core.clock import ManualClock
+from foedus.errors import TaskFailed
 from foedus.plan import Evaluation, ExamplePrivacy, LocalTraining
+from foedus.privacy.events import PoissonSampledGaussian
 from foedus.protos.messages import Assignment, Phase, Work
 
 ROWS = torch.arange(200.0).view(200, 1) / 200
@@ -46,7 +48,7 @@ def make_executor(task, folder, phase, evaluation=None, policy=""):
     job = Job(Assignment(work=Work(USE.run, 1, phase), training=training, evaluation=evaluation, **sizes, **names))
     accounts = Mock(home=home)
     accounts.attach_split.return_value = SimpleNamespace(run=USE.run, split="digest")
-    accounts.charge_training.return_value = None
+    accounts.charge_round.return_value = ()
     settings = build_training_job(job, "a", None, no_report, ManualClock())
     return JobExecutor(job, InstalledTask(task, "0" * 64), settings, accounts, AsyncMock(), no_report, AsyncMock())
 
@@ -56,6 +58,17 @@ async def test_a_run_with_private_evaluation_trains_on_the_checked_set(evaluatio
     task = make_task(trained := set())
     await make_executor(task, tmp_path, Phase.TRAIN, evaluation).train(USE, task.initial(0))
     assert (trained == set(task.train_data().flatten().tolist())) == is_checked
+
+
+async def test_a_job_cannot_add_less_noise_than_the_ledger_was_charged_for(tmp_path):
+    task = make_task(set())
+    executor = make_executor(task, tmp_path, Phase.TRAIN)
+    executor = replace(executor, training=replace(executor.training, privacy=ExamplePrivacy(noise_multiplier=1.0)))
+    event = PoissonSampledGaussian(noise_multiplier=1.0, sampling_probability=1.0, steps=1)
+    executor.accounts.charge_round.side_effect = [(event,), (replace(event, noise_multiplier=2.0),)]
+    assert (await executor.train(USE, task.initial(0))).num_steps == 1
+    with pytest.raises(TaskFailed, match="charge does not apply"):
+        await executor.train(USE, task.initial(0))
 
 
 def test_replay_under_dp_sgd_draws_from_the_checked_set(tmp_path):

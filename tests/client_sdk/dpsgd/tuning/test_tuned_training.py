@@ -113,6 +113,28 @@ def test_the_stated_noise_includes_the_momentum():
     assert change.std() == pytest.approx(result.extras[NOISE][1] / np.sqrt(5 * 0.89), rel=0.08)
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda steps, statistics: (replace(steps, noise_multiplier=99.0), statistics),
+        lambda steps, statistics: (steps, replace(statistics, noise_multiplier=99.0)),
+        lambda steps, statistics: (steps, replace(statistics, sampling_probability=0.5)),
+        lambda steps, statistics: (steps,),
+    ],
+    ids=["noise", "noise-of-statistics", "rate-of-statistics", "no-statistics"],
+)
+def test_training_that_differs_from_any_charged_event_is_refused(change):
+    task = make_idle_task(40)
+    job = make_job(2, broadcast={SETTINGS: np.ones(6, np.float32)})
+    events = dp_sgd_parameters(task, job).events
+    job = replace(job, charged_rate=1.0, charged_steps=6, charged_events=events)
+    assert task.train_privately(task.initial(0), job).num_steps == 6
+    job = replace(job, charged_events=change(*events))
+    with pytest.raises(TaskFailed, match="charge does not apply"):
+        task.train_privately(task.initial(0), job)
+    assert task.train_privately(task.initial(0), replace(job, charged_rate=None)).num_steps == 6
+
+
 def test_more_steps_at_the_charged_rate_are_refused():
     job = make_job(4, broadcast={SETTINGS: np.ones(6, np.float32)}, training={"batch_size": 1000})
     (charged,) = dp_sgd_parameters(make_idle_task(600), job).events
