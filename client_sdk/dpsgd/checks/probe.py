@@ -18,7 +18,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from ....core.class_names import get_run_labels
 from ....core.memory import is_out_of_memory
+from ....core.parameters import current_parameters
 from ....errors import ConfigError
 from ...training.batch_types import map_batch, to_device
 from ...training.conversion import HALF
@@ -29,6 +31,7 @@ from ...training.trainer import Batches, module_mode
 from ..class_weights import ClassWeights
 from ..clipper import Clipper, GhostClipper, trainable_parameters
 from ..clipping import ClipBound, ClippedSums
+from ..encoder_cache.keys import hash_module, hash_rows
 from ..hooks import UnbatchableError, force_eager
 from ..losses import Losses
 from ..model_state import ModelState, frozen_statistics, local_values
@@ -36,6 +39,7 @@ from ..sampling import concatenate, group_by_shape
 
 _SAMPLED = 16  # number of evenly spaced training examples that the probe chooses from
 _LOSS_BATCH_SIZE, _GRADIENT_BATCH_SIZE = 8, 4
+_MAX_HASHED_BYTES = 64 << 20  # hashing a larger model would page in all of a memory-mapped base
 _NORMALIZED = ClipBound(1e-3)  # clips almost every gradient, so that all examples weigh the same in a comparison
 _DRAWS = {"rand": 0.75, "rand_like": 0.75, "bernoulli": 1, "bernoulli_": 1, "randn": 0, "randn_like": 0}
 
@@ -166,12 +170,38 @@ class Probe:
     def find_batching_obstacle(self) -> str | None:
         """Return the reason why clipping a batch would differ from clipping its examples one at a time, if any.
 
+        A comparison that passed is not repeated while its inputs stay the same. They include every value from the
+        server that the probe has not replaced, such as buffers and frozen weights.
+
         Raises:
             ConfigError: the batched clipper does not even support one example.
         """
         size = min(_GRADIENT_BATCH_SIZE, self._limit)
         largest = max(group_by_shape([self._collate([e]) for e in self._examples]), key=len)
         candidates = [largest[index] for index in spread_indices(len(largest), size)]
+        digest = self._hash_inputs(candidates, size)
+        batchable = self._losses.batchable
+        if not self._runner.any(digest not in batchable):
+            return None
+        batchable.clear()
+        obstacle = self._compare_clipping(candidates, size)
+        if obstacle is None and digest is not None:
+            batchable.add(digest)
+        return obstacle
+
+    def _hash_inputs(self, candidates: list[Any], size: int) -> bytes | None:
+        """Return a digest of the model, examples and settings, or None unless the model is small and on a CPU."""
+        model = self._runner.model
+        if self._runner.is_sharded or any(isinstance(module, torch.jit.ScriptModule) for module in model.modules()):
+            return None  # their tensors are not all among the modules' attributes
+        settings = (size, current_parameters(), get_run_labels(), self._losses.weights.clips_by_class)
+        with _IgnoreErrors():
+            if sum(tensor.nbytes for tensor in (*model.parameters(), *model.buffers())) <= _MAX_HASHED_BYTES:
+                (digest,) = hash_rows([hash_module(model, allow_trainable=True), candidates, repr(settings)])
+                return digest
+        return None
+
+    def _compare_clipping(self, candidates: list[Any], size: int) -> str | None:
         singles, alone = [], dict[str, Tensor]()
         for single, clipped in islice(self._clip_each(candidates * size), size):
             singles.append(single)

@@ -44,7 +44,7 @@ def hash_rows(value: Any, size: int = 1, batched: Sequence[bool] | None = None) 
     return [digest.digest() for digest in digests]
 
 
-def hash_module(module: nn.Module) -> bytes:
+def hash_module(module: nn.Module, *, allow_trainable: bool = False) -> bytes:
     """Return a digest of a module's classes, parameters, buffers and Python attributes.
 
     Other objects count by their ``repr``. One that shows its address prevents reuse after the module is rebuilt.
@@ -55,7 +55,11 @@ def hash_module(module: nn.Module) -> bytes:
         digest.update(repr((name, type(layer), batch_structure(attributes))).encode())
         for leaf in batch_leaves(attributes):
             if isinstance(leaf, (Tensor, np.ndarray)):
-                for part in _serialize(leaf, 1):
+                values = leaf
+                if allow_trainable and isinstance(leaf, Tensor) and leaf.requires_grad:
+                    digest.update(b"trainable;")
+                    values = leaf.detach()
+                for part in _serialize(values, 1):
                     digest.update(part)
             else:
                 digest.update(f"{leaf!r};".encode(errors="backslashreplace"))
