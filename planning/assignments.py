@@ -33,6 +33,7 @@ def plan_assignment(plan: Plan, work: Work) -> Assignment:
         evaluation=plan.evaluation if plan.evaluation.protected else None,
         metric=plan.evaluation.metric,
         evaluation_every=plan.evaluation.every,
+        evaluation_first=plan.evaluation.first,
         algorithm=plan.algorithm,
         split=plan.split,
         compression=plan.upload_compression if work.phase.trains else None,

@@ -24,7 +24,7 @@ def fit_evaluation_only(plan: Plan, num_sites: int) -> tuple[Plan, list[Notice]]
         "algorithm": None,
         "compression": None,
         "server_optimizer": FedAvg(),
-        "evaluation": plan.evaluation.model_copy(update={"every": 1, "target": None}),
+        "evaluation": plan.evaluation.model_copy(update={"every": 1, "first": False, "target": None}),
     }
     fitted = plan.model_copy(update=replacements)
     notices = []

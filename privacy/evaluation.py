@@ -80,11 +80,16 @@ def select_layout(available: CountLayout, evaluation: Evaluation) -> CountLayout
     return available.restrict(names, noisy=evaluation.privacy is not None)
 
 
+def count_releases(evaluation: Evaluation, rounds: int) -> int:
+    """Return the number of evaluations that share a target ε. Without a schedule, any round may have one."""
+    return evaluation.count(rounds) or max(1, rounds)
+
+
 def calibrate(evaluation: Evaluation, rounds: int) -> Gaussian:
     """Return the privacy event of one private evaluation in a run of ``rounds`` rounds."""
     privacy = evaluation.privacy
     assert privacy is not None  # noqa: S101  (exact evaluation has nothing to calibrate)
-    releases = max(1, math.ceil(rounds / max(1, evaluation.every)))
+    releases = count_releases(evaluation, rounds)
     multiplier = privacy.noise_multiplier or find_noise_multiplier(
         privacy.target_epsilon or 0.0, privacy.delta, 1.0, releases
     )

@@ -401,11 +401,12 @@ class Assignment:
     chosen_compression: Compression | None = field(default=None, compare=False)  # this site's codec under "auto"
     evaluation_every: int = 0
     code_sha256: str = ""  # the code that ``cohort.same_code`` requires
+    evaluation_first: bool = False  # the plan's ``evaluation.first``
 
     @property
     def evaluation_settings(self) -> EvaluationPlan:
         """The part of the plan's ``[evaluation]`` table that a site needs, whether or not metrics are protected."""
-        return self.evaluation or EvaluationPlan(metric=self.metric)
+        return self.evaluation or EvaluationPlan(metric=self.metric, first=self.evaluation_first)
 
     @property
     def shares_noise(self) -> bool:

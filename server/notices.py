@@ -52,7 +52,7 @@ def check_metric(fed: Federation, run: Run) -> Iterable[Notice]:
     evaluation = run.plan.evaluation
     if run.best_value is not None or not evaluation.every:
         return ()
-    first = fed.rounds.find(run.id, evaluation.every)
+    first = fed.rounds.find(run.id, 1 if evaluation.first else evaluation.every)
     evaluated = run.state is RunState.FINISHED or (first is not None and first.state is RoundState.EVALUATED)
     if not evaluated or (first is not None and evaluation.metric in first.evaluation_metrics):
         return ()

@@ -12,7 +12,7 @@ def has_evaluation_left(evaluation: Evaluation, round: int, rounds: int, num_cha
     """
     if not evaluation.every:
         return False
-    num_planned = -(-rounds // evaluation.every)
+    num_planned = evaluation.count(rounds)
     if round < rounds:
         return num_charged < num_planned - 1
     return num_charged < num_planned + round - rounds  # any round of an extension can be its last

@@ -27,7 +27,7 @@ from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.policy import NOISY_METHODS, ExposureLimits, MethodName, NoisyMethod, QueryPolicy
 from ...privacy.analytics.query import DELTA, KINDS, Column, Kind, Query
 from ...privacy.committee.roster import NUM_MEMBERS, Candidate
-from ...privacy.evaluation import calibrate
+from ...privacy.evaluation import calibrate, count_releases
 from ...privacy.events import Event, self_compose
 from ...privacy.peers.records import SERVER_NAME
 from ...privacy.secagg.client.policy import SumPolicy
@@ -500,7 +500,7 @@ class Policy(Settings):
         if evaluation.privacy is None:
             return True
         # The server chooses the noise, so the site bounds ε itself.
-        releases = self_compose(calibrate(evaluation, rounds), max(1, math.ceil(rounds / max(1, evaluation.every))))
+        releases = self_compose(calibrate(evaluation, rounds), count_releases(evaluation, rounds))
         total = max(compute_privacy_loss(events, limits.delta).epsilon for events in ([releases], charged))
         return not total <= self.secure.dp_sgd_epsilon
 

@@ -170,9 +170,12 @@ def _explain_no_room(work: RunWork, objection: Objection) -> Objection:
 
 
 def _plan_releases(work: RunWork, event: Event) -> tuple[PlannedUse, ...]:
-    """Return the evaluations that are still to come: in every ``every``-th round, and in the last."""
-    every, last = work.plan.evaluation.every, work.plan.last_round
+    """Return the evaluations that are still to come."""
+    evaluation = work.plan.evaluation
+    last = work.plan.last_round
     use = replace(work.use, purpose="evaluation", events=(event,))
-    first = (work.evaluated // every + 1) * every
-    planned = [PlannedUse(use, first, last - 1, every), PlannedUse(use, last, last)]
+    start = (work.evaluated // evaluation.every + 1) * evaluation.every
+    planned = [PlannedUse(use, start, last - 1, evaluation.every), PlannedUse(use, last, last)]
+    if evaluation.first and min(start, last) > 1:
+        planned.insert(0, PlannedUse(use, 1, 1))
     return tuple(one for one in planned if one.list_rounds(work.evaluated))

@@ -414,7 +414,7 @@ def _find_growth(history: History, latest: Proposal, plan: Plan | None) -> float
     idle = int(plan.is_tuned and first > 1)  # its first round takes no step
     growth = (plan.rounds + latest.repeated_updates - idle) / (first - idle)
     if plan.evaluation.every:
-        planned = math.ceil(first / plan.evaluation.every)
+        planned = plan.evaluation.count(first)
         growth = max(growth, (plan.num_evaluations + latest.repeated_evaluations) / planned)
     return max(1.0, growth)
 

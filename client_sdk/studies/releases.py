@@ -52,9 +52,8 @@ def allow_repeats(history: History, proposal: Proposal, round: int) -> Proposal:
     plan = read_terms(proposal).plan
     if plan is None or plan.gossip is not None:
         return proposal
-    updates_due, evaluations_due = round - 1, 0
-    if plan.evaluation.every:
-        evaluations_due = updates_due // plan.evaluation.every
+    updates_due = round - 1
+    evaluations_due = max(0, plan.evaluation.count(round) - 1)  # the count includes one for ``round`` itself
     return replace(
         proposal,
         repeated_updates=max(proposal.repeated_updates, count_results(history, UPDATES) - updates_due),

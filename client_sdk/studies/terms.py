@@ -99,7 +99,7 @@ def _sketch(plan: Plan) -> tuple[object, ...]:
     return (
         (plan.task, plan.coordinator, plan.protection, plan.aggregator.name, plan.secure.fallback, plan.secure.noise),
         (_dump(plan.algorithm), _dump(plan.split), plan.example_privacy is None, plan.shares_noise),
-        (plan.evaluation.protection, plan.evaluation.every, plan.evaluation.privacy is None),
+        (plan.evaluation.protection, plan.evaluation.every, plan.evaluation.first, plan.evaluation.privacy is None),
         plan.training.parameters.get(DICTIONARY),
     )
 

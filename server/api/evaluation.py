@@ -39,7 +39,7 @@ def inherit_settings(run: RunSummary, task: str | None) -> dict[str, Any]:
             f"the model of run {run.id} is encrypted, and evaluating it would reveal it to the server",
             hint=f"to accept that, evaluate the file from 'foedus run fetch {run.id}'",
         )
-    evaluation = {key: value for key, value in plan["evaluation"].items() if key not in ("every", "target")}
+    evaluation = {key: value for key, value in plan["evaluation"].items() if key not in ("every", "first", "target")}
     # The statistics of a tabular run were paid for by that run, and perhaps by other sites.
     given = plan["training"].get("parameters", {})
     parameters = {key: value for key, value in given.items() if key not in (STATISTICS, TOTAL_EPSILON)}

@@ -14,6 +14,7 @@ from typing import Any
 from ...core.output import rank_metrics
 from ...core.parameters import STATISTICS
 from ...core.site_names import format_sites
+from ...plan import Evaluation
 from .gain import Estimate, Json, Threshold, find_sign, has_gain, map_evaluators, read_estimate
 
 MAIN_THRESHOLD = Threshold(num_errors=2.0, share=0.01)  # for the last model's main metric
@@ -95,6 +96,11 @@ def decide_verdict(run: Json) -> RunVerdict | None:
     return replace(_decide_result(run), sites=sites, participation=participation, epsilon=epsilon, privacy=privacy)
 
 
+def read_schedule(plan: Json) -> Evaluation:
+    """Return the settings that decide which rounds are evaluated, from a plan of any release."""
+    return Evaluation(every=plan["evaluation"]["every"], first=plan["evaluation"].get("first", False))
+
+
 def has_model_metrics(names: Iterable[str]) -> bool:
     """Return whether a round evaluated its model. A gossip round also reports how far the models moved."""
     return bool(_list_model_metrics(names))
@@ -123,7 +129,7 @@ def _decide_result(run: Json) -> RunVerdict:
     if run["best_sha256"]:
         best = next((round for round in evaluated if round["model_sha256"] == run["best_sha256"]), first)
     # The best value is the luckiest of all evaluations.
-    threshold = _correct_threshold(last["number"] // max(1, run["plan"]["evaluation"]["every"]))
+    threshold = _correct_threshold(read_schedule(run["plan"]).count(last["number"]))
     if has_gain(run, first, best, run["plan"]["evaluation"]["metric"], threshold):
         claim = f"The last model shows no gain, but that of round {best['number']} is better than {baseline}"
         return _confirm(run, first, best, "best_only", claim)

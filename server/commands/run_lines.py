@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from ...core.metric_direction import POOLED_PREFIX
 from ...core.output import escape, format_metrics, rank_metrics
 from ..api.results import Event, describe_notices
+from ..api.verdict import read_schedule
 from ..monitoring.refusals import RefusalFilter
 from .run_format import format_event, format_notice, is_prominent
 
@@ -158,12 +159,7 @@ def _ends_round(event: Event) -> bool:
     """Return whether no evaluation of the round follows an event."""
     if event.name != "round_committed":
         return event.name == "round_evaluated"
-    every = event.run.plan["evaluation"]["every"]
-    if not every:
-        return True
-    if event.round >= event.run.plan["rounds"]:
-        return False
-    return bool(event.round % every)
+    return not read_schedule(event.run.plan).due(event.round, event.run.plan["rounds"])
 
 
 def _omit_warnings(event: Event) -> str:

@@ -21,6 +21,7 @@ GROWTH = 2.0  # a loss has diverged above this multiple of its first value
 SIGNIFICANT = 3.0  # standard errors
 OMITTED_SCORE = 4.0  # the standard errors that a site's omission of its loss counts for
 NUM_RECENT = 2  # the evaluations in a row that must show it
+FEW_EVALUATIONS = 5  # with so few, waiting for a second one would spend half of the budget or more
 _ALL_SITES = ""  # stands for the sites of a masked sum
 
 
@@ -67,10 +68,15 @@ def estimate_planned_errors(plan: Plan, counts: Mapping[str, int], num_sites: in
 
 def check_divergence(plan: Plan, first: Readings, recent: Sequence[Readings]) -> Notice | None:
     """Return a warning if the loss has diverged between the first evaluation and each of the recent ones."""
-    if len(recent) < NUM_RECENT:
+    num_needed = NUM_RECENT
+    when = f"in {NUM_RECENT} evaluations in a row"
+    if plan.evaluation.first and plan.num_evaluations <= FEW_EVALUATIONS:
+        num_needed = 1
+        when = "in the latest evaluation"
+    if len(recent) < num_needed:
         return None
     num_byzantine = _count_byzantine(plan, len(recent[-1].get("loss", {})))
-    for readings in recent[-NUM_RECENT:]:
+    for readings in recent[-num_needed:]:
         if _combine(_score_rises(first, readings, "loss", GROWTH), num_byzantine) < SIGNIFICANT:
             return None
     # Clipping can make a model overconfident, so that its loss rises while it learns.
@@ -78,7 +84,7 @@ def check_divergence(plan: Plan, first: Readings, recent: Sequence[Readings]) ->
     if _combine(drops_N, num_byzantine) < -SIGNIFICANT:
         return None
     text = (
-        f"The private loss has diverged: in {NUM_RECENT} evaluations in a row it was over {GROWTH:g} times that of the "
+        f"The private loss has diverged: {when} it was over {GROWTH:g} times that of the "
         "first, by more than its noise explains. The learning rate may be too high, or the sites' labels may disagree."
     )
     return Notice(LOSS_DIVERGED, f"{text} Check both before you spend more budget.")

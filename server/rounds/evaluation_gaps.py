@@ -38,7 +38,8 @@ def require_first_metrics(fed: Federation, run: Run, last: Round) -> None:
         RoundFailed: The operator must decide whether to go on.
     """
     plan = run.plan
-    if last.number != plan.evaluation.every or last.evaluation_metrics or plan.coordinator != "synchronous":
+    first = 1 if plan.evaluation.first else plan.evaluation.every
+    if last.number != first or last.evaluation_metrics or plan.coordinator != "synchronous":
         return
     reviews = list_reviews(fed, run.id).values()
     if not any(review.has_budget and review.metrics == "private" for review in reviews):

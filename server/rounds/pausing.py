@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import islice
 
 from ...core.notice import Notice
 from ...plan import Plan
@@ -65,19 +66,22 @@ def pause_if_futile(fed: Federation, run: Run, last: Round) -> bool:
 
 def warn_of_divergence(fed: Federation, run: Run, last: Round) -> None:
     """Record a warning if the private loss of a run with DP-SGD has diverged."""
-    every = run.plan.evaluation.every
-    if run.plan.example_privacy is None or not every or fed.runs.has_notice(run.id, LOSS_DIVERGED):
+    if run.plan.example_privacy is None or not run.plan.evaluation.every or fed.runs.has_notice(run.id, LOSS_DIVERGED):
         return
-    due = range(every, last.number + 1, every)
-    first = next(filter(None, (_read(fed, run, number) for number in due[:MAX_SEARCHED])), None)
+    numbers = range(1, last.number + 1)
+    first = next(_read_due(fed, run, numbers), None)
     if first is None:
         return
-    recent: list[Readings] = []
-    for number in reversed(due[-MAX_SEARCHED:]):
-        if len(recent) < NUM_RECENT and (readings := _read(fed, run, number)):
-            recent.insert(0, readings)
+    recent = list(islice(_read_due(fed, run, reversed(numbers)), NUM_RECENT))
+    recent.reverse()
     if notice := check_divergence(run.plan, first, recent):
         record_notice(fed, run.id, notice, last.number)
+
+
+def _read_due(fed: Federation, run: Run, numbers: Iterable[int]) -> Iterator[Readings]:
+    """Return the results of the first ``MAX_SEARCHED`` evaluations that are due in these rounds."""
+    due = (number for number in numbers if run.plan.evaluation.due(number, run.plan.rounds))
+    return filter(None, (_read(fed, run, number) for number in islice(due, MAX_SEARCHED)))
 
 
 def _read(fed: Federation, run: Run, number: int) -> Readings:

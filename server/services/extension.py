@@ -203,7 +203,7 @@ def _extend_site_targets(plan: Plan, run: Run, history: RunHistory, extension: E
     if evaluation_target is not None:
         added = range(history.last.number + 1, plan.rounds + 1)
         total = history.num_evaluations + sum(evaluation.due(number, plan.rounds) for number in added)
-        if total > (covered := math.ceil(rounds / evaluation.every)):
+        if total > (covered := evaluation.count(rounds)):
             exceeded.append(
                 f"evaluation.privacy.target_epsilon {evaluation_target:g} covers {covered} of the {total} evaluations"
             )

@@ -85,3 +85,12 @@ def test_a_diverging_loss_pauses(fleet):
     history = simulate(make_tasks(), rounds=6, privacy=PRIVACY, evaluation=EVALUATION, training=training, fleet=fleet)
     assert len(history.rounds) < 6
     assert "run_paused_loss_diverged" in list_codes(history)
+
+
+@pytest.mark.parametrize("fleet", [None, INSTANT_FLEET], ids=["in-process", "virtual-time"])
+def test_a_run_with_four_evaluations_pauses_at_the_second(fleet):
+    training = {"learning_rate": 1000.0, "steps": 1}
+    evaluation = EVALUATION | {"every": 4, "first": True}
+    history = simulate(make_tasks(), rounds=11, privacy=PRIVACY, evaluation=evaluation, training=training, fleet=fleet)
+    assert len(history.rounds) == 4
+    assert "run_paused_loss_diverged" in list_codes(history)

@@ -152,6 +152,7 @@ RUN_CHANGES = {
     "server_optimizer.beta2": change(0.5, ADAM),
     "server_optimizer.tau": change(0.1, ADAM),
     "evaluation.every": change(2),
+    "evaluation.first": change(True, {"evaluation.every": 2}),
     "evaluation.metric": change("missing", {"evaluation.target": 1e6, "evaluation.goal": "min"}),
     "evaluation.goal": change("max", {"evaluation.target": 1e6}),
     "evaluation.target": change(1e6),

@@ -131,6 +131,18 @@ def test_a_tuned_run_reserves_exactly_what_its_rounds_are_charged(site):
     assert held.list_outstanding(entries()) == []
 
 
+@pytest.mark.parametrize(
+    ("rounds", "every", "expected"), [(31, 11, [1, 11, 22, 31]), (3, 1, [1, 2, 3]), (4, 9, [1, 4]), (1, 5, [1])]
+)
+def test_the_evaluation_of_round_1_shares_the_target(site, rounds, every, expected):
+    assert site.review(make_plan(rounds=rounds, evaluation={"every": every, "first": True})).accepts
+    held = site.budgets.ledger.find_reservation("f", "r1")
+    planned = [one for one in held.planned if one.use.purpose == "evaluation"]
+    assert [number for one in planned for number in one.list_rounds()] == expected
+    (event,) = {event for one in planned for event in one.use.events}
+    assert 5.98 < gaussian_epsilon(math.sqrt(len(expected)) / event.noise_multiplier) <= 6
+
+
 def test_a_round_that_is_charged_during_the_review_counts_once(site, monkeypatch):
     plan, reserve = make_plan(8.0, evaluation={"every": 0}), Ledger.reserve
 

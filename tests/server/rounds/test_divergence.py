@@ -72,3 +72,10 @@ def test_a_masked_sum_cannot_pause_a_robust_run():
     cause, masked = Notice(LOSS_DIVERGED, "text"), {"evaluation": {"protection": "masks"}, "cohort": {"minimum": 4}}
     assert find_cause(make_plan(**masked), [cause]) == cause
     assert find_cause(make_plan("median", **masked), [cause]) is None
+
+
+def test_one_of_four_evaluations_can_show_divergence():
+    plan = make_plan(rounds=31, evaluation={"every": 11, "first": True})
+    assert count_alarms(plan, [0.7, 2.5]) == 300
+    assert count_alarms(plan, [0.7, 1.3]) == 0
+    assert count_alarms(make_plan(rounds=31, evaluation={"every": 2, "first": True}), [0.7, 0.7, 2.5]) == 0
