@@ -11,8 +11,11 @@ from pydantic import (
     PositiveInt,
     PrivateAttr,
     SerializerFunctionWrapHandler,
+    TypeAdapter,
+    ValidationError,
     ValidatorFunctionWrapHandler,
     WrapValidator,
+    field_validator,
     model_serializer,
     model_validator,
 )
@@ -25,6 +28,7 @@ from .core.protections import MODES, ProtectionMode
 Name = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9._-]{0,62}$")]
 Purpose = Annotated[str, Field(max_length=2000)]
 ApprovalReference = Annotated[str, Field(max_length=200)]
+_ROUNDS = TypeAdapter(int)
 Positive = Annotated[float, Field(gt=0)]
 NonNegative = Annotated[float, Field(ge=0)]
 Decay = Annotated[float, Field(ge=0, lt=1)]
@@ -56,7 +60,10 @@ MIN_MASKED_SITES = 3  # with two, each site can subtract its own update from the
 DEFAULT_MIN_SITES = 5  # default of secure.min_sites, and the fewest that sites requiring secure aggregation expect
 MAX_EXAMPLES_OF_0_1 = 1_000_000  # that release's default of aggregator.max_examples, which all its plans contain
 DEFAULT_STRAGGLER_FACTOR = 3.0
+AUTO_ROUNDS = 31  # of a plan that leaves them out; submission lowers them for a large model
+AUTO_EVALUATIONS = 3  # of such a plan, besides that of the untrained model
 TUNED_STEPS = 30  # steps of a whole run with privacy.tune = "auto", at a small site
+FEWEST_STEPS_OF_HEAD = 2  # per round, if only a linear layer trains; its steps cost little
 TUNED_STEPS_FROM_SCRATCH = 100
 TUNED_STEPS_OF_LORA = 15  # without a head; the noise limits its distance, which more steps would only subdivide
 DEFAULT_RETRY_SECONDS = 7 * 86_400.0  # outlasts a holiday weekend
@@ -598,7 +605,8 @@ class SecureAggregation(_AdaptiveSettings):
         return self
 
 
-TunedKey = Literal["steps", "batch_size", "learning_rate", "clip_norm"]
+_TrainingKey = Literal["steps", "batch_size", "learning_rate", "clip_norm"]
+TunedKey = Literal[_TrainingKey, "rounds", "evaluation", "distance"]
 
 
 class ExamplePrivacy(Settings):
@@ -624,6 +632,7 @@ class ExamplePrivacy(Settings):
             that the plan sets. The first round then only estimates statistics, within the same ε. With
             ``target_epsilon``, the default is "auto" unless the plan sets both ``unit`` and the length of training.
         tuned: For "auto": the keys that are still to be chosen. Defaults to those that the plan does not set.
+            Submission adds "distance" if the server is to choose how far all sites move in a round.
     """
 
     unit: Literal["example"] = "example"
@@ -666,7 +675,16 @@ class ExamplePrivacy(Settings):
 
     def with_fixed_steps(self) -> ExamplePrivacy:
         """Return these automatic settings without a choice of the steps."""
-        return self.model_copy(update={"tuned": tuple(key for key in self.tuned or () if key != "steps")})
+        return self.without_tuned("steps")
+
+    def without_tuned(self, *keys: TunedKey) -> ExamplePrivacy:
+        """Return these automatic settings without a choice of ``keys``."""
+        return self.model_copy(update={"tuned": tuple(key for key in self.tuned or () if key not in keys)})
+
+    def with_tuned(self, added: TunedKey) -> ExamplePrivacy:
+        """Return these automatic settings with one more choice."""
+        keys = {*(self.tuned or ()), added}
+        return self.model_copy(update={"tuned": tuple(key for key in get_args(TunedKey) if key in keys)})
 
 
 class SitePrivacy(Settings):
@@ -834,7 +852,8 @@ class Evaluation(Settings):
     robust aggregation rule the median over sites decides, because metrics select the best model and can end the run.
 
     Attributes:
-        every: Rounds between evaluations. The last round is also evaluated; 0 disables evaluation.
+        every: Rounds between evaluations. The last round is also evaluated; 0 disables evaluation. If foedus
+            chooses the rounds, the default is a third of them, together with ``first``.
         metric: Metric that selects the best model.
         goal: Direction in which ``metric`` improves. If unset, it is inferred from the name, or else "max".
         target: Value of ``metric`` at which the run stops early.
@@ -929,6 +948,11 @@ def spread_steps(total: int, rounds: int) -> int:
     return -(-total // max(1, rounds - 1))
 
 
+def spread_evaluations(rounds: int) -> int:
+    """Return ``evaluation.every`` for a plan whose rounds foedus chooses."""
+    return -(-rounds // AUTO_EVALUATIONS)
+
+
 def _list_given(table: object) -> dict[str, Any] | None:
     """Return a copy of the keys that a table's author has set, or None if it is not a table."""
     if isinstance(table, Settings):
@@ -954,6 +978,34 @@ def selects_tuning(privacy: object, training: object) -> bool:
     return {"epochs", "steps", "max_seconds"}.isdisjoint(_list_given(training) or {})
 
 
+def _add_tuned_length(values: dict[str, Any]) -> dict[str, Any]:
+    """Fill in the rounds, steps and evaluations of a tuned plan, in copies of its tables before validation."""
+    privacy, training = values["privacy"], values["training"]
+    if not isinstance(privacy["tuned"], list | tuple):
+        return values
+    tuned = list(privacy["tuned"])
+    if values.get("rounds", "auto") == "auto":
+        values["rounds"] = AUTO_ROUNDS
+        tuned.append("rounds")
+        evaluation = _list_given(values.get("evaluation", {}))
+        if evaluation is not None and "every" not in evaluation:
+            values["evaluation"] = {"every": spread_evaluations(AUTO_ROUNDS), "first": True} | evaluation
+            tuned.append("evaluation")
+    privacy["tuned"] = tuned
+    try:
+        rounds = _ROUNDS.validate_python(values["rounds"])
+    except ValidationError:  # validation of the field reports it
+        rounds = AUTO_ROUNDS
+    steps = 1 if privacy.get("noise") == "shared" else spread_steps(TUNED_STEPS, rounds)
+    if not training.keys() & {"steps", "epochs"}:
+        training["steps"] = steps
+    # If the rounds were stated after the plan was serialised, its steps are still those of the automatic rounds.
+    has_open_steps = "steps" in tuned and training.get("steps") == spread_steps(TUNED_STEPS, AUTO_ROUNDS)
+    if "rounds" in tuned and has_open_steps:
+        training["steps"] = steps
+    return values
+
+
 class Plan(_AdaptiveSettings):
     """Configuration of one training run.
 
@@ -962,7 +1014,8 @@ class Plan(_AdaptiveSettings):
         task: Name of the task, as installed at the sites.
         model: Path of the initial model, relative to the plan file. It is read once, at submission.
         rounds: Number of rounds. In an asynchronous run, a round is one aggregation of the buffer. With 0, the sites
-            only evaluate the model, once.
+            only evaluate the model, once. With automatic DP-SGD settings, leave it out or write "auto": foedus then
+            takes 31 short rounds, or fewer for a large model.
         seed: Seed for site sampling and local training. Privacy noise and keys never derive from it.
         coordinator: Round protocol. With "gossip", sites exchange models and the server does not aggregate.
         buffer: Settings of the "asynchronous" coordinator, which requires them.
@@ -1070,7 +1123,7 @@ class Plan(_AdaptiveSettings):
     @model_validator(mode="before")
     @classmethod
     def _add_tuned_defaults(cls, values: Any) -> Any:
-        """With ``privacy.tune = "auto"``, record the keys that are left out, and fill in the steps and the schedule."""
+        """With ``privacy.tune = "auto"``, record the keys that are left out, and fill in the rounds and the steps."""
         if not isinstance(values, dict):
             return values
         privacy, training = _list_given(values.get("privacy")), _list_given(values.get("training", {}))
@@ -1085,13 +1138,17 @@ class Plan(_AdaptiveSettings):
             return values | {"privacy": privacy}
         if privacy.get("tuned") is None:
             given = {*training, *privacy, *(["steps"] if "epochs" in training else [])}
-            privacy["tuned"] = [key for key in get_args(TunedKey) if key not in given]
+            privacy["tuned"] = [key for key in get_args(_TrainingKey) if key not in given]
         if not training.keys() & {"schedule", "schedule_span"} and training.get("steps") != UNLIMITED_STEPS:
             training |= {"schedule": "linear", "schedule_span": "run"}
-        if not training.keys() & {"steps", "epochs"}:
-            is_spread = isinstance(values.get("rounds"), int) and privacy.get("noise") != "shared"
-            training["steps"] = spread_steps(TUNED_STEPS, values["rounds"]) if is_spread else 1
-        return values | {"privacy": privacy, "training": training}
+        return _add_tuned_length(values | {"privacy": privacy, "training": training})
+
+    @field_validator("rounds", mode="before")
+    @classmethod
+    def _refuse_open_rounds(cls, rounds: object) -> object:
+        if isinstance(rounds, str) and rounds == "auto":
+            raise ValueError('"auto" needs automatic DP-SGD settings: give a number, or set privacy.target_epsilon')
+        return rounds
 
     @model_validator(mode="after")
     def _untune_edited_keys(self) -> Plan:
@@ -1105,8 +1162,14 @@ class Plan(_AdaptiveSettings):
             rounds = self.algorithm.options.get("rounds")
             if isinstance(rounds, int):
                 totals = (TUNED_STEPS, TUNED_STEPS_FROM_SCRATCH, TUNED_STEPS_OF_LORA)
-                is_default["steps"] = training.steps in [spread_steps(total, rounds or self.rounds) for total in totals]
+                chosen = [spread_steps(total, rounds or self.rounds) for total in totals]
+                if privacy.tunes("distance"):
+                    chosen.append(max(chosen[0], FEWEST_STEPS_OF_HEAD))
+                is_default["steps"] = training.steps in chosen
         is_default["clip_norm"] = privacy.clip_norm == ExamplePrivacy.model_fields["clip_norm"].default
+        is_default["rounds"] = self.rounds == AUTO_ROUNDS
+        is_default["evaluation"] = is_default["rounds"] and self.evaluation.every == spread_evaluations(AUTO_ROUNDS)
+        is_default["distance"] = True
         tuned = tuple(key for key in get_args(TunedKey) if key in privacy.tuned and is_default[key])
         object.__setattr__(self, "privacy", privacy.model_copy(update={"tuned": tuned}))
         return self
@@ -1271,6 +1334,11 @@ class Plan(_AdaptiveSettings):
     def sites_choose_steps(self) -> bool:
         """Whether automatic DP-SGD settings let a site take a multiple of ``training.steps``."""
         return isinstance(self.privacy, ExamplePrivacy) and self.privacy.lengthens
+
+    @property
+    def leaves_rounds_open(self) -> bool:
+        """True if foedus is still to choose the rounds, of which ``rounds`` is the most."""
+        return isinstance(self.privacy, ExamplePrivacy) and self.privacy.tunes("rounds")
 
     @property
     def is_tuned(self) -> bool:

@@ -22,6 +22,7 @@ from .byzantine import count_outvoting
 from .capabilities import list_unsupported
 from .evaluation_only import fit_evaluation_only
 from .rule_choice import choose_rule
+from .schedule import add_schedule, use_earlier_schedule, warn_of_earlier_schedule
 from .tuning import add_tuning_algorithm, check_rule_coordinates
 from .validation import find_conflicts
 
@@ -36,12 +37,20 @@ class Fitting:
         conflicts: What could not be fitted.
     """
 
-    def __init__(self, plan: Plan, num_sites: int, stated: Collection[str], outdated: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        plan: Plan,
+        num_sites: int,
+        stated: Collection[str],
+        outdated: Collection[str] = (),
+        without_short_rounds: Collection[str] = (),
+    ) -> None:
         self.plan = plan
         self.notices: list[Notice] = []
         self.conflicts: list[Conflict] = []
         self._num_sites, self._stated = num_sites, stated
         self._outdated = outdated
+        self._without_short_rounds = {*outdated, *without_short_rounds}
 
     def run(self) -> None:
         """Apply all adjustments."""
@@ -74,10 +83,17 @@ class Fitting:
             self.notices.append(choice.notice)
 
     def _add_tuning(self) -> None:
+        if not self.plan.is_tuned:
+            return
+        is_new = self.plan.algorithm is None  # a stored plan keeps its schedule
         self.plan = add_tuning_algorithm(self.plan, compatible=bool(self._outdated))
-        if self.plan.is_tuned:
-            self.notices += check_rule_coordinates(self.plan, self._outdated)
-            self._check_gossip_statistics()
+        if self._without_short_rounds:
+            self.notices += warn_of_earlier_schedule(self.plan, self._without_short_rounds)
+            self.plan = use_earlier_schedule(self.plan)
+        elif is_new:
+            self.plan = add_schedule(self.plan)
+        self.notices += check_rule_coordinates(self.plan, self._outdated)
+        self._check_gossip_statistics()
 
     def _check_gossip_statistics(self) -> None:
         gossip = self.plan.gossip

@@ -21,6 +21,7 @@ from .notices.compression import check_savings
 from .notices.sources import list_plan_notices
 from .outline import NOMINAL_LAYOUT, RoundOutline, count_sites_needed, make_flat_layout, outline_round
 from .privacy_statement import describe_planned_privacy
+from .schedule import fit_schedule_to_model
 from .tuning import check_hand_tuning, choose_steps
 from .validation import check_counts, find_conflicts, validate_layout
 
@@ -84,6 +85,7 @@ def resolve(
     running: bool = False,
     calibrate: bool = True,
     outdated: Collection[str] = (),
+    without_short_rounds: Collection[str] = (),
 ) -> RunSpec:
     """Fit a plan to a federation and a model, check it, and state what it does.
 
@@ -95,6 +97,7 @@ def resolve(
         running: The plan belongs to a run that has started, perhaps under a release that accepted keys without effect.
         calibrate: Calibrate central DP's noise to its target ε, which can take seconds.
         outdated: The parties to the run that lack the rule "agreement". The plan falls back to what they support.
+        without_short_rounds: Likewise, the parties that lack the feature ``SHORT_ROUNDS``.
 
     Raises:
         ConfigError: The plan cannot be run. The message lists every conflict, and ``rules`` identifies them.
@@ -105,7 +108,7 @@ def resolve(
     if not plan.trains:  # fitting resets them, with one notice for all
         stated = frozenset(key for key in stated if not key.startswith("training."))
     num_sites = len(plan.cohort.sites) or num_sites
-    fitting = Fitting(_transmit(plan), num_sites, stated, outdated)
+    fitting = Fitting(_transmit(plan), num_sites, stated, outdated, without_short_rounds)
     fitting.run()
     conflicts = find_conflicts(fitting.plan)
     if fitting.conflicts:  # they explain why the quorum could not be fitted
@@ -117,6 +120,7 @@ def resolve(
     if layout is not None:
         size_only = layout == make_flat_layout(layout.num_trainable)
         validate_layout(fitted, layout, size_only=size_only)
+        fitted = fit_schedule_to_model(fitted, layout)
         fitted = fitted if size_only else choose_steps(fitted, layout, compatible=bool(outdated))
     if calibrate:
         fitted = calibrate_plan(fitted)

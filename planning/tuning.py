@@ -14,6 +14,7 @@ from ..models.layout import Layout
 from ..models.structure import find_structure
 from ..plan import (
     AGREEMENT,
+    FEWEST_STEPS_OF_HEAD,
     TUNED_STEPS_FROM_SCRATCH,
     TUNED_STEPS_OF_LORA,
     AlgorithmPlan,
@@ -85,14 +86,16 @@ def choose_steps(plan: Plan, layout: Layout, *, compatible: bool = False) -> Pla
     training = plan.training
     if structure.body and not structure.has_frozen_part and not plan.shares_noise:
         training = training.model_copy(update={"steps": spread_steps(TUNED_STEPS_FROM_SCRATCH, _count_rounds(plan))})
+    if not structure.body and privacy.tunes("distance"):
+        training = training.model_copy(update={"steps": max(training.steps or 1, FEWEST_STEPS_OF_HEAD)})
     if structure.is_lora_only and privacy.lengthens and not compatible:
         training = training.model_copy(update={"steps": spread_steps(TUNED_STEPS_OF_LORA, _count_rounds(plan))})
-    if compatible or not _allows_unequal_steps(plan):
+    if compatible or not allows_unequal_steps(plan):
         privacy = privacy.with_fixed_steps()
     return plan.model_copy(update={"training": training, "privacy": privacy})
 
 
-def _allows_unequal_steps(plan: Plan) -> bool:
+def allows_unequal_steps(plan: Plan) -> bool:
     """Return whether the aggregation keeps a site that takes more steps from counting more than its size."""
     if not plan.sites_choose_steps or plan.gossip is not None:
         return False
@@ -147,7 +150,11 @@ def describe_tuning(plan: Plan) -> Iterator[Notice]:
         "Round 1 only estimates statistics of the gradients, within the plan's ε.",
         f"Each later round takes {length}, with a {training.schedule} schedule.",
     ]
-    if _allows_unequal_steps(plan):
+    if plan.leaves_rounds_open and not plan.shares_noise:
+        sentences.append("The model decides the final schedule: a large one takes fewer and longer rounds.")
+    if privacy.tunes("distance"):
+        sentences.append("All sites move the same distance in a round, and a very large site takes more steps for it.")
+    elif allows_unequal_steps(plan):
         sentences.append("A site with many records takes more, and may add momentum.")
     if privacy.tunes("steps") and not plan.shares_noise:
         from_scratch = spread_steps(TUNED_STEPS_FROM_SCRATCH, _count_rounds(plan))

@@ -49,6 +49,9 @@ def needs_short_rounds(plan: Plan) -> bool:
     """Return whether a plan has a schedule, or a version of the rule "agreement", that release 0.4.0 lacks."""
     if plan.aggregator.name == AGREEMENT and plan.aggregator.parameters:
         return True
+    privacy = plan.example_privacy
+    if privacy is not None and (privacy.tunes("distance") or privacy.tunes("rounds")):
+        return True
     return plan.evaluation.first
 
 

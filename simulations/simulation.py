@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import wraps
-from typing import Any, ParamSpec
+from typing import Any, Literal, ParamSpec
 
 from ..algorithms.personalised import personalise_all
 from ..client_sdk.frozen import with_own_base
@@ -78,7 +78,7 @@ def simulate(
     plan: PlanSource | None = None,
     *,
     sites: int | Sequence[Indices] | Mapping[str, Indices] | None = None,
-    rounds: int = 10,
+    rounds: int | Literal["auto"] = 10,
     aggregator: str | AggregatorPlan = "mean",
     training: LocalTraining | Mapping[str, Any] = ONE_EPOCH,
     seed: int = 0,
@@ -106,7 +106,7 @@ def simulate(
         sites: The number of sites for an equal IID split, or each site's example indices as a list or by name, such as
             ``foedus.simulations.partitions.dirichlet(labels, 10, rng, alpha=0.1)``. Unnamed sites are numbered, such as
             "site-01" to "site-10".
-        rounds: The number of rounds.
+        rounds: The number of rounds. With automatic DP-SGD settings, pass "auto" to let foedus choose.
         aggregator: The name of an aggregation rule, "robust" to have one selected, or a rule with its parameters.
         training: The local training settings, such as ``{"epochs": 1, "parameters": {"gamma": 2.0}}``.
         seed: The seed for all randomness except that of differential privacy.

@@ -12,7 +12,7 @@ from ...plan import AlgorithmPlan, ExamplePrivacy
 from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.events import Event, PoissonSampledGaussian
 from ..tuning.algorithm import AutoTune, list_measured_rounds
-from ..tuning.length import MAX_DOUBLINGS, Lengthening, choose_lengthening
+from ..tuning.length import MAX_DOUBLINGS, Lengthening, allows_momentum, choose_lengthening
 from ..tuning.statistics import count_statistics
 from .interface import DpSgdParameters, PrivateTraining, planned_steps
 
@@ -72,7 +72,7 @@ class AutomaticDpSgd(PrivateTraining):
         if not self.privacy.lengthens:
             return Lengthening()
         longer = choose_lengthening(num_units, self.whole_noise)
-        if self.training.momentum or self.training.keep_optimizer_state:
+        if not allows_momentum(self.training):
             return replace(longer, momentum=0.0)
         return longer
 

@@ -29,7 +29,7 @@ class DpSgdParameters:
         measurement: With ``privacy.tune = "auto"``, the release of statistics in this round, if any.
         trains: False in a round that only measures. The other fields then describe the later rounds.
         momentum: The momentum that automatic settings add to plain SGD.
-        relative_size: The rounded size, in units of that from which automatic settings take more steps.
+        relative_size: The rounded size, in units of that from which automatic settings lengthen the run.
     """
 
     privacy: ExamplePrivacy

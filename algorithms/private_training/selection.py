@@ -8,6 +8,7 @@ from ...plan import AlgorithmPlan, ExamplePrivacy, LocalTraining, Plan
 from .automatic import AutomaticDpSgd
 from .fixed import FixedDpSgd
 from .interface import PrivateTraining
+from .short_rounds import ShortRounds
 
 
 class RunSettings(Protocol):
@@ -38,6 +39,8 @@ def select_private_training(run: RunSettings | ExamplePrivacy | None, rounds: in
 def _select(privacy: object, training: LocalTraining, rounds: int, algorithm: AlgorithmPlan | None) -> PrivateTraining:
     if not isinstance(privacy, ExamplePrivacy):
         return PrivateTraining(None, training, rounds)
+    if privacy.tunes("distance"):
+        return ShortRounds(privacy, training, rounds, algorithm)
     if privacy.tune == "auto":
         return AutomaticDpSgd(privacy, training, rounds, algorithm)
     return FixedDpSgd(privacy, training, rounds)

@@ -22,13 +22,16 @@ from ...plan import MAX_CLIP_NORM, MIN_CLIP_NORM, LocalTraining, Plan
 from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, Tensors, Vector
 from .direction import Tuning as Tuning
 from .direction import precondition, undo_precondition
+from .distance import Distance, accelerate, choose_distance
 from .initial_head import choose_start
-from .length import decode_gain, encode_gain
+from .length import GAIN_EXPONENT, allows_momentum, decode_gain, encode_gain
 from .recipe import FROZEN_A_GROWTH, Body, GroupSettings, choose_settings, divide_sensitivity
 from .statistics import Floats, Scales, count_statistics, estimate_scales, lacks_signal, list_norms
 
 STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
 GAIN = "gain"  # from the task to the site's half, if the plan lets the site choose its steps
+SIZE, DISTANCE = "size", "distance"  # to the server and back, if all sites cover the same distance
+VELOCITY = "velocity"  # in the server's state
 DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, above which little is learned
 # A robust mean has more noise than a mean, and an attacker's part of it does not average out.
 ROBUST_MEASUREMENT_NOISE, ROBUST_TRAINING_NOISE = 1.5, 1.25
@@ -51,6 +54,8 @@ class AutoTune(Algorithm):
         learning_rate: The plan's learning rate, or 0 to choose one.
         units: If set, sites upload their centred steps in these units, so that a robust rule works in the coordinates
             of DP-SGD. Otherwise they upload the change of their weights.
+        common_distance: If set, the server chooses how far all sites move in a round, and adds momentum. Otherwise
+            each site chooses by its own size.
     """
 
     name = "auto-tune"
@@ -60,15 +65,19 @@ class AutoTune(Algorithm):
     clip_norm: float = 0.0
     learning_rate: float = 0.0
     units: Literal["noise", "clip-norm"] | None = None
+    common_distance: Literal[True] | None = None
 
     def choose_options(self, plan: Plan) -> Mapping[str, bool | int | float | str]:
         if (privacy := plan.example_privacy) is None:
             return {}
-        return {
+        options = {
             "rounds": self.rounds or plan.rounds,  # an extension adds no measurements
             "clip_norm": 0.0 if privacy.tunes("clip_norm") else privacy.clip_norm,
             "learning_rate": 0.0 if privacy.tunes("learning_rate") else plan.training.learning_rate,
         }
+        if privacy.tunes("distance"):
+            options["common_distance"] = True
+        return options
 
     def validate_plan(self, plan: Plan) -> None:
         if not plan.is_tuned:
@@ -78,18 +87,29 @@ class AutoTune(Algorithm):
                 "algorithm.units needs a built-in robust rule, without weighting or a bound on the norm",
                 hint="remove [algorithm]",
             )
+        if self.common_distance and not _allows_common_distance(plan):
+            raise ConfigError(
+                'algorithm.common_distance needs synchronous rounds, local noise, and "distance" in privacy.tuned',
+                hint="remove [algorithm] and privacy.tuned",
+            )
 
     def uploads(self, layout: Layout) -> tuple[Extra, ...]:
         size = count_statistics(find_structure(layout))
-        return (
+        extras = (
             Extra(STATISTICS, size, "differentially private statistics of its gradients", noised=True),
             Extra(NOISE, 2, "the rounded level of its noise, which hints at its number of records", noised=True),
         )
+        if not self.common_distance:
+            return extras
+        return (*extras, Extra(SIZE, 1, "its number of records, to within 19%", noised=True))
 
     def downloads(self, layout: Layout) -> tuple[Extra, ...]:
         structure = find_structure(layout)
         size = 2 * len(structure.groups) + sum(layer.width for layer in structure.layers)
-        return (Extra(SETTINGS, size, "the clip norms, the step lengths and the mean inputs of up to two layers"),)
+        settings = Extra(SETTINGS, size, "the clip norms, the step lengths and the mean inputs of up to two layers")
+        if not self.common_distance:
+            return (settings,)
+        return settings, Extra(DISTANCE, 1, "how far to move in a round")
 
     def start(self, site: SiteRound) -> Model:
         if site.round > 2:
@@ -115,10 +135,7 @@ class AutoTune(Algorithm):
         extras: Tensors = getattr(site, "task_extras", {})  # not a member of the public protocol
         if STATISTICS not in extras:
             raise unsupported_task_error(site.task.name)
-        sent, gain = {STATISTICS: extras[STATISTICS], NOISE: _round_noise(extras[NOISE])}, 1.0
-        if self.units is None and GAIN in extras:
-            gain = float(extras[GAIN][0])
-            sent = {STATISTICS: encode_gain(extras[STATISTICS], gain), NOISE: _round_noise(extras[NOISE] / [1, gain])}
+        sent, gain = self._report(site, extras)
         if site.round == 1:
             left_out_D = site.received.trainable_D - self.start(site).trainable_D
             return Contribution(replace(trained, trainable_D=trained.trainable_D + left_out_D), sent)
@@ -135,12 +152,47 @@ class AutoTune(Algorithm):
             steps_D /= training_noise
         return Contribution(trained, sent, steps_D.astype(np.float32))
 
+    def _report(self, site: SiteRound, extras: Tensors) -> tuple[Tensors, float]:
+        """Return the extras to send, and the divisor of the site's update."""
+        statistics_S = extras[STATISTICS]
+        gain = float(extras[GAIN][0]) if GAIN in extras else 1.0
+        planned_noise = _round_noise(extras[NOISE] / [1, gain])  # at the plan's distance
+        if self.common_distance:
+            sent = {STATISTICS: statistics_S, NOISE: planned_noise, SIZE: extras.get(SIZE, np.zeros(1, np.float32))}
+            if self.units or DISTANCE not in site.broadcast:
+                return sent, 1.0
+            # A much smaller site cannot cover the distance, and would count less than its size.
+            reached = gain * (site.training.steps or 1) / max(1.0, float(site.broadcast[DISTANCE][0]))
+            return sent, math.pow(round(reached, 6), GAIN_EXPONENT)
+        if self.units is None and GAIN in extras:
+            return {STATISTICS: encode_gain(statistics_S, gain), NOISE: planned_noise}, gain
+        return {STATISTICS: statistics_S, NOISE: _round_noise(extras[NOISE])}, 1.0
+
     def broadcast(self, state: Tensors) -> Tensors:
+        if self.common_distance:
+            return {SETTINGS: state[SETTINGS], DISTANCE: state[DISTANCE]}
         return {SETTINGS: state[SETTINGS]}
 
     def update(self, state: Tensors, round: ServerRound) -> tuple[Vector, Tensors]:
-        if self.units is None and round.sites_choose_steps:
-            round = _restore_gain(round)
+        if not self.common_distance:
+            if self.units is None and round.sites_choose_steps:
+                round = _restore_gain(round)
+            return self._follow_sites(state, round, Distance())
+        steps = round.training.steps or 1
+        octaves = state.get(SIZE, round.extras[SIZE])  # as in round 1, so that no site can change the distance later
+        distance = Distance()
+        if round.sites_choose_steps:
+            adds_momentum = allows_momentum(round.training)
+            distance = choose_distance(float(octaves[0]), steps, self.rounds - 1, adds_momentum=adds_momentum)
+        update_D, after = self._follow_sites(state, round, distance)
+        after = {**after, SIZE: octaves, DISTANCE: np.array([distance.local * steps], np.float32)}
+        if state and distance.server > 1:
+            velocity_D = state.get(VELOCITY, np.zeros_like(update_D))
+            update_D, after[VELOCITY] = accelerate(update_D, velocity_D, distance.server)
+        return update_D, after
+
+    def _follow_sites(self, state: Tensors, round: ServerRound, distance: Distance) -> tuple[Vector, Tensors]:
+        """Return the sites' change of the weights, and the settings after their latest measurement."""
         if round.layout is None:
             raise ConfigError(f"algorithm {self.name!r} needs the model's layout")
         update_D = self._convert_update(state, round.layout, round.update_D)
@@ -150,6 +202,7 @@ class AutoTune(Algorithm):
             return update_D, state
         structure = find_structure(round.layout)
         measurement_noise, training_noise = _read_noise(round.extras)
+        training_noise *= distance.local
         root = math.sqrt(max(round.num_updates, len(round.sites)))
         statistics_S, warnings = round.extras[STATISTICS].astype(np.float64), []
         if lacks_signal(structure, statistics_S, measurement_noise / root, initial=not state):
@@ -167,7 +220,7 @@ class AutoTune(Algorithm):
         )
         body = _measure_body(structure, round.layout, round.received_D)
         body = Body(body.size, float(state["body"][0])) if state else body
-        noise = training_noise / math.sqrt(len(round.sites))
+        noise = distance.server * training_noise / math.sqrt(len(round.sites))
         chosen = choose_settings(structure, scales.norms, caution * noise, body, scales.share)
         groups = self._apply_plan(structure, chosen, round.training)
         pairs = [value for one in groups.values() for value in (one.clip_norm, one.step)]
@@ -180,8 +233,9 @@ class AutoTune(Algorithm):
                 statement += " The inputs are large, so the head's random initial weights were shrunk."
             round.inform(statement)
             num_steps = (round.training.steps or round.training.epochs or 1) * max(1, self.rounds - 1)
-            # Large sites take more steps than the plan states. Their measurement shows how little noise they have.
-            mean_noise = min(noise / num_steps, _RUN_NOISE * measurement_noise / root)
+            path = num_steps * distance.local * distance.server
+            # Sites may choose more steps than the plan states. Their measurement shows how little noise they have.
+            mean_noise = min(noise / path, _RUN_NOISE * measurement_noise / root)
             drowning = _check_noise(structure, round.layout, mean_noise / scales.share)
             warnings += [*drowning, *_check_rate(chosen, groups, round.training)]
             if warnings:
@@ -226,6 +280,13 @@ class AutoTune(Algorithm):
             step = self.learning_rate * clip_norm or chosen[group].step * (1 - training.momentum)
             groups[group] = GroupSettings(clip_norm, step)
         return groups
+
+
+def _allows_common_distance(plan: Plan) -> bool:
+    privacy = plan.example_privacy
+    if privacy is None or not privacy.tunes("distance"):
+        return False
+    return plan.coordinator == "synchronous" and not plan.shares_noise
 
 
 def _check_noise(structure: Structure, layout: Layout, noise: float) -> Iterator[str]:

@@ -13,10 +13,11 @@ Shape suffixes: S statistics.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
+from ...plan import LocalTraining
 from ..interface import Vector
 
 RECORDS_PER_NOISE = 512  # the plan's steps suit this many records at a noise multiplier of 1 for the whole run
@@ -40,11 +41,26 @@ class Lengthening:
 
 def choose_lengthening(num_units: int, noise_multiplier: float) -> Lengthening:
     """Return a site's setting, given the noise multiplier of one release that would cost the run's whole ε."""
+    octaves = measure_octaves(num_units, noise_multiplier)
+    longer = divide_doublings(min(math.floor(octaves), MAX_DOUBLINGS))
+    return replace(longer, relative_size=max(1.0, 2 ** (octaves - 1)))
+
+
+def measure_octaves(num_units: int, noise_multiplier: float) -> float:
+    """Return the rounded base-2 logarithm of a site's size, relative to the size that the plan's steps suit."""
     ratio = num_units / (RECORDS_PER_NOISE * max(noise_multiplier, LEAST_NOISE))
-    octaves = math.floor(SIZES_PER_OCTAVE * math.log2(max(ratio, 1.0))) / SIZES_PER_OCTAVE
-    doublings = min(math.floor(octaves), MAX_DOUBLINGS)
+    return math.floor(SIZES_PER_OCTAVE * math.log2(max(ratio, 1.0))) / SIZES_PER_OCTAVE
+
+
+def divide_doublings(doublings: int) -> Lengthening:
+    """Return the steps and the momentum that double the distance so many times."""
     by_momentum = doublings // 2
-    return Lengthening(2 ** (doublings - by_momentum), 1 - 0.5**by_momentum, max(1.0, 2 ** (octaves - 1)))
+    return Lengthening(2 ** (doublings - by_momentum), 1 - 0.5**by_momentum)
+
+
+def allows_momentum(training: LocalTraining) -> bool:
+    """Return whether a plan leaves the momentum of local training to the automatic settings."""
+    return not training.momentum and not training.keep_optimizer_state
 
 
 def estimate_gain(path_factor: float, relative_size: float) -> float:

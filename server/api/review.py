@@ -24,7 +24,7 @@ from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
 from ..storage.bases import hash_as_stored
 from .results import Notice, RunReview, SiteReview, describe_notices
-from .submission_upload import serialise_plan
+from .submission_upload import require_open_rounds, serialise_plan
 from .tabular import find_tabular_sites
 
 _DRAFT_NOTICE = operations_pb2.Notice(
@@ -79,6 +79,7 @@ async def _ask(stub: OperationsStub, request: operations_pb2.ReviewRunRequest) -
         async for message in stub.ReviewRun(request):
             merged.MergeFrom(message)
     except grpc.aio.AioRpcError as error:
+        require_open_rounds(error)
         if not isinstance(from_rpc_error(error), AccessDenied | VersionMismatch):
             raise
         # A server denies the methods that it does not know. A caller without any access fails here too.

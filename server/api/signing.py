@@ -56,8 +56,16 @@ class Signer:
             num_sites = sum(map(plan.cohort.admits, names))
             parties = [one for one in active if is_party_to(plan, one.name, is_candidate=one.is_outdated_candidate)]
             outdated = [one.name for one in parties if not one.supports_agreement]
+            earlier = [one.name for one in parties if not one.supports_short_rounds]
             spec = await asyncio.to_thread(
-                resolve, plan, num_sites, layout, stated=stated, calibrate=False, outdated=outdated
+                resolve,
+                plan,
+                num_sites,
+                layout,
+                stated=stated,
+                calibrate=False,
+                outdated=outdated,
+                without_short_rounds=earlier,
             )
             plan_json = spec.plan.model_dump_json()
         sealed_key = None

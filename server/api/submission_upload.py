@@ -30,6 +30,7 @@ SUBMIT_RUN = "/foedus.v1.Operations/SubmitRun"
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 WRITE_FAILED = "Internal error from Core"  # grpc.aio reports this in place of the server's status
 OLD_ROUNDS_ERROR = "rounds: Input should be greater than 0"  # the answer of releases up to 0.3.0 to rounds = 0
+OLD_TUNED_ERROR = "'learning_rate' or 'clip_norm'"  # in the answer of 0.3.0 and 0.4.0 to a plan without rounds
 MIN_STRIPED_BYTES = 16 << 20  # a smaller model is sent before further connections would be ready
 
 
@@ -52,6 +53,15 @@ def serialise_plan(plan: Plan) -> tuple[str, list[str]]:
     stated = sorted(list_stated_keys(drop_derived_limits(plan)))
     plan = plan.model_copy(update={"secure": plan.resolve_secure_defaults()})  # a copied plan was not validated
     return plan.model_dump_json(exclude={"model"}), stated
+
+
+def require_open_rounds(error: grpc.aio.AioRpcError) -> None:
+    """Raise VersionMismatch if a server has refused a plan because it cannot choose the rounds."""
+    if OLD_TUNED_ERROR in str(from_rpc_error(error)):
+        raise VersionMismatch(
+            "this server is too old to choose the rounds",
+            hint="upgrade it to foedus 0.5.0 or newer, or set rounds = 6 in the plan",
+        ) from None
 
 
 async def upload_submission(
@@ -93,6 +103,7 @@ async def _upload(
             raise VersionMismatch(
                 "this server is too old for a run that only evaluates", hint="upgrade it to foedus 0.4.0 or newer"
             ) from None
+        require_open_rounds(error)
         if error.details() == WRITE_FAILED:
             # gRPC loses a refusal that arrives during a write, such as that of an oversized model. Ask for it again.
             try:

@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import secrets
 import shutil
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -29,7 +29,13 @@ from ...privacy.lineage import Lineage
 from ...privacy.submitters.statements import RunRequest, SignedStatement
 from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView
-from ...protos.features import AGREEMENT_RULE, PRIVATE_COORDINATORS, list_required_features
+from ...protos.features import (
+    AGREEMENT_RULE,
+    PRIVATE_COORDINATORS,
+    SHORT_ROUNDS,
+    list_required_features,
+    needs_short_rounds,
+)
 from ...protos.incoming import Admit, receive_next
 from ...protos.messages import STUDY_APPROVAL, STUDY_REVIEW
 from ...protos.v1 import operations_pb2
@@ -153,7 +159,7 @@ def _require_approvable(fed: Federation, plan: Plan) -> None:
 async def fit_to_model(
     fed: Federation, submission: Submission, layout: Layout, signed: SignedStatement | None = None
 ) -> RunSpec:
-    """Return what a run stores, or raise ConfigError. Only the notices and the tuned steps depend on the layout."""
+    """Return what a run stores, or raise ConfigError. Only the notices and a tuned schedule depend on the layout."""
     _require_private_coordinator(fed, submission.plan)
     spec = await asyncio.to_thread(
         resolve,
@@ -162,7 +168,8 @@ async def fit_to_model(
         layout,
         stated=submission.stated,
         calibrate=False,
-        outdated=_list_outdated(fed, submission.plan, signed),
+        outdated=_list_outdated(fed, submission.plan, signed, AGREEMENT_RULE, _needs_recent_release),
+        without_short_rounds=_list_outdated(fed, submission.plan, signed, SHORT_ROUNDS, needs_short_rounds),
     )
     if submission.plan.example_privacy is not None:  # it has no central DP, so it needs no calibration
         return spec
@@ -202,19 +209,23 @@ def _require_private_coordinator(fed: Federation, plan: Plan) -> None:
         )
 
 
-def _list_outdated(fed: Federation, plan: Plan, signed: SignedStatement | None) -> list[str]:
-    """Return the parties because of which a resolved plan must do without "agreement", its units and longer rounds."""
-    if not _needs_recent_release(plan):
+def _list_outdated(
+    fed: Federation, plan: Plan, signed: SignedStatement | None, feature: str, needs: Callable[[Plan], bool]
+) -> list[str]:
+    """Return the parties because of which a resolved plan must do without a feature that it ``needs``."""
+    if not needs(plan):
         return []
     committee = fed.rosters.latest_committee()
     candidates = committee.names if committee else ()
     parties = [site for site in fed.registry.active_sites() if is_party_to(plan, site, is_candidate=site in candidates)]
-    sites = [site for site in parties if fed.sessions.lacks(site, AGREEMENT_RULE)]
+    sites = [site for site in parties if fed.sessions.lacks(site, feature)]
     if sites or signed is None or not isinstance(signed.statement.request, RunRequest):
         return sites
+    if plan.leaves_rounds_open:  # no earlier client can submit such a plan
+        return []
     # A client of an earlier release has signed the fallback, and sites verify the run against that.
     fitted = validate_json(Plan, signed.statement.request.plan_json, "the signed plan")
-    if fitted.aggregator.name == ROBUST or _needs_recent_release(fitted):
+    if fitted.aggregator.name == ROBUST or needs(fitted):
         return []
     return [signed.statement.submitter]
 

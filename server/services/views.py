@@ -10,7 +10,7 @@ from ...privacy.analytics.analyses.results import Result, Results
 from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...protos.assignments import PHASES
-from ...protos.features import AGREEMENT_RULE
+from ...protos.features import AGREEMENT_RULE, SHORT_ROUNDS
 from ...protos.messages import SPLIT_WORKER, Phase
 from ...protos.v1 import operations_pb2
 from ..api.verdict import has_model_metrics
@@ -132,8 +132,9 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
         signing_key=record.signing_key,
         renewal=fed.registry.renewals.get(record),
         supports_agreement=not fed.sessions.lacks(record.name, AGREEMENT_RULE),
+        supports_short_rounds=not fed.sessions.lacks(record.name, SHORT_ROUNDS),
     )
-    if not message.supports_agreement:
+    if not message.supports_agreement or not message.supports_short_rounds:
         committee = fed.rosters.latest_committee()
         message.is_outdated_candidate = committee is not None and record.name in committee.names
     if record.role == "site" and fed.attestation is not None:

@@ -10,9 +10,10 @@ import numpy as np
 from torch import Tensor, nn
 
 from ....algorithms.interface import Tensors
-from ....algorithms.tuning.algorithm import GAIN, NOISE, STATISTICS, Tuning, read_tuning
+from ....algorithms.tuning.algorithm import DISTANCE, GAIN, NOISE, SIZE, STATISTICS, Tuning, read_tuning
 from ....algorithms.tuning.direction import choose_rate
-from ....algorithms.tuning.length import compute_noise_gain, estimate_gain
+from ....algorithms.tuning.distance import Stride, fit_stride
+from ....algorithms.tuning.length import allows_momentum, compute_noise_gain, estimate_gain
 from ....algorithms.tuning.recipe import divide_sensitivity
 from ....algorithms.tuning.statistics import Floats, count_statistics
 from ....models.layout import Layout
@@ -38,7 +39,8 @@ class RoundTuning:
         self._terms, self._structure = terms, find_structure(layout)
         tuning = read_tuning(self._structure, job.broadcast) if terms.trains else _no_tuning(self._structure)
         rate, unit = choose_rate(tuning, job.training, terms.privacy), terms.privacy.clip_norm
-        momentum = terms.momentum or job.training.momentum
+        self._stride = choose_stride(terms, job)
+        momentum = self._stride.momentum or job.training.momentum
         training = job.training.model_copy(update={"learning_rate": rate, "momentum": momentum})
         self.job = replace(job, training=training, round=job.round - 1, rounds=max(1, job.rounds - 1))
         fractions, groups = divide_sensitivity(self._structure), []
@@ -46,7 +48,7 @@ class RoundTuning:
         for group, settings in tuning.groups.items():
             names = self._structure.groups[group]
             groups.append(ClipGroup(frozenset(names), settings.clip_norm / unit, fractions[group]))
-            self._gains |= dict.fromkeys(names, settings.step / (rate * fractions[group] * unit))
+            self._gains |= dict.fromkeys(names, self._stride.scale * settings.step / (rate * fractions[group] * unit))
         self.groups, self._centres = tuple(groups), tuning.centres
         self._centred: dict[Layer, CentredLayer] = {}
 
@@ -76,17 +78,28 @@ class RoundTuning:
         """Measure the current weights if this round was charged for that, and return the algorithm's extras."""
         terms, event = self._terms, self._terms.measurement
         training_noise = terms.noise_multiplier * math.sqrt(terms.steps * self.job.rounds) / terms.batch_size
-        by_momentum = compute_noise_gain(terms.momentum, terms.steps)
+        by_stride = self._stride.scale * compute_noise_gain(self._stride.momentum, terms.steps)
         statistics_S, measurement_noise = np.zeros(count_statistics(self._structure), np.float32), 0.0
         if event is not None:
             self.refresh()
             statistics_S = measure(summer, terms, self._structure, self._centred)
             measurement_noise = event.noise_multiplier / (event.sampling_probability * terms.num_examples)
-        extras = {STATISTICS: statistics_S, NOISE: np.array([measurement_noise, by_momentum * training_noise])}
-        if terms.privacy.lengthens:
-            path_factor = by_momentum * terms.steps / (self.job.training.steps or terms.steps)
+        extras = {STATISTICS: statistics_S, NOISE: np.array([measurement_noise, by_stride * training_noise])}
+        path_factor = by_stride * terms.steps / (self.job.training.steps or terms.steps)
+        if terms.privacy.tunes("distance"):
+            extras[GAIN] = np.array([path_factor])
+            extras[SIZE] = np.array([math.log2(terms.relative_size)])
+        elif terms.privacy.lengthens:
             extras[GAIN] = np.array([estimate_gain(path_factor, terms.relative_size)])
         return extras
+
+
+def choose_stride(terms: DpSgdParameters, job: TrainingJob) -> Stride:
+    """Return the stride for the distance that the server has sent, or else the site's own momentum."""
+    if DISTANCE not in job.broadcast or not job.training.steps:
+        return Stride(momentum=terms.momentum)
+    distance = max(1.0, float(job.broadcast[DISTANCE][0]))
+    return fit_stride(distance, terms.steps, adds_momentum=allows_momentum(job.training))
 
 
 def _no_tuning(structure: Structure) -> Tuning:

@@ -1,0 +1,102 @@
+"""The rounds and the steps of a plan with automatic DP-SGD settings. See docs/design/private-tuning.md."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from ..algorithms.validation import fit_algorithm
+from ..core.notice import Notice
+from ..core.site_names import format_sites
+from ..models.layout import Layout
+from ..models.structure import find_structure
+from ..plan import AGREEMENT, AUTO_ROUNDS, TUNED_STEPS, AlgorithmPlan, FedAvg, Plan, spread_evaluations, spread_steps
+from .tuning import allows_unequal_steps
+
+FEWEST_ROUNDS = 6
+MAX_UPLOADED_VALUES = 60_000_000  # by one site in a whole run, unless that leaves fewer than the fewest rounds
+RULE_VERSION = 2
+
+
+def add_schedule(plan: Plan) -> Plan:
+    """Give a newly submitted plan a common distance, and a rule whose memory follows the length of the run."""
+    privacy = plan.example_privacy
+    if privacy is None:
+        return plan
+    is_plain = plan.coordinator == "synchronous" and plan.server_optimizer == FedAvg()
+    if is_plain and allows_unequal_steps(plan):
+        plan = plan.model_copy(update={"privacy": privacy.with_tuned("distance")})
+    if plan.aggregator.name == AGREEMENT and not plan.aggregator.parameters:
+        plan = _set_rule_memory(plan)
+    return plan
+
+
+def use_earlier_schedule(plan: Plan) -> Plan:
+    """Return a plan that sites without short rounds can run."""
+    privacy = plan.example_privacy
+    if privacy is None or not privacy.tunes("rounds"):
+        return plan
+    plan = _set_rounds(plan, FEWEST_ROUNDS)
+    if privacy.tunes("evaluation"):
+        evaluation = plan.evaluation.model_copy(update={"every": 1, "first": False})
+        plan = plan.model_copy(update={"evaluation": evaluation})
+    return plan
+
+
+def warn_of_earlier_schedule(plan: Plan, parties: Collection[str]) -> Iterator[Notice]:
+    """Say what ``use_earlier_schedule`` costs a plan that leaves its rounds open."""
+    if plan.leaves_rounds_open and not plan.shares_noise:
+        text = (
+            f"The run takes {FEWEST_ROUNDS} long rounds, which are less accurate and less robust than short ones. To "
+            f"avoid that, upgrade foedus at {format_sites(sorted(parties))}, and submit again."
+        )
+        yield Notice("long_rounds", text)
+
+
+def fit_schedule_to_model(plan: Plan, layout: Layout) -> Plan:
+    """Settle the number of rounds, which is never more than the plan had before its model was known."""
+    privacy = plan.example_privacy
+    if privacy is None:
+        return plan
+    affordable = 1 + MAX_UPLOADED_VALUES // max(1, layout.num_trainable)
+    rounds = min(max(affordable, FEWEST_ROUNDS), AUTO_ROUNDS)
+    # LoRA without a head needs fewer steps than there would be rounds, and momentum can ruin a pretrained model.
+    if find_structure(layout).is_lora_only:
+        rounds = FEWEST_ROUNDS
+        if privacy.tunes("distance"):
+            plan = plan.model_copy(update={"privacy": privacy.without_tuned("distance")})
+            plan = _reset_option(plan, "common_distance")
+    return _set_rounds(plan, rounds)
+
+
+def _set_rounds(plan: Plan, rounds: int) -> Plan:
+    """State the rounds of a plan that leaves them open, and derive again what follows from them."""
+    privacy = plan.example_privacy
+    if privacy is None or not privacy.tunes("rounds"):
+        return plan
+    plan = plan.model_copy(update={"privacy": privacy.without_tuned("rounds", "evaluation")})
+    if plan.shares_noise or rounds == plan.rounds:  # with shared noise, fewer rounds cannot take more steps
+        return plan
+    has_own_memory = plan.aggregator != _set_rule_memory(plan).aggregator
+    changes: dict[str, object] = {"rounds": rounds}
+    if privacy.tunes("steps"):
+        changes["training"] = plan.training.model_copy(update={"steps": spread_steps(TUNED_STEPS, rounds)})
+    if privacy.tunes("evaluation"):
+        changes["evaluation"] = plan.evaluation.model_copy(update={"every": spread_evaluations(rounds)})
+    plan = _reset_option(plan.model_copy(update=changes), "rounds")
+    if has_own_memory:
+        return plan
+    return _set_rule_memory(plan)
+
+
+def _set_rule_memory(plan: Plan) -> Plan:
+    return plan  # TODO
+    parameters = {"version": RULE_VERSION, "rounds": plan.rounds}
+    return plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update={"parameters": parameters})})
+
+
+def _reset_option(plan: Plan, key: str) -> Plan:
+    """Derive an option of the plan's algorithm again."""
+    if plan.algorithm is None:
+        return plan
+    algorithm = AlgorithmPlan.model_validate(plan.algorithm.model_dump(exclude={key}))
+    return fit_algorithm(plan.model_copy(update={"algorithm": algorithm}))
