@@ -29,7 +29,6 @@ from support.tuning_tasks import MINILM, Problem, Records
 from torch import Tensor, nn
 
 PLAN = {
-    "rounds": 6,
     "protection": "auto",
     "aggregator": {"name": "robust"},
     "privacy": {"tune": "auto", "target_epsilon": 8},

@@ -5,7 +5,7 @@
 FOLDER holds MTS-Dialog. Fashion-MNIST comes from Debian's dataset-fashion-mnist, and the encoders from the Hugging Face
 Hub. Encoder outputs and the grid's results stay in --cache, so that a later run repeats only the automatic settings.
 
-Every run has six rounds, local noise and the mean, at δ = 1e-5. The grid has 12 or 60 full-batch steps with linear
+Every run has local noise and the mean, at δ = 1e-5. The grid has six rounds, 12 or 60 full-batch steps with linear
 decay, a clip norm of 0.3 or 3, and a learning rate of 0.3 to 30 divided by the clip norm. It does not centre the inputs
 of layers, as the automatic settings do. support/tuning_tasks.py defines the tasks.
 """
@@ -33,9 +33,9 @@ FULL_BATCH = 1 << 20
 GRID = list(product((2, 10), (0.3, 3.0), (0.3, 1.0, 3.0, 10.0, 30.0)))
 
 
-def train(problem: Problem, seed: int, **keys: Any) -> float:
+def train(problem: Problem, seed: int, rounds: int | str = ROUNDS, **keys: Any) -> float:
     """Simulate one run, and return its test accuracy."""
-    history = foedus.simulate(problem.build_tasks(), rounds=ROUNDS, seed=seed, evaluation={"every": 0}, **keys)
+    history = foedus.simulate(problem.build_tasks(), rounds=rounds, seed=seed, evaluation={"every": 0}, **keys)
     module = problem.model()
     load_model(module, history.model, device=torch.device("cpu"))
     return problem.score(module)
@@ -98,7 +98,7 @@ def main() -> None:
     for name, epsilon in product(arguments.tasks, arguments.epsilons):
         problem = load_problem(name, Sources(arguments.notes, arguments.cache, arguments.validate))
         privacy = {"tune": "auto", "target_epsilon": epsilon}
-        scores = [train(problem, seed, privacy=privacy, aggregator=aggregator) for seed in range(arguments.seeds)]
+        scores = [train(problem, seed, "auto", privacy=privacy, aggregator=aggregator) for seed in range(arguments.seeds)]
         line, grid = [name, f"{epsilon:g}", describe(scores)], None
         bars = {"Automatic": summarise(scores)}
         if not arguments.no_grid:

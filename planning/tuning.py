@@ -45,13 +45,6 @@ def add_tuning_algorithm(plan: Plan, *, compatible: bool = False) -> Plan:
     return plan.model_copy(update={"algorithm": AlgorithmPlan.model_validate(table)})
 
 
-def is_measured_round(plan: Plan, number: int) -> bool:
-    """Return whether the sites of a fitted plan measure in a round. The settings change only after such a round."""
-    if not plan.is_tuned or plan.algorithm is None:
-        return False
-    return number in list_measured_rounds(_count_rounds(plan))
-
-
 def _count_rounds(plan: Plan) -> int:
     """Return the number of rounds before any extension."""
     if plan.algorithm is None:

@@ -21,7 +21,7 @@ from ..interface import Vector
 from .length import MAX_DOUBLINGS, Lengthening, compute_noise_gain, divide_doublings
 
 ROUNDS_PER_GAIN = 3.75  # the run must last this many time constants of the momentum, or the model does not settle
-MAX_SERVER_DOUBLINGS = 3
+MAX_SERVER_DOUBLINGS = 2  # beyond it, more local steps train a network better
 SPARE_DOUBLINGS = 1  # short rounds drift less, so even small sites gain from a longer distance
 _LOCAL_MOMENTA = [percent / 100 for percent in range(91)]
 

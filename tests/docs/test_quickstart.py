@@ -47,7 +47,14 @@ class Reader:
     def start(self, words):
         [line] = [line for line in self.remaining if line.startswith(f"foedus {words}")]
         self.remaining.remove(line)
-        command = [self.program, *shlex.split(line)[1:]]
+        self._spawn(words, [self.program, *shlex.split(line)[1:]])
+
+    def crash_and_restart(self, words):
+        self.processes[words].kill()
+        self.processes[words].communicate()
+        self._spawn(words, self.processes[words].args)
+
+    def _spawn(self, words, command):
         with (self.logs / f"{words}.log").open("wb") as log:
             self.processes[words] = subprocess.Popen(
                 command, cwd=self.folder, env=self.environment, stdin=subprocess.PIPE, stdout=log, stderr=log
@@ -120,7 +127,8 @@ def test_the_page_shows_the_plan_of_a_new_project(tmp_path):
 @pytest.mark.slow
 @pytest.mark.no_fork
 @pytest.mark.timeout(900)
-def test_the_page_works(reader):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_page_works(reader, restarts):
     reader.run("new")
     reader.folder /= "study"
     reader.run("server init")
@@ -146,13 +154,18 @@ def test_the_page_works(reader):
         approve_in_dashboard(reader, site)
     reader.start(f"site up --home {SITES[-1]}")
     approve_in_dashboard(reader, SITES[-1])
+    if restarts:
+        for words, number in (("server up", 8), ("site up --home south", 15)):
+            reader.expect("server up", rf"round_committed.*\bround\W+{number}\b")
+            reader.crash_and_restart(words)
     output = reader.finish("run submit") + reader.run("run fetch")
     assert not reader.remaining
-    assert "warning" not in output
+    assert restarts or "warning" not in output
     assert "The last model is better than" in output
 
     run = foedus.connect(reader.folder / "ada").show("study")
     assert (run.plan["protection"], run.plan["aggregator"]["name"]) == ("committee", "agreement")
+    assert [number for number, _ in run.curve("accuracy")] == [1, 11, 22, 31]
     assert all(7.9 < run.privacy_by_site[site].training_epsilon <= 8 for site in SITES)
     task = runpy.run_path(str(reader.folder / "task.py"))
     model = task["build_model"]()

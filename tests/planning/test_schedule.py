@@ -1,0 +1,107 @@
+"""The rounds, steps and evaluations of a plan that leaves them to foedus."""
+
+import pytest
+import torch
+from foedus import TorchTask
+from foedus.algorithms.private_training.selection import select_private_training
+from foedus.core.configuration import validate
+from foedus.errors import ConfigError
+from foedus.plan import Plan
+from foedus.planning.outline import make_flat_layout
+from foedus.planning.resolver import resolve
+from foedus.protos.features import needs_short_rounds
+from torch import nn
+
+README = {"protection": "auto", "aggregator": {"name": "robust"}, "privacy": {"target_epsilon": 8}}
+
+
+def make_plan(**keys):
+    return validate(Plan, {"name": "study", "task": "task"} | README | keys, "the plan")
+
+
+def layout_of(**layers):
+    return TorchTask(name="task", model=lambda: nn.ModuleDict(layers), loss=torch.sum, train_data=list).layout()
+
+
+def frozen():
+    return nn.Linear(4, 4).requires_grad_(False)
+
+
+LAYOUTS = {
+    "head": lambda: layout_of(encoder=frozen(), head=nn.Linear(4, 2)),
+    "network": lambda: layout_of(hidden=nn.Linear(4, 4), head=nn.Linear(4, 2)),
+    "adapter": lambda: layout_of(encoder=frozen(), lora=nn.Linear(4, 4, bias=False), head=nn.Linear(4, 2)),
+    "lora": lambda: layout_of(encoder=frozen(), lora=nn.Linear(4, 4, bias=False)),
+    "large": lambda: make_flat_layout(6_000_000),
+}
+
+
+@pytest.mark.parametrize(
+    ("model", "steps", "evaluated"),
+    [
+        ("head", 2, [1, 11, 22, 31]),
+        ("network", 4, [1, 11, 22, 31]),
+        ("adapter", 1, [1, 11, 22, 31]),
+        ("lora", 3, [1, 2, 4, 6]),
+        ("large", 3, [1, 4, 8, 11]),
+    ],
+)
+def test_the_model_decides_the_schedule(model, steps, evaluated):
+    layout = LAYOUTS[model]()
+    plan = resolve(make_plan(), 4, layout).plan
+    assert [number for number in range(1, plan.rounds + 1) if plan.evaluation.due(number, plan.rounds)] == evaluated
+    assert plan.training.steps == steps
+    assert plan.algorithm.options["rounds"] == plan.aggregator.parameters["rounds"] == evaluated[-1]
+    assert ("common_distance" in plan.algorithm.options) == (model != "lora")
+    assert plan.sites_choose_steps
+
+    assert resolve(plan, 4, layout).plan == plan
+    assert resolve(resolve(make_plan(), 4).plan, 4, layout).plan == plan
+
+
+def test_auto_equals_leaving_the_rounds_out():
+    assert make_plan(rounds="auto") == make_plan()
+
+
+@pytest.mark.parametrize("rounds", [6, "6", 31])
+def test_stated_rounds_are_kept_whatever_the_model(rounds):
+    plan = resolve(make_plan(rounds=rounds), 4, LAYOUTS["large"]()).plan
+    assert (plan.rounds, plan.num_evaluations) == (int(rounds), int(rounds))
+    assert plan.training.steps * (plan.rounds - 1) == 30
+
+
+def test_rounds_can_be_stated_in_a_copy():
+    plan = resolve(make_plan().model_copy(update={"rounds": 6}), 4, LAYOUTS["network"]()).plan
+    assert (plan.rounds, plan.training.steps) == (6, 20)
+
+
+def test_stated_steps_and_evaluations_are_kept():
+    stated = make_plan(training={"steps": 1}, evaluation={"every": 11, "first": True})
+    plan = resolve(stated, 4, LAYOUTS["large"]()).plan
+    assert (plan.rounds, plan.training.steps, plan.evaluation.every) == (11, 1, 11)
+
+
+def test_shared_noise_keeps_its_rounds_because_each_is_one_step():
+    shared = make_plan(aggregator={}, privacy={"target_epsilon": 8, "noise": "shared"})
+    plan = resolve(shared, 5, LAYOUTS["large"]()).plan
+    assert (plan.rounds, plan.training.steps) == (31, 1)
+
+
+@pytest.mark.parametrize(("keys", "message"), [({}, "rounds"), ({"rounds": "auto"}, "needs automatic DP-SGD")])
+def test_other_plans_must_state_their_rounds(keys, message):
+    with pytest.raises(ConfigError, match=message):
+        make_plan(privacy=None, training={"steps": 1}, **keys)
+
+
+def test_an_older_site_gets_six_long_rounds_which_the_stored_plan_keeps():
+    layout = LAYOUTS["network"]()
+    spec = resolve(make_plan(), 4, layout, without_short_rounds=["north"])
+    assert spec.plan == resolve(make_plan(rounds=6), 4, layout, without_short_rounds=["north"]).plan
+    assert not needs_short_rounds(spec.plan)
+    assert "upgrade foedus at north" in next(one.text for one in spec.notices if one.code == "long_rounds")
+    assert resolve(spec.plan, 4, layout, running=True).plan == spec.plan
+
+
+def test_only_a_very_large_site_takes_more_steps():
+    method = select_private_training(resolve(make_plan(), 4, LAYOUTS["network"]()).plan)
+    assert [method.choose_lengthening(size).factor for size in (50, 700, 2400, 2500, 10**6)] == [1, 1, 1, 2, 8]
