@@ -75,6 +75,66 @@ async def test_messages_arrive_in_order_per_lane_and_the_link_shows_only_sizes()
     assert not any(secret in frame for frame in link.frames)
 
 
+@asynccontextmanager
+async def scripted_peer(*frames):
+    """Member 0's channel after member 1 has sent these plaintext frames, and a function that reads its next frame."""
+    key = Ed25519PrivateKey.generate()
+    near, far = open_pipe()
+    channel = MemberChannel(0, 10.0)
+    carrier = asyncio.create_task(channel.carry(asyncio.sleep(0, near), Handshake(JOB, 0, 1), key, public(key)))
+    handshake = Handshake(JOB, 1, 0)
+    await far.send(handshake.greet(key))
+    sending, receiving = handshake.accept(await far.receive(), public(key))
+    for frame in frames:
+        await far.send(sending.encrypt(frame))
+
+    async def read():
+        return receiving.decrypt(await far.receive())
+
+    try:
+        yield channel, read
+    finally:
+        carrier.cancel()
+        await asyncio.gather(carrier, return_exceptions=True)
+
+
+ANNOUNCEMENT = b"\1\xff"
+BATCH = b"\3\0" + b"\0\0\0\0\3one" + b"\7\0\0\0\0"
+
+
+@pytest.mark.parametrize(("greeting", "expected"), [([ANNOUNCEMENT], [BATCH]), ([], [b"\1\0one", b"\1\7"])])
+async def test_messages_share_a_frame_only_if_the_peer_has_announced_batches(greeting, expected):
+    async with scripted_peer(*greeting, b"\1\0ready") as (channel, read):
+        assert await asyncio.to_thread(channel.receive, 1, 0) == b"ready"
+        channel.send(1, 0, b"one")
+        channel.send(1, 7, b"")
+        channel.end()
+        for frame in (ANNOUNCEMENT, *expected, b"\2\0"):
+            assert await read() == frame
+
+
+async def test_held_messages_are_sent_when_the_program_waits(monkeypatch):
+    def exchange(channel, peer):
+        received = []
+        for step in range(3):
+            channel.send(peer, 0, bytes([step]))
+            received.append(channel.receive(peer, 0))
+        channel.end()
+        return received
+
+    monkeypatch.setattr(channel_module, "MAX_HELD_SECONDS", 3600)
+    async with connected(silence=10.0) as (first, second, _):
+        results = await asyncio.gather(asyncio.to_thread(exchange, first, 1), asyncio.to_thread(exchange, second, 0))
+    assert results == [[b"\0", b"\1", b"\2"]] * 2
+
+
+@pytest.mark.parametrize("frame", [BATCH[:2], BATCH[:9], BATCH[:-1], BATCH + b"\0", b"\4\0"])
+async def test_a_malformed_batch_stops_the_receiver(frame):
+    async with scripted_peer(frame) as (channel, _):
+        with pytest.raises(Stopped, match="malformed"):
+            await asyncio.to_thread(channel.receive, 1, 9)
+
+
 async def test_two_members_that_send_the_largest_messages_before_receiving_do_not_deadlock():
     def program(channel, peer):
         for _ in range(3):
@@ -86,12 +146,12 @@ async def test_two_members_that_send_the_largest_messages_before_receiving_do_no
     assert sizes == [[MAX_MESSAGE_BYTES] * 3] * 2
 
 
-EDITS = {  # frame 0 is the greeting, and frame 1 is delivered unchanged
-    "altered": lambda i, frames: [bytes([frames[i][0] ^ 1]) + frames[i][1:] if i == 2 else frames[i]],
-    "truncated": lambda i, frames: [frames[i][:-1] if i == 2 else frames[i]],
-    "replayed": lambda i, frames: [frames[1] if i == 2 else frames[i]],
-    "dropped": lambda i, frames: [] if i == 2 else [frames[i]],
-    "reordered": lambda i, frames: {2: [], 3: frames[:1:-1]}.get(i, [frames[i]]),
+EDITS = {  # frames 0 and 1 are the greeting and the announcement, and frame 2 is delivered unchanged
+    "altered": lambda i, frames: [bytes([frames[i][0] ^ 1]) + frames[i][1:] if i == 3 else frames[i]],
+    "truncated": lambda i, frames: [frames[i][:-1] if i == 3 else frames[i]],
+    "replayed": lambda i, frames: [frames[2] if i == 3 else frames[i]],
+    "dropped": lambda i, frames: [] if i == 3 else [frames[i]],
+    "reordered": lambda i, frames: {3: [], 4: frames[:2:-1]}.get(i, [frames[i]]),
 }
 
 
@@ -101,7 +161,7 @@ async def test_a_tampered_frame_stops_the_receiver(edit):
         first.send(1, 0, b"one")
         assert await asyncio.to_thread(second.receive, 0, 0) == b"one"
         first.send(1, 0, b"two")
-        first.send(1, 0, b"six")
+        first.send(1, 0, bytes(FRAME_DATA_BYTES))
         with pytest.raises(Stopped, match="altered, repeated or reordered") as stopped:
             await asyncio.to_thread(second.receive, 0, 0)
     assert stopped.value.peer == 0
@@ -171,7 +231,7 @@ async def test_frames_grow_only_on_a_fast_link_whose_peer_accepts_them(monkeypat
     async with connected(large_frames=allowed) as (first, second, link):
         first.send(1, 0, message)
         assert await asyncio.to_thread(second.receive, 0, 0) == message
-    assert [len(frame) // FRAME_DATA_BYTES for frame in link.frames[1:]] == ([1, 1, 4, 2] if grows else [1] * 8)
+    assert [len(frame) // FRAME_DATA_BYTES for frame in link.frames[2:]] == ([1, 1, 4, 2] if grows else [1] * 8)
 
 
 async def test_a_peer_that_has_ended_stops_only_a_program_that_needs_more_from_it():
