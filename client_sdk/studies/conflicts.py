@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from ...errors import Objection
 from ...plan import Plan
 from ..config import LedgerSettings
 from ..home import SiteHome
-from ..ledger.balance import Share
+from ..ledger.balance import Share, is_disjoint
 from ..ledger.entries import Entry
 from ..ledger.forecast import read_budget
 from ..ledger.ledger import open_ledger
@@ -29,13 +29,13 @@ class Outlook:
     Attributes:
         metrics: The metrics that the site would send: "exact", "private" or "none".
         metrics_epsilon: Their ε, if the site makes them private although the plan does not.
-        total_epsilon: The ε of the training with those metrics, if they draw on the same records' budget.
+        disjoint: Whether the training and held-out records are disjoint, or expected to be.
     """
 
     objections: tuple[Objection, ...]
     metrics: str
     metrics_epsilon: float | None = None
-    total_epsilon: float | None = None
+    disjoint: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +76,7 @@ def review_open_run(files: SiteFiles, history: History, proposal: Proposal, plan
     budget = read_budget(files.entries, reservations, use, limits, share)
     work = outline_work(policy, request, budget, notes.traits)
     review = review_run(policy, objections, work, budget, notes.traits)
-    outlook = Outlook(review.objections, review.cost.metrics, review.cost.metrics_epsilon)
-    if outlook.metrics_epsilon is None or work.use.split or limits.split == "disjoint":
-        return outlook
-    return replace(outlook, total_epsilon=review.cost.compute_epsilon(budget))
+    return Outlook(review.objections, review.cost.metrics, review.cost.metrics_epsilon, is_disjoint([work.use], limits))
 
 
 def describe_conflict(objection: Objection) -> str:

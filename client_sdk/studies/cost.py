@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from ...algorithms.personalised import find_personal
+from ...core.parameters import TOTAL_EPSILON
 from ...errors import BudgetExhausted, Objection
 from ...plan import Evaluation, EvaluationPrivacy, Plan
+from ...privacy.accounting.accountant import epsilon
 from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.evaluation import calibrate
-from ...privacy.events import Event, Gaussian, NoiselessRelease
-from ..ledger.balance import compute_spent
+from ...privacy.events import Event, Gaussian, NoiselessRelease, self_compose
+from ..ledger.balance import is_disjoint
 from ..ledger.entries import Use
 from ..ledger.forecast import (
     MIN_EPSILON,
@@ -21,7 +24,7 @@ from ..ledger.forecast import (
     list_round_objections,
     object_to_share,
 )
-from ..ledger.reservations import PlannedUse, merge_planned
+from ..ledger.reservations import PlannedUse
 
 NO_EVALUATION = "set evaluation.every = 0 to train without metrics"
 EXACT_BUFFERS = (
@@ -29,6 +32,8 @@ EXACT_BUFFERS = (
     f'remove aggregator.buffers = "local" if the model has none, use DP-SGD, or {NO_EVALUATION}'
 )
 _METRICS_SHARES = (1, 1 / 2, 1 / 4, 1 / 8)  # of the default ε, tried in turn
+_CALIBRATION_MARGIN = 1.005  # the search for a noise multiplier has a tolerance
+_GROWTH_MARGIN = 1.05  # subsampled steps do not compose exactly like Gaussian releases
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,9 +69,66 @@ class Cost:
     metrics: str = "none"
     metrics_epsilon: float | None = None
 
-    def compute_epsilon(self, budget: BudgetState) -> float:
-        """Return the ε that the run would take from an unused budget."""
-        return compute_spent(merge_planned(self.planned), budget.limits)
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """An ε that is spread over ``num_calibrated`` releases. An extension adds ``num_extra`` with the same noise."""
+
+    epsilon: float | None
+    delta: float
+    num_calibrated: int = 1
+    num_extra: int = 0
+
+    def calibrate(self) -> Gaussian:
+        """Return one release as a Gaussian mechanism, since the sampling rate depends on the number of records."""
+        return Gaussian(noise_multiplier=find_noise_multiplier(self.epsilon or 0, self.delta, 1.0, self.num_calibrated))
+
+
+def list_targets(
+    plan: Plan, first_rounds: int, default_metrics: Target | None, extra_updates: int, extra_evaluations: int
+) -> dict[str, Target]:
+    """Return the targets of a run that began with ``first_rounds`` rounds, by the records that they apply to."""
+    targets = {}
+    privacy = plan.example_privacy
+    if plan.trains and privacy is not None:
+        num_trained = max(1, first_rounds - 1) if plan.is_tuned else first_rounds
+        num_extra = max(0, plan.rounds + extra_updates - first_rounds)
+        targets["training"] = Target(privacy.target_epsilon, privacy.delta, num_trained, num_extra)
+    elif plan.trains:
+        targets["training"] = Target(math.inf if plan.secure.noise == "none" else None, 0.0)
+    stated = plan.evaluation.privacy
+    metrics = Target(stated.target_epsilon, stated.delta) if stated else default_metrics
+    if plan.evaluation.every and metrics is not None:
+        count = plan.evaluation.count(max(1, first_rounds))
+        num_extra = max(0, plan.num_evaluations + extra_evaluations - count)
+        targets["held-out"] = replace(metrics, num_calibrated=count, num_extra=num_extra)
+    total = plan.training.parameters.get(TOTAL_EPSILON)
+    if privacy is not None and isinstance(total, float) and total > 0:  # it covers a tabular plan's statistics too
+        return cover_all(targets, total, privacy.delta)
+    return targets
+
+
+def cover_all(targets: dict[str, Target], total: float | None, delta: float) -> dict[str, Target]:
+    """Replace the targets with one ``total``, which grows like the most extended of them."""
+    most = max(targets.values(), key=lambda one: one.num_extra / one.num_calibrated, default=Target(total, delta))
+    return {"all": replace(most, epsilon=total, delta=delta)}
+
+
+def compose_targets(targets: Collection[Target], delta: float, *, disjoint: bool = False) -> float | None:
+    """Return the ε of the most exposed record at ``delta``, or None if it cannot be known without the data."""
+    if any(one.epsilon == math.inf for one in targets):
+        return math.inf
+    known = [one.epsilon for one in targets if one.epsilon and one.delta <= delta]
+    if not known or len(known) < len(targets):
+        return None
+    if disjoint:
+        return max(compose_targets([one], delta) or 0.0 for one in targets)
+    is_extended = any(one.num_extra for one in targets)
+    if len(known) == 1 and not is_extended:
+        return known[0]
+    events = [self_compose(one.calibrate(), one.num_calibrated + one.num_extra) for one in targets]
+    margin = _GROWTH_MARGIN if is_extended else _CALIBRATION_MARGIN
+    return max(*known, margin * epsilon(events, delta))
 
 
 def review_cost(work: RunWork, budget: BudgetState, *, evaluates: bool, private_obstacle: str = "") -> Cost:
@@ -82,8 +144,17 @@ def review_cost(work: RunWork, budget: BudgetState, *, evaluates: bool, private_
         return Cost(training, objections)
     # If the training does not fit, the evaluation is still checked, so that all objections are known at once.
     cost = _plan_evaluation(work, budget if objections else budget.add(training), private_obstacle)
-    declined = tuple(replace(one, scope="evaluation") for one in cost.objections)
+    declined = tuple(_set_scope(work, budget, one) for one in cost.objections)
     return replace(cost, planned=training + cost.planned, objections=objections + declined)
+
+
+def _set_scope(work: RunWork, budget: BudgetState, objection: Objection) -> Objection:
+    """Decline only the evaluation, unless a run that has yet to start needs an approval for overlapping records."""
+    needs_approval = objection.remedy == "approval" and work.plan.evaluation.privacy is not None
+    has_started = any(use.run == work.use.run for use in budget.spent)
+    if needs_approval and work.plan.trains and not has_started and not is_disjoint([work.use], budget.limits):
+        return replace(objection, reason=f"held-out records may also be training records, so {objection.reason}")
+    return replace(objection, scope="evaluation")
 
 
 def plan_rounds(work: RunWork, events: tuple[Event, ...], first: int, last: int) -> list[PlannedUse]:
@@ -100,8 +171,7 @@ def _estimate_training(work: RunWork) -> list[PlannedUse]:
         if not plan.mode.uses_session or plan.secure.noise == "none" or find_personal(plan.algorithm):
             events = (NoiselessRelease(),)
     elif privacy.target_epsilon is not None:
-        multiplier = find_noise_multiplier(privacy.target_epsilon, privacy.delta, 1.0, work.calibrated_rounds)
-        events = (Gaussian(noise_multiplier=multiplier),)
+        events = (Target(privacy.target_epsilon, privacy.delta, work.calibrated_rounds).calibrate(),)
     return plan_rounds(work, events, 1, plan.rounds)
 
 

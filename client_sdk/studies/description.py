@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 
-from ...core.parameters import DICTIONARY, TOTAL_EPSILON
+from ...core.parameters import DICTIONARY
 from ...core.protections import Access
 from ...errors import ConfigError
 from ...plan import Plan
@@ -13,18 +14,15 @@ from ...planning.check.disclosure import describe_disclosure
 from ...planning.outline import NOMINAL_LAYOUT, count_sites_needed, outline_round
 from ...planning.tabular import TASK_NAME
 from ...planning.tabular.statistics import build_event
-from ...privacy.accounting.accountant import compute_privacy_loss
-from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.flow import describe_flow
 from ...privacy.analytics.query import Profile, Query, Question
-from ...privacy.events import Event, Gaussian, SkellamSum
-from ..ledger.settings import DatasetSettings
+from ...privacy.events import Event, SkellamSum
+from .cost import Target, compose_targets
 from .outgoing import LABELS, When, format_items, select_items
 from .terms import Terms
 
 ROUNDING = 1.01  # a session's noise is rounded to its integer grid
-GROWTH_MARGIN = 1.05  # subsampled steps do not compose exactly like Gaussian releases
 
 
 def list_columns(terms: Terms) -> tuple[str, ...]:
@@ -186,74 +184,26 @@ def describe_learning(terms: Terms, num_sites: int) -> dict[str, str]:
     return learns
 
 
-def estimate_epsilon(terms: Terms, limits: DatasetSettings, *, with_exact_metrics: bool = True) -> float | None:
-    """Return the most ε that a study asks for, without reading any data.
-
-    It is infinite if something leaves without noise. It is None if it depends on the number of records or of sites, or
-    if the plan states it at a larger δ than the dataset's.
-
-    Args:
-        with_exact_metrics: If False, leave out metrics for which the plan has no privacy settings.
-    """
-    if terms.tabular is not None:
-        total = terms.tabular.privacy
-        return math.inf if total is None else _convert(total.target_epsilon, total.delta, limits)
-    if terms.query is not None:
-        return estimate_query_epsilon(terms.query, limits.delta)
-    if (plan := terms.plan) is None:
-        return None
-    training, evaluation = plan.example_privacy, plan.evaluation.privacy if plan.evaluation.every else None
-    if plan.evaluation.every and evaluation is None and with_exact_metrics and limits.metrics == "charged":
-        return math.inf
-    if not plan.trains:
-        return math.inf if evaluation is None else _convert(evaluation.target_epsilon, evaluation.delta, limits)
-    if training is None:
-        return math.inf if plan.secure.noise == "none" else None
-    if isinstance(stated := plan.training.parameters.get(TOTAL_EPSILON), float) and stated > 0:
-        return _convert(stated, training.delta, limits)
-    parts = [_convert(one.target_epsilon, one.delta, limits) for one in (training, evaluation) if one is not None]
-    known = [part for part in parts if part is not None]
-    if len(known) < len(parts):
-        return None
-    return max(known) if limits.split == "disjoint" else sum(known)  # only the data can show that the sets are disjoint
+def list_costs(plan: Plan, targets: Mapping[str, Target], metrics: str) -> list[str]:
+    """Say what a run costs its training records, its held-out records, and a record that is in both sets."""
+    costs = {f"{name} records": _describe_cost(target) for name, target in targets.items()}
+    if metrics == "none" or not plan.evaluation.every:
+        costs.pop("held-out records", None)
+    elif metrics == "exact":
+        costs["held-out records"] = "no differential privacy, because the metrics have no noise"
+    elif "held-out" in targets and plan.evaluation.privacy is None:
+        costs["held-out records"] += "; this site adds noise to the metrics, because the dataset has a budget"
+    if len(targets) > 1 and metrics == "private" and plan.example_privacy is not None:
+        costs["records in both sets, if any"] = _describe_cost(*targets.values())
+    return [f"{name}: {cost}" for name, cost in costs.items()]
 
 
-def list_costs(
-    plan: Plan, limits: DatasetSettings, metrics: str, metrics_epsilon: float | None, growth: float
-) -> list[str]:
-    """Say what a run costs the records that it trains on, and those that it evaluates on. See ``scale_epsilon``."""
-
-    def describe(target: float | None, delta: float) -> str:
-        if target is None:
-            return "an ε that depends on the number of records or sites"
-        return f"ε = {scale_epsilon(target, growth, delta):.3g} at δ = {delta:g}"
-
-    costs, training, evaluation = [], plan.example_privacy, plan.evaluation.privacy
-    if plan.trains and training is not None:
-        costs.append(f"training records: {describe(training.target_epsilon, training.delta)}")
-    elif plan.trains:
-        noise = "no differential privacy" if plan.secure.noise == "none" else describe(None, 0)
-        costs.append(f"training records: {noise}")
-    if not plan.evaluation.every or metrics == "none":
-        return costs
-    if evaluation is not None:
-        costs.append(f"held-out records: {describe(evaluation.target_epsilon, evaluation.delta)}")
-    elif metrics_epsilon is not None:
-        noised = "this site adds noise to the metrics, because the dataset has a budget"
-        costs.append(f"held-out records: {describe(metrics_epsilon, limits.delta)}; {noised}")
-    else:
-        costs.append("held-out records: no differential privacy, because the metrics have no noise")
-    if len(costs) > 1 and training is not None and metrics == "private" and limits.split != "disjoint":
-        costs[-1] += ". A record that may be in both sets bears both costs"
-    return costs
-
-
-def scale_epsilon(target: float | None, growth: float, delta: float) -> float | None:
-    """Estimate the ε of ``growth`` times as many releases as were calibrated to a target, as for Gaussian ones."""
-    if target is None or growth == 1 or not 0 < target < math.inf:
-        return target
-    multiplier = find_noise_multiplier(target, delta, 1.0, 1) / math.sqrt(growth)
-    return GROWTH_MARGIN * compute_privacy_loss([Gaussian(noise_multiplier=multiplier)], delta).epsilon
+def _describe_cost(*targets: Target) -> str:
+    delta = max(target.delta for target in targets)
+    cost = compose_targets(targets, delta)
+    if cost is None:
+        return "an ε that depends on the number of records or sites"
+    return "no differential privacy" if math.isinf(cost) else f"ε = {cost:.3g} at δ = {delta:g}"
 
 
 def estimate_query_epsilon(query: Query, delta: float, num_answers: int = 1) -> float:
@@ -271,7 +221,3 @@ def list_query_events(query: Query) -> tuple[Event, ...]:
         SkellamSum(l2_sensitivity=one.l2, l1_sensitivity=one.l1, variance=(context.noise_multiplier * one.l2) ** 2)
         for one in shapes
     )
-
-
-def _convert(target: float | None, delta: float, limits: DatasetSettings) -> float | None:
-    return target if delta <= limits.delta else None

@@ -15,13 +15,12 @@ from typing import Any, Literal, TypeAlias
 from ...core.class_names import parse_names
 from ...core.configuration import load
 from ...errors import ConfigError, NotFound
-from ...plan import Plan
 from ...privacy.events import NoiselessRelease
 from ..approval import load_policy
 from ..config import SiteConfig
 from ..data_rules import DataNotes
 from ..home import SiteHome
-from ..ledger.balance import compute_spent, list_uses
+from ..ledger.balance import compute_spent, is_disjoint, list_uses
 from ..ledger.entries import Charge, Released
 from ..ledger.ledger import open_ledger
 from ..policy import Policy
@@ -29,15 +28,14 @@ from ..storage.run_labels import LabelStore
 from ..surveys import SurveyStore
 from .cohorts import awaits_consent, describe_cohort
 from .conflicts import Outlook, SiteFiles, describe_conflict, review_open_run
+from .cost import Target, compose_targets, cover_all, list_targets
 from .description import (
     describe_learning,
-    estimate_epsilon,
     estimate_query_epsilon,
     list_columns,
     list_costs,
     list_outputs,
     list_properties,
-    scale_epsilon,
 )
 from .entries import Decision, Disclosure, DisclosureKind, Proposal
 from .history import History
@@ -326,15 +324,12 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     if terms.tabular is not None and terms.plan is None:
         with suppress(ConfigError):
             terms = Terms(outline_tabular(terms.tabular, latest.num_sites), None, terms.tabular)
-    requested, spent = estimate_epsilon(terms, limits), study.spent_epsilon
-    noisy = estimate_epsilon(terms, limits, with_exact_metrics=False)
-    needs_epsilon = requested is None
     outlook = _find_outlook(study, history, latest, terms, files)
-    if terms.plan is not None and terms.tabular is None and _replaces_exact_metrics(terms.plan, outlook):
-        noisy = outlook.total_epsilon if outlook.total_epsilon and noisy is not None else noisy
-        noisy = requested = noisy if terms.plan.trains else outlook.metrics_epsilon
-    growth = _find_growth(history, latest, terms.plan)
-    requested, noisy = (scale_epsilon(one, growth, limits.delta) for one in (requested, noisy))
+    targets = _list_targets(history, latest, terms, outlook, limits.delta)
+    noisy = compose_targets(targets.values(), limits.delta, disjoint=outlook.disjoint)
+    asks_exact = _asks_exact_metrics(terms) and limits.metrics == "charged"
+    requested = math.inf if asks_exact and outlook.metrics == "exact" else noisy
+    spent = study.spent_epsilon
     if terms.query is not None and not study.dataset and study.disclosures:  # the ledger does not have such a query
         spent = estimate_query_epsilon(terms.query, limits.delta, len(study.disclosures))
     state: State = "running" if consent == "approved" else consent
@@ -356,9 +351,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         changed_by=tuple(latest.changed_by.split()),
         objection=refusal.reason if (refusal := check_proposal(policy, latest)) and not history.is_done else "",
         conflicts=tuple(map(describe_conflict, outlook.objections)),
-        costs=tuple(list_costs(terms.plan, limits, outlook.metrics, outlook.metrics_epsilon, growth))
-        if terms.plan and not terms.tabular
-        else (),
+        costs=tuple(list_costs(terms.plan, targets, outlook.metrics)) if terms.plan and not terms.tabular else (),
         training_changes=(*changes.warnings, *changes.notes),
         records=data.facts,
         questions=data.questions,
@@ -380,7 +373,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         sha256=subject.sha256 if subject.request_json else "",
         requested_epsilon=requested,
         noisy_epsilon=noisy,
-        needs_epsilon=needs_epsilon and limits.max_epsilon is not None,
+        needs_epsilon=noisy is None and not asks_exact and limits.max_epsilon is not None,
         approved_epsilon=history.approval.epsilon if history.approval else None,
         privacy_unit=unit,
         spent_epsilon=spent,
@@ -406,17 +399,27 @@ def _list_derived(terms: Terms) -> tuple[str, ...]:
     return tuple(f"{name} = {text}" for name, text in terms.query.derive.items())
 
 
-def _find_growth(history: History, latest: Proposal, plan: Plan | None) -> float:
-    """Return how many times its first releases a run now has. Added and repeated rounds keep the noise."""
-    first = find_first_rounds(history, latest.run)
-    if plan is None or not first:
-        return 1.0
-    idle = int(plan.is_tuned and first > 1)  # its first round takes no step
-    growth = (plan.rounds + latest.repeated_updates - idle) / (first - idle)
-    if plan.evaluation.every:
-        planned = plan.evaluation.count(first)
-        growth = max(growth, (plan.num_evaluations + latest.repeated_evaluations) / planned)
-    return max(1.0, growth)
+def _list_targets(
+    history: History, latest: Proposal, terms: Terms, outlook: Outlook, delta: float
+) -> dict[str, Target]:
+    """Return what a study asks for, apart from the exact metrics of a run that trains."""
+    plan = terms.plan
+    if terms.tabular is None and terms.query is not None:
+        return {"all": Target(estimate_query_epsilon(terms.query, delta), delta)}
+    targets: dict[str, Target] = {}
+    if plan is not None:
+        # A run is also evaluated at each end from which it was extended.
+        plans = (read_terms(one).plan for one in history.proposals if one.run == latest.run)
+        ends = {one.last_round for one in plans if one and not plan.evaluation.due(one.last_round, plan.last_round)}
+        default = Target(outlook.metrics_epsilon, delta) if outlook.metrics_epsilon else None
+        if outlook.metrics == "exact" and not plan.trains:
+            default = Target(math.inf, delta)
+        first = find_first_rounds(history, latest.run) or plan.rounds
+        targets = list_targets(plan, first, default, latest.repeated_updates, latest.repeated_evaluations + len(ends))
+    if terms.tabular is None:
+        return targets
+    total = terms.tabular.privacy
+    return cover_all(targets, total.target_epsilon, total.delta) if total else cover_all({}, math.inf, delta)
 
 
 def _find_outlook(study: Study, history: History, latest: Proposal, terms: Terms, files: SiteFiles) -> Outlook:
@@ -427,22 +430,26 @@ def _find_outlook(study: Study, history: History, latest: Proposal, terms: Terms
     held = open_ledger(files.home, files.ledger).find_reservation(files.federation, latest.run)
     is_waiting = history.get_consent(needs_approval=files.policy.approve_studies) == "waiting"
     has_begun = held is not None or any(one.run == latest.run for one in study.disclosures)
-    if not history.is_done and (is_waiting or not has_begun):
-        return review_open_run(files, history, latest, plan)
-    if held is not None:
-        return Outlook(held.objections, held.metrics, held.metrics_epsilon)
-    if plan.evaluation.privacy is not None:
-        return Outlook((), "private")
     uses = [use for use in list_uses(files.entries, study.dataset) if use.run == latest.run]
+    known = [*uses, *(one.use for one in held.planned)] if held else uses
+    disjoint = is_disjoint(known, limits) if known else limits.split != "shared"
+    if not history.is_done and (is_waiting or not has_begun):
+        outlook = review_open_run(files, history, latest, plan)
+        return replace(outlook, disjoint=outlook.disjoint and disjoint)
+    if held is not None:
+        return Outlook(held.objections, held.metrics, held.metrics_epsilon, disjoint)
+    if plan.evaluation.privacy is not None:
+        return Outlook((), "private", None, disjoint)
     releases = [use for use in uses if use.purpose == "evaluation"]
     if not limits.forbids_exact_metrics or any(NoiselessRelease() in use.events for use in releases):
         return Outlook((), "exact")
-    return Outlook((), "private", compute_spent(releases, limits)) if releases else Outlook((), "none")
+    return Outlook((), "private", compute_spent(releases, limits), disjoint) if releases else Outlook((), "none")
 
 
-def _replaces_exact_metrics(plan: Plan, outlook: Outlook) -> bool:
-    """Return whether the plan asks for exact metrics, and the site sends noisy ones or none."""
-    return bool(plan.evaluation.every) and plan.evaluation.privacy is None and outlook.metrics != "exact"
+def _asks_exact_metrics(terms: Terms) -> bool:
+    if terms.plan is None or terms.tabular is not None:
+        return False
+    return bool(terms.plan.evaluation.every) and terms.plan.evaluation.privacy is None
 
 
 def _list_disclosures(history: History, entries: Sequence[LedgerEntry]) -> tuple[Disclosure, ...]:

@@ -13,8 +13,10 @@ from foedus.client_sdk.analytics.consent import declare_equal_rows
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.isolation.call import NO_CONTROL
+from foedus.client_sdk.ledger.balance import compute_spent
 from foedus.client_sdk.ledger.entries import Use
 from foedus.client_sdk.ledger.ledger import Ledger
+from foedus.client_sdk.ledger.settings import DatasetSettings
 from foedus.client_sdk.ledger.witness import Link
 from foedus.client_sdk.loading import InstalledTask
 from foedus.client_sdk.review.assessment import Assessor
@@ -284,6 +286,7 @@ def test_the_page_states_the_cost_under_this_policy(site):
     assert [text.split(" at ")[0] for label, text in facts if label == "privacy cost"] == [
         "training records: ε = 7",
         "held-out records: ε = 7",
+        "records in both sets, if any: ε = 10.7",
     ]
 
 
@@ -315,6 +318,55 @@ def test_an_approval_covers_metrics_that_draw_on_the_same_records(site):
     assert study.requested_epsilon == pytest.approx(gaussian_epsilon(math.sqrt(2) * mu), rel=0.01)
     approve_study(site.home, "r1", study.sha256)
     assert site.review(make_plan(2.0)).metrics == "private"
+
+
+def with_private_metrics(**keys):
+    evaluation = {"every": 3, "first": True, "privacy": {"bounds": {"loss": (0, 5)}, "target_epsilon": 8.0}}
+    return make_plan(8.0, evaluation=evaluation, **keys)
+
+
+def compute_reserved(site):
+    held = site.budgets.ledger.find_reservation("f", "r1")
+    return compute_spent(held.list_outstanding([]), DatasetSettings())
+
+
+@pytest.mark.parametrize("approved", [None, 16.0], ids=["default", "default-of-0.4.0"])
+def test_disjoint_records_cost_the_larger_target(site, approved):
+    site.configure(approves=True, max_epsilon=8.0, unit="person")
+    site.review(with_private_metrics())
+    (study,) = list_studies(site.home)
+    assert (study.requested_epsilon, study.budget_share) == (8, 1)
+    assert approve_study(site.home, "r1", study.sha256, approved).epsilon == (approved or 8)
+    assert not site.review(with_private_metrics()).objections
+    assert compute_reserved(site) == pytest.approx(8, rel=0.02)
+
+
+@pytest.mark.parametrize("training", [FULL_BATCH, {"steps": 8, "batch_size": 10}])
+def test_overlapping_records_need_a_larger_approval_before_any_charge(site, training):
+    site.configure(make_task(overlaps=True), approves=True, max_epsilon=20.0, unit="person")
+    plan = with_private_metrics(training=training)
+    site.review(plan)
+    (study,) = list_studies(site.home)
+    approve_study(site.home, "r1", study.sha256)
+    (objection,) = site.review(plan).objections
+    assert (objection.scope, objection.remedy) == ("study", "approval")
+    assert "may also be training records" in objection.reason
+    assert (list_reserving(site.home), list_charges(site.home)) == ([], [])
+
+    shown = float(study.costs[-1].removeprefix("records in both sets, if any: ε = ").split()[0])
+    mu = brentq(lambda mu: gaussian_epsilon(mu) - 8, 0.1, 5)
+    assert shown == pytest.approx(gaussian_epsilon(math.sqrt(2) * mu), rel=0.01)
+    approve_study(site.home, "r1", study.sha256, shown)
+    assert not site.review(plan).objections
+    assert list_studies(site.home)[0].requested_epsilon == pytest.approx(compute_reserved(site), rel=0.05)
+
+
+def test_an_extension_pays_for_the_evaluation_at_the_earlier_end(site):
+    site.configure(approves=True, delta=1e-5)
+    site.review(with_private_metrics())
+    site.review(with_private_metrics(rounds=5), calibrated_rounds=4)  # evaluates rounds 1, 3, 4 and 5
+    true = gaussian_epsilon(math.sqrt(4 / 3) * brentq(lambda mu: gaussian_epsilon(mu) - 8, 0.1, 5))
+    assert list_studies(site.home)[0].requested_epsilon == pytest.approx(1.05 * true, rel=0.005)
 
 
 def test_an_approval_limits_the_training_although_metrics_are_exact(site):
