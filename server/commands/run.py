@@ -193,7 +193,8 @@ def show(id: str, operator: Path, as_json: bool) -> None:
 def watch(id: str, trackers: list[Tracker], operator: Path, as_json: bool) -> None:
     """Follow a run until it ends.
 
-    Prints one line per round, any problems, and a verdict. A terminal also shows a progress bar and the sites' states.
+    Prints the rounds, any problems, and a verdict. Between evaluations, a round without metrics appears only if the
+    absent or excluded sites change. A terminal also shows a progress bar and the sites' states.
     --json prints every event. Exits with 0 if the run finished, whatever its verdict. A failed export only warns.
     """
     follow(operator, open_client(operator).resolve(id), as_json, trackers)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 from ...core.counts.labels import describe_pooling
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
 MAX_SHOWN_CLASSES = 10
 MAX_PLOTTED_ROUNDS = 60
+MIN_MERGED_ROUNDS = 4
 VERDICT_WIDTH = 100
 BARS = "▁▂▃▄▅▆▇█"
 
@@ -59,7 +61,7 @@ def format_run(run: Run | operations_pb2.Run) -> str:
                 "EVALUATION",
                 "NOT COUNTED",
             ),
-            [
+            _merge_rounds(
                 (
                     r.number,
                     r.state,
@@ -70,7 +72,7 @@ def format_run(run: Run | operations_pb2.Run) -> str:
                     _format_excluded(r, found.reason, printed),
                 )
                 for r in found.rounds
-            ],
+            ),
         ),
     ]
     if last := next((r for r in reversed(found.rounds) if r.evaluation_metrics), None):
@@ -84,6 +86,17 @@ def format_run(run: Run | operations_pb2.Run) -> str:
     if comparison := compare_latest(found.to_json()):
         lines += ["", _format_comparison(comparison)]
     return "\n".join([*lines, *_format_ending(found)])
+
+
+def _merge_rounds(rows: Iterable[tuple[object, ...]]) -> list[tuple[object, ...]]:
+    """Merge consecutive rows that differ only in their round number, which is the first cell."""
+    merged: list[tuple[object, ...]] = []
+    for cells, group in groupby(rows, lambda row: row[1:]):
+        alike = list(group)
+        if len(alike) >= MIN_MERGED_ROUNDS:
+            alike = [(f"{alike[0][0]}-{alike[-1][0]}", *cells)]
+        merged += alike
+    return merged
 
 
 def format_verdict(run: Run, width: int = VERDICT_WIDTH) -> list[str]:

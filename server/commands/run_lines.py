@@ -1,4 +1,4 @@
-"""The lines of ``foedus run watch``: one for each round, and each problem once. This module does no I/O."""
+"""The lines of ``foedus run watch``: at most one for each round, and each problem once. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -43,6 +43,7 @@ QUIET_EVENTS = frozenset(
     }
 )
 _WAIT = re.compile(r"waiting for (?P<sites>[^;()]+) \((?P<cause>[^;()]+)\)(; to go on without [^;]*)?")
+_SCORE = re.compile(r" \(score [^()]*\)")
 _OBJECTIONS = "; there are also objections from "
 _AWAITS_APPROVAL = "the study awaits the approval"  # the run's reason then names the site and its other objections
 
@@ -59,6 +60,7 @@ class WatchLines:
     _seen: set[Hashable] = field(default_factory=set)
     _earlier: dict[int, list[Event]] = field(default_factory=dict)  # by round, until its line is printed
     _refusals: RefusalFilter = field(default_factory=RefusalFilter)
+    _participation: str = ""  # who was absent or excluded in the previous round
 
     def format(self, event: Event) -> list[str]:
         """Return the escaped lines to print for the next event."""
@@ -135,7 +137,7 @@ class WatchLines:
             self._earlier.setdefault(event.round, []).append(event)
             return []
         events = [*self._earlier.pop(event.round, ()), event]
-        if event.run.only_evaluates:
+        if event.run.only_evaluates or self._is_routine(events):
             return []
         total = str(event.run.plan["rounds"])
         parts = [f"round {event.round:{len(total)}}/{total}"]
@@ -148,6 +150,16 @@ class WatchLines:
                 details.append("no evaluation metrics")
         parts += dict.fromkeys(details)
         return ["  ".join(filter(None, parts))]
+
+    def _is_routine(self, events: list[Event]) -> bool:
+        """Return whether a round between two evaluations has no metrics, and lacks the same sites as the one before."""
+        previous = self._participation
+        self._participation = "".join(_SCORE.sub("", one.detail) for one in events if one.name != "round_evaluated")
+        if any(one.metrics or one.name == "round_evaluated" for one in events):
+            return False
+        if not events[-1].run.plan["evaluation"]["every"]:  # no line would show progress
+            return False
+        return self._participation == previous
 
     def _is_new(self, key: Hashable) -> bool:
         is_new = key not in self._seen

@@ -6,8 +6,8 @@ from foedus.server.commands.run_lines import WatchLines
 from loopback import plan
 
 
-def format_events(events, notices=()):
-    settings = plan(rounds=3, evaluation={"every": 2}).model_dump_json()
+def format_events(events, notices=(), rounds=3, **evaluation):
+    settings = plan(rounds=rounds, evaluation={"every": 2} | evaluation).model_dump_json()
     run, lines = pb.Run(state="running", plan_json=settings, notices=notices), WatchLines()
     return [line for event in events for line in lines.format(read_event(pb.RunEvent(run=run, **event)))]
 
@@ -59,3 +59,26 @@ def test_an_objection_that_sites_send_one_by_one_is_one_warning():
     assert warning.startswith("warning:")
     assert warning.endswith("a (BudgetExhausted: none is left)")
     assert "foedus run stop" in advice
+
+
+def test_a_long_private_run_prints_its_evaluations_and_every_change():
+    events = []
+    for number in range(1, 32):
+        if number == 8:
+            events.append({"name": "round_failed", "round": number, "detail": "too few updates"})
+        excluded = f"excluded: c (score {number})" if number >= 25 else ""
+        events.append({"name": "round_closed", "round": number, "detail": "absent: b" if number in (4, 5) else ""})
+        events.append({"name": "round_committed", "round": number, "detail": excluded})
+        if number in (1, 11, 22, 31):
+            events.append({"name": "round_evaluated", "round": number, "metrics": {"auc": 0.8}})
+    lines = format_events(events, rounds=31, every=11, first=True)
+    assert lines.pop(3).endswith("round failed  round 8  too few updates")
+    assert lines == [
+        "round  1/31  auc=0.8",
+        "round  4/31  absent: b",
+        "round  6/31",
+        "round 11/31  auc=0.8",
+        "round 22/31  auc=0.8",
+        "round 25/31  excluded: c (score 25)",
+        "round 31/31  auc=0.8  excluded: c (score 31)",
+    ]
