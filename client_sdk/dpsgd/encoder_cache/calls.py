@@ -13,9 +13,9 @@ from torch.overrides import TorchFunctionMode
 
 from ...training.batch_types import batch_leaves
 from ...training.rng import HostRandomState
+from ..checks.digests import hash_rows, is_plain_tensor
 from ..model_state import ModelState
 from ..provenance import Provenance, list_inputs
-from .keys import hash_rows, is_plain_tensor
 
 Inputs = tuple[tuple[Any, ...], dict[str, Any]]  # positional and keyword arguments
 

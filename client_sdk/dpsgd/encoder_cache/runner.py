@@ -23,13 +23,13 @@ from ....core.logs import log_event
 from ...training.batch_types import batch_leaves, batch_structure, map_batch
 from ...training.rng import isolated_randomness
 from ...training.trainer import Batches, module_mode
+from ..checks.digests import UncacheableError, hash_module, hash_rows
 from ..checks.probe import Runner
 from ..checks.validation import ClippingPath
 from ..losses import Losses
 from ..model_state import ModelState, frozen_statistics
 from ..sampling import concatenate
 from .calls import Inputs, call_checked, intercept, unobserved
-from .keys import UncacheableError, hash_module, hash_rows
 from .selection import Signatures, list_candidates, select_encoders
 from .store import OutputStore
 

@@ -13,10 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from ...training.batch_types import batch_leaves, batch_structure
+from ..checks.digests import UncacheableError, hash_rows
 from ..model_state import ModelState
 from .calls import Inputs, call_checked, intercept
 from .encoders import find_frozen_parts
-from .keys import UncacheableError, hash_rows
 
 MIN_WEIGHTS = 100_000  # a smaller module runs about as fast as its inputs are hashed
 

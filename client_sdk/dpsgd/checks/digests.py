@@ -17,7 +17,7 @@ _SCALARS = (str, bytes, int, float, type(None), np.generic, torch.dtype, torch.d
 
 
 class UncacheableError(Exception):
-    """A call of an encoder cannot be cached."""
+    """The result of a call cannot be cached."""
 
 
 def hash_rows(value: Any, size: int = 1, batched: Sequence[bool] | None = None) -> list[bytes]:
