@@ -6,25 +6,39 @@ Shape suffixes: N updates, G groups of tensors, O = N - 1 other updates.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import ClassVar
 
 import numpy as np
 import numpy.typing as npt
 
+from ...errors import ConfigError
 from ..decision import Decision, GroupedSum
 from ..geometry import GroupGeometry
 from ..protocols import Reference, require_count, require_sites
 
 Floats = npt.NDArray[np.float64]
 
-# These constants are part of the committee's protocol.
+# These constants are part of the committee's protocol. A change needs a new version.
 MAX_RADIUS = 2.0  # in median norms
-USUAL_STRENGTH, SUSPECT_STRENGTH = 1.5, 2.0  # see ``_penalise_missing_noise``
+MIN_WEIGHT = 0.02  # relative to a full weight
+USUAL_STRENGTH = 1.5  # larger cosines of either sign, relative to the other sites', suggest poison in place of noise
+
+# Version 1
+SUSPECT_STRENGTH = 2.0
 DECAY = 0.7  # of a score, per round in which its site takes part
 MARGIN, RAMP = 0.5, 1.5  # a weight starts to fall at this excess score, and falls over this further range
-MIN_WEIGHT = 0.02  # relative to a full weight
 MIN_TYPICAL_COSINE = 1e-6  # smaller cosines are rounding error
+
+# Version 2
+MEMORIES_PER_RUN = 3  # a score remembers about a third of the run
+SHORTEST_RUN = 10  # a shorter run has too few rounds to add up evidence, and is scored as in version 1
+LONGEST_RUN = 60  # the memory grows no further
+STRENGTH_SLOPE, MAX_PENALTY = 1.5, 3.0
+ALLOWANCE = 0.5  # the excess opposition per round that adds nothing to a score
+MIN_TRUST = 0.5  # the factor for a cosine with a site that has lost its weight
+MARGIN_V2, RAMP_V2 = 0.25, 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,14 +54,27 @@ class Agreement:
 
     Attributes:
         f: Number of Byzantine sites to tolerate.
+        version: 1, or 2 for a memory that follows the length of the run.
+        rounds: The run's planned number of rounds. Version 2 requires it.
     """
 
     f: int
+    version: int = 1
+    rounds: int | None = None
     weighable: ClassVar[bool] = False
     reference: ClassVar[Reference] = "none"
 
     def __post_init__(self) -> None:
         require_count("f", self.f)
+        require_count("version", self.version, at_least=1)
+        if self.version > 2:
+            raise ConfigError(f"the rule agreement has no version {self.version}", hint="use 1 or 2, or upgrade foedus")
+        if self.rounds is not None:
+            require_count("rounds", self.rounds)
+            if self.version == 1:
+                raise ConfigError("version 1 of the rule agreement does not take rounds", hint="set version = 2")
+        elif self.version == 2:
+            raise ConfigError("version 2 of the rule agreement needs rounds", hint="set it to the run's rounds")
 
     def require(self, n: int) -> None:
         """Raise ``TooFewUpdates`` unless n > 2f."""
@@ -59,10 +86,29 @@ class Agreement:
         self.require(n)
         factors_GN = _clip_groups(geometry.norms_GN, self.f)
         if self.f:
-            scores_N = DECAY * scores_N + _measure_opposition(geometry.compute_cosines(factors_GN), self.f)
-        excess_N = scores_N - np.sort(scores_N)[n - 1 - self.f]
-        weights_N = np.clip(1 - (excess_N - MARGIN) / RAMP, MIN_WEIGHT, 1)
+            scores_N = self._update_scores(scores_N, geometry.compute_cosines(factors_GN), sum(geometry.sizes))
+        weights_N = self._compute_weights(scores_N)
         return Decision(GroupedSum(weights_N / weights_N.sum(), factors_GN, geometry.sizes), tuple(range(n)), scores_N)
+
+    @property
+    def _horizon(self) -> int | None:
+        """The number of rounds that the memory follows, or None for the scores of version 1."""
+        if self.rounds is None or self.rounds < SHORTEST_RUN:
+            return None
+        return min(self.rounds, LONGEST_RUN)
+
+    def _update_scores(self, scores_N: Floats, cosines_NN: Floats, num_values: int) -> Floats:
+        if self._horizon is None:
+            return DECAY * scores_N + _measure_opposition(cosines_NN, self.f)
+        decay = 1 - MEMORIES_PER_RUN / self._horizon
+        trust_N = np.maximum(self._compute_weights(scores_N), MIN_TRUST)
+        evidence_N = _measure_evidence(cosines_NN, trust_N, self.f, num_values)
+        return np.asarray(np.maximum(decay * scores_N + evidence_N, 0))
+
+    def _compute_weights(self, scores_N: Floats) -> Floats:
+        margin, ramp = (MARGIN, RAMP) if self._horizon is None else (MARGIN_V2, RAMP_V2)
+        excess_N = scores_N - np.sort(scores_N)[-1 - self.f]
+        return np.asarray(np.clip(1 - (excess_N - margin) / ramp, MIN_WEIGHT, 1))
 
 
 def _clip_groups(norms_GN: Floats, f: int) -> Floats:
@@ -77,10 +123,31 @@ def _clip_groups(norms_GN: Floats, f: int) -> Floats:
     return np.asarray(np.divide(radii_G1, norms_GN, out=np.ones_like(norms_GN), where=norms_GN > radii_G1))
 
 
-def _measure_opposition(cosines_NN: Floats, f: int) -> Floats:
-    """Return by how much each of the f most opposed sites exceeds the next one, and zero for the rest."""
+def _sort_others(cosines_NN: Floats) -> Floats:
     n = len(cosines_NN)
-    cosines_NO = np.sort(cosines_NN[~np.eye(n, dtype=bool)].reshape(n, n - 1))
+    return np.sort(cosines_NN[~np.eye(n, dtype=bool)].reshape(n, n - 1))
+
+
+def _measure_evidence(cosines_NN: Floats, trust_N: Floats, f: int, num_values: int) -> Floats:
+    """Return the change of each score in version 2. It is signed, so that noise cancels over the rounds."""
+    n = len(cosines_NN)
+    # A site's f - 1 largest cosines may be those with its colluders, so they count as strength but not as agreement.
+    # Of the rest, the f strongest may be the work of attackers that frame it.
+    magnitudes_NO = np.abs(_sort_others(cosines_NN))
+    unframed = np.sort(magnitudes_NO[:, : n - f])[:, :-f]
+    strength_N = np.hstack([unframed, magnitudes_NO[:, n - f :]]).mean(axis=1)
+    noise = 1 / math.sqrt(max(num_values, 1))  # the standard deviation of a cosine between random directions
+    typical = max(np.sort(strength_N)[-1 - f], noise)
+    penalty_N = np.clip(STRENGTH_SLOPE * (strength_N / typical - USUAL_STRENGTH), 0, MAX_PENALTY)
+    opposition_N = penalty_N - _sort_others(cosines_NN * trust_N)[:, : n - f].mean(axis=1) / typical
+    tolerated = max(0.0, np.sort(opposition_N)[-1 - f]) + ALLOWANCE
+    return np.asarray(opposition_N - tolerated)
+
+
+def _measure_opposition(cosines_NN: Floats, f: int) -> Floats:
+    """Return by how much each of the f most opposed sites exceeds the next one, and zero for the rest (version 1)."""
+    n = len(cosines_NN)
+    cosines_NO = _sort_others(cosines_NN)
     # More noise shrinks the cosines and makes an attack more harmful, so they count relative to a typical one.
     typical = max(float(np.median(np.abs(cosines_NO))), MIN_TYPICAL_COSINE)
     # A site's f - 1 largest cosines may be those with its colluders.

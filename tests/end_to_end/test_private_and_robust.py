@@ -6,7 +6,7 @@ import committee_task
 import numpy as np
 import pytest
 import tuning_site
-from agreement_reference import agree
+from agreement_reference import VERSION_2, agree
 from committee_federation import Consortium, make_plan
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.ledger.entries import Charge
@@ -14,11 +14,13 @@ from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.plan import Plan
 from foedus.privacy.committee.protocol import descriptor
 from foedus.privacy.committee.protocol.descriptor import Stage
+from foedus.protos.features import AGREEMENT_RULE
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import operations
 from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run
 from foedus.server.protection.committee import substitution
+from foedus.server.protection.committee.candidates import describe_missing_committee, describe_outdated
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -98,10 +100,22 @@ async def test_only_a_party_to_the_run_causes_a_fallback(tmp_path, outdated, exc
         assert "signature_mismatch" not in notices
 
 
+async def test_a_site_with_only_version_1_neither_contributes_to_version_2_nor_computes_it(tmp_path):
+    first, second = (make_plan("agreement", aggregator={"parameters": one}).aggregator for one in ({}, VERSION_2))
+    async with Consortium(tmp_path) as world:
+        await world.set_up(4, range(4), started=())
+        await world.impersonate(3, features=(AGREEMENT_RULE,))
+        assert not describe_outdated(world.fed, ["s3"], first)
+        assert "this version of the rule agreement: s3" in describe_outdated(world.fed, ["s3"], second)
+        assert "must upgrade" not in describe_missing_committee(world.fed, first)
+        assert "must upgrade" in describe_missing_committee(world.fed, second)
+
+
 @pytest.mark.parametrize("protection", ["none", "committee"])
-async def test_scores_survive_a_restart_and_a_change_of_members(tmp_path, protection):
+@pytest.mark.parametrize("version", [{}, {"version": 2, "rounds": 11}])
+async def test_scores_survive_a_restart_and_a_change_of_members(tmp_path, protection, version):
     """Site s4 reverses its updates. The second run is interrupted, and must still equal the first."""
-    plan = make_plan("agreement", rounds=5, protection=protection, cohort={"minimum": 5})
+    plan = make_plan("agreement", 5, {"parameters": version}, protection=protection, cohort={"minimum": 5})
     async with Consortium(tmp_path) as world:
         await world.set_up(5, range(4), scales={4: -2.0})
         first = await world.submit(plan)
@@ -118,11 +132,13 @@ async def test_scores_survive_a_restart_and_a_change_of_members(tmp_path, protec
         values, scores = committee_task.start_values(), np.zeros(5)
         for number in range(1, 6):
             steps = [committee_task.compute_step(values, i, number, -2.0 if i == 4 else 1.0) for i in range(5)]
-            step, _, scores = agree(steps, 1, [len(values)], scores)
+            step, _, scores = agree(steps, 1, [len(values)], scores, **version)
             values = values + step
             assert [part.score for part in world.parts(run, number).values()] == pytest.approx(scores, abs=0.01)
         moved = np.linalg.norm(values - committee_task.start_values())
         assert np.linalg.norm(expected.trainable_D - values) < 0.003 * moved
+
+        assert not world.fed.registry.list_distrusted(0, 1)  # a low weight is not a rejection
 
         shown = await world.local.show(run)
         text, page = format_run(shown), render(describe_run(shown))

@@ -4,24 +4,51 @@ import statistics
 
 import numpy as np
 
+VERSION_2 = {"version": 2, "rounds": 31}
 
-def agree(updates, f, sizes, scores):
+
+def agree(updates, f, sizes, scores, version=1, rounds=None):
     """Return the aggregate, the weights and the new scores."""
-    n, groups = len(updates), []
+    is_long = version == 2 and rounds >= 10
+    groups = []
     for group in np.split(np.array(updates, np.float64), np.cumsum(sizes)[:-1], axis=1):
         norms = sorted(np.linalg.norm(row) for row in group)
-        radius = min(2 * norms[n - 1 - f] - norms[f], 2 * statistics.median_low(norms))
+        radius = min(2 * norms[-f - 1] - norms[f], 2 * statistics.median_low(norms))
         groups.append([row * min(1, radius / np.linalg.norm(row)) for row in group])
     clipped = np.hstack(groups)
     units = [row / np.linalg.norm(row) for row in clipped]
+    scores = score_v2(units, f, scores, rounds) if is_long else score_v1(units, f, scores)
+    weights = weigh(scores, f, [0.25, 1.25] if is_long else [0.5, 2])
+    return np.average(clipped, axis=0, weights=weights), weights / weights.sum(), np.array(scores)
+
+
+def weigh(scores, f, ramp):
+    return np.array([max(0.02, np.interp(one - sorted(scores)[-f - 1], ramp, [1, 0])) for one in scores])
+
+
+def score_v2(units, f, scores, rounds):
+    n, earlier = len(units), weigh(scores, f, [0.25, 1.25])
+    strengths, agreements = [], []
+    for i in range(n):
+        cosines = {j: units[i] @ units[j] for j in range(n) if j != i}
+        lowest = sorted(cosines, key=cosines.get)[: n - f]
+        ignored = sorted(lowest, key=lambda j: -abs(cosines[j]))[:f]
+        strengths.append(statistics.mean(abs(cosines[j]) for j in cosines if j not in ignored))
+        agreements.append(statistics.mean(sorted(cosines[j] * max(0.5, earlier[j]) for j in cosines)[: n - f]))
+    typical = max(sorted(strengths)[-f - 1], len(units[0]) ** -0.5)
+    opposition = [np.interp(strengths[i] / typical, [1.5, 3.5], [0, 3]) - agreements[i] / typical for i in range(n)]
+    decay = min(1 - 3 / rounds, 0.95)
+    return [max(0, decay * scores[i] + opposition[i] - max(0, sorted(opposition)[-f - 1]) - 0.5) for i in range(n)]
+
+
+def score_v1(units, f, scores):
+    n = len(units)
     cosines = [sorted(units[i] @ units[j] for j in range(n) if j != i) for i in range(n)]
     typical = statistics.median(abs(value) for row in cosines for value in row)
     strengths = [np.linalg.norm(row) for row in cosines]
     penalties = [np.interp(one / sorted(strengths)[-f - 1], [1.5, 2], [0, 1]) for one in strengths]
     opposition = [penalties[i] - statistics.mean(cosines[i][: n - f]) / typical for i in range(n)]
-    scores = [0.7 * scores[i] + max(0, opposition[i] - max(0, sorted(opposition)[-f - 1])) for i in range(n)]
-    weights = np.array([max(0.02, np.interp(one - sorted(scores)[-f - 1], [0.5, 2], [1, 0])) for one in scores])
-    return np.average(clipped, axis=0, weights=weights), weights / weights.sum(), np.array(scores)
+    return [0.7 * scores[i] + max(0, opposition[i] - max(0, sorted(opposition)[-f - 1])) for i in range(n)]
 
 
 def draw_noisy(n, size, seed=0, attackers=0):

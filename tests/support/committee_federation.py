@@ -84,7 +84,7 @@ class Consortium(LoopbackFederation):
         self.sign(candidates)
         await self.start(range(count) if started is None else started)
 
-    async def impersonate(self, index, committee_version=COMMITTEE_VERSION):
+    async def impersonate(self, index, committee_version=COMMITTEE_VERSION, features=()):
         """Connect a hand-written client with the credentials of a site that is not running."""
         home = self.homes[f"s{index}"]
         pems = (path.read_bytes() for path in (home.authority, home.key, home.certificate))
@@ -92,7 +92,9 @@ class Consortium(LoopbackFederation):
         site = RawContributor(f"s{index}", self.local.open(credentials), credentials)
         site.index, site.signer = index, read_signing_key(home.signing_key.read_bytes(), "a test")
         site.dial()
-        hello = Hello(__version__, (TaskOffer("toy", CODE),), time.time(), committee_version=committee_version)
+        hello = Hello(
+            __version__, (TaskOffer("toy", CODE),), time.time(), committee_version=committee_version, features=features
+        )
         site.say(site_message_to_pb(hello))
         await site.hear("welcome")
         return site

@@ -139,7 +139,8 @@ def _weigh_groups(job: CommitteeJob, dropped: Collection[int], geometries: Seque
     """Run the rule "agreement". No weight needs a cap, since limits that forbid exposure refuse the rule."""
     descriptor, admitted = job.descriptor, _list_admitted(job, dropped)
     count, earlier = len(admitted), dict(descriptor.scores)
-    rule = Agreement(job.adjust_rule(len(dropped)).rule.f or 0)
+    rule = job.adjust_rule(len(dropped)).rule
+    assert isinstance(rule, Agreement)  # noqa: S101  (only its descriptors have groups)
     sizes = tuple(sum(descriptor.trainable_sizes[tensors]) for tensors in descriptor.group_slices)
     norms_GK, cosines_GKK = np.array([one.norms_N for one in geometries]), np.array([*map(cosines, geometries)])
     scores_K = np.array([earlier.get(header.site, 0.0) for header in admitted])

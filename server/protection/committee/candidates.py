@@ -99,7 +99,7 @@ def describe_outdated(fed: Federation, sites: Collection[str], rule: AggregatorP
     outdated = ", ".join(sorted(site for site in sites if is_outdated(fed, site, rule)))
     if outdated and rule.name == AGREEMENT:
         return (
-            f"not eligible until they upgrade to a foedus with the rule {AGREEMENT}: {outdated} "
+            f"not eligible until they upgrade to a foedus with this version of the rule {AGREEMENT}: {outdated} "
             '("robust" selects an earlier rule if they are connected at submission)'
         )
     if not (outdated and is_weighted(rule)):

@@ -10,7 +10,7 @@ from ....privacy.committee.protocol.contribution import contribution_bytes
 from ....privacy.committee.protocol.header import ContributionHeader
 from ....privacy.committee.protocol.job import CHECKED_VERSION
 from ....privacy.secagg.crypto.signing import site_id
-from ....protos.features import AGREEMENT_RULE
+from ....protos.features import AGREEMENT_RULE, SHORT_ROUNDS
 from ....protos.messages import Receipt, UploadHeader
 from ...federation import Federation
 from ...rounds.admission import Upload
@@ -41,8 +41,10 @@ def find_lowest_version(rule: AggregatorPlan | None) -> int:
 
 def is_outdated(fed: Federation, site: str, rule: AggregatorPlan | None = None) -> bool:
     """Return whether a connected site runs a release that cannot take part in committee rounds with this rule."""
-    if rule is not None and rule.name == AGREEMENT and fed.sessions.lacks(site, AGREEMENT_RULE):
-        return True
+    if rule is not None and rule.name == AGREEMENT:
+        feature = SHORT_ROUNDS if rule.parameters else AGREEMENT_RULE
+        if fed.sessions.lacks(site, feature):
+            return True
     session = fed.sessions.get(site)
     return session is not None and session.hello.committee_version < find_lowest_version(rule)
 

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from agreement_reference import agree, draw_noisy
+from agreement_reference import VERSION_2, agree, draw_noisy
 from foedus.aggregators import rule
 from foedus.aggregators.compute.engine import combine
 from foedus.aggregators.compute.rows import MappedRows, Window
@@ -13,17 +13,18 @@ AGREEMENT = rule("agreement", f=1)
 
 
 @pytest.mark.parametrize(("n", "f"), [(3, 1), (4, 1), (5, 2), (7, 1), (10, 1), (10, 2)])
-def test_rounds_match_the_reference(n, f):
+@pytest.mark.parametrize("version", [{}, *({"version": 2, "rounds": rounds} for rounds in (9, 31, 10**9))])
+def test_rounds_match_the_reference(n, f, version):
     scores = expected_scores = np.zeros(n)
-    for seed in range(6):
-        updates = draw_noisy(n, 1000, seed, attackers=f * (seed < 4))
-        result = rule("agreement", f=f)(updates, groups=SIZES, scores_N=scores)
-        expected, weights, expected_scores = agree(updates, f, SIZES, expected_scores)
+    for seed in range(9):
+        updates = draw_noisy(n, 1000, seed, attackers=f * (seed < 7))
+        result = rule("agreement", f=f, **version)(updates, groups=SIZES, scores_N=scores)
+        expected, weights, expected_scores = agree(updates, f, SIZES, expected_scores, **version)
         scores = result.scores
         np.testing.assert_allclose(scores, expected_scores, atol=1e-4)
         np.testing.assert_allclose(result.weights_N, weights, atol=1e-5)
         np.testing.assert_allclose(result.update_D, expected, atol=1e-4)
-        if seed == 3:
+        if seed == 6:
             assert weights[-f:].max() < 0.5 * weights[:-f].min()
 
 
@@ -56,31 +57,35 @@ def test_the_norm_of_a_large_group_cannot_be_spent_on_a_small_one():
     assert np.linalg.norm(AGREEMENT(updates).update_D[990:]) > longest
 
 
-def test_a_site_with_an_unrelated_signal_keeps_its_weight():
+@pytest.mark.parametrize("version", [{}, VERSION_2])
+def test_a_site_with_an_unrelated_signal_keeps_its_weight(version):
     updates = draw_noisy(10, 4000)
     updates[0] = draw_noisy(10, 4000, seed=1)[5]
     scores = 0
     for _ in range(10):
-        scores = (result := AGREEMENT(updates, scores_N=scores)).scores
+        scores = (result := rule("agreement", f=1, **version)(updates, scores_N=scores)).scores
     np.testing.assert_allclose(result.weights_N, 0.1)
 
 
 @pytest.mark.parametrize("f", [1, 2])
-def test_large_sites_among_small_ones_keep_their_weight(f):
+@pytest.mark.parametrize("version", [{}, VERSION_2])
+def test_large_sites_among_small_ones_keep_their_weight(f, version):
     rng = np.random.default_rng(0)
     updates = np.array([2.5] * f + [0.1] * (10 - f))[:, None] * rng.normal(size=4000) + rng.normal(size=(10, 4000))
-    assert not rule("agreement", f=f)(updates).scores[:f].any()
+    assert not rule("agreement", f=f, **version)(updates).scores[:f].any()
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_no_scores_lower_more_than_f_weights(seed):
+@pytest.mark.parametrize("version", [{}, VERSION_2])
+def test_no_scores_lower_more_than_f_weights(seed, version):
     scores = 10.0 ** np.random.default_rng(seed).uniform(0, 12, 7)
-    weights = rule("agreement", f=2)(draw_noisy(7, 100), scores_N=scores).weights_N
+    weights = rule("agreement", f=2, **version)(draw_noisy(7, 100), scores_N=scores).weights_N
     np.testing.assert_allclose(np.sort(weights / weights.max()), [0.02, 0.02, 1, 1, 1, 1, 1])
 
 
-def test_an_attacker_cannot_move_a_round_without_training():
-    result = AGREEMENT(np.array([[0.0, 0], [0, 0], [0, 0], [5, 5]]))
+@pytest.mark.parametrize("version", [{}, VERSION_2])
+def test_an_attacker_cannot_move_a_round_without_training(version):
+    result = rule("agreement", f=1, **version)(np.array([[0.0, 0], [0, 0], [0, 0], [5, 5]]))
     assert result.update_D.tolist() == [0, 0]
     assert not result.scores.any()
 
@@ -92,6 +97,30 @@ def test_an_invalid_update_keeps_its_score_and_uses_up_f():
     assert list(result.refused) == [1]
     assert result.scores.tolist() == [0, 7, 3, 0]
     np.testing.assert_allclose(result.weights_N, [1 / 3, 0, 1 / 3, 1 / 3])
+
+
+def test_noise_alone_costs_little_weight_in_a_long_run():
+    aggregate, scores, weights = rule("agreement", f=1, **VERSION_2), 0, []
+    for updates in np.random.default_rng(0).normal(size=(31, 4, 1000)):
+        result = aggregate(updates, scores_N=scores)
+        scores = result.scores
+        weights.append(result.weights_N)
+    assert np.mean(weights, axis=0).min() > 0.24
+
+
+@pytest.mark.parametrize(
+    ("parameters", "message"),
+    [
+        ({"version": 3, "rounds": 31}, "no version 3"),
+        ({"version": 2.0, "rounds": 31}, "version is 2.0"),
+        ({"version": 2, "rounds": "auto"}, "rounds is 'auto'"),
+        ({"version": 2}, "needs rounds"),
+        ({"rounds": 31}, "does not take rounds"),
+    ],
+)
+def test_bad_versions_are_refused(parameters, message):
+    with pytest.raises(ConfigError, match=message):
+        rule("agreement", f=1, **parameters)
 
 
 def test_bad_arguments_are_refused():

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from agreement_reference import agree, draw_noisy
+from agreement_reference import VERSION_2, agree, draw_noisy
 from foedus.errors import ConfigError, FoedusError, TooFewUpdates
 from foedus.models.layout import infer_layout
 from foedus.plan import AggregatorPlan
@@ -21,11 +21,11 @@ CAPPED, NO_LIMITS = replace(STRICT_UPLOAD_LIMITS, allows_weights=True), UploadLi
 class Round:
     """A round after its first stage. The model ends in a head of 290 weights and 10 biases."""
 
-    def __init__(self, updates, f=1, limits=NO_LIMITS):
+    def __init__(self, updates, f=1, limits=NO_LIMITS, version=VERSION_2):
         shapes = {"body.a": updates.shape[1] - 305, "body.b": 5, "head.weight": (10, 29), "head.bias": 10}
         self.layout = infer_layout({name: np.zeros(shape, np.float32) for name, shape in shapes.items()})
         self.local, self.updates, self.limits = LocalCommittee(len(updates), 5), updates, limits
-        first = self.local.describe(AggregatorPlan(name="agreement", f=f), self.layout)
+        first = self.local.describe(AggregatorPlan(name="agreement", f=f, parameters=version), self.layout)
         job, run = self.run(replace(first, min_updates=max(3, len(updates))))
         self.sites = [header.site for header in job.headers]
         exponents = combine_ranges(job, run.reports, run.open_output).exponents
@@ -49,12 +49,13 @@ class Round:
 @pytest.mark.parametrize(
     ("n", "f", "size"), [(4, 1, 1000), (10, 2, 1001), pytest.param(5, 1, 300_001, marks=pytest.mark.slow)]
 )
-def test_a_committee_with_a_substitute_matches_the_reference(n, f, size):
+@pytest.mark.parametrize("version", [{}, VERSION_2])
+def test_a_committee_with_a_substitute_matches_the_reference(n, f, size, version):
     updates, earlier = draw_noisy(n, size, attackers=f), np.linspace(0, 0.5, n)
     updates[:, -10:] *= 30
-    case = Round(updates, f)
+    case = Round(updates, f, version=version)
     result = case.compute(earlier, members=(0, 1, 2, 4))
-    expected, weights, scores = agree(updates, f, (size - 300, 290, 10), earlier)
+    expected, weights, scores = agree(updates, f, (size - 300, 290, 10), earlier, **version)
     for group in (slice(-300), slice(-300, -10), slice(-10, None)):
         assert np.linalg.norm(result[group] - expected[group]) < 0.003 * np.linalg.norm(expected[group])
     np.testing.assert_allclose(case.aggregate.decision.scores_N, scores, atol=1e-3)
@@ -66,9 +67,10 @@ def test_no_default_replaces_an_update_of_the_honest_majority():
         Round(draw_noisy(2, 400))
 
 
-def test_forged_scores_remove_no_upload_and_lower_only_f():
+@pytest.mark.parametrize("version", [{}, VERSION_2])
+def test_forged_scores_remove_no_upload_and_lower_only_f(version):
     updates = np.sign(draw_noisy(5, 400))  # equal norms, so that nothing is clipped
-    case = Round(updates, limits=UploadLimits(min_uploads=5))
+    case = Round(updates, limits=UploadLimits(min_uploads=5), version=version)
     case.compute([0, 1e3, 1e6, 1e9, 1e12])
     for weights in np.reshape(case.reports[0].weights, (3, 5)):
         np.testing.assert_allclose(weights / weights.max(), [1, 1, 1, 1, 0.02], rtol=0.002)
@@ -86,6 +88,15 @@ def test_other_scores_do_not_give_a_second_sum():
         case.compute([9, 0, 0, 0], members=(0, 1, 2, 4))
 
 
+@pytest.mark.parametrize("version", [{}, {"version": 2, "rounds": 6}])
+def test_other_parameters_do_not_give_a_second_sum(version):
+    case = Round(draw_noisy(4, 400))
+    case.compute([1, 0, 0, 0])
+    case.descriptor = replace(case.descriptor, aggregator=AggregatorPlan(name="agreement", f=1, parameters=version))
+    with pytest.raises(FoedusError, match="the round's model and rule"):
+        case.compute([1, 0, 0, 0], members=(0, 1, 2, 4))
+
+
 def test_the_server_can_choose_neither_the_groups_nor_invalid_scores():
     case = Round(draw_noisy(3, 400))
     assert case.descriptor.groups == (2, 1, 1)
@@ -94,6 +105,7 @@ def test_the_server_can_choose_neither_the_groups_nor_invalid_scores():
     site = case.sites[0]
     changes = [{"scores": ((site, score),)} for score in (np.nan, np.inf, -1.0)]
     changes += [{"scores": ((site, 1.0),) * 2}, {"groups": (1, 1, 1, 1)}, {"groups": ()}, {"staleness": ((site, 1),)}]
+    changes += [{"aggregator": AggregatorPlan(name="agreement", f=1, parameters={"version": 3})}]
     for change in [*changes, {"aggregator": AggregatorPlan(name="krum", f=0)}]:
         with pytest.raises(ConfigError):
             replace(case.descriptor, **change)
