@@ -13,7 +13,7 @@ from .federation import Federation
 from .monitoring.codec_changes import describe_changes
 from .monitoring.notice_sources.metrics import check_reported
 from .monitoring.notice_sources.private_metrics import are_all_private
-from .monitoring.notice_sources.weights import RECENT_ROUNDS, check_weights, relate_weights
+from .monitoring.notice_sources.weights import check_weights, count_recent_rounds, relate_weights
 from .storage.records import Notice, RoundState, Run, RunState
 
 
@@ -40,11 +40,12 @@ def check_recent_weights(fed: Federation, run: Run) -> Iterable[Notice]:
     if run.plan.aggregator.name != AGREEMENT:
         return ()
     last, _ = fed.rounds.last_model(run.id) or (0, "")
-    parts = fed.participations.list_since(Work(run.id, max(1, last - RECENT_ROUNDS + 1), Phase.TRAIN))
+    window = count_recent_rounds(run.plan.aggregator)
+    parts = fed.participations.list_since(Work(run.id, max(1, last - window + 1), Phase.TRAIN))
     weights = relate_weights((number, part.site, part.weight) for number, part in parts)
     remaining = {site: own for site, own in weights.items() if run.plan.cohort.admits(site)}
     has_ended = run.state in (RunState.FINISHED, RunState.STOPPED)
-    return check_weights(remaining, last, "" if has_ended else run.id)
+    return check_weights(remaining, last, "" if has_ended else run.id, window)
 
 
 def check_metric(fed: Federation, run: Run) -> Iterable[Notice]:

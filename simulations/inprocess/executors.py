@@ -26,7 +26,7 @@ from ...server.model_update.optimizers import build_optimizer
 from ...server.monitoring.notice_sources.exclusion import check_exclusions
 from ...server.monitoring.notice_sources.overlap import warn_of_overlap
 from ...server.monitoring.notice_sources.private_metrics import warn_of_omitted
-from ...server.monitoring.notice_sources.weights import check_weights, relate_weights
+from ...server.monitoring.notice_sources.weights import check_weights, count_recent_rounds, relate_weights
 from ...server.rounds.comparison import Score
 from ...server.rounds.divergence import NUM_RECENT, Readings, check_divergence, read_reports, read_sum
 from ...server.rounds.model_selection import Attendance, Selection, has_reached_target, update_selection
@@ -101,7 +101,8 @@ class TaskExecutor:
         yield from self.notices.values()
         yield from check_exclusions(self._num_sent, self._num_excluded)
         if self._weights:
-            yield from check_weights(relate_weights(self._weights), last=self._weights[-1][0])
+            window = count_recent_rounds(self.plan.aggregator)
+            yield from check_weights(relate_weights(self._weights), last=self._weights[-1][0], window=window)
 
     def _judge(self, score: Score) -> None:
         attendance = Attendance(frozenset(self.tasks), frozenset(self.get_site_models()))

@@ -6,8 +6,10 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from ....core.notice import Notice
 from ....core.site_names import format_sites
+from ....plan import AggregatorPlan
 
 RECENT_ROUNDS, MIN_LOW_ROUNDS = 5, 3
+MAX_RECENT_ROUNDS = 15
 LOW_WEIGHT = 0.5
 
 EXPLANATION = (
@@ -30,11 +32,18 @@ def relate_weights(entries: Iterable[tuple[int, str, float | None]]) -> Weights:
     return weights
 
 
-def check_weights(weights: Weights, last: int, run: str = "") -> Iterator[Notice]:
+def count_recent_rounds(rule: AggregatorPlan) -> int:
+    """Return the warning's window. In a long run, honest sites often lose weight for a few rounds."""
+    rounds = int(rule.parameters.get("rounds", 0))
+    return min(max(rounds // 2, RECENT_ROUNDS), MAX_RECENT_ROUNDS)
+
+
+def check_weights(weights: Weights, last: int, run: str = "", window: int = RECENT_ROUNDS) -> Iterator[Notice]:
     """Name the sites with low weights in the rounds up to ``last``. ``run`` is the id of a run that can be amended."""
-    recent = range(last - RECENT_ROUNDS + 1, last + 1)
+    recent = range(last - window + 1, last + 1)
     counts = {site: sum(own.get(number, 1) < LOW_WEIGHT for number in recent) for site, own in weights.items()}
-    sites = [site for site, count in counts.items() if count >= MIN_LOW_ROUNDS]
+    num_spared = RECENT_ROUNDS - MIN_LOW_ROUNDS
+    sites = [site for site, count in counts.items() if count >= window - num_spared]
     if not sites:
         return
     remedy = "To leave a site out of the next run, add it to cohort.exclude."

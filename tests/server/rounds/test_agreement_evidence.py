@@ -1,15 +1,16 @@
 """What a run under the rule "agreement" concludes from its weights and its masked metrics."""
 
 import pytest
-from foedus.plan import Plan
-from foedus.server.monitoring.notice_sources.weights import check_weights, relate_weights
+from foedus.plan import AggregatorPlan, Plan
+from foedus.server.monitoring.notice_sources.weights import check_weights, count_recent_rounds, relate_weights
 from foedus.server.rounds.comparison import Score
 from foedus.server.rounds.model_selection import Attendance, Selection, has_reached_target, update_selection
 
 
-def name_sites(weights):
+def name_sites(weights, **parameters):
+    window = count_recent_rounds(AggregatorPlan(name="agreement", f=1, parameters=parameters))
     entries = [(n, site, one) for n, weight in enumerate(weights, 1) for site, one in (("a", 0.4), ("b", weight))]
-    return [notice.text for notice in check_weights(relate_weights(entries), len(weights), "3fa9")]
+    return [notice.text for notice in check_weights(relate_weights(entries), len(weights), "3fa9", window)]
 
 
 def test_a_site_that_keeps_losing_weight_is_named_with_the_command():
@@ -22,6 +23,12 @@ def test_a_site_that_keeps_losing_weight_is_named_with_the_command():
 @pytest.mark.parametrize("weights", [[0.01, 0.01], [0.21] * 6, [None] * 5, [0.01] * 5 + [0.4] * 3])
 def test_a_brief_mild_or_past_loss_is_not_named(weights):
     assert name_sites(weights) == []
+
+
+@pytest.mark.parametrize(("rounds", "needed"), [(6, 3), (31, 13), (500, 13)])
+def test_a_longer_run_needs_more_low_weights(rounds, needed):
+    assert not name_sites([0.4] * 3 + [0.01] * (needed - 1), version=2, rounds=rounds)
+    assert name_sites([0.4] * 3 + [0.01] * needed, version=2, rounds=rounds)
 
 
 @pytest.mark.parametrize("later", [0.1, None])
