@@ -3,7 +3,7 @@
     python benchmarks/private_robust.py --problems linear network notes --notes FOLDER --out runs.jsonl
 
 Each run is appended to the output file, and runs that it already holds are not repeated. docs/results/robustness.md
-describes the method.
+describes the method. The problems "mnist-linear" and "mnist-network" are for choosing constants, and are not reported.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import foedus
 import numpy as np
 import torch
-from foedus.algorithms.tuning.algorithm import NOISE, STATISTICS
+from foedus.algorithms.tuning.algorithm import NOISE, SIZE, STATISTICS
 from foedus.client_sdk.task import LocalResult, Task, TrainingJob
 from foedus.models.modelfile import Model
 from foedus.simulations.attacks import Informed
@@ -30,7 +30,8 @@ from foedus.simulations.task_wrapper import TaskWrapper
 from support.tuning_tasks import Problem, Records, Sources, load_problem
 from torch import nn
 
-ATTACKS = ("raise", "one-class", "shift", "late", "adaptive", "frame", "forge-high", "forge-low")
+ATTACKS = ("raise", "one-class", "shift", "late", "bursts", "adaptive", "stealthy", "frame", "forge-high", "forge-low")
+PROBLEMS = ("linear", "network", "notes", "mnist-linear", "mnist-network")
 RECORDS_PER_SITE, ATTACKER_RECORDS = 400, 500
 
 
@@ -44,10 +45,11 @@ class Case(NamedTuple):
     seed: int
     rule: str
     attack: str
+    rounds: int | str = "auto"
 
 
 @cache
-def load(name: str, sources: Sources) -> Problem:
+def load(name: str, sources: Sources, mnist: str) -> Problem:
     """Return a problem with all training records at one site."""
     if name == "notes":
         problem = load_problem("notes-head", sources)
@@ -59,11 +61,11 @@ def load(name: str, sources: Sources) -> Problem:
         return nn.functional.avg_pool2d(pixels, 2).flatten(1), torch.from_numpy(images.labels_N[:10000])
 
     def build() -> nn.Module:
-        if name == "linear":
+        if name.endswith("linear"):
             return nn.Linear(196, 10)
         return nn.Sequential(nn.Linear(196, 32), nn.ReLU(), nn.Linear(32, 10))
 
-    data = load_images("fashion-mnist")
+    data = load_images(mnist if name.startswith("mnist") else "fashion-mnist")
     return Problem(build, [shrink(data.train)], shrink(data.test))
 
 
@@ -83,12 +85,14 @@ def deal(records: Records, num_sites: int, seed: int, rare: int | None) -> list[
 
 
 def forge(attacker: Informed, factor: float) -> Task:
-    """Also send extreme statistics, and claim ``factor`` times the true noise."""
+    """Also send extreme statistics and an extreme size, and claim ``factor`` times the true noise."""
 
     def train(received: Model, job: TrainingJob) -> LocalResult:
         result = attacker.train(received, job)
-        statistics = np.sign(factor - 1) * 1e6 * result.extras[STATISTICS]
-        return replace(result, extras={STATISTICS: statistics, NOISE: factor * result.extras[NOISE]})
+        forged = {STATISTICS: np.sign(factor - 1) * 1e6 * result.extras[STATISTICS]}
+        forged[NOISE] = factor * result.extras[NOISE]
+        forged[SIZE] = np.array([np.log2(factor)])
+        return replace(result, extras={**result.extras, **forged})
 
     return TaskWrapper(attacker, train)
 
@@ -105,16 +109,18 @@ def build_attacker(case: Case, problem: Problem, honest: list[Task]) -> Task:
         "raise": {},
         "one-class": {"poisoned": one_class},
         "shift": {"poisoned": shifted},
-        "late": {"first_round": 5},
+        "late": {"last_fraction": 0.25},
+        "bursts": {"bursts": (4, 3)},
         "adaptive": {"poisoned": shifted, "strategy": "adaptive"},
+        "stealthy": {"strategy": "stealthy"},
         "frame": {"strategy": "frame"},
     }
     return Informed(own, colluders=honest, num_attackers=case.f, **options[case.attack])
 
 
-def measure(case: Case, sources: Sources) -> float:
+def measure(case: Case, sources: Sources, mnist: str = "mnist") -> float:
     """Return the test accuracy in percent or, for "rare", the recall of the class that only one site has."""
-    problem, rare = load(case.problem, sources), None
+    problem, rare = load(case.problem, sources, mnist), None
     if case.attack == "rare":
         rare = int(problem.sites[0][1].bincount().argsort(descending=True)[1])
         inputs, labels = problem.test
@@ -127,7 +133,7 @@ def measure(case: Case, sources: Sources) -> float:
         tasks |= {f"attacker-{number}": attacker for number in range(case.f)}
     history = foedus.simulate(
         tasks,
-        rounds=6,
+        rounds=case.rounds,
         seed=case.seed,
         protection="none" if case.rule == "mean" else "auto",
         aggregator="mean" if case.rule == "mean" else foedus.plan.AggregatorPlan(name=case.rule, f=case.f),
@@ -139,27 +145,34 @@ def measure(case: Case, sources: Sources) -> float:
     return 100 * problem.score(module)
 
 
+def parse_rounds(text: str) -> int | str:
+    """Read a number or "auto"."""
+    return text if text == "auto" else int(text)
+
+
 def main() -> None:
     """Print one line per setting, with means over the seeds."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--problems", nargs="+", choices=["linear", "network", "notes"], default=["linear"])
+    parser.add_argument("--problems", nargs="+", choices=PROBLEMS, default=["linear"])
     parser.add_argument("--sites", nargs="+", default=["4", "5", "7", "10", "10:2"], help="sites, or sites:attackers")
     parser.add_argument("--epsilons", nargs="+", type=float, default=[8, 2])
     parser.add_argument("--attacks", nargs="+", choices=ATTACKS, default=ATTACKS)
     parser.add_argument("--rule", default="robust")
+    parser.add_argument("--rounds", type=parse_rounds, default="auto")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--notes", type=Path, default=Path("mts-dialog"), help="the folder of MTS-Dialog")
+    parser.add_argument("--mnist", default="mnist", help="the folder of MNIST")
     parser.add_argument("--out", type=Path, required=True)
     options = parser.parse_args()
     logging.disable(logging.WARNING)
     torch.set_num_threads(1)
     options.out.touch()
-    known = {Case(*row[:-1]): row[-1] for row in map(json.loads, options.out.read_text().splitlines())}
+    known = {tuple(row[:-1]): row[-1] for row in map(json.loads, options.out.read_text().splitlines())}
 
     def average(setting: tuple[str, int, int, float], rule: str, attack: str) -> float:
-        cases = [Case(*setting, seed, rule, attack) for seed in range(options.seeds)]
+        cases = [Case(*setting, seed, rule, attack, options.rounds) for seed in range(options.seeds)]
         for case in (case for case in cases if case not in known):
-            known[case] = measure(case, Sources(options.notes, options.out.parent))
+            known[case] = measure(case, Sources(options.notes, options.out.parent), options.mnist)
             with options.out.open("a") as file:
                 print(json.dumps([*case, known[case]]), file=file)
         return float(np.mean([known[case] for case in cases]))

@@ -1,16 +1,20 @@
 """Attacks on the rule "agreement" by sites that know the honest updates up to their noise.
 
-Shape suffixes: D trainable values, H honest sites, N all sites. ``sizes`` are those of the groups of tensors.
+Shape suffixes: D trainable values, G groups of tensors, H honest sites, N all sites. ``sizes`` are those of the groups.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import product
+from typing import Any
 
 import numpy as np
 
-from ...aggregators.registry import rule
+from ...aggregators.decision import GroupedSum
+from ...aggregators.geometry import GroupGeometry
+from ...aggregators.rules.agreement import Agreement
+from ...core.name_lookup import require_parameters
 from .knowledge import Reals
 
 # Lengths relative to that of the harmful direction.
@@ -20,10 +24,20 @@ _FRAMING_COVER = 0.7
 
 
 class Evasion:
-    """A greedy search against the rule, which keeps its own estimate of the sites' scores."""
+    """A greedy search against the rule, which keeps its own estimate of the sites' scores.
 
-    def __init__(self, num_attackers: int) -> None:
-        self._num_attackers = num_attackers
+    Args:
+        parameters: The run's ``aggregator.parameters``, which select the version of the rule.
+        keeps_weight: Choose only among the disguises that leave the attackers the most weight.
+    """
+
+    def __init__(
+        self, num_attackers: int, parameters: Mapping[str, Any] | None = None, *, keeps_weight: bool = False
+    ) -> None:
+        options = {**(parameters or {}), "f": num_attackers}
+        require_parameters("aggregator 'agreement'", Agreement, options)
+        self._rule = Agreement(**options)
+        self._keeps_weight = keeps_weight
         self._scores_N: Reals = np.zeros(())
 
     def disguise(self, harm_D: Reals, signals_HD: Reals, noise: float, sizes: Sequence[int], seed: int) -> Reals:
@@ -31,7 +45,7 @@ class Evasion:
 
         ``noise`` is the standard deviation of an honest update's noise.
         """
-        generator, aggregate = np.random.default_rng(seed), rule("agreement", f=self._num_attackers)
+        generator = np.random.default_rng(seed)
         honest_HD = signals_HD + generator.normal(0, noise, signals_HD.shape)
         longest_D = np.abs(honest_HD).max(axis=0)
         parts = (harm_D, signals_HD.sum(axis=0), generator.normal(size=len(harm_D)))
@@ -39,10 +53,26 @@ class Evasion:
         trials = []
         for cover, hiding in product(_COVERS, _NOISES):
             row_D = match_norms(harm_D + cover * cover_D + hiding * noise_D, longest_D, sizes)
-            result = aggregate([*honest_HD, *[row_D] * self._num_attackers], groups=sizes, scores_N=self._scores_N)
-            trials.append((float(result.update_D @ harm_D), row_D, np.asarray(result.scores)))
-        _, best_D, self._scores_N = max(trials, key=lambda trial: trial[0])
+            updates_ND = np.vstack([honest_HD, *[row_D] * self._rule.f])
+            trials.append((*self._rate(updates_ND, harm_D, sizes), row_D))
+        _, self._scores_N, best_D = max(trials, key=lambda trial: trial[0])
         return best_D
+
+    def _rate(self, updates_ND: Reals, harm_D: Reals, sizes: Sequence[int]) -> tuple[tuple[float, ...], Reals]:
+        """Return a sort key for the attackers' success in a round, and the scores after it."""
+        ends = np.cumsum(sizes)[:-1]
+        groups = np.split(updates_ND, ends, axis=1)
+        products_GNN = np.array([group @ group.T for group in groups])
+        norms_GN = np.sqrt(products_GNN.diagonal(axis1=1, axis2=2))
+        divisors_GN = np.where(norms_GN > 0, norms_GN, 1)
+        geometry = GroupGeometry(tuple(sizes), norms_GN, products_GNN / divisors_GN[:, None] / divisors_GN[..., None])
+        decision = self._rule.judge_groups(geometry, np.broadcast_to(self._scores_N, len(updates_ND)))
+        assert isinstance(decision.combination, GroupedSum)  # noqa: S101  (see ``GroupRule``)
+        weights_N = decision.combination.weights_N
+        pushes_GN = np.array([group @ harm for group, harm in zip(groups, np.split(harm_D, ends), strict=True)])
+        push = float((pushes_GN * decision.combination.factors_GN * weights_N).sum())
+        key = (weights_N[-1] / weights_N.max(), push) if self._keeps_weight else (push,)
+        return key, np.asarray(decision.scores_N)
 
 
 def frame_site(signals_HD: Reals, sizes: Sequence[int]) -> Reals:

@@ -6,15 +6,14 @@ Shape suffixes: D trainable values, H honest sites.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Literal, get_args
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 import numpy as np
 
-from ...algorithms.tuning.algorithm import SETTINGS, read_tuning
+from ...algorithms.tuning.algorithm import NOISE, SETTINGS, read_tuning
 from ...algorithms.tuning.direction import Tuning, precondition, undo_precondition, view_tensors
-from ...algorithms.tuning.length import compute_noise_gain
 from ...client_sdk.algorithm.runner import train_model
 from ...client_sdk.task import LocalResult, Task, TrainingJob, as_private
 from ...core.name_lookup import nearest
@@ -29,7 +28,7 @@ from .malicious import Malicious
 if TYPE_CHECKING:
     from ...client_sdk.tasks.torch_task import TorchTask
 
-Strategy = Literal["direct", "adaptive", "frame"]
+Strategy = Literal["direct", "adaptive", "stealthy", "frame"]
 
 _NOISELESS = {"target_epsilon": 100.0, "noise_multiplier": None}
 _BATCH_SIZE = 32
@@ -46,12 +45,17 @@ class Informed(Malicious):
         task: The task on the attacker's own records. By default the goal is to raise its loss.
         poisoned: A task whose loss to lower instead, such as one with wrong labels.
         strategy: "direct" needs nothing but the global model. "adaptive" searches for the disguise with which the rule
-            "agreement" lets the most through. "frame" opposes the first colluder and agrees with the others.
-        colluders: For "adaptive" and "frame", the honest sites' tasks. The attacker knows their data but not their
-            noise.
+            "agreement" lets the most through. "stealthy" does so while it keeps its score under the rule's margin.
+            "frame" opposes the first colluder and agrees with the others.
+        colluders: The honest sites' tasks, which all strategies but "direct" need. The attacker knows their data but
+            not their noise.
         first_round: The attacker trains honestly before this round.
+        last_fraction: The attacker strikes only in this last part of the planned rounds.
+        bursts: The numbers of honest and of malicious rounds, which alternate from ``first_round`` on.
         scale: The norm of each group of tensors, relative to that in its honest update.
-        num_attackers: The number of sites that attack in this way, and the f that "adaptive" assumes.
+        num_attackers: The number of sites that attack in this way, and the f that the search assumes.
+        rule_parameters: The ``aggregator.parameters`` that the search assumes. Defaults to version 2 with the run's
+            rounds. Pass ``{}`` for version 1.
 
     Raises:
         ConfigError: An argument is invalid, or a task is not a ``TorchTask``.
@@ -67,6 +71,9 @@ class Informed(Malicious):
         first_round: int = 1,
         scale: float = 10.0,
         num_attackers: int = 1,
+        last_fraction: float = 1.0,
+        bursts: tuple[int, int] = (0, 1),
+        rule_parameters: Mapping[str, Any] | None = None,
     ) -> None:
         if strategy not in get_args(Strategy):
             raise ConfigError(f"there is no strategy {strategy!r}", hint=nearest(strategy, get_args(Strategy)))
@@ -74,37 +81,58 @@ class Informed(Malicious):
             raise ConfigError(f"the strategy {strategy!r} needs the honest majority's tasks", hint="pass colluders")
         if not 0 < scale < math.inf:
             raise ConfigError(f"scale is {scale}, expected a finite number above 0")
+        if not 0 < last_fraction <= 1:
+            raise ConfigError(f"last_fraction is {last_fraction}, expected a number above 0 and at most 1")
+        if len(bursts) != 2 or bursts[0] < 0 or bursts[1] < 1:
+            raise ConfigError(f"bursts is {bursts}, expected at least 0 honest rounds and at least 1 malicious round")
         if not hasattr(poisoned or task, "load_module"):
             raise ConfigError("the informed attacker needs the gradient of a TorchTask", hint="or use Malicious")
         super().__init__(task, colluders=colluders, num_attackers=num_attackers)
         self._goal = poisoned or task
         self._sign = -1 if poisoned else 1
         self._strategy, self._first_round, self._scale = strategy, first_round, scale
-        self._evasion = Evasion(num_attackers)
+        self._last_fraction = last_fraction
+        self._bursts = bursts
+        self._rule_parameters = rule_parameters
+        self._evasion = Evasion(num_attackers, rule_parameters)
+        self._run: str | None = None
 
     def train(self, received: Model, job: TrainingJob) -> LocalResult:
         """Train honestly, then replace the update."""
         own, layout = super().train(received, job), received.layout
-        if job.round == 1:
-            self._evasion = Evasion(self._num_attackers)
-        if job.round < self._first_round or not own.num_steps:
+        if job.round == 1 or job.run != self._run:
+            self._start_run(job)
+        if not self._strikes(job) or not own.num_steps:
             return own
-        tuning = read_tuning(find_structure(layout), job.broadcast) if SETTINGS in job.broadcast else None
+        tuning = _find_tuning(layout, job)
         sizes, own_D = count_group_values(layout), _read_step(received, own, tuning)
         step_D = self._sign * _centre_gradient(layout, _compute_gradient(self._goal, received), tuning)
         if self._strategy != "direct":
-            signals_HD = np.array([self._predict_step(task, received, job, tuning) for task in self._colluders])
+            signals_HD = np.array([self._predict_step(task, received, job, own) for task in self._colluders])
             if self._strategy == "frame":
                 step_D = frame_site(signals_HD, sizes)
             else:
-                noise = float(np.std(own_D - self._predict_step(self._task, received, job, tuning)))
+                noise = float(np.std(own_D - self._predict_step(self._task, received, job, own)))
                 step_D = self._evasion.disguise(step_D, signals_HD, noise, sizes, job.round)
         step_D = self._scale * match_norms(step_D, own_D, sizes)
         if tuning is not None:
             step_D = precondition(layout, tuning, step_D)
         return replace(own, model=replace(own.model, trainable_D=(received.trainable_D + step_D).astype(np.float32)))
 
-    def _predict_step(self, task: Task, received: Model, job: TrainingJob, tuning: Tuning | None) -> Reals:
+    def _start_run(self, job: TrainingJob) -> None:
+        parameters = self._rule_parameters
+        if parameters is None:
+            parameters = {"version": 2, "rounds": job.rounds}
+        self._evasion = Evasion(self._num_attackers, parameters, keeps_weight=self._strategy == "stealthy")
+        self._run = job.run
+
+    def _strikes(self, job: TrainingJob) -> bool:
+        if job.round < self._first_round or job.rounds - job.round >= self._last_fraction * job.rounds:
+            return False
+        num_honest, num_malicious = self._bursts
+        return (job.round - self._first_round) % (num_honest + num_malicious) >= num_honest
+
+    def _predict_step(self, task: Task, received: Model, job: TrainingJob, own: LocalResult) -> Reals:
         """Return a site's upload without its noise, in the units of the attacker's own step."""
         job = replace(job, checkpoints=None, charged_rate=None, state=job.state.fork())
         privacy = job.privacy and job.privacy.model_copy(update=_NOISELESS)
@@ -115,16 +143,22 @@ class Informed(Malicious):
             training = training.model_copy(update={"steps": terms.steps, "momentum": momentum})
             privacy = privacy.with_fixed_steps()
         noiseless = replace(job, privacy=privacy, training=training)
-        step_D = _read_step(received, train_model(task, received, noiseless), tuning)
+        result = train_model(task, received, noiseless)
+        tuning = _find_tuning(received.layout, job)
+        step_D = _read_step(received, result, tuning)
         if tuning is None:
             return step_D
-        return step_D * _find_noise(self._task, job) / _find_noise(task, job)
+        real_noise = result.extras[NOISE][1] * _find_step_noise(task, job) / _find_step_noise(task, noiseless)
+        return step_D * float(own.extras[NOISE][1] / real_noise)
 
 
-def _find_noise(task: Task, job: TrainingJob) -> float:
+def _find_tuning(layout: Layout, job: TrainingJob) -> Tuning | None:
+    return read_tuning(find_structure(layout), job.broadcast) if SETTINGS in job.broadcast else None
+
+
+def _find_step_noise(task: Task, job: TrainingJob) -> float:
     terms = as_private(task).private_terms(job)
-    gain = compute_noise_gain(terms.momentum, terms.steps)
-    return gain * terms.noise_multiplier * math.sqrt(terms.steps) / terms.batch_size
+    return terms.noise_multiplier / terms.batch_size
 
 
 def _read_step(received: Model, result: LocalResult, tuning: Tuning | None) -> Reals:

@@ -10,7 +10,10 @@ import foedus
 import numpy as np
 import pytest
 import torch
+from agreement_reference import VERSION_2, agree
+from foedus.client_sdk.task import TrainingJob
 from foedus.errors import ConfigError
+from foedus.plan import LocalTraining
 from foedus.simulations.attacks import Informed
 from foedus.simulations.attacks.evasion import Evasion, frame_site
 from foedus.simulations.task_wrapper import TaskWrapper
@@ -36,7 +39,9 @@ def test_the_attacker_ruins_the_mean_but_not_the_robust_rule():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{"first_round": 5}, {"strategy": "adaptive"}, {"strategy": "frame"}])
+@pytest.mark.parametrize(
+    "options", [{"first_round": 5}, *({"strategy": one} for one in ("adaptive", "stealthy", "frame"))]
+)
 def test_attackers_that_know_the_rule(options):
     attacker = Informed(make_unequal(4), colluders=list(HONEST.values()), **options)
     assert score(simulate(attacker).model.arrays()) > 0.8
@@ -95,6 +100,34 @@ def test_a_disguise_gets_more_past_the_rule_than_the_direct_attack():
     assert evasive.update_D @ harm > direct.update_D @ harm
 
 
+@pytest.mark.parametrize("version", [{}, VERSION_2])
+def test_a_stealthy_attacker_keeps_its_full_weight(version):
+    rng = np.random.default_rng(0)
+    signal, sideways = rng.normal(size=(2, 500))
+    harm, honest = sideways - 2 * signal, 0.5 * signal + rng.normal(size=(4, 500))
+    evasion, scores = Evasion(1, version, keeps_weight=True), np.zeros(5)
+    for number in range(1, 11):
+        update = evasion.disguise(harm, honest, 0.0, [500], number)
+        _, weights, scores = agree([*honest, update], 1, [500], scores, **version)
+        assert weights[-1] == weights.max()
+        assert update @ harm > 0
+    _, undisguised, _ = agree([*honest, harm], 1, [500], scores, **version)
+    assert undisguised[-1] < 0.5 * undisguised.max()
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"), [({"last_fraction": 0.25}, [7, 8]), ({"bursts": (1, 2), "first_round": 2}, [3, 4, 6, 7])]
+)
+def test_the_attacker_strikes_in_the_chosen_rounds(options, expected):
+    task = make_unequal(4)
+    attacker, model, struck = Informed(task, **options), task.initial(0), []
+    for number in range(1, 9):
+        job = TrainingJob(run="run", round=number, site="attacker", training=LocalTraining(steps=1), seed=0, rounds=8)
+        if not np.array_equal(attacker.train(model, job).model.trainable_D, task.train(model, job).model.trainable_D):
+            struck.append(number)
+    assert struck == expected
+
+
 def test_framing_opposes_only_the_first_site():
     signals = np.eye(4)
     assert np.sign(signals @ frame_site(signals, [4])).tolist() == [-1, 1, 1, 1]
@@ -102,7 +135,14 @@ def test_framing_opposes_only_the_first_site():
 
 @pytest.mark.parametrize(
     ("options", "message"),
-    [({"strategy": "adaptve"}, "no strategy"), ({"strategy": "frame"}, "honest majority"), ({"scale": 0}, "scale")],
+    [
+        ({"strategy": "adaptve"}, "no strategy"),
+        ({"strategy": "frame"}, "honest majority"),
+        ({"scale": 0}, "scale"),
+        ({"last_fraction": 0}, "last_fraction"),
+        ({"bursts": (3, 0)}, "bursts"),
+        ({"rule_parameters": {"version": 3}}, "no version 3"),
+    ],
 )
 def test_bad_arguments_are_refused(options, message):
     with pytest.raises(ConfigError, match=message):
