@@ -1014,8 +1014,8 @@ class Plan(_AdaptiveSettings):
         task: Name of the task, as installed at the sites.
         model: Path of the initial model, relative to the plan file. It is read once, at submission.
         rounds: Number of rounds. In an asynchronous run, a round is one aggregation of the buffer. With 0, the sites
-            only evaluate the model, once. With automatic DP-SGD settings, leave it out or write "auto": foedus then
-            takes 31 short rounds, or fewer for a large model.
+            only evaluate the model, once. Required unless the plan has automatic DP-SGD settings, where the default,
+            "auto", is 31 short rounds, or fewer for a large model.
         seed: Seed for site sampling and local training. Privacy noise and keys never derive from it.
         coordinator: Round protocol. With "gossip", sites exchange models and the server does not aggregate.
         buffer: Settings of the "asynchronous" coordinator, which requires them.

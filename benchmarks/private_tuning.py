@@ -98,7 +98,9 @@ def main() -> None:
     for name, epsilon in product(arguments.tasks, arguments.epsilons):
         problem = load_problem(name, Sources(arguments.notes, arguments.cache, arguments.validate))
         privacy = {"tune": "auto", "target_epsilon": epsilon}
-        scores = [train(problem, seed, "auto", privacy=privacy, aggregator=aggregator) for seed in range(arguments.seeds)]
+        scores = [
+            train(problem, seed, "auto", privacy=privacy, aggregator=aggregator) for seed in range(arguments.seeds)
+        ]
         line, grid = [name, f"{epsilon:g}", describe(scores)], None
         bars = {"Automatic": summarise(scores)}
         if not arguments.no_grid:

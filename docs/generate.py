@@ -101,6 +101,7 @@ API = {
 DERIVED = {
     "Scenario": ("name", "command"),
     "ExamplePrivacy": ("tune",),
+    "Plan": ("rounds",),
     **dict.fromkeys(("Sum", "Mean", "Variance"), ("scale",)),
 }
 RULE_OPTIONS: dict[str, dict[str, Any]] = {"fltrust": {"reference": "site"}, "centered-clipping": {"clip": 1.0}}

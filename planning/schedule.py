@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
+from ..aggregators.rules.agreement import SHORTEST_RUN
 from ..algorithms.validation import fit_algorithm
 from ..core.notice import Notice
 from ..core.site_names import format_sites
@@ -89,8 +90,9 @@ def _set_rounds(plan: Plan, rounds: int) -> Plan:
 
 
 def _set_rule_memory(plan: Plan) -> Plan:
-    return plan  # TODO
-    parameters = {"version": RULE_VERSION, "rounds": plan.rounds}
+    parameters = {}
+    if plan.rounds >= SHORTEST_RUN:  # in a shorter run both versions are equal, and more sites have the first
+        parameters = {"version": RULE_VERSION, "rounds": plan.rounds}
     return plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update={"parameters": parameters})})
 
 

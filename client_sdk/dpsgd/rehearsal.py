@@ -15,6 +15,7 @@ from typing import Any
 
 from torch import Tensor
 
+from ...algorithms.private_training.selection import select_private_training
 from ...core.logs import log_event
 from ...core.memory import trim_heap
 from ...errors import CannotLearn, ConfigError, TaskFailed
@@ -184,7 +185,7 @@ def _plan_step(job: TrainingJob, num_units: int) -> DpSgdParameters:
     if job.privacy is None:
         raise AssertionError("only a job with DP-SGD is rehearsed")
     terms = DpSgdParameters(job.privacy, num_units, num_units, steps=1, noise_multiplier=_NOISE_MULTIPLIER)
-    if job.privacy.tune != "auto":
+    if not select_private_training(job).measures(1):
         return terms
     measurement = PoissonSampledGaussian(noise_multiplier=1.0, sampling_probability=1.0, steps=1)
     return replace(terms, measurement=measurement, trains=False)

@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from ...algorithms.personalised import find_personal
+from ...algorithms.private_training.selection import select_private_training
 from ...core.parameters import TOTAL_EPSILON
 from ...errors import BudgetExhausted, Objection
 from ...plan import Evaluation, EvaluationPrivacy, Plan
@@ -91,7 +92,7 @@ def list_targets(
     targets = {}
     privacy = plan.example_privacy
     if plan.trains and privacy is not None:
-        num_trained = max(1, first_rounds - 1) if plan.is_tuned else first_rounds
+        num_trained = select_private_training(plan, first_rounds).num_training_rounds
         num_extra = max(0, plan.rounds + extra_updates - first_rounds)
         targets["training"] = Target(privacy.target_epsilon, privacy.delta, num_trained, num_extra)
     elif plan.trains:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
+from ...algorithms.private_training.selection import select_private_training
 from ...core.parameters import DICTIONARY
 from ...core.protections import Access
 from ...errors import ConfigError
@@ -68,7 +69,7 @@ def list_properties(terms: Terms, metrics: str = "") -> set[When]:
         found.add(When.ACCOUNTED)
     if not plan.trains:
         return found
-    if plan.is_tuned:
+    if select_private_training(plan).measuring_rounds:
         found.add(When.TUNED)
     route = _find_route(plan)
     found |= {route, When.SIZE_SENT if route in (When.PLAIN, When.GOSSIP, When.SPLIT) else When.SIZE_KEPT}

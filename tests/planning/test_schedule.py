@@ -51,7 +51,8 @@ def test_the_model_decides_the_schedule(model, steps, evaluated):
     plan = resolve(make_plan(), 4, layout).plan
     assert [number for number in range(1, plan.rounds + 1) if plan.evaluation.due(number, plan.rounds)] == evaluated
     assert plan.training.steps == steps
-    assert plan.algorithm.options["rounds"] == plan.aggregator.parameters["rounds"] == evaluated[-1]
+    assert plan.algorithm.options["rounds"] == evaluated[-1]
+    assert plan.aggregator.parameters == ({} if model == "lora" else {"version": 2, "rounds": evaluated[-1]})
     assert ("common_distance" in plan.algorithm.options) == (model != "lora")
     assert plan.sites_choose_steps
 
