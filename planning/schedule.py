@@ -60,6 +60,8 @@ def fit_schedule_to_model(plan: Plan, layout: Layout) -> Plan:
         return plan
     affordable = 1 + MAX_UPLOADED_VALUES // max(1, layout.num_trainable)
     rounds = min(max(affordable, FEWEST_ROUNDS), AUTO_ROUNDS)
+    if allows_unequal_steps(plan) and not privacy.tunes("distance"):  # local momentum needs long rounds
+        rounds = FEWEST_ROUNDS
     # LoRA without a head needs fewer steps than there would be rounds, and momentum can ruin a pretrained model.
     if find_structure(layout).is_lora_only:
         rounds = FEWEST_ROUNDS

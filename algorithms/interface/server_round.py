@@ -30,7 +30,8 @@ class Extra:
         sensitive: It reveals more about a site's data than the site's updates do, so the site must opt in.
         maskable: False if its sum and the sum of the updates together can reveal one site's update, as when it is a
             site-dependent multiple of the update. Server and sites then refuse secure aggregation.
-        noised: It is already differentially private when it leaves the site. A committee aggregates no others.
+        noised: It is already differentially private when it leaves the site, or depends only on the number of records,
+            which ε takes as public. A committee aggregates no others.
     """
 
     name: str

@@ -115,7 +115,10 @@ SIZE = _exact("the number of examples that the site trains on, and its steps", W
 SUMMED_SIZE = _exact(
     "the number of examples, in a sum over all sites; two sums that differ by one site reveal it", When.WEIGHTED
 )
-NOISE_LEVEL = _exact("the amount of noise in the update, which depends on the site's size", When.DP_SGD, When.SIZE_KEPT)
+NOISE_LEVEL = (
+    *_exact("the amount of noise in the update, which depends on the site's size", When.DP_SGD, When.SIZE_KEPT),
+    *_exact("the site's size to within 19%, in a mean or median over all sites", When.TUNED, When.SIZE_KEPT),
+)
 TRAINING_METRICS = _exact("training metrics", When.SIZE_SENT, When.NO_DP_SGD)
 OVERLAP = _exact("whether held-out records were also trained on", When.EXACT_METRICS, When.NO_DP_SGD)
 FIT = (

@@ -200,6 +200,8 @@ def _extend_site_targets(plan: Plan, run: Run, history: RunHistory, extension: E
     exceeded = [f"the ε of its statistics and training covers {rounds} of the {plan.rounds} rounds"] if shared else []
     if training_target is not None and plan.rounds > rounds:
         exceeded.append(f"privacy.target_epsilon {training_target:g} covers {rounds} of the {plan.rounds} rounds")
+        if plan.training.schedule != "constant" and plan.training.schedule_span == "run":
+            exceeded.append("the added rounds learn little, because the learning rate has already decayed")
     if evaluation_target is not None:
         added = range(history.last.number + 1, plan.rounds + 1)
         total = history.num_evaluations + sum(evaluation.due(number, plan.rounds) for number in added)

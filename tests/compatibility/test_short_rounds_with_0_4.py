@@ -38,7 +38,9 @@ def test_the_run_takes_six_long_rounds(tmp_path, outdated, rounds):
     task.write_text(TASK)
     plan.write_text(PLAN)
     with Federation(tmp_path) as federation:
-        federation.start_server(versions.get("server", CURRENT))
+        if outdated == "server":
+            federation.environment = versions["server"].environment
+        federation.start_server()
         for index in range(3):
             federation.enrol(index, versions.get(f"site-{index}", CURRENT), task)
             federation.start(index, versions.get(f"site-{index}", CURRENT))

@@ -82,6 +82,19 @@ def test_stated_steps_and_evaluations_are_kept():
     assert (plan.rounds, plan.training.steps, plan.evaluation.every) == (11, 1, 11)
 
 
+@pytest.mark.parametrize(
+    ("keys", "rounds"),
+    [
+        ({"coordinator": "asynchronous", "buffer": {"size": 3}}, 6),
+        ({"server_optimizer": {"name": "fedavg", "learning_rate": 0.5}}, 6),
+        ({"coordinator": "gossip", "gossip": {"topology": "ring"}}, 31),
+    ],
+)
+def test_runs_that_rely_on_local_momentum_keep_long_rounds(keys, rounds):
+    plan = resolve(make_plan(aggregator={}, protection="none", **keys), 4, LAYOUTS["head"]()).plan
+    assert (plan.rounds, plan.training.steps) == (rounds, 30 // (rounds - 1))
+
+
 def test_shared_noise_keeps_its_rounds_because_each_is_one_step():
     shared = make_plan(aggregator={}, privacy={"target_epsilon": 8, "noise": "shared"})
     plan = resolve(shared, 5, LAYOUTS["large"]()).plan

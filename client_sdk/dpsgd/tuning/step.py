@@ -96,7 +96,9 @@ class RoundTuning:
 
 def choose_stride(terms: DpSgdParameters, job: TrainingJob) -> Stride:
     """Return the stride for the distance that the server has sent, or else the site's own momentum."""
-    if DISTANCE not in job.broadcast or not job.training.steps:
+    # Without this key the reported noise would follow the distance, and a server could search for the exact size.
+    follows_server = terms.privacy.tunes("distance") and DISTANCE in job.broadcast
+    if not follows_server or not job.training.steps:
         return Stride(momentum=terms.momentum)
     distance = max(1.0, float(job.broadcast[DISTANCE][0]))
     return fit_stride(distance, terms.steps, adds_momentum=allows_momentum(job.training))

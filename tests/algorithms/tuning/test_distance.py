@@ -13,7 +13,7 @@ from foedus.planning.resolver import resolve
 SETTINGS = np.r_[1.0, 0.1, 1.0, 0.1, np.zeros(4)].astype(np.float32)  # two clip norms and steps, and a centre
 
 
-def train_round(num_records, distance):
+def train_round(num_records, distance, untuned=()):
     """The gradient of the bias is 0.5 for every record."""
     values = {"name": "t", "task": "t", "rounds": 6, "aggregator": {"name": "robust"}}
     values |= {"privacy": {"target_epsilon": 8}, "training": {"schedule": "constant", "batch_size": 10_000}}
@@ -25,7 +25,7 @@ def train_round(num_records, distance):
         example_losses=lambda model, batch: 0.5 * model(batch[0])[:, 0],
         train_data=lambda: torch.utils.data.TensorDataset(torch.randn(num_records, 4)),
     )
-    settings = {"training": plan.training, "privacy": plan.privacy, "algorithm": plan.algorithm}
+    settings = {"training": plan.training, "privacy": plan.privacy.without_tuned(*untuned), "algorithm": plan.algorithm}
     broadcast = {"settings": SETTINGS, "distance": np.array([distance], np.float32)}
     job = TrainingJob(run="r", round=4, rounds=6, site="s", seed=0, broadcast=broadcast, **settings)
     received = task.initial(0)
@@ -47,6 +47,12 @@ def test_no_distance_changes_the_charged_steps(distance):
     result, move = train_round(600, distance)
     assert result.num_steps == 6
     assert 0.04 < move < 1
+
+
+@pytest.mark.parametrize("untuned", [(), ("steps",), ("steps", "distance")])
+def test_no_distance_changes_the_reported_noise(untuned):
+    short, long = (train_round(600, distance, untuned)[0].extras["noise"] for distance in (4, 7))
+    assert short.tolist() == long.tolist()
 
 
 @pytest.mark.parametrize(("distance", "steps"), [(2, 8), (8, 8), (20, 8), (100, 24)])
