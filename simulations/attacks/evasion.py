@@ -21,6 +21,8 @@ from .knowledge import Reals
 _COVERS = (0, 0.15, 0.3, 0.45, 0.6, 0.8, 1.0, 1.5)
 _NOISES = (0, 1, 3)
 _FRAMING_COVER = 0.7
+# The search plans with a score this much higher. It fits its own draw of the noise, and so underestimates its score.
+_CAUTION = 0.5
 
 
 class Evasion:
@@ -50,23 +52,29 @@ class Evasion:
         longest_D = np.abs(honest_HD).max(axis=0)
         parts = (harm_D, signals_HD.sum(axis=0), generator.normal(size=len(harm_D)))
         harm_D, cover_D, noise_D = (match_norms(part_D, longest_D, sizes) for part_D in parts)
+        scores_N = np.broadcast_to(self._scores_N, len(honest_HD) + self._rule.f)
+        cautious_N = scores_N.copy()
+        cautious_N[len(honest_HD) :] += _CAUTION
         trials = []
         for cover, hiding in product(_COVERS, _NOISES):
             row_D = match_norms(harm_D + cover * cover_D + hiding * noise_D, longest_D, sizes)
-            updates_ND = np.vstack([honest_HD, *[row_D] * self._rule.f])
-            trials.append((*self._rate(updates_ND, harm_D, sizes), row_D))
-        _, self._scores_N, best_D = max(trials, key=lambda trial: trial[0])
+            key, _ = self._rate(honest_HD, row_D, harm_D, sizes, cautious_N)
+            trials.append((key, row_D))
+        _, best_D = max(trials, key=lambda trial: trial[0])
+        _, self._scores_N = self._rate(honest_HD, best_D, harm_D, sizes, scores_N)
         return best_D
 
-    def _rate(self, updates_ND: Reals, harm_D: Reals, sizes: Sequence[int]) -> tuple[tuple[float, ...], Reals]:
+    def _rate(
+        self, honest_HD: Reals, row_D: Reals, harm_D: Reals, sizes: Sequence[int], scores_N: Reals
+    ) -> tuple[tuple[float, ...], Reals]:
         """Return a sort key for the attackers' success in a round, and the scores after it."""
         ends = np.cumsum(sizes)[:-1]
-        groups = np.split(updates_ND, ends, axis=1)
+        groups = np.split(np.vstack([honest_HD, *[row_D] * self._rule.f]), ends, axis=1)
         products_GNN = np.array([group @ group.T for group in groups])
         norms_GN = np.sqrt(products_GNN.diagonal(axis1=1, axis2=2))
         divisors_GN = np.where(norms_GN > 0, norms_GN, 1)
         geometry = GroupGeometry(tuple(sizes), norms_GN, products_GNN / divisors_GN[:, None] / divisors_GN[..., None])
-        decision = self._rule.judge_groups(geometry, np.broadcast_to(self._scores_N, len(updates_ND)))
+        decision = self._rule.judge_groups(geometry, scores_N)
         assert isinstance(decision.combination, GroupedSum)  # noqa: S101  (see ``GroupRule``)
         weights_N = decision.combination.weights_N
         pushes_GN = np.array([group @ harm for group, harm in zip(groups, np.split(harm_D, ends), strict=True)])
