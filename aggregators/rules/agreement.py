@@ -36,7 +36,9 @@ MEMORIES_PER_RUN = 3  # a score remembers about a third of the run
 SHORTEST_RUN = 10  # a shorter run has too few rounds to add up evidence, and is scored as in version 1
 LONGEST_RUN = 60  # the memory grows no further
 STRENGTH_SLOPE, MAX_PENALTY = 1.5, 3.0
-ALLOWANCE = 0.5  # the excess opposition per round that adds nothing to a score
+ALLOWANCE = 0.8  # the excess opposition per round that adds nothing to a score
+MAX_ALLOWED_COSINE = 0.05  # bounds that allowance, which would otherwise excuse a reversed update with little noise
+MAX_RELIEF = 0.1  # per round, or one round of agreement would clear an attacker's score
 MIN_TRUST = 0.5  # the factor for a cosine with a site that has lost its weight
 MARGIN_V2, RAMP_V2 = 0.25, 1.0
 
@@ -129,7 +131,7 @@ def _sort_others(cosines_NN: Floats) -> Floats:
 
 
 def _measure_evidence(cosines_NN: Floats, trust_N: Floats, f: int, num_values: int) -> Floats:
-    """Return the change of each score in version 2. It is signed, so that noise cancels over the rounds."""
+    """Return the change of each score in version 2. It is negative unless a site clearly opposes the others."""
     n = len(cosines_NN)
     # A site's f - 1 largest cosines may be those with its colluders, so they count as strength but not as agreement.
     # Of the rest, the f strongest may be the work of attackers that frame it.
@@ -140,8 +142,8 @@ def _measure_evidence(cosines_NN: Floats, trust_N: Floats, f: int, num_values: i
     typical = max(np.sort(strength_N)[-1 - f], noise)
     penalty_N = np.clip(STRENGTH_SLOPE * (strength_N / typical - USUAL_STRENGTH), 0, MAX_PENALTY)
     opposition_N = penalty_N - _sort_others(cosines_NN * trust_N)[:, : n - f].mean(axis=1) / typical
-    tolerated = max(0.0, np.sort(opposition_N)[-1 - f]) + ALLOWANCE
-    return np.asarray(opposition_N - tolerated)
+    tolerated = max(0.0, np.sort(opposition_N)[-1 - f]) + min(ALLOWANCE, MAX_ALLOWED_COSINE / typical)
+    return np.asarray(np.maximum(opposition_N - tolerated, -MAX_RELIEF))
 
 
 def _measure_opposition(cosines_NN: Floats, f: int) -> Floats:

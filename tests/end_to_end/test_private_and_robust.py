@@ -143,7 +143,9 @@ async def test_scores_survive_a_restart_and_a_change_of_members(tmp_path, protec
         shown = await world.local.show(run)
         text, page = format_run(shown), render(describe_run(shown))
         assert re.search(r"s0 +█████ +100%", text)
-        assert re.search(r"s4 +..[▁-▄]{3} ", text)
-        assert "s4 kept opposing" in text
-        assert "s4 kept opposing" in page
+        assert world.parts(run, 5)["s4"].weight < 0.5 * world.parts(run, 5)["s0"].weight
+        if not version:  # version 2 reacts more slowly, and five rounds are too few for its warning
+            assert re.search(r"s4 +..[▁-▄]{3} ", text)
+            assert "s4 kept opposing" in text
+            assert "s4 kept opposing" in page
         assert "s0 had a low weight in 0 of 5 rounds" in page

@@ -38,7 +38,8 @@ def score_v2(units, f, scores, rounds):
     typical = max(sorted(strengths)[-f - 1], len(units[0]) ** -0.5)
     opposition = [np.interp(strengths[i] / typical, [1.5, 3.5], [0, 3]) - agreements[i] / typical for i in range(n)]
     decay = min(1 - 3 / rounds, 0.95)
-    return [max(0, decay * scores[i] + opposition[i] - max(0, sorted(opposition)[-f - 1]) - 0.5) for i in range(n)]
+    tolerance = min(0.8, 0.05 / typical) + max(0, sorted(opposition)[-f - 1])
+    return [max(0, decay * scores[i] + max(-0.1, opposition[i] - tolerance)) for i in range(n)]
 
 
 def score_v1(units, f, scores):
@@ -51,10 +52,10 @@ def score_v1(units, f, scores):
     return [0.7 * scores[i] + max(0, opposition[i] - max(0, sorted(opposition)[-f - 1])) for i in range(n)]
 
 
-def draw_noisy(n, size, seed=0, attackers=0):
+def draw_noisy(n, size, seed=0, attackers=0, opposition=0.4):
     """Updates of unequal sites with unit noise. The last ``attackers`` oppose the signal a little, without noise."""
     rng = np.random.default_rng(seed)
     signal, harm = rng.normal(size=(2, size))
     updates = np.linspace(0.3, 0.8, n)[:, None] * signal + rng.normal(size=(n, size))
-    updates[n - attackers :] = 3 * (harm - 0.4 * signal)
+    updates[n - attackers :] = 3 * (harm - opposition * signal)
     return updates.astype(np.float32)

@@ -17,7 +17,7 @@ AGREEMENT = rule("agreement", f=1)
 def test_rounds_match_the_reference(n, f, version):
     scores = expected_scores = np.zeros(n)
     for seed in range(9):
-        updates = draw_noisy(n, 1000, seed, attackers=f * (seed < 7))
+        updates = draw_noisy(n, 1000, seed, attackers=f * (seed < 7), opposition=0.8 if version else 0.4)
         result = rule("agreement", f=f, **version)(updates, groups=SIZES, scores_N=scores)
         expected, weights, expected_scores = agree(updates, f, SIZES, expected_scores, **version)
         scores = result.scores
@@ -97,6 +97,13 @@ def test_an_invalid_update_keeps_its_score_and_uses_up_f():
     assert list(result.refused) == [1]
     assert result.scores.tolist() == [0, 7, 3, 0]
     np.testing.assert_allclose(result.weights_N, [1 / 3, 0, 1 / 3, 1 / 3])
+
+
+def test_one_round_of_agreement_does_not_clear_a_score():
+    updates = draw_noisy(5, 1000)
+    updates[-1] = updates[:-1].sum(axis=0)
+    result = rule("agreement", f=1, version=2, rounds=30)(updates, scores_N=[0, 0, 0, 0, 2])
+    assert result.scores[-1] == pytest.approx(0.9 * 2 - 0.1)
 
 
 def test_noise_alone_costs_little_weight_in_a_long_run():
