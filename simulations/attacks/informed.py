@@ -149,6 +149,8 @@ class Informed(Malicious):
         if tuning is None:
             return step_D
         real_noise = result.extras[NOISE][1] * _find_step_noise(task, job) / _find_step_noise(task, noiseless)
+        if privacy is not None and privacy.tunes("distance"):  # the reported noise is that of the job's steps
+            real_noise *= (job.training.steps or 1) / (training.steps or 1)
         return step_D * float(own.extras[NOISE][1] / real_noise)
 
 
