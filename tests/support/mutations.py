@@ -1146,10 +1146,10 @@ MUTATIONS = {
         "False",
     ),
     "exact-noise-levels": Mutation(
-        "AutoTune.finish",
+        "AutoTune._report",
         "test_the_noise_levels_do_not_show_the_exact_size",
-        "_round_noise(extras[NOISE])",
-        "extras[NOISE]",
+        "_round_noise(extras[NOISE] / [1, gain])",
+        "extras[NOISE] / [1, gain]",
     ),
     "finetuning-not-frozen": Mutation(
         "lightning_callbacks.select_finetuning", "test_finetuning_equals_fit", "'BaseFinetuning'", "'Other'"
