@@ -2,7 +2,7 @@
 
     python benchmarks/class_weights.py [--seeds 3] [--tasks NAME ...] [--json]
 
-Five unequal sites train a linear model for six rounds with the robust rule, at ε = 8 with ``privacy.tune = "auto"``.
+Five unequal sites train a linear model with the robust rule, at ε = 8 with ``privacy.tune = "auto"``.
 The weights are the inverse of the classes' frequencies.
 """
 
@@ -77,11 +77,11 @@ def measure(name: str, method: str, seed: int) -> tuple[float, float]:
         )
 
     parts = np.split(np.arange(size), (np.cumsum(SITE_FRACTIONS[:-1]) * size).astype(int))
-    settings: dict[str, Any] = {"privacy": {"tune": "auto", "target_epsilon": 8}}
+    settings: dict[str, Any] = {"rounds": "auto", "privacy": {"tune": "auto", "target_epsilon": 8}}
     if method.endswith("no DP"):
-        settings = {"training": {"epochs": 3, "learning_rate": 0.2, "batch_size": 128}}
+        settings = {"rounds": 6, "training": {"epochs": 3, "learning_rate": 0.2, "batch_size": 128}}
     tasks = {f"site-{number}": build_task(part) for number, part in enumerate(parts)}
-    history = simulate(tasks, rounds=6, protection="auto", aggregator="robust", seed=seed, **settings)
+    history = simulate(tasks, protection="auto", aggregator="robust", seed=seed, **settings)
     metrics = history.rounds[-1].metrics
     return metrics["recall"], metrics["specificity"]
 

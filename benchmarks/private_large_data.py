@@ -111,7 +111,7 @@ def main() -> None:
         reference, cells = results["Opacus"][0], []
         for method, (seconds, accuracy) in results.items():
             rows.append(make_row(f"{name}, {method}", seconds, reference, accuracy=accuracy))
-            cells.append(f"{accuracy:.3f} ({seconds / reference:.2f})")
+            cells.append(f"{accuracy:.3f}")
         lines.append([TASKS[name][0], *cells])
     publish(options, "large-data", table(["Task", *METHODS], lines))
     if options.json:

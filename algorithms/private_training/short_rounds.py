@@ -16,7 +16,8 @@ class ShortRounds(AutomaticDpSgd):
     def choose_lengthening(self, num_units: int) -> Lengthening:
         if not self.privacy.lengthens:
             return Lengthening()
-        return choose_site_steps(measure_octaves(num_units, self.whole_noise), self.num_training_rounds)
+        octaves = measure_octaves(num_units, self.whole_noise)
+        return choose_site_steps(octaves, self.training.steps or 1, self.num_training_rounds)
 
     def describe(self) -> str:
         return "Round 1 only estimates statistics, from which the server chooses the settings of all sites."

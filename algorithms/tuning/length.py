@@ -13,7 +13,7 @@ Shape suffixes: S statistics.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -42,20 +42,15 @@ class Lengthening:
 def choose_lengthening(num_units: int, noise_multiplier: float) -> Lengthening:
     """Return a site's setting, given the noise multiplier of one release that would cost the run's whole ε."""
     octaves = measure_octaves(num_units, noise_multiplier)
-    longer = divide_doublings(min(math.floor(octaves), MAX_DOUBLINGS))
-    return replace(longer, relative_size=max(1.0, 2 ** (octaves - 1)))
+    doublings = min(math.floor(octaves), MAX_DOUBLINGS)
+    by_momentum = doublings // 2
+    return Lengthening(2 ** (doublings - by_momentum), 1 - 0.5**by_momentum, max(1.0, 2 ** (octaves - 1)))
 
 
 def measure_octaves(num_units: int, noise_multiplier: float) -> float:
     """Return the rounded base-2 logarithm of a site's size, relative to the size that the plan's steps suit."""
     ratio = num_units / (RECORDS_PER_NOISE * max(noise_multiplier, LEAST_NOISE))
     return math.floor(SIZES_PER_OCTAVE * math.log2(max(ratio, 1.0))) / SIZES_PER_OCTAVE
-
-
-def divide_doublings(doublings: int) -> Lengthening:
-    """Return the steps and the momentum that double the distance so many times."""
-    by_momentum = doublings // 2
-    return Lengthening(2 ** (doublings - by_momentum), 1 - 0.5**by_momentum)
 
 
 def allows_momentum(training: LocalTraining) -> bool:

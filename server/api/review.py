@@ -9,7 +9,7 @@ from pathlib import Path
 
 import grpc
 
-from ...core.configuration import validate
+from ...core.configuration import validate, validate_json
 from ...errors import AccessDenied, VersionMismatch
 from ...models.layout import Layout
 from ...models.modelfile import ModelFile
@@ -79,7 +79,7 @@ async def _ask(stub: OperationsStub, request: operations_pb2.ReviewRunRequest) -
         async for message in stub.ReviewRun(request):
             merged.MergeFrom(message)
     except grpc.aio.AioRpcError as error:
-        require_open_rounds(error)
+        require_open_rounds(validate_json(Plan, request.plan_json, "the plan"), error)
         if not isinstance(from_rpc_error(error), AccessDenied | VersionMismatch):
             raise
         # A server denies the methods that it does not know. A caller without any access fails here too.

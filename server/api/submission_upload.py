@@ -30,7 +30,8 @@ SUBMIT_RUN = "/foedus.v1.Operations/SubmitRun"
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 WRITE_FAILED = "Internal error from Core"  # grpc.aio reports this in place of the server's status
 OLD_ROUNDS_ERROR = "rounds: Input should be greater than 0"  # the answer of releases up to 0.3.0 to rounds = 0
-OLD_TUNED_ERROR = "'learning_rate' or 'clip_norm'"  # in the answer of 0.3.0 and 0.4.0 to a plan without rounds
+# In the answers of releases 0.3.0 and 0.4.0 to a plan without rounds.
+OLD_SCHEDULE_ERRORS = ("evaluation.first is not a known key", "privacy.example.tuned")
 MIN_STRIPED_BYTES = 16 << 20  # a smaller model is sent before further connections would be ready
 
 
@@ -55,9 +56,10 @@ def serialise_plan(plan: Plan) -> tuple[str, list[str]]:
     return plan.model_dump_json(exclude={"model"}), stated
 
 
-def require_open_rounds(error: grpc.aio.AioRpcError) -> None:
+def require_open_rounds(plan: Plan, error: grpc.aio.AioRpcError) -> None:
     """Raise VersionMismatch if a server has refused a plan because it cannot choose the rounds."""
-    if OLD_TUNED_ERROR in str(from_rpc_error(error)):
+    answer = str(from_rpc_error(error))
+    if plan.leaves_rounds_open and any(text in answer for text in OLD_SCHEDULE_ERRORS):
         raise VersionMismatch(
             "this server is too old to choose the rounds",
             hint="upgrade it to foedus 0.5.0 or newer, or set rounds = 6 in the plan",
@@ -103,7 +105,7 @@ async def _upload(
             raise VersionMismatch(
                 "this server is too old for a run that only evaluates", hint="upgrade it to foedus 0.4.0 or newer"
             ) from None
-        require_open_rounds(error)
+        require_open_rounds(plan, error)
         if error.details() == WRITE_FAILED:
             # gRPC loses a refusal that arrives during a write, such as that of an oversized model. Ask for it again.
             try:

@@ -49,8 +49,10 @@ def test_the_run_takes_six_long_rounds(tmp_path, outdated, rounds):
         while sum(site.connected for site in federation.client.sites()) < 3:
             time.sleep(0.1)
         if outdated == "server":
-            with pytest.raises(VersionMismatch, match="too old to choose the rounds"):
-                federation.client.submit(plan)
+            for evaluation in ("", "evaluation.every = 5"):
+                plan.write_text(PLAN + evaluation)
+                with pytest.raises(VersionMismatch, match="too old to choose the rounds"):
+                    federation.client.submit(plan)
         plan.write_text(PLAN + rounds)
         federation.operator_version = versions.get("operator", CURRENT)
         shown = federation.finish(federation.json("run", "submit", plan)["id"])

@@ -49,10 +49,10 @@ class Reader:
         self.remaining.remove(line)
         self._spawn(words, [self.program, *shlex.split(line)[1:]])
 
-    def crash_and_restart(self, words):
+    def crash_and_restart(self, words, command=None):
         self.processes[words].kill()
         self.processes[words].communicate()
-        self._spawn(words, self.processes[words].args)
+        self._spawn(words, command or self.processes[words].args)
 
     def _spawn(self, words, command):
         with (self.logs / f"{words}.log").open("wb") as log:
@@ -158,6 +158,7 @@ def test_the_page_works(reader, restarts):
         for words, number in (("server up", 8), ("site up --home south", 15)):
             reader.expect("server up", rf"round_committed.*\bround\W+{number}\b")
             reader.crash_and_restart(words)
+        reader.crash_and_restart("run submit", [reader.program, "run", "watch", "study", "--operator", "ada"])
     output = reader.finish("run submit") + reader.run("run fetch")
     assert not reader.remaining
     assert restarts or "warning" not in output

@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 import torch
 from foedus import TorchTask
-from foedus.algorithms.tuning.distance import accelerate, choose_distance, fit_stride
+from foedus.algorithms.tuning.distance import accelerate, choose_distance, choose_site_steps, fit_stride
+from foedus.algorithms.tuning.length import compute_noise_gain
 from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.task import TrainingJob
 from foedus.plan import Plan
@@ -80,9 +81,13 @@ def test_the_momentum_equals_that_of_pytorch():
 
 
 @pytest.mark.parametrize("octaves", range(8))
-def test_the_distance_grows_with_the_data(octaves):
-    distance = choose_distance(octaves, 4, 30, adds_momentum=True)
-    assert 120 * distance.local * distance.server >= 100 * 2**octaves
+@pytest.mark.parametrize(("steps", "total"), [(1, 30), (2, 30), (4, 100)])
+def test_the_distance_grows_with_the_data(octaves, steps, total):
+    distance = choose_distance(octaves, steps, 30, adds_momentum=True)
+    taken = steps * choose_site_steps(octaves, steps, 30).factor
+    stride = fit_stride(steps * distance.local, taken, adds_momentum=True)
+    covered = 30 * taken * stride.scale * compute_noise_gain(stride.momentum, taken) * distance.server
+    assert round(covered) >= total * 2**octaves
 
 
 @pytest.mark.parametrize(("forged", "honest"), [(-1e30, 0), (1e30, 7)])
