@@ -23,8 +23,7 @@ from typing import Any
 import foedus
 import torch
 from foedus.client_sdk.training.conversion import load_model
-from support.charts import Series, draw_bars
-from support.report import make_parser, make_row, print_json
+from support.report import make_parser, make_row, print_json, publish, table
 from support.tuning_tasks import PROBLEMS, Problem, Sources, load_problem
 
 EPSILONS, ROUNDS = (2.0, 8.0), 6
@@ -71,12 +70,6 @@ def describe(scores: list[float]) -> str:
     return "{:.3f} ± {:.3f}".format(*summarise(scores))
 
 
-def draw_chart(page: Path, by_epsilon: dict[float, Series]) -> None:
-    """Draw the accuracies by ε, method and task."""
-    panels = {f"Test accuracy at ε = {epsilon:g}": series for epsilon, series in by_epsilon.items()}
-    draw_bars(page.with_name("private-tuning.svg"), panels, ".3f")
-
-
 def main() -> None:
     parser = make_parser(__doc__, page=True)
     parser.add_argument("--notes", type=Path, default=Path("mts-dialog"), help="the folder of MTS-Dialog")
@@ -92,7 +85,7 @@ def main() -> None:
     torch.set_num_threads(1)
     arguments.cache.mkdir(parents=True, exist_ok=True)
     aggregator = {"name": arguments.rule} | ({"f": 1} if arguments.rule == "trimmed-mean" else {})
-    rows, panels = [], {}
+    rows, cells = [], {}
     if not arguments.json:
         print("Task | ε | Automatic | Best of the grid, repeated | Its score in the search | Grid median")
     for name, epsilon in product(arguments.tasks, arguments.epsilons):
@@ -102,20 +95,20 @@ def main() -> None:
             train(problem, seed, "auto", privacy=privacy, aggregator=aggregator) for seed in range(arguments.seeds)
         ]
         line, grid = [name, f"{epsilon:g}", describe(scores)], None
-        bars = {"Automatic": summarise(scores)}
+        cell = f"{statistics.mean(scores):.3f}"
         if not arguments.no_grid:
             path = arguments.cache / f"{name}-{epsilon:g}-{'validation' if arguments.validate else 'test'}.json"
             grid = search_grid(problem, epsilon, arguments.seeds, path)
             median = statistics.median(grid["scores"])
             line += [describe(grid["repeats"]), f"{max(grid['scores']):.3f}", f"{median:.3f}"]
-            bars |= {"Best of the grid, repeated": summarise(grid["repeats"]), "Median of the grid": median}
+            cell += f" ({statistics.mean(grid['repeats']):.3f})"
         rows.append(make_row(name, epsilon=epsilon, automatic=scores, grid=grid))
-        for series, value in bars.items():
-            panels.setdefault(epsilon, {}).setdefault(series, {})[name] = value
+        cells.setdefault(name, [name]).append(cell)
         if not arguments.json:
             print(" | ".join(line), flush=True)
     if arguments.page:
-        draw_chart(arguments.page, panels)
+        header = ["Task", *(f"ε = {epsilon:g}" for epsilon in arguments.epsilons)]
+        publish(arguments, "tuning", table(header, list(cells.values())))
     if arguments.json:
         print_json("private_tuning", {"seeds": arguments.seeds}, {"platform": platform.platform()}, rows)
 

@@ -24,7 +24,7 @@ from .direction import Tuning as Tuning
 from .direction import precondition, undo_precondition
 from .distance import Distance, accelerate, choose_distance
 from .initial_head import choose_start
-from .length import GAIN_EXPONENT, allows_momentum, decode_gain, encode_gain
+from .length import GAIN_EXPONENT, MAX_DOUBLINGS, allows_momentum, decode_gain, encode_gain
 from .recipe import FROZEN_A_GROWTH, Body, GroupSettings, choose_settings, divide_sensitivity
 from .statistics import Floats, Scales, count_statistics, estimate_scales, lacks_signal, list_norms
 
@@ -155,7 +155,9 @@ class AutoTune(Algorithm):
     def _report(self, site: SiteRound, extras: Tensors) -> tuple[Tensors, float]:
         """Return the extras to send, and the divisor of the site's update."""
         statistics_S = extras[STATISTICS]
-        gain = float(extras[GAIN][0]) if GAIN in extras else 1.0
+        gain = 1.0
+        if GAIN in extras and extras[GAIN][0] > 0:  # a simulated attacker may state anything
+            gain = float(extras[GAIN][0])
         planned_noise = _round_noise(extras[NOISE] / [1, gain])  # at the plan's distance
         if self.common_distance:
             sent = {STATISTICS: statistics_S, NOISE: planned_noise, SIZE: extras.get(SIZE, np.zeros(1, np.float32))}
@@ -163,7 +165,8 @@ class AutoTune(Algorithm):
                 return sent, 1.0
             # A much smaller site cannot cover the distance, and would count less than its size.
             reached = gain * (site.training.steps or 1) / max(1.0, float(site.broadcast[DISTANCE][0]))
-            return sent, math.pow(round(reached, 6), GAIN_EXPONENT)
+            reached = max(round(reached, 6), 0.5**MAX_DOUBLINGS)
+            return sent, math.pow(reached, GAIN_EXPONENT)
         if self.units is None and GAIN in extras:
             return {STATISTICS: encode_gain(statistics_S, gain), NOISE: planned_noise}, gain
         return {STATISTICS: statistics_S, NOISE: _round_noise(extras[NOISE])}, 1.0

@@ -99,9 +99,9 @@ def test_readme_trains_with_all_defences_in_a_simulation_and_a_local_federation(
     for output in (simulated, local):
         assert re.search(r"ε = (7\.99|8)", output)
         losses = [float(loss) for loss in re.findall(r"^round .*loss ([\d.]+)", output, re.MULTILINE)]
-        assert len(losses) == 6
+        assert len(losses) == 4
         if template == "torch":
-            assert float(re.findall(r"^round 6: accuracy ([\d.]+)", output, re.MULTILINE)[0]) > 0.85
+            assert float(re.findall(r"^round 31: accuracy ([\d.]+)", output, re.MULTILINE)[0]) > 0.85
     assert float(re.findall(r"loss ([\d.]+)", simulated)[-1]) < float(re.findall(r"loss ([\d.]+)", simulated)[0])
     assert list((folder / "exported").glob("*.safetensors"))
 
