@@ -1,4 +1,4 @@
-"""What sites, the server and the planner need to know about a method of private training."""
+"""The interface through which sites, the server and the planner query a method of private training."""
 
 from __future__ import annotations
 
