@@ -97,7 +97,6 @@ from .storage.outbox import Outbox
 from .storage.secagg_store import SecAggStore
 from .studies.exit import SessionExit
 from .studies.liaison import StudyLiaison
-from .tables.registered import load_data_settings
 from .task_source import code_sha256
 from .tasks.placement import DeviceReport, join_labels
 from .transport.backoff import Backoff
@@ -117,6 +116,16 @@ RETIRED_CHANNEL_SECONDS = 600.0  # grace period for transfers on the old channel
 RELEASED_SERVER = "this server runs foedus 0.1.0"  # release 0.2.0 says so too
 VERSION_FOR_RELEASED_SERVER = "0.2.0"
 VERSIONS_BY_REFUSAL = {RELEASED_SERVER: VERSION_FOR_RELEASED_SERVER, "this server runs foedus 0.3.0": "0.4.0"}
+
+
+@dataclass(frozen=True, slots=True)
+class _Announcement:
+    """The parts of the policy that the server learns from a Hello. A change needs a new session."""
+
+    has_tables: bool = False
+    needs_approval: bool = False
+    colluding_all_but: int | None = None
+    gossips: bool = False
 
 
 @dataclass(slots=True)
@@ -156,7 +165,7 @@ class ServerConnection:
     _channel: grpc.aio.Channel = field(init=False)
     _renewed: asyncio.Event = field(default_factory=asyncio.Event)
     _version: str = field(init=False, default=__version__)  # to announce in the next Hello
-    _colluding_all_but: int | None = field(init=False, default=None)  # as announced in the latest Hello
+    _announced: _Announcement = field(init=False, default=_Announcement())  # in the latest Hello
     _cohort_size: int = field(init=False, default=0)  # of the latest assignment
     _outgoing: asyncio.Queue[SiteMessage | None] | None = field(init=False, default=None)
     _closing: dict[asyncio.Task[None], grpc.aio.Channel] = field(default_factory=dict)
@@ -321,10 +330,10 @@ class ServerConnection:
     async def _run_session(self, background: set[asyncio.Task[None]]) -> FoedusError | None:
         """Run one session until it or a background task ends; return the session's error, if any."""
         outgoing: asyncio.Queue[SiteMessage | None] = asyncio.Queue()
-        keys, has_tables, needs_approval = self.member.announce(), self._has_tables(), self._needs_approval()
+        keys = self.member.announce()
         offered = {} if self.is_split_worker else self.tasks  # so that no run samples the worker as a site
         offers = tuple(TaskOffer(name, task.code_sha256) for name, task in offered.items())
-        self._colluding_all_but = self._read_colluding_all_but()
+        self._announced = self._read_announcement()
         self._outgoing = outgoing
         self._send(
             Hello(
@@ -337,13 +346,13 @@ class ServerConnection:
                 committee_version=COMMITTEE_VERSION,
                 committee_record=keys.record,
                 committee_keys=keys.held,
-                without_data=not offers and self.records is None and not has_tables,
+                without_data=not offers and self.records is None and not self._announced.has_tables,
                 reads_round_files=True,
                 describes_tasks=True,
-                features=list_features(self._colluding_all_but)
+                features=list_features(self._announced.colluding_all_but)
                 | {LEDGER_STATES}
                 | ({SPLIT_WORKER} if self.is_split_worker else {STUDIES, STUDY_REVIEW})
-                | ({STUDY_APPROVAL} if needs_approval and not self.is_split_worker else set()),
+                | ({STUDY_APPROVAL} if self._announced.needs_approval and not self.is_split_worker else set()),
                 device=join_labels(self.devices, has_tables=TASK_NAME in self.tasks),
             )
         )
@@ -353,7 +362,7 @@ class ServerConnection:
         listening = asyncio.create_task(self._listen(call))
         renewed = asyncio.create_task(self._renewed.wait())
         outdated = asyncio.create_task(self.member.wait_for_new_record())
-        registered = asyncio.create_task(self._wait_for_new_policy(has_tables, needs_approval))
+        registered = asyncio.create_task(self._wait_for_new_policy())
         replaced = asyncio.create_task(self._server.wait_for_takeover())
         try:
             await asyncio.wait(
@@ -384,37 +393,20 @@ class ServerConnection:
             replaced.cancel()
         return None
 
-    def _read_colluding_all_but(self) -> int | None:
-        """Return that key of the policy, or its announced value while the policy cannot be read."""
+    def _read_announcement(self) -> _Announcement:
+        """Return the parts of the policy that a Hello depends on, or the announced ones while it cannot be read."""
         try:
-            return load(Policy, self.home.policy).secure.colluding_all_but
+            policy = load(Policy, self.home.policy)
+            gossips = policy.may_gossip and self.home.pinned_roster_key() is not None
         except ConfigError:
-            return self._colluding_all_but
+            return self._announced
+        return _Announcement(bool(policy.data.tables), policy.approve_studies, policy.secure.colluding_all_but, gossips)
 
-    def _assumes_other_colluders(self) -> bool:
-        return self._read_colluding_all_but() != self._colluding_all_but
-
-    def _has_tables(self, default: bool = False) -> bool:
-        """Return whether a table is registered, or ``default`` while the policy cannot be read."""
-        try:
-            return bool(load_data_settings(self.home.path).tables)
-        except ConfigError:
-            return default
-
-    def _needs_approval(self, default: bool = False) -> bool:
-        """Return whether the site approves each study, or ``default`` while the policy cannot be read."""
-        try:
-            return load(Policy, self.home.policy).approve_studies
-        except ConfigError:
-            return default
-
-    async def _wait_for_new_policy(self, has_tables: bool, needs_approval: bool) -> None:
+    async def _wait_for_new_policy(self) -> None:
         """Return once a part of the policy that the Hello announced has changed."""
         while True:
             await asyncio.sleep(POLICY_POLL_SECONDS)
-            if self._has_tables(has_tables) != has_tables or self._needs_approval(needs_approval) != needs_approval:
-                return
-            if self._assumes_other_colluders():
+            if self._read_announcement() != self._announced:
                 return
 
     async def _listen(self, call: AsyncIterator[session_pb2.ServerMessage]) -> None:
@@ -435,8 +427,8 @@ class ServerConnection:
                             self._send(Ping())
                         case Assignment() as assignment if not self.is_split_worker:
                             self._handle_assignment(assignment)
-                        case StudyProposal() if self._assumes_other_colluders():
-                            # The review assumes that the server knows them. The next session repeats the proposal.
+                        case StudyProposal() if self._read_announcement() != self._announced:
+                            # The review assumes that the server knows it. The next session repeats the proposal.
                             self._renewed.set()
                             return
                         case StudyProposal() | StudyEnd() as study:

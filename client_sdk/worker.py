@@ -428,7 +428,9 @@ class SiteWorker(BaseWorker):
     def _require_allowed(self, assignment: Assignment) -> SiteTask:
         work, task = assignment.work, self._require_installed(assignment)
         rounds_done = self._outbox.rounds_done(work.run, besides=work.round if assignment.split else 0)
-        if refusal := check_assignment(self._home, task, assignment, rounds_done, trains=work.phase.trains):
+        studies = self._budgets.studies
+        refusal = check_assignment(self._home, task, assignment, rounds_done, trains=work.phase.trains, studies=studies)
+        if refusal:
             raise Refused(refusal.code, refusal.reason, refusal.error.objections)
         self.code.report(assignment, task.code_sha256)
         return task

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+GOSSIP = "gossip"  # the exposure of a model to peers, which the approval of a study can accept
+
 
 @dataclass(frozen=True, slots=True)
 class Consent:
@@ -47,7 +49,8 @@ UNEQUAL_RULE_WEIGHTS = Consent(
 MIXED_MODELS = Consent(
     "secure.mixed_models",
     "asynchronous rounds",
-    "A malicious server can choose the other sites' models so that one update stands out.",
+    "A malicious server can choose the other sites' models so that one update stands out. Under DP-SGD, the approval "
+    "of a study can give this consent instead.",
     voids_profile=True,
     makes_strict=True,
 )

@@ -17,7 +17,7 @@ from ..privacy.committee.limits import describe_unequal_weights, is_weighted
 from ..privacy.committee.upload_limits import RoundShape, UploadLimits, merge_limits
 from ..privacy.secagg.client.policy import SumPolicy, describe_cause
 from ..privacy.secagg.parameters.descriptor import Mode
-from .consents import EXPOSURE, MIXED_MODELS, REPEAT_STARTS, UNEQUAL_RULE_WEIGHTS
+from .consents import EXPOSURE, GOSSIP, MIXED_MODELS, REPEAT_STARTS, UNEQUAL_RULE_WEIGHTS
 
 DP_SGD_EPSILON = 10.0  # by default, the largest ε with which DP-SGD replaces a consent
 _SIZE_LIMITS = ("min_sites", "min_survivors", "min_honest", "colluding_percent", "colluding_all_but")
@@ -54,6 +54,11 @@ class Requirements:
         delta: The δ at which the site computes ε.
         sum_epsilon, committee_epsilon: The ``dp_sgd_epsilon`` of ``[secure]`` and of ``[committee]``.
         repeats_dp_sgd: Whether ``repeat_starts`` lists "dp-sgd".
+        max_epsilon: The dataset's budget.
+        names_candidates: Whether the policy restricts the committee's candidates.
+        has_peers: Whether the policy has a table ``[peers]``.
+        approves_studies: Whether the administrator approves each study.
+        accepted: The ``exposures`` that the administrator has accepted for the study in question.
     """
 
     task: str = ""
@@ -72,11 +77,39 @@ class Requirements:
     sum_epsilon: float = DP_SGD_EPSILON
     committee_epsilon: float = DP_SGD_EPSILON
     repeats_dp_sgd: bool = False
+    max_epsilon: float = math.inf
+    names_candidates: bool = False
+    has_peers: bool = False
+    approves_studies: bool = False
+    accepted: frozenset[str] = frozenset()
 
     @property
     def is_strict(self) -> bool:
         """Whether the strict limits apply where the policy states none."""
         return bool(self.strict_key)
+
+    @property
+    def states_hiding(self) -> bool:
+        """Whether the policy sets a limit on sums, which would be void if one party could read the update."""
+        return bool(self.stated.intersection(_SIZE_LIMITS) or self.table_sites or self.secure.min_noise_multiplier)
+
+    def trusts_own_noise(self, epsilon: float) -> bool:
+        """Return whether DP-SGD with local noise and this total ε protects an update that is not hidden."""
+        limit = min(self.sum_epsilon, self.committee_epsilon)
+        if not limit:
+            return False
+        return min(epsilon, self.max_epsilon) <= limit
+
+    def describe_study_consent(self, otherwise: str) -> str:
+        """Return the fix for an exposure that an approval could accept. ``otherwise`` is the change to the policy."""
+        limit = min(self.sum_epsilon, self.committee_epsilon)
+        fix = f"the site {otherwise} in its policy.toml"
+        if self.states_hiding or not limit:
+            return fix
+        study = f"with DP-SGD within ε = {limit:g} at δ = {self.delta:g}"
+        if not self.approves_studies:
+            study += " and approve_studies = true at the site"
+        return f"{study}, its administrator can accept that for one study; otherwise {fix}"
 
     def find_key(self, limit: str) -> str:
         """Return the key that causes a limit of ``[secure]``, or "" if it has the lenient default."""
@@ -116,19 +149,20 @@ class Requirements:
     # Any round
 
     def check_round(
-        self, cohort_size: int, protection: Protection | None, *, prepares: bool = False
+        self, cohort_size: int, protection: Protection | None, *, prepares: bool = False, gossips: bool = False
     ) -> Iterator[Objection]:
         """Yield the objections to a round's size and mode.
 
         Args:
             protection: None for an evaluation.
             prepares: Whether the update will be securely aggregated with updates from other models.
+            gossips: Whether the model goes to peers, and not to the server.
         """
         if cohort_size < self.smallest_cohort:
             reason = f"the round has {cohort_size} sites, but the site's smallest_cohort is {self.smallest_cohort}"
             yield Objection("policy/smallest-cohort", reason, "smallest_cohort", "", "sites", self.smallest_cohort)
         if protection is not None:
-            yield from self._check_mode(protection)
+            yield from self._check_gossip() if gossips else self._check_mode(protection)
             if cohort_size < self.table_sites:
                 reason = f"the round has {cohort_size} sites, but the site's tables need {self.table_sites}"
                 yield Objection("policy/table-sites", reason, "data.min_sites", "", "sites", self.table_sites)
@@ -138,11 +172,22 @@ class Requirements:
                 "asynchronous secure aggregation sums updates that start from different models, but the site's policy "
                 f"does not allow {MIXED_MODELS.key}{describe_cause('mixed_models', key)}"
             )
-            yield Objection("policy/mixed-models", reason, key)
+            change = f"sets {MIXED_MODELS.key} = true"
+            fix = self.describe_study_consent(change)
+            if MIXED_MODELS.name in self.stated:
+                fix = f"the site {change} in its policy.toml"
+            yield Objection("policy/mixed-models", reason, key, fix)
 
     def allows_mode(self, protection: Protection) -> bool:
         """Return whether the site lists a mode, for the task too."""
         return protection in self.modes and (self.task_modes is None or protection in self.task_modes)
+
+    def _check_gossip(self) -> Iterator[Objection]:
+        if GOSSIP in self.accepted:
+            return
+        for objection in self._check_mode("none"):
+            fix = self.describe_study_consent(f'adds "none" to {objection.key}')
+            yield replace(objection, reason=f"gossip sends models to peers, so {objection.reason}", fix=fix)
 
     def _check_mode(self, protection: Protection) -> Iterator[Objection]:
         start, fix = f"the run's protection is {protection}, but the site", ""
@@ -209,6 +254,8 @@ class Requirements:
         limits = self.for_sums()
         if self.allows_repeats(dp_sgd=dp_sgd):
             limits = replace(limits, repeats="always")
+        if MIXED_MODELS.key in self.accepted:
+            limits = self.relax(limits, mixed_models=True)
         if self.is_strict:
             return limits
         limits = self.relax(limits, mixed_models=True, example_weights=True)
@@ -220,11 +267,31 @@ class Requirements:
         self, mode: Mode, *, noised: bool = False, dp_sgd: bool = False, epsilon: float = math.inf
     ) -> SumPolicy:
         """Return the limits for the task's update. ``epsilon`` is the run's total ε under DP-SGD."""
-        limits = require_sites(self.for_updates(mode, noised=noised, dp_sgd=dp_sgd), self.table_sites, "data.min_sites")
+        limits = self.for_updates(mode, noised=noised, dp_sgd=dp_sgd)
+        has_own_noise = dp_sgd and not noised
+        if mode is Mode.MASKS and has_own_noise and self._accepts_small_sums(epsilon):
+            limits = self._relax_sizes(limits, noised=True)  # a fifth of the sites may still collude
+            if "min_sites" in self.stated:  # otherwise dropouts could leave a smaller sum
+                limits = require_sites(limits, min(self.secure.min_survivors, limits.min_sites), "secure.min_sites")
+        limits = require_sites(limits, self.table_sites, "data.min_sites")
         # The server chooses the noise, so DP-SGD alone proves nothing.
         if dp_sgd and (self.has_budget or epsilon <= self.sum_epsilon):
             return self.relax(limits, example_weights=True)
         return limits
+
+    def _accepts_small_sums(self, epsilon: float) -> bool:
+        """Return whether DP-SGD lifts the default sizes of a strict site's masked sums.
+
+        It does so only where the server could get the same sum, or the noisy update itself, by other means that the
+        site accepts. A policy that rules those out therefore keeps its guarantee.
+        """
+        if not self.is_strict or not self.trusts_own_noise(epsilon):
+            return False
+        if MIXED_MODELS.key in self.accepted:
+            return True
+        if self.names_candidates or self.secure.min_noise_multiplier:
+            return False
+        return self.allows_mode("committee")
 
     def for_metrics(self, *, strict: bool = True) -> SumPolicy:
         """Return the limits for summing evaluation metrics. ``strict`` is False if they do not rely on the masks."""

@@ -16,9 +16,11 @@ from ..privacy.mechanisms.central_dp import sampling_probability
 from ..privacy.secagg.client.model_reuse import ModelUse, find_fixed_cohort, object_to_reuse
 from ..privacy.secagg.parameters.colluders import MIN_HONEST, resolve_colluders
 from ..privacy.secagg.parameters.descriptor import SessionDescriptor
+from .exposures import list_exposures
 from .outline import RoundOutline, make_flat_layout, outline_cohort, outline_metrics_session, outline_session
 from .requirements import STRICT_REQUIREMENTS, Requirements
 
+_APPROVING = replace(STRICT_REQUIREMENTS, approves_studies=True)
 _SIZES_TRIED = 16  # beyond the size that an objection names
 _SMALL_MODEL = make_flat_layout(1000)  # a site's limits do not depend on the model
 
@@ -75,9 +77,14 @@ def review_evaluation(
     return [replace(objection, scope="evaluation") for objection in _count_sites(review, num_sites, 1.0)]
 
 
+def list_strict_exposures(plan: Plan) -> dict[str, str]:
+    """Return the exposures that a site which requires secure aggregation must accept when it approves a plan."""
+    return list_exposures(_APPROVING, plan)
+
+
 def review_as_strict_site(plan: Plan, num_sites: int) -> list[Objection]:
-    """Return the objections of a site that requires secure aggregation and sets nothing else."""
-    site, objections, epsilon = STRICT_REQUIREMENTS, [], None
+    """Return the objections of a site that requires secure aggregation and sets no limit, once it has approved."""
+    site, objections, epsilon = replace(_APPROVING, accepted=frozenset(list_strict_exposures(plan))), [], None
     if plan.example_privacy is not None:
         epsilon = plan.example_privacy.target_epsilon or math.inf
     if plan.trains:
@@ -110,7 +117,7 @@ def _review_round(
     announced = size
     if sampling_probability(plan) < 1:  # the size of a Poisson sample is secret
         announced = plan.cohort.count or size
-    yield from site.check_round(announced, plan.protection, prepares=prepares)
+    yield from site.check_round(announced, plan.protection, prepares=prepares, gossips=plan.gossip is not None)
     if not site.allows_mode(plan.protection) or not plan.mode.hides_updates:
         return
     yield from site.check_enforceable(plan.protection)
@@ -123,6 +130,8 @@ def _review_round(
         except ConfigError:  # the server opens no such round, whatever the policy
             return
         limits = site.for_training(session.mode, noised=plan.noises_sum)
+        if epsilon is not None:
+            limits = site.for_training(session.mode, noised=plan.noises_sum, dp_sgd=True, epsilon=epsilon)
         # ``check_round`` has judged the different models.
         yield from replace(limits, mixed_models=True).list_objections(session, roster_size)
     elif plan.protection == "committee":

@@ -83,9 +83,12 @@ def show(study: str, with_all: bool, with_plan: bool, home: Path, as_json: bool)
 @click.argument("study")
 @click.option("--epsilon", type=float, help="The ε that the whole study may spend; by default, what it asks for.")
 @click.option("--digest", help="Skip the confirmation prompt, if the study still has this digest from 'show'.")
+@click.option("--accept-exposure", is_flag=True, help="With --digest, accept the exposure that 'show' states first.")
 @home_option
 @json_option
-def approve(study: str, epsilon: float | None, digest: str | None, home: Path, as_json: bool) -> None:
+def approve(
+    study: str, epsilon: float | None, digest: str | None, accept_exposure: bool, home: Path, as_json: bool
+) -> None:
     """Approve a study's plan, its code and a share of the budget.
 
     Shows the study, and approves exactly that version once you confirm. Approve it again to change its ε.
@@ -98,8 +101,13 @@ def approve(study: str, epsilon: float | None, digest: str | None, home: Path, a
         share = choose_epsilon(found, epsilon)
         limit = "" if share is None else f" with {format_epsilon(share, found.max_epsilon)}"
         echo(_format_study(found), err=True)
-        click.confirm(f"Approve this study{limit}?", abort=True, err=True)
-    decision = approve_study(site_home, found.id, found.sha256 if digest is None else digest, epsilon)
+        question = f"Approve this study{limit}?"
+        if found.exposures:
+            question = "\n".join(["", *found.exposures.values(), f"Accept that, and approve this study{limit}?"])
+        click.confirm(question, abort=True, err=True)
+        digest = found.sha256
+        accept_exposure = bool(found.exposures)
+    decision = approve_study(site_home, found.id, digest, epsilon, accept_exposure=accept_exposure)
     emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
 
 

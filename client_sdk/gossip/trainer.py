@@ -96,8 +96,10 @@ class SiteTrainer:
         return replace(exact, counts="")  # gossip pools only noisy counts
 
     def _require_permitted(self, rounds_done: int, *, trains: bool) -> None:
+        executor = self.executor
+        studies = executor.accounts.studies
         refusal = check_assignment(
-            self.home, self.executor.task, self.executor.job.assignment, rounds_done, trains=trains
+            self.home, executor.task, executor.job.assignment, rounds_done, trains=trains, studies=studies
         )
         if refusal is not None:
             raise refusal.error

@@ -39,12 +39,15 @@ class DecisionForm(Settings):
     action: Literal["approve", "decline", "withdraw"]
     sha256: str = ""
     epsilon: float | None = None
+    accept_exposure: Literal["yes"] | None = None
     reason: str = Field(default="", max_length=500)
 
     def record(self, home: SiteHome) -> Decision:
         """Write the decision to the site's record."""
         if self.action == "approve":
-            return approve_study(home, self.study, self.sha256, self.epsilon)
+            return approve_study(
+                home, self.study, self.sha256, self.epsilon, accept_exposure=bool(self.accept_exposure)
+            )
         return (decline_study if self.action == "decline" else withdraw_study)(home, self.study, self.reason)
 
 

@@ -65,7 +65,7 @@ class GrpcPeerTransport:
 
     def __post_init__(self) -> None:
         self._identity = PeerIdentity(self.home, self.clock)
-        self._verifier = PeerVerifier(self.home, self.store)
+        self._verifier = PeerVerifier(self.home, self.store, studies=self.studies)
         self._inbox = PeerInbox(self.home.peers / "in", self._identity, self._verifier)
         self._receiver = PeerReceiver(self._inbox, self.connect, self.report)
         self._sender = PeerSender(self.home.peers / "out", self._identity, self.connect, self.on_bytes, self._disclose)
@@ -100,7 +100,7 @@ class GrpcPeerTransport:
 
     def expect(self, exchange: ExchangeId, members: Mapping[str, PeerRecord], max_bytes: int) -> frozenset[str]:
         others = {site: record for site, record in members.items() if record.signing_key != self.record.signing_key}
-        trusted = self._verifier.filter_trusted(others) | (members.keys() - others.keys())
+        trusted = self._verifier.filter_trusted(others, exchange.run) | (members.keys() - others.keys())
         self._save_addresses({site: others[site].address for site in others.keys() & trusted if others[site].address})
         self._inbox.expect(exchange, ExpectedSenders({site: members[site] for site in trusted}, max_bytes))
         self._receiver.wake()
@@ -156,5 +156,5 @@ class GrpcPeerTransport:
 
     def _verify_receiver(self, exchange: ExchangeId, site: str) -> PeerRecord:
         record = self._inbox.member(exchange, site)
-        self._verifier.verify(record)  # the policy may have changed
+        self._verifier.verify(record, exchange.run)  # the policy may have changed
         return record

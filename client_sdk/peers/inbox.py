@@ -86,7 +86,7 @@ class PeerInbox:
             NotFound: the exchange has not started here, or the decryption key is gone.
         """
         sender, record = header.sender, self.member(header.exchange, header.sender.site)
-        self.trust.verify(sender)
+        self.trust.verify(sender, header.exchange.run)
         header.require_signed()
         if sender.signing_key != record.signing_key:
             raise AccessDenied(

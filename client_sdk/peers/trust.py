@@ -15,6 +15,7 @@ from ...privacy.secagg.crypto.roster import Roster
 from ..home import PIN_ROSTER_KEY, SiteHome
 from ..policy import Policy, check_peer
 from ..storage.secagg_store import SecAggStore
+from ..studies.gate import StudyGate
 
 log = logging.getLogger(__name__)
 
@@ -24,11 +25,12 @@ class PeerVerifier:
     """Verifier of peer records, based on the pinned roster key and ``policy.toml``, which the server cannot change.
 
     The policy is reloaded for every check, so edits apply at once; an unreadable policy raises ConfigError. ``store``
-    holds the latest roster version, to prevent rollback.
+    holds the latest roster version, to prevent rollback. ``studies`` knows the runs whose approval allows peers.
     """
 
     home: SiteHome
     store: SecAggStore
+    studies: StudyGate | None = field(default=None, kw_only=True)
     _keys: frozenset[bytes] = field(default=frozenset())
     _signed: set[PeerRecord] = field(default_factory=set)
     _newest: dict[bytes, PeerRecord] = field(default_factory=dict)  # by signing key; reset at restart
@@ -66,16 +68,19 @@ class PeerVerifier:
         self._signed.clear()  # keeps outdated records from accumulating
 
     def allows_peers(self) -> bool:
-        """Return whether the policy lists any peer."""
-        return bool(load(Policy, self.home.policy).peers)
+        """Return whether the policy lists any peer, or the approval of a study could allow those on the roster."""
+        policy = load(Policy, self.home.policy)
+        if policy.peers:
+            return True
+        return policy.may_gossip and self.home.pinned_roster_key() is not None
 
-    def require_permitted(self, site: str, id: bytes | None = None) -> None:
+    def require_permitted(self, site: str, id: bytes | None = None, run: str = "") -> None:
         """Raise SiteVeto unless the policy allows this peer."""
-        refusal = check_peer(load(Policy, self.home.policy), site, id)
+        refusal = check_peer(self._read_policy(run), site, id)
         if refusal is not None:
             raise SiteVeto(refusal.reason)
 
-    def verify(self, record: PeerRecord) -> None:
+    def verify(self, record: PeerRecord, run: str = "") -> None:
         """Verify a peer record: a site's signed address and public keys.
 
         Raises:
@@ -83,16 +88,22 @@ class PeerVerifier:
             SiteVeto: the policy does not allow this peer.
         """
         self._require_on_roster(record)
-        self.require_permitted(record.site, record.id)
+        self.require_permitted(record.site, record.id, run)
 
-    def filter_trusted(self, members: Mapping[str, PeerRecord]) -> frozenset[str]:
+    def filter_trusted(self, members: Mapping[str, PeerRecord], run: str = "") -> frozenset[str]:
         """Return the members whose records are valid and whom the policy allows."""
-        policy = load(Policy, self.home.policy)
+        policy = self._read_policy(run)
         return frozenset(
             site
             for site, record in members.items()
             if check_peer(policy, site, record.id) is None and self._is_valid(site, record)
         )
+
+    def _read_policy(self, run: str) -> Policy:
+        policy = load(Policy, self.home.policy)
+        if self.studies is None:
+            return policy
+        return self.studies.apply_consent(policy, run)
 
     def _is_valid(self, site: str, record: PeerRecord) -> bool:
         try:

@@ -41,6 +41,7 @@ class WorkRequest:
         algorithm: the plan's ``[algorithm]`` table, if it has one.
         dp_sgd: whether the plan uses DP-SGD.
         keeps_optimizer_state: the plan's ``training.keep_optimizer_state``.
+        gossips: whether the model goes to peers.
     """
 
     task: str
@@ -58,6 +59,7 @@ class WorkRequest:
     algorithm: AlgorithmPlan | None = None
     dp_sgd: bool = False
     keeps_optimizer_state: bool = False
+    gossips: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +94,9 @@ def check(policy: Policy, request: WorkRequest) -> PolicyRefusal | None:
     if not request.trains:
         objections += [replace(each, scope="evaluation") for each in site.check_round(request.cohort_size, None)]
         return to_refusal(objections)
-    objections += site.check_round(request.cohort_size, request.protection, prepares=request.prepares)
+    objections += site.check_round(
+        request.cohort_size, request.protection, prepares=request.prepares, gossips=request.gossips
+    )
     if MODES[request.protection].hides_model:  # the other modes check their limits against a descriptor
         objections += site.check_enforceable(request.protection)
     if site.max_rounds is not None and request.rounds_done >= site.max_rounds:

@@ -77,12 +77,14 @@ def describe_profile(policy: Policy, task: str | None = None) -> list[str]:
         metrics = ", and this site's metrics with noise"
     needs = 'Runs need protection = "auto" in the plan, a signed roster and five sites'
     if profile == "secure":
+        has_committee = "committee" in own.protections
+        noisy = ", or at worst this site's with DP-SGD noise" * has_committee
         return [
             heading,
-            f"  The server: aggregates of five or more updates, or from a committee one with DP-SGD noise{metrics}.",
-            f"  The server with two sites: masked sums of three or more other updates.{committee}",
+            f"  The server: aggregates of five or more updates{noisy}{metrics}.",
+            f"  The server with two sites: masked sums of three or more other updates{noisy}.{committee}",
             models,
-            f"{needs}, or four with DP-SGD and a robust rule.",
+            f"{needs}{', or three with DP-SGD' * has_committee}.",
         ]
     return [
         heading,

@@ -32,6 +32,7 @@ def review_plan(
     """Return all of a policy's objections to a fitted plan, apart from privacy budgets and working hours.
 
     Only the run knows the dropouts, the staleness weights, the committee's candidates and the gossip neighbours.
+    An exposure that the study's approval can accept is no objection.
 
     Args:
         num_sites: Number of sites that train, or 0 for the fewest that the plan allows.
@@ -41,6 +42,7 @@ def review_plan(
         rounds_trained: Number of those in which this site trained.
         earlier_uses: The result of ``read_model_uses`` for the run's initial model.
     """
+    policy = policy.for_study(policy.list_exposures(plan))
     site, privacy = policy.derive_requirements(plan.task), plan.example_privacy
     trains = plan.trains and rounds_done < plan.rounds
     request = WorkRequest(

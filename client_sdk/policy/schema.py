@@ -18,9 +18,11 @@ from ...plan import (
     PROTECTIONS,
     Evaluation,
     Name,
+    Plan,
     RegisteredProtection,
 )
-from ...planning.consents import CONSENTS
+from ...planning.consents import CONSENTS, GOSSIP
+from ...planning.exposures import list_exposures
 from ...planning.requirements import DP_SGD_EPSILON, Requirements, require_sites
 from ...privacy.accounting.accountant import compute_privacy_loss
 from ...privacy.accounting.renyi import epsilon
@@ -237,7 +239,8 @@ class SecAggSettings(Settings):
             update. If unset, a site with strict limits allows it only with DP-SGD. Otherwise the run falls back to
             equal weights.
         dp_sgd_epsilon: DP-SGD replaces that consent if the run's total ε is at most this value, or if the dataset has a
-            ``max_epsilon``.
+            ``max_epsilon``. Within this ε and the committee's, the site's own noise also allows masked sums of three
+            or four sites if any committee is allowed, and lets an approval accept gossip and asynchronous runs.
         mixed_models: Allow sums of updates that start from different models, as in asynchronous runs. This trusts the
             server not to choose models that isolate one update. Under the committee, it is also consent to unequal
             staleness weights.
@@ -409,6 +412,28 @@ class Policy(Settings):
     submitters: tuple[PeerName, ...] | None = None
 
     _relies_on_budget: bool = PrivateAttr(False)  # see ``for_task``
+    _accepted: frozenset[str] = PrivateAttr(frozenset())  # see ``for_study``
+
+    def list_exposures(self, plan: Plan) -> dict[str, str]:
+        """Return the exposures that the administrator must accept to approve a plan. See ``planning.exposures``."""
+        return list_exposures(self.derive_requirements(plan.task), plan)
+
+    def for_study(self, accepted: Collection[str]) -> Policy:
+        """Return the policy for the one study whose approval accepts these exposures."""
+        if not accepted:
+            return self
+        own = self.model_copy()
+        if GOSSIP in accepted and "peers" not in self.model_fields_set:
+            own = self.model_copy(update={"peers": {ANY_SITE: ANY_KEY}})
+        own._accepted = frozenset(accepted)
+        return own
+
+    @property
+    def may_gossip(self) -> bool:
+        """Whether the site has peers, or can have some for a study."""
+        if "peers" in self.model_fields_set:
+            return bool(self.peers)
+        return self.approve_studies
 
     def for_task(self, task: str) -> Policy:
         """Return the policy for a task's updates, whose ``protections`` are those that the task allows too.
@@ -468,6 +493,11 @@ class Policy(Settings):
             sum_epsilon=secure.dp_sgd_epsilon,
             committee_epsilon=self.committee.dp_sgd_epsilon,
             repeats_dp_sgd="dp-sgd" in secure.repeat_starts,
+            max_epsilon=dataset.max_epsilon or math.inf,
+            names_candidates=self.committee.candidates != "any",
+            has_peers="peers" in self.model_fields_set,
+            approves_studies=self.approve_studies,
+            accepted=self._accepted,
         )
 
     def _find_strict_key(self, task: str) -> str:

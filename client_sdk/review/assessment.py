@@ -257,6 +257,7 @@ class Assessor:
         return store.list_objections(policy, plan.task, task.code_sha256)
 
     def _check_consent(self, policy: Policy, run: str) -> list[Objection]:
+        self.budgets.studies.request_consent(run)
         proposal, consent = self.budgets.studies.find_latest(run)
         objections = [_APPROVAL] * (consent != "approved")
         objections += self.budgets.studies.list_objections(run)

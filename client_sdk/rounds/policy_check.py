@@ -17,6 +17,7 @@ from ..isolation.site_tasks import SiteTask
 from ..policy import PolicyRefusal, WorkRequest, check, check_shared_noise, read_model_uses
 from ..policy.checks import check_code, check_hours, object_to_missing_roster_key, to_refusal
 from ..policy.schema import Policy
+from ..studies.gate import StudyGate
 from ..surveys import SurveyStore
 
 
@@ -26,10 +27,18 @@ def get_protection(assignment: Assignment) -> Protection:
 
 
 def check_assignment(
-    home: SiteHome, task: SiteTask, assignment: Assignment, rounds_done: int, *, trains: bool
+    home: SiteHome,
+    task: SiteTask,
+    assignment: Assignment,
+    rounds_done: int,
+    *,
+    trains: bool,
+    studies: StudyGate | None = None,
 ) -> PolicyRefusal | None:
     """Reload the policy and return its objection, or None if allowed. ``WorkRequest`` explains the arguments."""
     policy = load_policy(home)
+    if studies is not None:
+        policy = studies.apply_consent(policy, assignment.work.run)
     refusal = _check_compression(assignment)
     if refusal:
         return refusal
@@ -53,6 +62,7 @@ def check_assignment(
         algorithm=assignment.algorithm,
         dp_sgd=assignment.privacy is not None,
         keeps_optimizer_state=assignment.training.keep_optimizer_state,
+        gossips=assignment.peers is not None,
     )
     refusal = check(policy, request)
     if refusal:

@@ -23,12 +23,15 @@ from .record import StudyRecord
 MIN_DIGEST_LENGTH = 16  # hexadecimal digits
 
 
-def approve_study(home: SiteHome, id: str, sha256: str, epsilon: float | None = None) -> Decision:
+def approve_study(
+    home: SiteHome, id: str, sha256: str, epsilon: float | None = None, *, accept_exposure: bool = False
+) -> Decision:
     """Approve the version of a study that the administrator has seen. A later approval replaces this one.
 
     Args:
         sha256: ``Study.sha256`` as it was shown, or at least its first 16 digits.
         epsilon: The ε that the study may spend, apart from exact metrics. The default is ``Study.noisy_epsilon``.
+        accept_exposure: Consent to ``Study.exposures``. A study that has any cannot be approved without it.
     """
     study = find_study(list_studies(home), id)
     if not study.sha256:
@@ -42,7 +45,13 @@ def approve_study(home: SiteHome, id: str, sha256: str, epsilon: float | None = 
     questions = SurveyStore(home).list_objections(load_policy(home, keep_copies=False), study.task, study.code_sha256)
     if questions:
         raise ConfigError(f"study {study.id} cannot be approved: {questions[0].reason}", hint=questions[0].fix)
-    return _decide(home, study.id, "approved", study.sha256, choose_epsilon(study, epsilon))
+    if study.exposures and not accept_exposure:
+        raise ConfigError(
+            f"study {study.id} needs your explicit consent. {' '.join(study.exposures.values())}",
+            hint="to accept that for this study, add --accept-exposure",
+        )
+    share = choose_epsilon(study, epsilon)
+    return _decide(home, study.id, "approved", study.sha256, share, exposures=" ".join(study.exposures))
 
 
 def choose_epsilon(study: Study, epsilon: float | None) -> float | None:
@@ -72,7 +81,13 @@ def withdraw_study(home: SiteHome, id: str, reason: str = "") -> Decision:
 
 
 def _decide(
-    home: SiteHome, id: str, verdict: Verdict, sha256: str = "", epsilon: float | None = None, reason: str = ""
+    home: SiteHome,
+    id: str,
+    verdict: Verdict,
+    sha256: str = "",
+    epsilon: float | None = None,
+    reason: str = "",
+    exposures: str = "",
 ) -> Decision:
     record = StudyRecord(home)
     with record.read() as histories:
@@ -90,6 +105,7 @@ def _decide(
             epsilon=epsilon,
             reason=printable(reason),
             user=_find_user(),
+            exposures=exposures,
         )
         record.append(decision)
     return decision

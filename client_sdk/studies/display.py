@@ -8,6 +8,7 @@ from ...core.output import format_time
 from .entries import Decision
 from .overview import Study
 
+_EXPOSED = "DP-SGD still protects the records. An approval accepts this for this study only."
 _UNITS = {
     "person": "person: ε covers all of a person's records at this site together",
     "example": "example: ε covers one record, so a person with several records is protected less",
@@ -20,6 +21,7 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
     """Return the label and text of everything that a decision about a study rests on."""
     code = f"task {study.task or 'unknown'}, SHA-256 {study.code_sha256}" if study.code_sha256 else ""
     facts = [
+        *(("exposure", f"{text} {_EXPOSED}") for text in study.exposures.values()),
         ("state", format_state(study)),
         ("waits because", study.waiting_reason),
         ("new set of sites", study.new_sites),
@@ -84,4 +86,6 @@ def format_decision(decision: Decision) -> str:
     """Return who decided what, and when."""
     limit = "" if decision.epsilon is None else f" up to ε = {decision.epsilon:.3g}"
     text = f"{decision.verdict}{limit} by {decision.user} at {format_time(decision.unix_seconds)}"
+    if decision.exposures:
+        text += f", accepting the exposure of {', '.join(decision.exposures.split())}"
     return f"{text} (digest {decision.sha256[:16]})" + (f": {decision.reason}" if decision.reason else "")

@@ -107,6 +107,7 @@ class Decision:
         epsilon: The ε that an approved study may spend; None leaves only the policy's limits.
         reason: Text that is also sent to the server.
         user: The account at the site that recorded the decision.
+        exposures: The exposures that an approval accepts, separated by spaces. See ``planning.exposures``.
     """
 
     study: str
@@ -117,6 +118,7 @@ class Decision:
     epsilon: float | None = None
     reason: str = ""
     user: str = ""
+    exposures: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -197,6 +199,7 @@ _LATER_FIELDS: dict[type[Entry], tuple[str, ...]] = {
         "cohort",
         "adds_site",
     ),
+    Decision: ("exposures",),
     Disclosure: ("update_sha256",),
 }
 

@@ -231,6 +231,34 @@ class StudyGate:
             self._renew(history, latest.revise(reason=reason))
             return _await_approval(history, f"{reason}, so the study").objections
 
+    def apply_consent(self, policy: Policy, run: str) -> Policy:
+        """Return the policy for a run's work, with the exposures that the approval in force accepts.
+
+        They apply only while the policy lets an approval accept them. ``admit`` holds the work to the approved plan.
+        """
+        needed, accepted = self._compare_exposures(policy, run)
+        return policy.for_study(needed & accepted)
+
+    def request_consent(self, run: str) -> None:
+        """Make a study wait if its approval was given under a release or a policy that did not ask for an exposure."""
+        needed, accepted = self._compare_exposures(load(Policy, self._home.policy), run)
+        if needed - accepted:
+            self.request_approval(run, "its approval does not accept that the site's noisy update is exposed")
+
+    def _compare_exposures(self, policy: Policy, run: str) -> tuple[set[str], set[str]]:
+        """Return the exposures that a run's approved plan needs, and those that its approval accepts."""
+        if not policy.approve_studies:
+            return set(), set()
+        with self._record.read() as histories:
+            history = histories.by_run.get(run) or History(run)
+            approval, approved = history.approval, history.find_approved(run)
+        if approval is None or approved is None:
+            return set(), set()
+        plan = read_terms(approved).plan
+        if plan is None:
+            return set(), set()
+        return set(policy.list_exposures(plan)), set(approval.exposures.split())
+
     def list_objections(self, run: str) -> tuple[Objection, ...]:
         """Return why the site refuses all work of a run or query, unless it only awaits an approval."""
         policy = load(Policy, self._home.policy)

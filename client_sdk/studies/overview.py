@@ -66,6 +66,7 @@ class Study:
         is_verified: Whether the site has verified the submitter's signature.
         changed_by: The operators who have amended or extended it.
         objection: Why the site refuses the study, whatever the administrator decides.
+        exposures: Who can read the site's noisy update beyond what its policy allows. An approval must accept that.
         conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
         costs: What a run costs the training records, and the held-out ones.
         training_changes: How an open run differs from the code that its task was ported from.
@@ -105,6 +106,7 @@ class Study:
     unverified_reason: str = ""
     changed_by: tuple[str, ...] = ()
     objection: str = ""
+    exposures: dict[str, str] = field(default_factory=dict, hash=False)
     conflicts: tuple[str, ...] = ()
     costs: tuple[str, ...] = ()
     training_changes: tuple[str, ...] = ()
@@ -350,6 +352,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         unverified_reason="the work differs from the plan" if history.deviation else latest.unverified_reason,
         changed_by=tuple(latest.changed_by.split()),
         objection=refusal.reason if (refusal := check_proposal(policy, latest)) and not history.is_done else "",
+        exposures=policy.list_exposures(terms.plan) if terms.plan and not history.is_done else {},
         conflicts=tuple(map(describe_conflict, outlook.objections)),
         costs=tuple(list_costs(terms.plan, targets, outlook.metrics)) if terms.plan and not terms.tabular else (),
         training_changes=(*changes.warnings, *changes.notes),

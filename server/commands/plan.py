@@ -140,6 +140,8 @@ def _describe_blocked(result: Blocked, num_sites: int) -> dict[str, Any]:
 
 
 def _describe_runnable(result: Runnable, *, sized: bool) -> dict[str, Any]:
+    from ...planning.review import list_strict_exposures
+
     outline = result.outline
     traffic, num_values = asdict(result.traffic), outline.layout.num_trainable
     return {
@@ -148,6 +150,7 @@ def _describe_runnable(result: Runnable, *, sized: bool) -> dict[str, Any]:
         "learns": dict(result.learns),
         "tolerates": asdict(result.tolerance),
         "strict_refusal": result.strict_refusal,
+        "strict_exposures": list(list_strict_exposures(outline.plan).values()),
         "strict_uploads": result.strict_uploads,
         "privacy": result.privacy,
         "model_values": num_values if sized else None,
@@ -199,6 +202,8 @@ def _format_runnable(data: dict[str, Any]) -> str:
 def _describe_strict_sites(data: dict[str, Any]) -> str:
     if data["strict_refusal"]:
         return f"refuse: {data['strict_refusal']}"
+    if data["strict_exposures"]:
+        return "accept if they approve studies, and consent to the exposure of their noisy updates in this one"
     if data["strict_uploads"]:
         return f"accept, but a round with one of them waits for {data['strict_uploads']} updates"
     return "accept"
@@ -218,7 +223,7 @@ def _describe_consent(data: dict[str, Any]) -> str:
         needed = "activations" if data["split"]["head"] else "activations-and-labels"
         return f'sites must set split_learning = "{needed}" for the task'
     if data["coordinator"] == "gossip":
-        return "sites must allow each other under [peers]"
+        return "sites must allow each other under [peers]" + ", or by approval" * bool(data["strict_exposures"])
     if data["protection"] == "homomorphic":
         return 'sites must add "homomorphic" to protections'
     if data["algorithm_needs_consent"]:

@@ -180,6 +180,7 @@ class Contributor:
     ) -> VerifiedOffer:
         """Check everything but the site's history. Pass the stored ``update``, or the ``planned`` training."""
         policy, signer = load(Policy, self.home.policy).for_task(assignment.task), self.home.signer()
+        policy = self.budgets.studies.apply_consent(policy, assignment.work.run)
         if signer is None:
             raise ConfigError(
                 "this site has no signing key, so it cannot contribute to a committee",

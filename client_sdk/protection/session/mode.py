@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from ....algorithms.compression.uploads import shrink_layout
@@ -76,7 +77,7 @@ class SessionProtection(SiteProtection):
     async def _join(self, job: Job, assignment: Assignment, admit: Admit) -> None:
         """Allow the key exchange to start, with the values that the server's offer must match."""
         update = find_update(self._uploader.outbox, assignment)
-        policy = load(Policy, self._secagg.home.policy)
+        policy = self._budgets.studies.apply_consent(load(Policy, self._secagg.home.policy), assignment.work.run)
         prepared = require_prepared(assignment, update, policy)
         if update and update.header.layout_sha256 in self._layouts:
             layout = await asyncio.to_thread(self._layouts.read, update.header.layout_sha256)
@@ -92,11 +93,12 @@ class SessionProtection(SiteProtection):
         await self._secagg.expect(assignment, local, epsilon=await self._forecast_epsilon(job, policy, update))
 
     async def _forecast_epsilon(self, job: Job, policy: Policy, update: UploadPayload | None) -> float:
-        """Return the run's total ε if the site's consent to unequal weights depends on it, or else infinity."""
+        """Return the run's total ε if the site's limits depend on it, or else infinity."""
         assignment = job.assignment
         if assignment.privacy is None or assignment.shares_noise:
             return math.inf
-        if policy.for_training(assignment.task, Mode.MASKS, dp_sgd=True).example_weights:
+        find_limits = partial(policy.for_training, assignment.task, Mode.MASKS, dp_sgd=True)
+        if find_limits(epsilon=math.inf) == find_limits(epsilon=0.0):
             return math.inf
         planned, forecast = None if update else await self._plan_use(job), self._budgets.forecast_run_epsilon
         return await asyncio.to_thread(

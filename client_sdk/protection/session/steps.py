@@ -136,7 +136,9 @@ class SecAggSteps:
             return replace(member, policy=policy.for_queries(query.columns, session.num_sites))
         if not summed.trains:
             return replace(member, policy=policy.for_metrics(summed.task, strict=summed.strict))
-        limits = policy.for_training(
+        if summed.privacy is not None and summed.privacy.noise == "shared":  # whatever the session says
+            noised = True
+        limits = self._studies.apply_consent(policy, session.run).for_training(
             summed.task, session.mode, noised=noised, dp_sgd=summed.dp_sgd, epsilon=summed.epsilon
         )
         return replace(member, policy=limits)

@@ -1,0 +1,187 @@
+"""The exposures that a site's own noise makes acceptable: by default, or by the approval of one study."""
+
+import math
+import tomllib
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+from foedus.cli import root
+from foedus.client_sdk.pages.app import DecisionForm
+from foedus.client_sdk.peers.trust import PeerVerifier
+from foedus.client_sdk.policy import Policy, review_plan
+from foedus.client_sdk.rounds.policy_check import check_assignment
+from foedus.client_sdk.studies.decisions import approve_study, withdraw_study
+from foedus.client_sdk.studies.entries import Decision, format_entry
+from foedus.client_sdk.studies.gate import StudyGate
+from foedus.errors import ConfigError, SiteVeto
+from foedus.plan import Plan
+from foedus.planning.assignments import plan_assignment
+from foedus.planning.resolver import resolve
+from foedus.privacy.secagg.parameters.descriptor import Mode
+from foedus.protos.messages import Peers, Phase, Work
+from studied_site import PLAN, POLICY, StudiedSite
+
+SECURE = 'protections = ["masks", "committee"]\n' + POLICY
+NO_BUDGET = SECURE.replace("max_epsilon = 8", "")
+GOSSIP = {"coordinator": "gossip", "protection": "none", "gossip": {"topology": "full"}}
+ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 6}}
+modes = pytest.mark.parametrize("mode", [GOSSIP, ASYNCHRONOUS], ids=["gossip", "asynchronous"])
+
+
+def parse(policy):
+    return Policy.model_validate(tomllib.loads(policy))
+
+
+def make_plan(keys, num_sites=6):
+    return resolve(Plan.model_validate(PLAN | keys), num_sites).plan
+
+
+@pytest.fixture
+def site(tmp_path):
+    site = StudiedSite(tmp_path)
+    site.home.policy.write_text(SECURE)
+    site.home.roster_key.write_text("ab" * 32)
+    return site
+
+
+def assign(mode, run):
+    plan = make_plan(mode)
+    if plan.gossip is None:
+        return replace(plan_assignment(plan, Work(run, 1, Phase.PREPARE)), cohort_size=6)
+    return replace(plan_assignment(plan, Work(run, 1, Phase.TRAIN)), cohort_size=6, peers=Peers(plan.gossip))
+
+
+def allows(site, assignment):
+    task = SimpleNamespace(code_sha256="ab" * 32)
+    return check_assignment(site.home, task, assignment, 0, trains=True, studies=StudyGate(site.home)) is None
+
+
+def accept(site, mode, run="r1"):
+    site.propose(run, mode)
+    approve_study(site.home, run, site.find(run).sha256, accept_exposure=True)
+
+
+@pytest.mark.parametrize(
+    ("policy", "epsilon", "fewest"),
+    [
+        (SECURE, math.inf, 3),  # the budget bounds the run
+        (NO_BUDGET, 10.0, 3),
+        (NO_BUDGET, 10.1, 5),
+        (SECURE.replace("= 8", "= 50"), 20.0, 5),
+        (SECURE.replace(', "committee"', ""), 2.0, 5),
+        (SECURE + '[committee]\ncandidates = ["a", "b", "c", "d"]', 2.0, 5),
+        (SECURE + "[committee]\ndp_sgd_epsilon = 0", 2.0, 5),
+        (SECURE + "[secure]\ndp_sgd_epsilon = 1", 2.0, 5),
+        (SECURE + "[secure]\nmin_noise_multiplier = 1", 2.0, 5),
+        (SECURE + "[secure]\nmin_sites = 5", 2.0, 5),
+        (SECURE + "[secure]\nmin_survivors = 4", 2.0, 4),
+        ("smallest_cohort = 4\n" + SECURE, 2.0, 4),
+    ],
+)
+def test_own_noise_lifts_only_the_default_size_of_a_sum(policy, epsilon, fewest):
+    limits = parse(policy).for_training("heart", Mode.MASKS, dp_sgd=True, epsilon=epsilon)
+    assert (limits.count_needed(), limits.min_survivors, limits.colluders(fewest)) == (fewest, fewest, 1)
+
+
+def test_a_small_sum_needs_local_noise_and_the_stated_number_of_honest_sites():
+    policy, honest = parse(SECURE), parse(SECURE + "[secure]\nmin_honest = 3")
+    assert policy.for_training("heart", Mode.MASKS).count_needed() == 5
+    assert policy.for_training("heart", Mode.MASKS, noised=True, dp_sgd=True, epsilon=1).count_needed() == 5
+    assert policy.for_metrics("heart").count_needed() == 5
+    assert honest.for_training("heart", Mode.MASKS, dp_sgd=True).count_needed() == 4
+    for size in (3, 4):
+        assert not review_plan(policy, make_plan({"cohort": {}}, size), size)
+
+
+@modes
+def test_consent_is_explicit_and_covers_one_study(site, mode):
+    site.propose("r1", mode)
+    site.propose("r2", mode)
+    study = site.find("r1")
+    assert not study.conflicts
+    with pytest.raises(ConfigError, match="explicit consent"):
+        approve_study(site.home, "r1", study.sha256)
+    with pytest.raises(ConfigError, match="explicit consent"):
+        DecisionForm(study="r1", action="approve", sha256=study.sha256).record(site.home)
+    command = ["site", "studies", "approve", "r1", "--home", str(site.home.path)]
+    assert CliRunner().invoke(root, [*command, "--digest", study.sha256]).exit_code
+    assert CliRunner().invoke(root, command, input="\n").exit_code
+    assert not allows(site, assign(mode, "r1"))
+
+    lines = CliRunner().invoke(root, command, input="y\n").output.splitlines()
+    assert lines[1].split()[0] == "exposure:"
+    assert "can read this site's noisy" in lines[1]
+    assert allows(site, assign(mode, "r1"))
+    assert not allows(site, assign(mode, "r2"))
+    assert site.home.policy.read_text() == SECURE
+    withdraw_study(site.home, "r1")
+    assert not allows(site, assign(mode, "r1"))
+
+
+def test_consent_to_gossip_gives_the_server_no_update_and_a_peer_none_without_noise(site):
+    accept(site, GOSSIP)
+    assignment, gate = assign(GOSSIP, "r1"), StudyGate(site.home)
+    gate.admit(assignment)
+    assert not allows(site, replace(assignment, peers=None))
+    for changes in ({"peers": None}, {"privacy": None}):
+        with pytest.raises(SiteVeto, match="not part of study"):
+            gate.admit(replace(assignment, **changes))
+
+
+def test_peers_belong_to_the_study_unless_the_policy_lists_them(site):
+    accept(site, GOSSIP)
+    trust = PeerVerifier(site.home, None, studies=StudyGate(site.home))
+    trust.require_permitted("berlin", run="r1")
+    with pytest.raises(SiteVeto):
+        trust.require_permitted("berlin", run="r2")
+    site.home.policy.write_text(SECURE + '[peers]\nanna = "any"')
+    trust.require_permitted("anna", run="r1")
+    with pytest.raises(SiteVeto):
+        trust.require_permitted("berlin", run="r1")
+
+
+@modes
+@pytest.mark.parametrize(
+    "policy",
+    [
+        SECURE.replace("approve_studies = true", ""),
+        SECURE + "[secure]\ncolluding_all_but = 3",
+        SECURE + "[secure]\nmin_sites = 5",
+        SECURE + "[secure]\ndp_sgd_epsilon = 1",
+    ],
+)
+def test_consent_lifts_no_limit_that_the_site_sets(site, mode, policy):
+    accept(site, mode)
+    site.home.policy.write_text(policy)
+    assert not allows(site, assign(mode, "r1"))
+    [objection, *_] = review_plan(parse(policy), make_plan(mode), 6)
+    assert "policy.toml" in objection.fix
+    assert "set protection" not in objection.fix
+
+
+def test_a_policy_can_rule_out_either_mode():
+    assert review_plan(parse(SECURE + "[secure]\nmixed_models = false"), make_plan(ASYNCHRONOUS), 6)
+    assert review_plan(parse(SECURE + "[peers]"), make_plan(GOSSIP), 6)
+
+
+@modes
+@pytest.mark.parametrize("privacy", [None, {"target_epsilon": 11.0}, {"target_epsilon": 2.0, "delta": 0.01}])
+def test_only_a_bounded_epsilon_can_be_accepted(mode, privacy):
+    plan = make_plan(mode | {"privacy": privacy})
+    assert not parse(NO_BUDGET).list_exposures(plan)
+    assert review_plan(parse(NO_BUDGET), plan, 6)
+
+
+@modes
+def test_an_approval_of_an_earlier_release_is_no_consent(site, mode):
+    site.propose("r1", mode)
+    decision = Decision(study="r1", verdict="approved", version=1, sha256=site.find("r1").sha256, unix_seconds=1.0)
+    assert b"exposures" not in format_entry(decision)
+    site.append(decision)
+    assert not allows(site, assign(mode, "r1"))
+    StudyGate(site.home).request_consent("r1")
+    assert site.find("r1").state == "waiting"
+    DecisionForm(study="r1", action="approve", sha256=site.find("r1").sha256, accept_exposure="yes").record(site.home)
+    assert allows(site, assign(mode, "r1"))
