@@ -291,6 +291,11 @@ class Gossip(Settings):
         return self
 
 
+_COORDINATOR_TABLES = {
+    "asynchronous": ("buffer", Buffer(size=DEFAULT_MIN_SITES)),  # this size lowers no limit of secure aggregation
+    "gossip": ("gossip", Gossip(topology="full")),
+}
+
 RecipeKey = Literal["batch_size", "optimizer", "learning_rate", "weight_decay", "schedule"]
 
 
@@ -479,7 +484,7 @@ class AggregatorPlan(Settings):
     Attributes:
         name: A rule from ``foedus.aggregators`` or an installed plugin, such as "median" or "multi-krum". With
             "robust", submission selects a rule that suits the plan.
-        f: Number of Byzantine updates to tolerate per round. Defaults to 1 for "robust".
+        f: Number of Byzantine updates to tolerate per round. Defaults to 1 for every rule that needs it.
         m: For "multi-krum": number of updates to average. Defaults to n − f − 2 of the n updates.
         iterations: Iterations of "geometric-median", "centered-clipping" or "dnc".
         clip: For "centered-clipping": clipping radius.
@@ -1018,9 +1023,12 @@ class Plan(_AdaptiveSettings):
             "auto", is 31 short rounds, or fewer for a large model.
         seed: Seed for site sampling and local training. Privacy noise and keys never derive from it.
         coordinator: Round protocol. With "gossip", sites exchange models and the server does not aggregate.
-        buffer: Settings of the "asynchronous" coordinator, which requires them.
-        gossip: Settings of the "gossip" coordinator, which requires them.
+        buffer: Settings of the "asynchronous" coordinator. Without the table, the buffer spares a fifth of the sites,
+            and at least one, unless the rule or secure aggregation needs them.
+        gossip: Settings of the "gossip" coordinator. Without the table, the topology is "full", or "groups" in a large
+            federation.
         protection: Secure aggregation mode. "auto" selects "masks" for the mean and "committee" for robust rules.
+            Under gossip, it selects masked mixing where possible, and otherwise requires DP-SGD.
             The server sees every update ("none"), their sum ("masks"), or the rule's result and, for distance rules,
             the distances ("committee", beta: two colluding members can read every update). Under "homomorphic" it
             sees neither updates nor trained models, but any site or submitter who colludes with it reads every update.
@@ -1176,11 +1184,12 @@ class Plan(_AdaptiveSettings):
 
     @model_validator(mode="after")
     def _validate_coordinator(self) -> Plan:
-        tables = {"asynchronous": ("buffer", "size = 2"), "gossip": ("gossip", 'topology = "ring"')}
-        for coordinator, (table, example) in tables.items():
+        """Fill in a missing table, and leave it unset so that submission fits it to the federation."""
+        for coordinator, (table, provisional) in _COORDINATOR_TABLES.items():
             has_table = getattr(self, table) is not None
             if self.coordinator == coordinator and not has_table:
-                raise ValueError(f'coordinator = "{coordinator}" needs a [{table}] table, for example with {example}')
+                object.__setattr__(self, table, provisional)
+                self.model_fields_set.discard(table)
             if self.coordinator != coordinator and has_table:
                 raise ValueError(f'[{table}] needs coordinator = "{coordinator}": set that, or remove the table')
         return self
@@ -1217,6 +1226,8 @@ class Plan(_AdaptiveSettings):
     def _apply_secure_defaults(self) -> Plan:
         if str(self.protection) == "auto":
             self._auto_choice = "masks" if self.aggregator.name == "mean" else "committee"
+            if self.gossip is not None:  # the server gets no updates, and submission selects the mixing method
+                self._auto_choice = "none"
             object.__setattr__(self, "protection", self._auto_choice)
         object.__setattr__(self, "secure", self.resolve_secure_defaults())
         return self
@@ -1231,6 +1242,9 @@ class Plan(_AdaptiveSettings):
             values.pop("split", None)
         if self.compression is None:
             values.pop("compression", None)
+        for table in ("buffer", "gossip"):
+            if table in values and self.leaves_open(table):
+                values[table] = None
         for key in ("purpose", "approval_reference"):
             if not getattr(self, key):
                 values.pop(key, None)
@@ -1245,6 +1259,10 @@ class Plan(_AdaptiveSettings):
     def protection_is_auto(self) -> bool:
         """True if ``protection`` was selected by "auto"."""
         return self._auto_choice == self.protection
+
+    def leaves_open(self, table: str) -> bool:
+        """Return whether submission is still to choose the coordinator's table, "buffer" or "gossip"."""
+        return getattr(self, table) is not None and table not in self.model_fields_set
 
     def pin_protection(self) -> Plan:
         """Return the plan as if it had named the mode that "auto" selected."""

@@ -2,8 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from ..aggregators.registry import aggregator_for
+from ..errors import ConfigError
 from ..plan import Plan
+
+
+def add_default_f(plan: Plan) -> Plan:
+    """Set ``aggregator.f`` to 1 if the rule, which may be a plugin, cannot be built without it."""
+    if plan.aggregator.f is not None:
+        return plan
+    for f in (None, 1):
+        aggregator = plan.aggregator.model_copy(update={"f": f})
+        with suppress(ConfigError):  # validation reports any other fault
+            aggregator_for(aggregator)
+            return plan.model_copy(update={"aggregator": aggregator})
+    return plan
 
 
 def count_byzantine(plan: Plan) -> int | None:

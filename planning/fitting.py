@@ -15,12 +15,14 @@ from ..algorithms.validation import fit_algorithm
 from ..core.conflict import Conflict, raise_conflicts
 from ..core.notice import Notice
 from ..errors import ConfigError, TooFewUpdates
-from ..plan import Plan
+from ..plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
 from ..privacy.committee.planning import fit_cohort_to_committee
+from ..privacy.committee.protocol.descriptor import MAX_UPLOADS
 from ..privacy.secagg.planning.small_cohorts import fit_cohort_to_masks, fit_quorum_to_federation
-from .byzantine import count_outvoting
+from .byzantine import add_default_f, count_outvoting
 from .capabilities import list_unsupported
 from .evaluation_only import fit_evaluation_only
+from .gossip_choice import choose_gossip, describe_readers
 from .rule_choice import choose_rule
 from .schedule import add_schedule, use_earlier_schedule, warn_of_earlier_schedule
 from .tuning import add_tuning_algorithm, check_rule_coordinates
@@ -57,13 +59,15 @@ class Fitting:
         if not self.plan.trains:
             self.plan, self.notices = fit_evaluation_only(self.plan, self._num_sites)
             return
+        self._select_gossip()
         self._unify_update_bound()
         self._select_rule()
         self._select_protection()
         self._add_tuning()
         self._fit_central_dp()
-        self._fit_masks()
         try:
+            self._size_buffer()
+            self._fit_masks()
             self._fit_committee()
             self._fit_rule()
             self.plan = fit_algorithm(self.plan)
@@ -76,8 +80,33 @@ class Fitting:
     def _change(self, table: str, **values: Any) -> None:
         self.plan = self.plan.model_copy(update={table: getattr(self.plan, table).model_copy(update=values)})
 
+    def _select_gossip(self) -> None:
+        before = self.plan
+        self.plan = choose_gossip(before, self._num_sites)
+        gossip = self.plan.gossip
+        if gossip is None:
+            return
+        if before.leaves_open("gossip") or gossip != before.gossip:
+            text = f'The run uses gossip.topology = "{gossip.topology}" and gossip.mixing = "{gossip.mixing}".'
+            self.notices.append(Notice("gossip_selected", text, "info"))
+        if before.protection_is_auto:
+            text = f'With protection = "auto", the server gets no trained model, and {describe_readers(gossip)}.'
+            if gossip.mixing == "masked":
+                self.notices.append(Notice("protection_selected", text, "info"))
+            else:
+                self.notices.append(Notice("gossip_not_hidden", f"{text} Only DP-SGD protects the records from them."))
+
+    def _size_buffer(self) -> None:
+        if not self.plan.leaves_open("buffer"):
+            return
+        size = _choose_buffer_size(self.plan, self._num_sites)
+        self._change("buffer", size=size)
+        self.plan = self.plan.model_copy(update={"secure": self.plan.resolve_secure_defaults()})
+        text = f"The server updates the model as soon as it has the updates of {size} sites (buffer.size)."
+        self.notices.append(Notice("buffer_selected", text, "info"))
+
     def _select_rule(self) -> None:
-        choice = choose_rule(self.plan, self._num_sites, self._outdated)
+        choice = choose_rule(add_default_f(self.plan), self._num_sites, self._outdated)
         self.plan = choice.plan
         if choice.notice:
             self.notices.append(choice.notice)
@@ -107,7 +136,7 @@ class Fitting:
 
     def _select_protection(self) -> None:
         plan = self.plan
-        if plan.protection_is_auto:
+        if plan.protection_is_auto and plan.gossip is None:
             text = f'protection = "auto" selected "{plan.protection}" for the rule {plan.aggregator.name}.'
             self.notices.append(Notice("protection_selected", text, "info"))
         self.plan = plan.pin_protection()
@@ -229,6 +258,21 @@ def _describe_clipping_at_sites(plan: Plan) -> Notice:
         f"{text}. The server cannot check that, so it does not bind a Byzantine site. "
         'Against such a site, use aggregator.name = "robust".',
     )
+
+
+def _choose_buffer_size(plan: Plan, num_sites: int) -> int:
+    """Return a buffer that spares the slowest sites. It is large, because more updates average out more noise."""
+    num_sites = max(num_sites, plan.cohort.minimum)
+    spared = max(1, num_sites // 5)
+    sizes = [2, min(num_sites - spared, MAX_UPLOADS), plan.cohort.quorum or 0]
+    sizes += [count_fewest_inputs(aggregator_for(plan.aggregator)), count_robust_inputs(plan)]
+    if plan.mode.hides_updates:
+        sizes.append(MIN_MASKED_SITES)
+        if "min_sites" in plan.secure.model_fields_set:
+            sizes.append(plan.secure.min_sites)
+        if plan.example_privacy is None:  # only the other updates hide a site's own
+            sizes.append(min(num_sites, DEFAULT_MIN_SITES))
+    return max(sizes)
 
 
 def _choose_quorum(plan: Plan, num_sites: int) -> int:

@@ -18,6 +18,7 @@ from .effects import check_protective_keys, list_stated_keys, record_stated_defa
 from .fitting import Fitting, count_robust_inputs
 from .notices.committee import check_exposure
 from .notices.compression import check_savings
+from .notices.robustness import check_discarded_updates
 from .notices.sources import list_plan_notices
 from .outline import NOMINAL_LAYOUT, RoundOutline, count_sites_needed, make_flat_layout, outline_round
 from .privacy_statement import describe_planned_privacy
@@ -129,6 +130,7 @@ def resolve(
         *warn_of_other_keys(fitted, stated),
         *_check_tolerance(fitted, num_sites),
         *check_hand_tuning(fitted, num_sites, layout),
+        *check_discarded_updates(fitted, num_sites),
         *check_exposure(fitted, num_sites),
         *(check_savings(fitted, layout) if layout else ()),
     )

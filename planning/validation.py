@@ -24,7 +24,9 @@ from ..privacy.secagg.parameters.descriptor import MAX_SITES
 from ..privacy.secagg.planning.fallback import make_fallback_plan
 from ..privacy.secagg.planning.validation import list_secagg_conflicts, min_rule_inputs, validate_secagg_model
 from ..protos.bounds import MAX_EXTRAS_BYTES
+from .byzantine import add_default_f
 from .capabilities import list_unsupported
+from .gossip_choice import choose_gossip
 from .optimizer_state import list_optimizer_state_conflicts
 from .rule_choice import choose_rule, find_agreement_obstacle
 from .shared_noise import list_shared_noise_conflicts
@@ -47,6 +49,7 @@ def validate_plan(plan: Plan) -> None:
     Raises:
         ConfigError: The plan cannot be run. The message names every setting to change.
     """
+    plan = add_default_f(choose_gossip(plan))
     raise_conflicts(find_conflicts(choose_rule(plan).plan))
 
 

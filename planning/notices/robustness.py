@@ -6,9 +6,11 @@ from collections.abc import Iterator
 
 from ...core.notice import Notice
 from ...plan import AGREEMENT, Plan
-from ...privacy.committee.limits import DISTANCE_RULES
+from ...privacy.committee.limits import DISTANCE_RULES, count_selected
+from ..outline import NOMINAL_LAYOUT, outline_cohort
 
 _COMPARE_DISTANCES = {*DISTANCE_RULES, "centered-clipping"} - {AGREEMENT}
+_DISCARDING_RULES = ("krum", "multi-krum", "bulyan", "bulyan-selection")
 _ENDS_RUN = {  # how one site ends a run in each mode
     "masks": "by sending wrong secret shares",
     "groups": "by sending wrong secret shares",
@@ -27,6 +29,25 @@ def check_rule_under_dp_sgd(plan: Plan) -> Iterator[Notice]:
         "distance_rule_under_dp",
         f"{subject} compares updates by distance, and DP-SGD noise dominates those distances. A Byzantine site can "
         f"send poison instead of noise and still look typical. Use 'robust'{' without nnm' * mixes} with DP-SGD.",
+    )
+
+
+def check_discarded_updates(plan: Plan, num_sites: int) -> Iterator[Notice]:
+    """State the cost of a fitted plan's rule without an attacker, among ``num_sites`` sites (0 if unknown)."""
+    rule = plan.aggregator
+    if rule.name not in _DISCARDING_RULES:
+        return
+    if rule.pre or plan.protection == "groups":  # the rule then selects among means of several updates
+        return
+    n = outline_cohort(plan, num_sites, NOMINAL_LAYOUT).num_invited
+    kept = count_selected(rule, n, rule.f or 0) or 0
+    if kept >= n:
+        return
+    yield Notice(
+        "rule_discards_updates",
+        f"Even without an attacker, {rule.name} discards {n - kept} of the {n} updates in every round. In simulations "
+        "of five to seven unequal sites with DP-SGD, Krum lost about 25 points of accuracy against the mean, and "
+        'Bulyan about 10. To learn from all sites, set aggregator.name = "robust" and protection = "auto".',
     )
 
 

@@ -169,7 +169,6 @@ def test_tolerances_and_exposure_of_ordinary_plans(values, num_sites, attackers,
     [
         (auto("bulyan"), 5, 'set aggregator.name = "trimmed-mean"'),
         (auto("krum", 2), 2, "use 7 sites"),
-        (auto("trimmed-mean", None), 5, "set aggregator.f = 1"),
         (auto("trimmed-mean", 2), 3, "set aggregator.f = 1"),
         (auto("meamed"), 5, 'set aggregator.name = "trimmed-mean"'),
         (auto("krum", protection="sketch"), 5, 'set protection = "auto"'),

@@ -41,7 +41,6 @@ def test_what_needs_a_model_at_the_server_is_refused(changes, told):
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"gossip": None}, r'coordinator = "gossip" needs a \[gossip\] table, for example with topology = "ring"'),
         ({"coordinator": "synchronous"}, r'\[gossip\] needs coordinator = "gossip"'),
     ],
 )

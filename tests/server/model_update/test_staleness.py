@@ -106,7 +106,6 @@ def test_what_hangs_on_one_model_for_all_is_refused(changes, reason):
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"buffer": None}, r"needs a \[buffer\] table, for example with size = 2"),
         ({"coordinator": "synchronous"}, r'\[buffer\] needs coordinator = "asynchronous"'),
     ],
 )
