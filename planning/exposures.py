@@ -28,7 +28,7 @@ def list_exposures(site: Requirements, plan: Plan) -> dict[str, str]:
         return {GOSSIP: _describe_gossip(plan.gossip.mixing)}
     if plan.buffer is None or not plan.mode.hides_updates:
         return {}
-    if MIXED_MODELS.name in site.stated or site.for_updates(Mode.MASKS).mixed_models:
+    if site.for_updates(Mode.MASKS).mixed_models:
         return {}
     text = "A malicious server alone can read this site's noisy update, because the run is asynchronous."
     return {MIXED_MODELS.key: text}
@@ -51,4 +51,4 @@ def _describe_gossip(mixing: str) -> str:
             "Peers on the roster read means of three or more noisy models, from which a malicious peer can "
             "approximate this site's."
         )
-    return f"{text} The server learns this site's exact size."
+    return f"{text} The server and the leader of a merge learn this site's exact size."

@@ -55,7 +55,7 @@ class Requirements:
         sum_epsilon, committee_epsilon: The ``dp_sgd_epsilon`` of ``[secure]`` and of ``[committee]``.
         repeats_dp_sgd: Whether ``repeat_starts`` lists "dp-sgd".
         max_epsilon: The dataset's budget.
-        names_candidates: Whether the policy restricts the committee's candidates.
+        small_sums: The policy's key of that name.
         has_peers: Whether the policy has a table ``[peers]``.
         approves_studies: Whether the administrator approves each study.
         accepted: The ``exposures`` that the administrator has accepted for the study in question.
@@ -78,7 +78,7 @@ class Requirements:
     committee_epsilon: float = DP_SGD_EPSILON
     repeats_dp_sgd: bool = False
     max_epsilon: float = math.inf
-    names_candidates: bool = False
+    small_sums: bool = False
     has_peers: bool = False
     approves_studies: bool = False
     accepted: frozenset[str] = frozenset()
@@ -90,8 +90,10 @@ class Requirements:
 
     @property
     def states_hiding(self) -> bool:
-        """Whether the policy sets a limit on sums, which would be void if one party could read the update."""
-        return bool(self.stated.intersection(_SIZE_LIMITS) or self.table_sites or self.secure.min_noise_multiplier)
+        """Whether the policy sets a limit that would be void if one party could read the update."""
+        if self.table_sites or not any(map(self.allows_mode, self.modes)):
+            return True
+        return any(f"secure.{name}" not in self.consents for name in self.stated - {"strict", "dp_sgd_epsilon"})
 
     def trusts_own_noise(self, epsilon: float) -> bool:
         """Return whether DP-SGD with local noise and this total ε protects an update that is not hidden."""
@@ -106,7 +108,7 @@ class Requirements:
         fix = f"the site {otherwise} in its policy.toml"
         if self.states_hiding or not limit:
             return fix
-        study = f"with DP-SGD within ε = {limit:g} at δ = {self.delta:g}"
+        study = f"with DP-SGD, a privacy.target_epsilon of at most {limit:g} at δ = {self.delta:g}"
         if not self.approves_studies:
             study += " and approve_studies = true at the site"
         return f"{study}, its administrator can accept that for one study; otherwise {fix}"
@@ -172,10 +174,7 @@ class Requirements:
                 "asynchronous secure aggregation sums updates that start from different models, but the site's policy "
                 f"does not allow {MIXED_MODELS.key}{describe_cause('mixed_models', key)}"
             )
-            change = f"sets {MIXED_MODELS.key} = true"
-            fix = self.describe_study_consent(change)
-            if MIXED_MODELS.name in self.stated:
-                fix = f"the site {change} in its policy.toml"
+            fix = self.describe_study_consent(f"sets {MIXED_MODELS.key} = true")
             yield Objection("policy/mixed-models", reason, key, fix)
 
     def allows_mode(self, protection: Protection) -> bool:
@@ -280,18 +279,10 @@ class Requirements:
         return limits
 
     def _accepts_small_sums(self, epsilon: float) -> bool:
-        """Return whether DP-SGD lifts the default sizes of a strict site's masked sums.
-
-        It does so only where the server could get the same sum, or the noisy update itself, by other means that the
-        site accepts. A policy that rules those out therefore keeps its guarantee.
-        """
+        """Return whether DP-SGD lifts the default sizes of a strict site's masked sums."""
         if not self.is_strict or not self.trusts_own_noise(epsilon):
             return False
-        if MIXED_MODELS.key in self.accepted:
-            return True
-        if self.names_candidates or self.secure.min_noise_multiplier:
-            return False
-        return self.allows_mode("committee")
+        return self.small_sums or MIXED_MODELS.key in self.accepted  # that consent gives the server even more
 
     def for_metrics(self, *, strict: bool = True) -> SumPolicy:
         """Return the limits for summing evaluation metrics. ``strict`` is False if they do not rely on the masks."""

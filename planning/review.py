@@ -20,7 +20,7 @@ from .exposures import list_exposures
 from .outline import RoundOutline, make_flat_layout, outline_cohort, outline_metrics_session, outline_session
 from .requirements import STRICT_REQUIREMENTS, Requirements
 
-_APPROVING = replace(STRICT_REQUIREMENTS, approves_studies=True)
+_APPROVING = replace(STRICT_REQUIREMENTS, approves_studies=True, small_sums=True)  # as in the quickstart
 _SIZES_TRIED = 16  # beyond the size that an objection names
 _SMALL_MODEL = make_flat_layout(1000)  # a site's limits do not depend on the model
 
@@ -129,11 +129,11 @@ def _review_round(
             session = outline_session(replace(outline, plan=adapted.model_copy(update={"algorithm": None})))
         except ConfigError:  # the server opens no such round, whatever the policy
             return
-        limits = site.for_training(session.mode, noised=plan.noises_sum)
-        if epsilon is not None:
-            limits = site.for_training(session.mode, noised=plan.noises_sum, dp_sgd=True, epsilon=epsilon)
-        # ``check_round`` has judged the different models.
-        yield from replace(limits, mixed_models=True).list_objections(session, roster_size)
+        objections = _check_sum(site, plan, session, roster_size, epsilon)
+        if objections and not _check_sum(replace(site, small_sums=True), plan, session, roster_size, epsilon):
+            remark = "with small_sums = true at the top of its policy.toml, the site would accept this noisy sum"
+            objections = [replace(each, reason=f"{each.reason}; {remark}") for each in objections]
+        yield from objections
     elif plan.protection == "committee":
         try:
             shape = RoundShape(plan.aggregator, outline.quorum, size, roster_size)
@@ -143,6 +143,16 @@ def _review_round(
     if earlier_uses:
         sizes = range(min(size, plan.cohort.sites_needed), size + 1)  # some of the sites may be offline
         yield from _check_reuse(site, session, earlier_uses, sizes, roster_size, dp_sgd=epsilon is not None)
+
+
+def _check_sum(
+    site: Requirements, plan: Plan, session: SessionDescriptor, roster_size: int, epsilon: float | None
+) -> list[Objection]:
+    limits = site.for_training(session.mode, noised=plan.noises_sum)
+    if epsilon is not None:
+        limits = site.for_training(session.mode, noised=plan.noises_sum, dp_sgd=True, epsilon=epsilon)
+    # ``check_round`` has judged the different models.
+    return replace(limits, mixed_models=True).list_objections(session, roster_size)
 
 
 def _check_reuse(

@@ -30,7 +30,7 @@ async def examine_peers(
     findings = [check_peers(policy)]
     try:
         if place is not None:
-            findings.append(await check_listener(place, credentials, DELIVER if policy.peers else LINK))
+            findings.append(await check_listener(place, credentials, DELIVER if policy.may_gossip else LINK))
         if policy.peers:
             findings.append(await check_neighbours(_read_neighbours(home), credentials))
     except FoedusError as error:
@@ -40,12 +40,15 @@ async def examine_peers(
 
 def check_peers(policy: Policy) -> Finding:
     """Check that the policy has a use for the listener, and list the allowed peers."""
+    if not policy.peers and policy.may_gossip:
+        return Finding("peers", True, "the approval of a study can allow gossip with the sites on the roster")
     if not policy.peers and check_membership(policy) is None:
         return Finding("peers", True, "only committee members may connect; gossip needs [peers] in policy.toml")
     if not policy.peers:
         hint = 'list the allowed sites under [peers] in policy.toml; "*" = "any" allows every site'
         return Finding("peers", False, "this site listens for peers, but its policy allows none", hint)
-    if not any("none" in policy.for_task(task).protections for task in policy.tasks or ("",)):
+    allows_plain = any("none" in policy.for_task(task).protections for task in policy.tasks or ("",))
+    if not allows_plain and not policy.approve_studies:
         detail = 'the policy lists peers but refuses all gossip runs: "none" is not among the protections of any task'
         return Finding("peers", False, detail, 'add "none" to protections in policy.toml, or remove [peers]')
     named = (

@@ -75,7 +75,7 @@ from ..task import LocalResult, TrainingJob, job_seed
 from ..tasks.interchange.description import describe_task
 from ..tasks.interchange.importing import import_model
 from ..tasks.placement import join_labels, report_device
-from .preview_gossip import describe_peer_message, preview_exchange
+from .preview_gossip import describe_peer_message, preview_exchange, preview_peer_record
 from .preview_split import preview_split
 
 RUN = "preview"  # placeholder for the run ID, which the server assigns
@@ -169,6 +169,8 @@ def _preview_round(
     model_sha256 = ModelFile.open(model).digest() if model and is_foedus_model(model) else _hash_model(received, home)
     work, gossip = Work(RUN, 1, Phase.TRAIN), run_plan.gossip if run_plan else None
     peer_record, peers, upload, details = b"", None, None, {}
+    if policy.may_gossip:
+        peer_record = preview_peer_record(site_home, config)
     if gossip:
         path = private_folder(folder) / "parcel.safetensors"
         peer_record, peers = preview_exchange(site_home, config, gossip, result, RUN, path)

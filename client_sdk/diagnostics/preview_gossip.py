@@ -86,6 +86,16 @@ def describe_peer_message(settings: Gossip) -> str:
     return f"this site's trained model{part}: {seen}"
 
 
+def preview_peer_record(home: SiteHome, config: SiteConfig) -> bytes:
+    """Return a record like that with which the site announces its address and keys, or b"" if it lacks a key."""
+    signer = home.signer()
+    if signer is None or home.pinned_roster_key() is None:
+        return b""
+    address = (config.peers.address or config.peers.listen) if config.peers else ""
+    record = PeerRecord(config.name, 1, address, b"", public_key(generate_secret()))
+    return _sign_record(signer, config, record).to_bytes()
+
+
 def _sign_record(signer: Ed25519PrivateKey, config: SiteConfig, record: PeerRecord) -> PeerRecord:
     return sign_peer_record(
         signer, config.federation, replace(record, signing_key=signer.public_key().public_bytes_raw())

@@ -56,7 +56,7 @@ class PeerReceiver:
         Raises:
             FoedusError: the message is rejected, if possible before its body is read.
         """
-        self.inbox.trust.require_permitted(site)
+        self.inbox.trust.require_possible(site)
         header = MessageHeader.from_bytes(await read_label(messages))
         if header.sender.site != site:
             raise AccessDenied(f"{site!r} sent a message that names {header.sender.site!r} as its sender")

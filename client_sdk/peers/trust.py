@@ -74,6 +74,12 @@ class PeerVerifier:
             return True
         return policy.may_gossip and self.home.pinned_roster_key() is not None
 
+    def require_possible(self, site: str) -> None:
+        """Raise SiteVeto unless some run could have this peer. Use this until its message has named the run."""
+        policy = load(Policy, self.home.policy)
+        if policy.peers or not policy.may_gossip:
+            self.require_permitted(site)
+
     def require_permitted(self, site: str, id: bytes | None = None, run: str = "") -> None:
         """Raise SiteVeto unless the policy allows this peer."""
         refusal = check_peer(self._read_policy(run), site, id)

@@ -6,7 +6,9 @@ from collections.abc import MutableMapping
 from typing import Any, Final
 
 from ...errors import ConfigError
+from ...plan import MIN_MASKED_SITES
 from ...planning.consents import CONSENTS
+from ...privacy.secagg.parameters.descriptor import Mode
 from .schema import Policy
 
 NUM_HONEST: Final = 3  # sites that the profile "competitors" assumes not to collude with the server
@@ -37,7 +39,12 @@ def apply_profile(document: MutableMapping[str, Any], policy: Policy, profile: s
         )
     if profile != "open":
         document["protections"] = [mode for mode in _PROTECTIONS[profile] if mode in policy.protections]
+    # A profile only tightens a policy, and only a lenient one has accepted small sums so far.
+    is_lenient = all(policy.for_task(task).relaxed for task in ("", *policy.tasks))
+    if profile == "secure" and is_lenient:
+        document.setdefault("small_sums", True)
     if profile == "competitors":
+        document.pop("small_sums", None)
         document.setdefault("secure", {})
         document["secure"]["colluding_all_but"] = NUM_HONEST
 
@@ -77,14 +84,18 @@ def describe_profile(policy: Policy, task: str | None = None) -> list[str]:
         metrics = ", and this site's metrics with noise"
     needs = 'Runs need protection = "auto" in the plan, a signed roster and five sites'
     if profile == "secure":
-        has_committee = "committee" in own.protections
-        noisy = ", or at worst this site's with DP-SGD noise" * has_committee
+        relies_on_noise = "committee" in own.protections or policy.small_sums
+        noisy = ", or at worst this site's with DP-SGD noise" * relies_on_noise
+        if policy.for_training(task or "", Mode.MASKS, dp_sgd=True, epsilon=0.0).count_needed() == MIN_MASKED_SITES:
+            needs += ", or three with DP-SGD"
+        elif "committee" in own.protections:
+            needs += ", or four with DP-SGD and a robust rule"
         return [
             heading,
             f"  The server: aggregates of five or more updates{noisy}{metrics}.",
             f"  The server with two sites: masked sums of three or more other updates{noisy}.{committee}",
             models,
-            f"{needs}{', or three with DP-SGD' * has_committee}.",
+            f"{needs}.",
         ]
     return [
         heading,

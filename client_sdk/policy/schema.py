@@ -239,8 +239,8 @@ class SecAggSettings(Settings):
             update. If unset, a site with strict limits allows it only with DP-SGD. Otherwise the run falls back to
             equal weights.
         dp_sgd_epsilon: DP-SGD replaces that consent if the run's total ε is at most this value, or if the dataset has a
-            ``max_epsilon``. Within this ε and the committee's, the site's own noise also allows masked sums of three
-            or four sites if any committee is allowed, and lets an approval accept gossip and asynchronous runs.
+            ``max_epsilon``. The lower of this ε and the committee's also bounds ``small_sums``, and the exposures
+            that the approval of a study can accept.
         mixed_models: Allow sums of updates that start from different models, as in asynchronous runs. This trusts the
             server not to choose models that isolate one update. Under the committee, it is also consent to unequal
             staleness weights.
@@ -390,6 +390,8 @@ class Policy(Settings):
             key on the operator's roster.
         submitters: The operators who may submit, amend and extend studies, or "*" for all on the roster. If it is set,
             studies whose signatures the site cannot verify are refused.
+        small_sums: Accept masked sums of three or four updates if the site's own DP-SGD noise is within
+            ``dp_sgd_epsilon``. Limits that are set in ``[secure]`` still apply. The profile "secure" sets this.
     """
 
     _cached: ClassVar[bool] = True  # the file is read several times per job
@@ -410,6 +412,7 @@ class Policy(Settings):
     data: DataSettings = DataSettings()
     peers: dict[PeerName, PeerKey] = Field(default_factory=dict)
     submitters: tuple[PeerName, ...] | None = None
+    small_sums: bool = False
 
     _relies_on_budget: bool = PrivateAttr(False)  # see ``for_task``
     _accepted: frozenset[str] = PrivateAttr(frozenset())  # see ``for_study``
@@ -494,7 +497,7 @@ class Policy(Settings):
             committee_epsilon=self.committee.dp_sgd_epsilon,
             repeats_dp_sgd="dp-sgd" in secure.repeat_starts,
             max_epsilon=dataset.max_epsilon or math.inf,
-            names_candidates=self.committee.candidates != "any",
+            small_sums=self.small_sums,
             has_peers="peers" in self.model_fields_set,
             approves_studies=self.approve_studies,
             accepted=self._accepted,

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 from foedus.cli import root
+from foedus.client_sdk.analytics.consent import select_profile
 from foedus.client_sdk.pages.app import DecisionForm
 from foedus.client_sdk.peers.trust import PeerVerifier
 from foedus.client_sdk.policy import Policy, review_plan
@@ -23,7 +24,8 @@ from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.protos.messages import Peers, Phase, Work
 from studied_site import PLAN, POLICY, StudiedSite
 
-SECURE = 'protections = ["masks", "committee"]\n' + POLICY
+SECURE = 'protections = ["masks", "committee"]\nsmall_sums = true\n' + POLICY
+UPGRADED = SECURE.replace("small_sums = true", "")
 NO_BUDGET = SECURE.replace("max_epsilon = 8", "")
 GOSSIP = {"coordinator": "gossip", "protection": "none", "gossip": {"topology": "full"}}
 ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 6}}
@@ -70,11 +72,9 @@ def accept(site, mode, run="r1"):
         (NO_BUDGET, 10.0, 3),
         (NO_BUDGET, 10.1, 5),
         (SECURE.replace("= 8", "= 50"), 20.0, 5),
-        (SECURE.replace(', "committee"', ""), 2.0, 5),
-        (SECURE + '[committee]\ncandidates = ["a", "b", "c", "d"]', 2.0, 5),
+        (UPGRADED, 2.0, 5),
         (SECURE + "[committee]\ndp_sgd_epsilon = 0", 2.0, 5),
         (SECURE + "[secure]\ndp_sgd_epsilon = 1", 2.0, 5),
-        (SECURE + "[secure]\nmin_noise_multiplier = 1", 2.0, 5),
         (SECURE + "[secure]\nmin_sites = 5", 2.0, 5),
         (SECURE + "[secure]\nmin_survivors = 4", 2.0, 4),
         ("smallest_cohort = 4\n" + SECURE, 2.0, 4),
@@ -149,6 +149,7 @@ def test_peers_belong_to_the_study_unless_the_policy_lists_them(site):
         SECURE.replace("approve_studies = true", ""),
         SECURE + "[secure]\ncolluding_all_but = 3",
         SECURE + "[secure]\nmin_sites = 5",
+        SECURE + "[secure]\nexample_weights = false",
         SECURE + "[secure]\ndp_sgd_epsilon = 1",
     ],
 )
@@ -164,6 +165,16 @@ def test_consent_lifts_no_limit_that_the_site_sets(site, mode, policy):
 def test_a_policy_can_rule_out_either_mode():
     assert review_plan(parse(SECURE + "[secure]\nmixed_models = false"), make_plan(ASYNCHRONOUS), 6)
     assert review_plan(parse(SECURE + "[peers]"), make_plan(GOSSIP), 6)
+    assert review_plan(parse(SECURE.replace('"masks", "committee"', "")), make_plan(GOSSIP), 6)
+
+
+def test_only_a_lenient_site_gets_small_sums_from_the_profile(site):
+    for before, expected in ((UPGRADED, False), (POLICY, True)):
+        site.home.policy.write_text(before)
+        assert select_profile(site.home, "secure").small_sums == expected
+    assert not select_profile(site.home, "competitors").small_sums
+    [objection] = review_plan(parse(UPGRADED), make_plan({"cohort": {}}, 4), 4)
+    assert "small_sums = true" in str(objection)
 
 
 @modes
