@@ -577,6 +577,9 @@ MUTATIONS = {
         "limits.limited",
         "False",
     ),
+    "exposure-without-consent": Mutation(
+        "StudyGate.apply_consent", "test_an_approval_of_an_earlier_release_is_no_consent", "needed & accepted", "needed"
+    ),
     "no-policy-check": Mutation("check_assignment", "test_edited_policy_applies_to_the_next_assignment"),
     "no-protection-check": Mutation(
         "Requirements._check_mode", "test_each_limit_refuses_with_a_reason", "protection not in self.modes", "False"
