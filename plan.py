@@ -271,22 +271,27 @@ class Gossip(Settings):
     @model_validator(mode="after")
     def _validate_mixing(self) -> Gossip:
         if (self.topology == "edges") != bool(self.edges):
-            raise ValueError('topology = "edges" and a list of edges must be set together')
+            fix = "remove gossip.edges" if self.edges else 'list them, or set gossip.topology = "full"'
+            raise ValueError(f'topology = "edges" and a list of edges must be set together: {fix}')
         if self.topology == "random-peer" and self.mixing not in ("epidemic", "push-sum"):
             raise ValueError(
                 f'topology "random-peer" has one-way links, but mixing "{self.mixing}" needs two-way links: '
-                'set mixing to "push-sum" or "epidemic"'
+                'set gossip.mixing = "push-sum" or "epidemic"'
             )
         if self.topology in ("leader", "cyclic") and self.mixing != "average":
-            raise ValueError(f'topology "{self.topology}" uses a single shared model: remove the key mixing')
+            raise ValueError(f'topology "{self.topology}" uses a single shared model: remove gossip.mixing')
         if self.mixing == "masked" and (self.topology not in ("full", "groups") or self.group_size < 3):
-            raise ValueError('mixing "masked" needs topology "full" or "groups", and a group_size of at least 3')
+            raise ValueError(
+                'mixing "masked" needs topology "full" or "groups", and a group_size of at least 3: '
+                'set gossip.topology = "full" and remove gossip.group_size'
+            )
         degrees = {"ring": 2, "one-peer-exponential": 1, "random-regular": self.degree, "groups": self.group_size - 1}
         num_neighbours = degrees.get(self.topology)
         if self.mixing == "clipped" and self.clip is None and num_neighbours and num_neighbours <= 2 * self.liars:
             raise ValueError(
                 f"tolerating {self.liars} Byzantine neighbour(s) needs {2 * self.liars + 1} neighbours per site, "
-                f'but topology "{self.topology}" gives {num_neighbours}: set clip, or use a denser topology'
+                f'but topology "{self.topology}" gives {num_neighbours}: '
+                'set gossip.topology = "full", or set gossip.clip'
             )
         return self
 
@@ -1025,8 +1030,8 @@ class Plan(_AdaptiveSettings):
         coordinator: Round protocol. With "gossip", sites exchange models and the server does not aggregate.
         buffer: Settings of the "asynchronous" coordinator. Without the table, the buffer spares a fifth of the sites,
             and at least one, unless the rule or secure aggregation needs them.
-        gossip: Settings of the "gossip" coordinator. Without the table, the topology is "full", or "groups" in a large
-            federation.
+        gossip: Settings of the "gossip" coordinator. Without the table, the topology is "full", or "groups" for the
+            mean of twelve or more sites.
         protection: Secure aggregation mode. "auto" selects "masks" for the mean and "committee" for robust rules.
             Under gossip, it selects masked mixing where possible, and otherwise requires DP-SGD.
             The server sees every update ("none"), their sum ("masks"), or the rule's result and, for distance rules,

@@ -6,12 +6,12 @@ from contextlib import suppress
 
 from ..aggregators.registry import aggregator_for
 from ..errors import ConfigError
-from ..plan import Plan
+from ..plan import ROBUST, Plan
 
 
 def add_default_f(plan: Plan) -> Plan:
     """Set ``aggregator.f`` to 1 if the rule, which may be a plugin, cannot be built without it."""
-    if plan.aggregator.f is not None:
+    if plan.aggregator.f is not None or plan.aggregator.name == ROBUST:
         return plan
     for f in (None, 1):
         aggregator = plan.aggregator.model_copy(update={"f": f})

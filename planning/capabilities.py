@@ -17,6 +17,7 @@ from ..core.conflict import Conflict
 from ..core.protections import Access, ProtectionMode
 from ..plan import MAX_EXAMPLES_OF_0_1, AggregatorPlan, FedAvg, Plan
 
+_USE_ROBUST = 'set aggregator = { name = "robust" }'
 _DEFAULT_AGGREGATORS = (AggregatorPlan(), AggregatorPlan(max_examples=MAX_EXAMPLES_OF_0_1))
 
 
@@ -93,21 +94,21 @@ SETTINGS = (
         "secure aggregation",
         lambda plan: plan.mode.hides_updates,
         {Coordination.GLOBAL_MODEL},
-        'remove protection; gossip.mixing = "masked" hides models from neighbours',
+        'set protection = "auto"',
     ),
     Setting(
         "fixed-groups",
         "protection 'groups' or 'shares'",
         lambda plan: plan.protection in ("groups", "shares"),
         {Coordination.COHORT},
-        "use protection 'auto'",
+        'set protection = "auto"',
     ),
     Setting(
         "encrypted-model",
         "protection 'homomorphic'",
         lambda plan: plan.mode.hides_model,
         {Coordination.COHORT},
-        'set coordinator = "synchronous"',
+        'set coordinator = "synchronous", without [buffer] or [gossip]',
     ),
     Setting(
         "fallback",
@@ -142,28 +143,28 @@ SETTINGS = (
         "[aggregator]",
         lambda plan: plan.aggregator.model_copy(update={"buffers": "average"}) not in _DEFAULT_AGGREGATORS,
         {Coordination.AGGREGATION},
-        'remove [aggregator], and set gossip.mixing = "clipped" to tolerate Byzantine sites',
+        f'{_USE_ROBUST}, which selects gossip.mixing = "clipped"',
     ),
     Setting(
         "robust-rule",
         "a robust rule",
         lambda plan: plan.aggregator.name != "mean",
         {Access.COMPARISON},
-        "use protection 'auto'",
+        'set protection = "auto"',
     ),
     Setting(
         "reference-site",
         "aggregator.reference",
         lambda plan: plan.aggregator.reference,
         {Coordination.COHORT, Access.SINGLE_UPDATES},
-        "choose another aggregator",
+        _USE_ROBUST,
     ),
     Setting(
         "rule-history",
         "a rule that remembers each site's updates",
         lambda plan: aggregator_for(plan.aggregator).rule.reference == "history",
         {Coordination.GLOBAL_MODEL},
-        "choose another aggregator",
+        _USE_ROBUST,
     ),
     Setting(
         "pre-aggregation",
@@ -212,7 +213,7 @@ SETTINGS = (
         "an algorithm's server half",
         lambda plan: _has_server_half(plan, noised=False),
         {Access.EXTRAS},
-        'set protection to "masks" or "groups", or choose another algorithm',
+        'set protection = "masks" and remove [aggregator], or choose another algorithm',
     ),
     Setting(
         "noised-server-half",
@@ -281,3 +282,10 @@ def list_unsupported(plan: Plan) -> Iterator[Conflict]:
             if (missing := find_missing(setting, provider)) and setting.is_used(plan):
                 text = f"{setting.label} needs {missing}, but {provider.nature}: {setting.fix}"
                 yield Conflict(f"{setting.name}/{provider.name}", text)
+
+
+def suggest_simpler_mode(plan: Plan) -> str:
+    """Return the hint for a plan that misses a limit of its mode, or "" if "auto" would not help."""
+    if plan.protection in ("groups", "sketch", "shares"):
+        return 'for a mode with fewer limits, set protection = "auto"'
+    return ""

@@ -224,7 +224,9 @@ class Fitting:
                 return
         if 0 < self._num_sites < needed and cohort.minimum < needed:
             text = f"{plan.aggregator.name} needs the updates of {needed} sites, but the plan has {self._num_sites}"
-            hint = f"lower aggregator.f, or set cohort.minimum = {needed} to wait for more sites"
+            hint = f"set cohort.minimum = {needed} to wait for more sites"
+            if (plan.aggregator.f or 0) > 1:
+                hint = f"lower aggregator.f, or {hint}"
             self.conflicts.append(Conflict("aggregator/too-few-sites", text, hint))
             return
         key = "minimum" if plan.coordinator == "synchronous" else "quorum"

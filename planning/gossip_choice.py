@@ -19,21 +19,20 @@ def choose_gossip(plan: Plan, num_sites: int = 0) -> Plan:
     gossip, aggregator, cohort = plan.gossip, plan.aggregator, plan.cohort
     if gossip is None:
         return plan
-    f = max(aggregator.f or 1, gossip.liars)
-    group_size = max(GROUP_SIZE, 2 * f + 2)
-    if plan.leaves_open("gossip") and num_sites >= 2 * group_size:
-        gossip = Gossip(topology="groups", group_size=group_size)
     if gossip.topology != "leader" and aggregator == AggregatorPlan(name=ROBUST, f=aggregator.f or None):
+        f = max(aggregator.f or 1, gossip.liars)
         raise_conflicts(_check_clipping(plan, gossip, f, num_sites))
         gossip = gossip.model_copy(update={"mixing": "clipped", "liars": f})
         aggregator = AggregatorPlan()
+    elif plan.leaves_open("gossip") and num_sites >= 2 * GROUP_SIZE:
+        gossip = Gossip(topology="groups", group_size=GROUP_SIZE)
     if plan.protection_is_auto and _can_mask(gossip):
         gossip = gossip.model_copy(update={"mixing": "masked"})
         if cohort.count is None:  # validation refuses a count
             cohort = cohort.model_copy(update={"minimum": max(cohort.minimum, MIN_MASKED_SITES)})
     elif plan.protection_is_auto and plan.example_privacy is None:
         text = f'protection = "auto" cannot hide the models of this gossip run: {describe_readers(gossip)}'
-        hint = 'set privacy.target_epsilon = 8 for DP-SGD, or set coordinator = "synchronous" and remove [gossip]'
+        hint = "set privacy.target_epsilon = 8 for DP-SGD, or remove coordinator and [gossip]"
         raise_conflicts([Conflict("gossip/not-hidden", text, hint)])
     return plan.model_copy(update={"gossip": gossip, "aggregator": aggregator, "cohort": cohort})
 
@@ -57,15 +56,11 @@ def _can_mask(gossip: Gossip) -> bool:
 
 def _check_clipping(plan: Plan, gossip: Gossip, f: int, num_sites: int) -> Iterator[Conflict]:
     """Yield the first reason why clipped mixing may not give each site an honest majority of neighbours."""
-    needed = 2 * f + 1
-    degrees = {"full": needed, "groups": gossip.group_size - 1, "random-regular": gossip.degree}
-    start = f'under gossip, aggregator "robust" needs mixing "clipped" and {needed} neighbours per site'
-    use_default = 'remove [gossip]; submission then selects "clipped" and a topology for it'
-    if gossip.mixing not in ("average", "clipped"):
-        yield Conflict("robust/gossip-mixing", f'{start}, but mixing is "{gossip.mixing}"', use_default)
-    elif degrees.get(gossip.topology, 0) < needed:
-        text = f'{start}, which topology "{gossip.topology}" does not guarantee'
-        yield Conflict("robust/gossip", text, use_default)
-    elif num_sites and max(num_sites, plan.cohort.minimum) <= needed:
-        hint = f'use {needed + 1} sites, or set coordinator = "synchronous" and remove [gossip]'
-        yield Conflict("robust/gossip-sites", f"{start}, but the plan has {num_sites} sites", hint)
+    needed = 2 * f + 2
+    start = 'under gossip, aggregator "robust" needs'
+    if gossip.topology != "full" or gossip.mixing not in ("average", "clipped"):
+        hint = 'remove [gossip], so that submission selects "full" and "clipped"'
+        yield Conflict("robust/gossip", f"{start} clipped mixing among all sites", hint)
+    elif num_sites and max(num_sites, plan.cohort.minimum) < needed:
+        text = f"{start} {needed} sites, so that most of a site's neighbours are honest, but the plan has {num_sites}"
+        yield Conflict("robust/gossip-sites", text, f"use {needed} sites, or remove coordinator and [gossip]")

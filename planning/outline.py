@@ -26,6 +26,7 @@ from ..privacy.secagg.planning.session import (
     count_averaged_buffers,
     list_tensor_sizes,
 )
+from .capabilities import suggest_simpler_mode
 from .requirements import DEFAULT_REQUIREMENTS
 from .sampling import sample_uniform
 
@@ -69,18 +70,22 @@ def outline_round(plan: Plan, num_sites: int, layout: Layout) -> RoundOutline:
     """
     num_needed = count_sites_needed(plan)
     if num_sites < num_needed:
-        raise ConfigError(f"the plan needs {num_needed} sites, but there {_count(num_sites)}")
+        raise ConfigError(
+            f"the plan needs {num_needed} sites, but there {_count(num_sites)}", hint=f"use {num_needed} sites"
+        )
     outline = outline_cohort(plan, num_sites, layout)
     if not plan.mode.uses_session:
         return outline
     session, num_invited = outline_session(outline), outline.num_invited
     limits = DEFAULT_REQUIREMENTS.for_training(session.mode, noised=plan.noises_sum)
     if objections := limits.list_objections(session, num_sites):
-        raise ConfigError(f"sites with the default policy refuse a round of {num_invited}: {objections[0].reason}")
+        text = f"sites with the default policy refuse a round of {num_invited}: {objections[0].reason}"
+        raise ConfigError(text, hint=suggest_simpler_mode(plan))
     if session.mode in (Mode.SKETCH, Mode.SHARES) and count_selected(plan, num_invited) < session.needed_survivors:
         raise ConfigError(
             f"{plan.aggregator.name} selects {count_selected(plan, num_invited)} of {num_invited} updates, but sites "
-            f"require {session.needed_survivors} in a sum"
+            f"require {session.needed_survivors} in a sum",
+            hint=suggest_simpler_mode(plan),
         )
     return replace(outline, session=session)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from ..aggregators.registry import aggregator_for
@@ -25,7 +26,7 @@ from ..privacy.secagg.planning.fallback import make_fallback_plan
 from ..privacy.secagg.planning.validation import list_secagg_conflicts, min_rule_inputs, validate_secagg_model
 from ..protos.bounds import MAX_EXTRAS_BYTES
 from .byzantine import add_default_f
-from .capabilities import list_unsupported
+from .capabilities import list_unsupported, suggest_simpler_mode
 from .gossip_choice import choose_gossip
 from .optimizer_state import list_optimizer_state_conflicts
 from .rule_choice import choose_rule, find_agreement_obstacle
@@ -129,18 +130,17 @@ def _check_reference(plan: Plan) -> Iterator[Conflict]:
     settings, reference = plan.aggregator, aggregator_for(plan.aggregator).rule.reference
     if (reference == "required") != (settings.reference is not None):
         verb = "needs" if settings.reference is None else "does not use"
-        yield Conflict(
-            "aggregator/reference",
-            f"aggregator {settings.name!r} {verb} a reference site",
-            "aggregator.reference names the trusted site whose update the others are compared with",
-        )
+        hint = "remove aggregator.reference"
+        if settings.reference is None:
+            hint = "set aggregator.reference to the trusted site whose update the others are compared with"
+        yield Conflict("aggregator/reference", f"aggregator {settings.name!r} {verb} a reference site", hint)
     algorithm = algorithm_for(plan.algorithm)
     if algorithm and algorithm.has_server_half() and reference != "none":
         yield Conflict(
             "server-half/rule-state",
             f"algorithm {algorithm.name!r} cannot be combined with aggregator {settings.name!r}: the rule "
             "compares updates with a reference or with earlier rounds, which the algorithm's server half does not keep",
-            'use a rule such as "median" or "multi-krum", or choose another algorithm',
+            'set aggregator = { name = "robust" }',
         )
 
 
@@ -166,7 +166,8 @@ def _check_limits(plan: Plan) -> Iterator[Conflict]:
     if plan.protection == "committee":
         conflicts += list_committee_conflicts(plan)
     elif plan.mode.uses_session:
-        conflicts += list_secagg_conflicts(plan)
+        hint = suggest_simpler_mode(plan)
+        conflicts += [replace(each, hint=each.hint or hint) for each in list_secagg_conflicts(plan)]
     elif plan.mode.hides_model:
         conflicts += _check_encrypted_sum(plan)
     yield from conflicts
@@ -209,7 +210,7 @@ def _check_buffer(plan: Plan) -> Iterator[Conflict]:
         yield Conflict("buffer/quorum", f"{invalid}: cohort.quorum is {quorum}, above buffer.size {buffer.size}")
     elif plan.protection != "committee" and plan.fewest_updates > buffer.size:
         text = f"{invalid}: secure.min_sites is {plan.fewest_updates}, above buffer.size {buffer.size}"
-        yield Conflict("buffer/min-sites", text)
+        yield Conflict("buffer/min-sites", text, f"set buffer.size = {plan.fewest_updates}")
 
 
 def _check_split(plan: Plan) -> Iterator[Conflict]:

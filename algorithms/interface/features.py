@@ -88,7 +88,7 @@ _USES: dict[Feature, tuple[Callable[[Plan], object], str]] = {
     Feature.GOSSIP: (lambda plan: plan.gossip is not None, "remove coordinator and [gossip]"),
     Feature.ROBUST_RULE: (
         lambda plan: plan.aggregator.name != "mean" or plan.aggregator.pre,
-        'set aggregator.name = "mean", without aggregator.pre',
+        "remove [aggregator]",
     ),
     Feature.UPDATE_CLIPPING: (
         _clips_updates,
@@ -96,7 +96,7 @@ _USES: dict[Feature, tuple[Callable[[Plan], object], str]] = {
     ),
     Feature.SERVER_OPTIMIZER: (lambda plan: plan.server_optimizer != FedAvg(), "remove [server_optimizer]"),
     Feature.CENTRAL_DP: (lambda plan: plan.site_privacy is not None, "remove [privacy]"),
-    Feature.DP_SGD: (lambda plan: plan.example_privacy is not None, "remove [privacy]"),
+    Feature.DP_SGD: (lambda plan: plan.example_privacy is not None, "remove [algorithm]"),
     Feature.COMPRESSED_UPLOADS: (
         lambda plan: plan.upload_compression or plan.compressed_word_bits or plan.adapts_uploads or plan.adapts_words,
         "remove compression.name",
@@ -116,6 +116,6 @@ _USES: dict[Feature, tuple[Callable[[Plan], object], str]] = {
     Feature.MASKS: (lambda plan: plan.mode.reveals_only_sum, "remove protection"),
     Feature.OTHER_SECURE_AGGREGATION: (
         lambda plan: plan.mode.hides_updates and not plan.mode.reveals_only_sum,
-        'set protection = "masks", with the mean',
+        'set protection = "masks" and remove [aggregator]',
     ),
 }

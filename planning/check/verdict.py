@@ -139,6 +139,9 @@ def resolve_or_suggest(
 def _list_stated(plan: Plan) -> dict[str, Any]:
     """Return TOML values for a plan that arrived in serialised form, which lists every default."""
     values = plan.model_dump(mode="json", exclude_defaults=True)
+    values = {key: value for key, value in values.items() if value is not None}  # a table that is left open
+    if plan.protection_is_auto:  # under gossip it selects "none", which is the default
+        values["protection"] = "auto"
     if plan.privacy is not None:
         values["privacy"]["unit"] = plan.privacy.unit
     if "server_optimizer" in values:

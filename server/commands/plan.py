@@ -147,6 +147,7 @@ def _describe_runnable(result: Runnable, *, sized: bool) -> dict[str, Any]:
     return {
         "can_run": True,
         "round": {"sites": outline.num_invited, "quorum": outline.quorum, "sites_needed": outline.num_needed},
+        "mixing": outline.plan.gossip.mixing if outline.plan.gossip else None,
         "learns": dict(result.learns),
         "tolerates": asdict(result.tolerance),
         "strict_refusal": result.strict_refusal,
@@ -169,8 +170,9 @@ def _format_blocked(data: dict[str, Any]) -> str:
 
 def _format_runnable(data: dict[str, Any]) -> str:
     tolerates, round, gossip = data["tolerates"], data["round"], data["coordinator"] == "gossip"
+    protection = f"gossip with {data['mixing']} mixing" if gossip else data["protection"]
     rows = [
-        ("protection", data["protection"] + ' (selected by "auto")' * data["auto"]),
+        ("protection", protection + ' (selected by "auto")' * data["auto"]),
         (
             "rounds",
             f"{data['coordinator']}, {data['rule']}, {_count(round['sites'], 'site')}, quorum {round['quorum']}",

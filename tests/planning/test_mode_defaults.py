@@ -5,6 +5,7 @@ import pytest
 from foedus.aggregators import rule
 from foedus.errors import ConfigError
 from foedus.plan import Plan
+from foedus.planning.check.verdict import resolve_or_suggest
 from foedus.planning.resolver import resolve
 from foedus.server.api.inputs import load_plan
 
@@ -66,7 +67,7 @@ def test_buffer_is_fitted_as_if_its_size_were_stated(num_sites, changes, size):
         (12, MEAN, ("groups", "masked", 1)),
         (4, {}, ("full", "clipped", 1)),
         (4, {"gossip": {"topology": "full"}, "rounds": 6}, ("full", "clipped", 1)),
-        (16, {"aggregator": {"name": "robust", "f": 3}}, ("groups", "clipped", 3)),
+        (16, {"aggregator": {"name": "robust", "f": 3}}, ("full", "clipped", 3)),
         (4, MEAN | {"protection": "none"}, ("full", "average", 1)),
         (4, MEAN | {"protection": "none", "gossip": {}}, ("ring", "average", 1)),
     ],
@@ -95,12 +96,25 @@ def test_unmasked_gossip_names_the_reader_and_needs_dp_sgd(changes, reader):
 
 @pytest.mark.parametrize(
     ("num_sites", "gossip", "cause"),
-    [(3, None, "gossip-sites"), (7, {}, "gossip"), (7, {"topology": "full", "mixing": "masked"}, "gossip-mixing")],
+    [(3, None, "gossip-sites"), (7, {}, "gossip"), (7, {"topology": "full", "mixing": "masked"}, "gossip")],
 )
 def test_robust_gossip_needs_an_honest_majority_of_neighbours(num_sites, gossip, cause):
     with pytest.raises(ConfigError) as refusal:
         fit(num_sites, coordinator="gossip", gossip=gossip)
     assert refusal.value.rules == (f"robust/{cause}",)
+
+
+@pytest.mark.parametrize(
+    ("changes", "nearest"),
+    [
+        (NO_DP | {"coordinator": "gossip"}, "remove coordinator"),
+        ({"coordinator": "asynchronous", "cohort": {"count": 3}}, "remove cohort.count"),
+    ],
+)
+def test_nearest_plan_keeps_the_protection_and_the_open_table(changes, nearest):
+    with pytest.raises(ConfigError) as refusal:
+        resolve_or_suggest(Plan.model_validate(QUICKSTART | changes), 4)
+    assert refusal.value.hint.endswith(f"the nearest plan that can run: {nearest}")
 
 
 def test_open_table_follows_a_change_of_coordinator():

@@ -25,7 +25,7 @@ def test_a_plain_one_is_taken():
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"protection": "masks"}, "remove protection"),
+        ({"protection": "masks"}, 'set protection = "auto"'),
         ({"privacy": {"unit": "site", "noise_multiplier": 1.0}}, 'set privacy.unit = "example"'),
         ({"aggregator": {"name": "krum", "f": 1}}, r'gossip.mixing = "clipped"'),
         ({"server_optimizer": {"name": "fedadam"}}, r"remove \[server_optimizer\]"),

@@ -255,13 +255,13 @@ async def says_ready(site, round):
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"protection": "groups"}, "use protection 'auto'"),
+        ({"protection": "groups"}, 'set protection = "auto"'),
         ({"buffer": {"size": 5, "algorithm": "fedasync"}}, 'set buffer.algorithm = "fedbuff"'),
         ({"buffer": {"size": 5, "staleness": "hinge", "max_staleness": 1000}}, "lower buffer.max_staleness"),
         ({"secure": {"fallback": "shares"}}, "remove secure.fallback"),
         ({"secure": {"min_sites": 5}, "buffer": {"size": 4}}, "above buffer.size 4"),
         ({"secure": {"min_sites": 3, "min_honest": 3}, "buffer": {"size": 3}}, "Needs 4 sites .* 3 honest"),
-        ({"aggregator": {"name": "median"}}, "use protection 'auto'"),
+        ({"aggregator": {"name": "median"}}, 'set protection = "auto"'),
     ],
 )
 def test_a_plan_that_cannot_be_is_refused_at_submission(changes, told):
