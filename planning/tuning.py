@@ -23,6 +23,7 @@ from ..plan import (
     Plan,
     spread_steps,
 )
+from .proximal import count_fewest_steps
 
 _BY_HAND = 'set privacy.tune = "none", [training] and privacy.clip_norm'
 _USE_AUTO = 'Set privacy.tune = "auto", and remove [training] and privacy.clip_norm.'
@@ -83,6 +84,7 @@ def choose_steps(plan: Plan, layout: Layout, *, compatible: bool = False) -> Pla
         training = training.model_copy(update={"steps": max(training.steps or 1, FEWEST_STEPS_OF_HEAD)})
     if structure.is_lora_only and privacy.lengthens and not compatible:
         training = training.model_copy(update={"steps": spread_steps(TUNED_STEPS_OF_LORA, _count_rounds(plan))})
+    training = training.model_copy(update={"steps": max(training.steps or 1, count_fewest_steps(plan))})
     if compatible or not allows_unequal_steps(plan):
         privacy = privacy.with_fixed_steps()
     return plan.model_copy(update={"training": training, "privacy": privacy})
@@ -116,11 +118,7 @@ def list_tuning_conflicts(plan: Plan) -> Iterator[Conflict]:
             'all sites must measure in the same round, but under topology "cyclic" only one has the model',
             f'set gossip.topology = "full", or {_BY_HAND}',
         ),
-        "algorithm": (
-            algorithm != AutoTune.name,
-            "the plan cannot have an [algorithm]",
-            "set training.proximal_mu instead" if algorithm == "fedprox" else f"remove it, or {_BY_HAND}",
-        ),
+        "algorithm": (algorithm != AutoTune.name, "the plan cannot have this [algorithm]", f"remove it, or {_BY_HAND}"),
         "clipping": (privacy.clipping != "flat", "foedus chooses how to clip", "remove privacy.clipping"),
         "optimizer": (
             has_other_optimizer and privacy.tunes("learning_rate"),
@@ -151,7 +149,10 @@ def describe_tuning(plan: Plan) -> Iterator[Notice]:
         sentences.append("A site with many records takes more, and may add momentum.")
     if privacy.tunes("steps") and not plan.shares_noise:
         from_scratch = spread_steps(TUNED_STEPS_FROM_SCRATCH, _count_rounds(plan))
-        if from_scratch != training.steps:
+        fewest = count_fewest_steps(plan)
+        if fewest > (training.steps or 1):
+            sentences.append(f"FedProx raises the steps to {fewest}.")
+        if from_scratch != training.steps and from_scratch > fewest:
             sentences.append(f"Hidden layers that train from scratch raise the steps to {from_scratch}.")
     if plan.buffer is not None:
         measured = ", ".join(map(str, list_measured_rounds(plan.rounds)))

@@ -15,6 +15,7 @@ from ...models.layout import Layout, Role
 from ...models.structure import Layer, find_structure
 from ...plan import ExamplePrivacy, LocalTraining
 from ..interface import Vector
+from .length import compute_noise_gain
 from .recipe import GroupSettings, divide_sensitivity
 from .statistics import Floats
 
@@ -32,8 +33,25 @@ def choose_rate(tuning: Tuning, training: LocalTraining, privacy: ExamplePrivacy
     main = tuning.groups.get("head") or tuning.groups.get("body")
     if main is None or main.step <= 0 or not privacy.tunes("learning_rate"):
         return training.learning_rate
-    decay = training.weight_decay + training.proximal_mu  # a longer step would overshoot these terms' minimum
+    decay = training.weight_decay  # a longer step would overshoot this term's minimum
+    if not privacy.tunes("proximal_scale"):  # a run of release 0.4.0 or earlier
+        decay += training.proximal_mu
     return min(main.step / main.clip_norm, 1 / decay if decay else math.inf)
+
+
+def scale_proximal_term(training: LocalTraining, steps: int) -> LocalTraining:
+    """Return the settings under which FedProx's μ is relative to the length of a round of ``steps`` steps.
+
+    If the round is as long as K plain steps, each step removes μ / (K + μ) of every tensor's distance from the
+    received model. That is below 1 for any μ. Weight decay and ``max_gradient_norm`` keep their effect.
+    """
+    length = steps * compute_noise_gain(training.momentum, steps)
+    rate = 1 / (length + training.proximal_mu)
+    factor = training.learning_rate / rate
+    changes = {"learning_rate": rate, "weight_decay": factor * training.weight_decay}
+    if training.max_gradient_norm:
+        changes["max_gradient_norm"] = factor * training.max_gradient_norm
+    return training.model_copy(update=changes)
 
 
 def precondition(layout: Layout, tuning: Tuning, mean_D: Floats) -> Floats:

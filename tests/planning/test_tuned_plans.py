@@ -102,7 +102,7 @@ def test_other_plans_are_serialised_as_before():
     ("keys", "fix"),
     [
         ({"rounds": 1}, "set rounds to 2"),
-        ({"algorithm": {"name": "fedprox", "mu": 0.1}}, "set training.proximal_mu"),
+        ({"algorithm": {"name": "fednova"}}, "cannot have this"),
         ({"coordinator": "asynchronous", "buffer": {"size": 1, "algorithm": "fedasync"}}, "fedbuff"),
         ({"coordinator": "gossip", "gossip": {"topology": "cyclic"}}, "only one has the model"),
         ({"training": {"optimizer": "adamw"}}, "or set training.learning_rate"),

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from ....algorithms.interface import Tensors
 from ....algorithms.tuning.algorithm import DISTANCE, GAIN, NOISE, SIZE, STATISTICS, Tuning, read_tuning
-from ....algorithms.tuning.direction import choose_rate
+from ....algorithms.tuning.direction import choose_rate, scale_proximal_term
 from ....algorithms.tuning.distance import Stride, fit_stride
 from ....algorithms.tuning.length import allows_momentum, compute_noise_gain, estimate_gain
 from ....algorithms.tuning.recipe import divide_sensitivity
@@ -42,6 +42,9 @@ class RoundTuning:
         self._stride = choose_stride(terms, job)
         momentum = self._stride.momentum or job.training.momentum
         training = job.training.model_copy(update={"learning_rate": rate, "momentum": momentum})
+        if terms.privacy.tunes("proximal_scale"):
+            training = scale_proximal_term(training, terms.steps)
+            rate = training.learning_rate
         self.job = replace(job, training=training, round=job.round - 1, rounds=max(1, job.rounds - 1))
         fractions, groups = divide_sensitivity(self._structure), []
         self._gains: dict[str, float] = {}

@@ -1,5 +1,7 @@
 """``privacy.tune = "auto"`` on a cluster gives the statistics and the updates of one process."""
 
+from dataclasses import replace
+
 import cluster_tuning_cases
 import numpy as np
 import pytest
@@ -51,3 +53,14 @@ def test_site_returns_the_result_of_one_process(tmp_path, round, layout):
     assert_same(found.model.arrays(), found.extras, expected, layout)
     assert (found.num_examples, found.num_steps) == (expected.num_examples, expected.num_steps)
     assert found.learning_rates == expected.learning_rates
+
+
+@pytest.mark.parametrize("layout", [L(tp=2), L(dp=2, shard=True)])
+def test_fedprox_is_that_of_one_process(tmp_path, layout):
+    entry = TaskEntry(entry=f"{cluster_tuning_cases.__file__}:make_task", layout=layout)
+    on_cluster, alone = load_tasks({"tuned": entry}, tmp_path, ClusterSettings())["tuned"].task, make_task()
+    job = make_job(alone, 2)
+    training = job.training.model_copy(update={"proximal_mu": 1.0})
+    job = replace(job, training=training, privacy=job.privacy.with_tuned("proximal_scale"))
+    found, expected = (task.train_privately(alone.initial(1), job) for task in (on_cluster, alone))
+    assert_same(found.model.arrays(), found.extras, expected, layout)

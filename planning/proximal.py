@@ -1,0 +1,75 @@
+"""FedProx with automatic DP-SGD settings. See docs/design/private-tuning.md."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import cast
+
+from ..algorithms.fedprox import FedProx
+from ..algorithms.registry import algorithm_for
+from ..core.conflict import Conflict
+from ..core.notice import Notice
+from ..core.site_names import format_sites
+from ..plan import FEWEST_STEPS_OF_FEDPROX, Plan
+
+MAX_RELATIVE_MU = 1.0  # beyond it, the proximal term allows less than the distance that was chosen for a round
+
+
+def fit_proximal_term(plan: Plan) -> Plan:
+    """Give both spellings of FedProx one form. A stored plan has its own algorithm, and so keeps its term."""
+    privacy = plan.example_privacy
+    if privacy is None or not plan.is_tuned or plan.shares_noise:
+        return plan
+    names_fedprox = plan.algorithm is not None and plan.algorithm.name == FedProx.name
+    if names_fedprox and not plan.training.proximal_mu:
+        fedprox = cast("FedProx", algorithm_for(plan.algorithm))
+        training = plan.training.model_copy(update={"proximal_mu": fedprox.mu})
+        plan = plan.model_copy(update={"algorithm": None, "training": training})
+    if plan.algorithm is None and plan.training.proximal_mu and privacy.tunes("learning_rate"):
+        return plan.model_copy(update={"privacy": privacy.with_tuned("proximal_scale")})
+    return plan
+
+
+def count_fewest_steps(plan: Plan) -> int:
+    """Return the steps per round that the proximal term needs, or 1 without one."""
+    if not plan.training.proximal_mu or _has_earlier_term(plan):
+        return 1
+    return FEWEST_STEPS_OF_FEDPROX
+
+
+def list_proximal_conflicts(plan: Plan, outdated: Collection[str]) -> Iterator[Conflict]:
+    """Refuse a term that would undo training, by its strength or at the ``outdated`` parties."""
+    privacy = plan.example_privacy
+    if privacy is None or not privacy.tunes("proximal_scale"):
+        return
+    if plan.training.proximal_mu > MAX_RELATIVE_MU:
+        text = f"FedProx with μ = {plan.training.proximal_mu:g} would undo training that the run's ε pays for"
+        yield Conflict("tuning/proximal-strength", text, f"lower μ to {MAX_RELATIVE_MU:g} or less, such as 0.1")
+    if outdated:
+        text = f"the foedus at {format_sites(sorted(outdated))} cannot scale FedProx to automatic learning rates"
+        yield Conflict("tuning/proximal-release", text, "upgrade foedus there, or train without FedProx")
+
+
+def check_proximal_term(plan: Plan) -> Iterator[Notice]:
+    """Warn if the proximal term of a tuned plan has no effect, or may undo training."""
+    privacy = plan.example_privacy
+    training = plan.training
+    if privacy is None or not training.proximal_mu:
+        return
+    if _has_earlier_term(plan):
+        text = "This plan does not scale FedProx to the automatic learning rates, so its term can undo training."
+        yield Notice("proximal_term", f"{text} Submit it without [algorithm].")
+    elif training.steps == 1 and not privacy.tunes("steps"):
+        yield Notice("proximal_term", "FedProx has no effect on a round of one step. Remove training.steps.")
+    elif training.epochs == 1 and privacy.tunes("batch_size"):
+        text = "FedProx has no effect at a site whose records fit in one automatic batch. Remove training.epochs."
+        yield Notice("proximal_term", text)
+    elif not privacy.tunes("learning_rate") and training.learning_rate * training.proximal_mu >= 1:
+        text = "FedProx undoes or overshoots each step. Remove training.learning_rate, or keep μ far below its inverse."
+        yield Notice("proximal_term", text)
+
+
+def _has_earlier_term(plan: Plan) -> bool:
+    """Return whether the head's learning rate scales the term of every tensor, as it did up to release 0.4.0."""
+    privacy = plan.example_privacy
+    return privacy is not None and privacy.tunes("learning_rate") and not privacy.tunes("proximal_scale")

@@ -1,0 +1,77 @@
+"""Plans that combine FedProx with automatic DP-SGD settings."""
+
+import pytest
+import torch
+from foedus import TorchTask
+from foedus.errors import ConfigError
+from foedus.plan import Plan
+from foedus.planning.resolver import resolve
+from foedus.protos.features import SHORT_ROUNDS, list_required_features
+
+NAMED = {"algorithm": {"name": "fedprox", "mu": 0.1}}
+MODES = {
+    "mean": {},
+    "robust": {"protection": "auto", "aggregator": {"name": "robust"}},
+    "asynchronous": {"coordinator": "asynchronous", "buffer": {"size": 3}, "rounds": 31},
+    "gossip": {"coordinator": "gossip", "gossip": {"topology": "full"}, "rounds": 31},
+}
+
+
+def fit(keys, **options):
+    layout = TorchTask(name="task", model=lambda: torch.nn.Linear(4, 2), loss=torch.sum, train_data=list).layout()
+    plan = Plan.model_validate({"name": "study", "task": "task", "privacy": {"target_epsilon": 8}} | keys)
+    return resolve(plan, 4, layout, **options)
+
+
+def read_warning(spec):
+    return " ".join(one.text for one in spec.notices if one.code == "proximal_term")
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_both_spellings_give_one_plan_with_several_steps(mode):
+    spec = fit(MODES[mode] | NAMED)
+    stored = spec.plan.model_dump_json()
+    assert fit(MODES[mode] | {"training": {"proximal_mu": 0.1}}).plan.model_dump_json() == stored
+    assert fit(spec.plan.model_dump()).plan.model_dump_json() == stored
+    assert (spec.plan.training.steps, spec.plan.training.proximal_mu) == (4, 0.1)
+    assert SHORT_ROUNDS in list_required_features(spec.plan)
+    assert not read_warning(spec)
+
+
+def test_mu_zero_is_fedavg():
+    assert fit({"algorithm": {"name": "fedprox", "mu": 0}}).plan.model_dump() == fit({}).plan.model_dump()
+
+
+@pytest.mark.parametrize(
+    ("keys", "options", "text"),
+    [
+        ({"algorithm": {"name": "fedprox", "mu": 10}}, {}, "μ = 10 would undo"),
+        ({"algorithm": {"name": "fedprox", "mu": -1}}, {}, "greater than or equal to 0"),
+        (NAMED | {"training": {"proximal_mu": 0.2}}, {}, "cannot have this"),
+        (NAMED, {"without_short_rounds": ["north"]}, "at north cannot scale FedProx"),
+    ],
+)
+def test_refusals(keys, options, text):
+    with pytest.raises(ConfigError, match=text):
+        fit(keys, **options)
+
+
+@pytest.mark.parametrize(
+    ("training", "text"),
+    [({"steps": 1}, "no effect"), ({"epochs": 1}, "no effect"), ({"learning_rate": 10.0}, "overshoots")],
+)
+def test_warnings(training, text):
+    assert text in read_warning(fit(NAMED | {"training": training}))
+
+
+def test_a_stated_learning_rate_keeps_the_usual_term_at_any_release():
+    plan = fit(NAMED | {"training": {"learning_rate": 0.5}}, without_short_rounds=["north"]).plan
+    assert (plan.training.proximal_mu, plan.privacy.tunes("proximal_scale")) == (0.1, False)
+
+
+def test_a_stored_plan_keeps_its_steps_and_its_term():
+    stored = fit({"rounds": 31}, without_short_rounds=["north"]).plan.model_dump()
+    stored["training"]["proximal_mu"] = 10.0
+    spec = fit(stored, running=True)
+    assert spec.plan.model_dump() == stored
+    assert "can undo training" in read_warning(spec)
