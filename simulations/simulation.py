@@ -257,6 +257,12 @@ def run_untimed(
     """Run a resolved plan in the in-process loop. It gives the same models as the virtual clock, but faster."""
     initial = initial or next(iter(tasks.values())).initial(plan.seed)
     executor = (GossipExecutor if plan.gossip else SynchronousExecutor)(plan, tasks, initial, vectorised=vectorised)
+    return run_executor(executor)
+
+
+def run_executor(executor: SynchronousExecutor | GossipExecutor) -> History:
+    """Run the rounds of an executor's plan."""
+    plan = executor.plan
     rounds = run_rounds(executor, plan.rounds, plan.evaluation, executor.has_reached_target, executor.pauses_after)
 
     def complete(round: Round) -> Round:

@@ -11,7 +11,10 @@ with explain_imports():
     from flwr.app import ConfigRecord, Context, Message, MetricRecord, RecordDict
     from flwr.clientapp import ClientApp
 
+from ...algorithms.extras import list_downloads
+from ...algorithms.interface import Tensors
 from ...algorithms.registry import algorithm_for
+from ...algorithms.tuning.algorithm import AutoTune
 from ...client_sdk.algorithm.runner import train_model
 from ...client_sdk.policy.algorithms import find_dp_sgd_conflict
 from ...client_sdk.rounds.validation import validate_measurement, validate_result
@@ -20,11 +23,13 @@ from ...core import configuration
 from ...core.metrics import flatten_metrics
 from ...core.parameters import use_parameters
 from ...errors import BudgetExhausted, ConfigError, PolicyRefused, TooFewExamples
+from ...models.layout import Layout
 from ...plan import AlgorithmPlan, ExamplePrivacy, LocalTraining
-from .records import model_of, to_record
+from .records import ALGORITHM, EXTRAS, UPDATE, model_of, pack_vectors, parse_vectors, to_record
 
 ONE_EPOCH = LocalTraining(epochs=1)
 PRIVACY_STATE_KEY = "foedus-privacy"
+_USE_PLAN = "use FoedusStrategy.from_plan, and give client_app the settings of strategy.plan"
 
 
 def get_partition_id(context: Context) -> str:
@@ -58,17 +63,16 @@ def client_app(
         rounds: The number of rounds that ``privacy.target_epsilon`` and a schedule over the run cover.
         seed: The base seed, combined with the round and site name. DP noise and DP sampling do not use it.
         site: A function that returns a node's site name.
-        algorithm: An algorithm that only changes local training, without site state or a server half.
+        algorithm: An algorithm that only changes local training, without site state or a server half. With automatic
+            DP-SGD settings, pass that of the plan from ``FoedusStrategy.from_plan``.
 
     Raises:
-        ConfigError: The algorithm or ``privacy.tune`` needs a foedus server or site.
+        ConfigError: The algorithm needs a foedus server or site, or does not match ``privacy.tune``.
     """
     _validate_algorithm(algorithm, private=privacy is not None)
-    if privacy is not None and privacy.tune == "auto":
-        raise ConfigError(
-            'privacy.tune = "auto" needs a foedus server, which chooses the settings',
-            hint="use foedus.simulate, or remove tune and set training and privacy.clip_norm",
-        )
+    is_tuned = privacy is not None and privacy.tune == "auto"
+    if is_tuned != isinstance(algorithm_for(algorithm), AutoTune):
+        raise ConfigError('privacy.tune = "auto" needs the privacy and algorithm of a resolved plan', hint=_USE_PLAN)
     app = ClientApp()
 
     def get_task(context: Context) -> Task:
@@ -77,9 +81,13 @@ def client_app(
     @app.train()
     def train(message: Message, context: Context) -> Message:
         node_task, arrays, config = get_task(context), message.content["arrays"], message.content.get("config", {})
-        if privacy is not None:
-            _charge_round(context, rounds)
         number, name = int(config.get("server-round", 1)), site(context)
+        broadcast: Tensors = {}
+        if is_tuned and algorithm is not None:
+            broadcast = _read_settings(message.content, algorithm, node_task.layout(), number)
+            _charge_tuned_round(context, rounds, number)
+        elif privacy is not None:
+            _charge_round(context, rounds)
         job = TrainingJob(
             run=str(context.run_id),
             round=number,
@@ -89,11 +97,17 @@ def client_app(
             privacy=privacy,
             rounds=rounds,
             algorithm=algorithm,
+            broadcast=broadcast,
         )
         trained = train_model(node_task, model_of(arrays, node_task.layout()), job)
         result = validate_result(replace(trained, metrics={}))
         metrics = _to_metric_record(trained.metrics, result.num_examples)
-        return Message(RecordDict({"arrays": to_record(result.model, arrays), "metrics": metrics}), reply_to=message)
+        content = RecordDict({"arrays": to_record(result.model, arrays), "metrics": metrics})
+        if is_tuned:
+            content[EXTRAS] = pack_vectors(result.extras)
+        if ALGORITHM in message.content and result.update_D is not None:
+            content[UPDATE] = pack_vectors({UPDATE: result.update_D.astype("float32")})
+        return Message(content, reply_to=message)
 
     @app.evaluate()
     def evaluate(message: Message, context: Context) -> Message:
@@ -114,10 +128,18 @@ def client_app(
     return app
 
 
+def needs_foedus(plan: AlgorithmPlan | None) -> bool:
+    """Return whether an algorithm keeps state that only foedus sites and servers store."""
+    algorithm = algorithm_for(plan)
+    if algorithm is None or isinstance(algorithm, AutoTune):
+        return False
+    return algorithm.keeps_state or algorithm.has_server_half()
+
+
 def _validate_algorithm(plan: AlgorithmPlan | None, *, private: bool) -> None:
     if (algorithm := algorithm_for(plan)) is None:
         return
-    if algorithm.keeps_state or algorithm.has_server_half():
+    if needs_foedus(plan):
         raise ConfigError(
             f"algorithm {algorithm.name!r} keeps state at the sites or the server, which foedus cannot do in Flower",
             hint="use foedus.simulate, or --engine inproc",
@@ -137,6 +159,24 @@ def _apply_config(training: LocalTraining, config: ConfigRecord) -> LocalTrainin
         return training
     values = training.model_dump() | {"proximal_mu": config["proximal-mu"]}
     return configuration.validate(LocalTraining, values, "the strategy's config")
+
+
+def _read_settings(content: RecordDict, algorithm: AlgorithmPlan, layout: Layout, number: int) -> Tensors:
+    """Return the automatic DP-SGD settings in a message. Round 1 has none."""
+    if dict(content.get(ALGORITHM, {})) != algorithm.model_dump():
+        raise ConfigError("the strategy does not choose the DP-SGD settings of this node's plan", hint=_USE_PLAN)
+    if number == 1:
+        return {}
+    sizes = {extra.name: extra.size for extra in list_downloads(algorithm, layout)}
+    return parse_vectors(content.get(EXTRAS, {}), sizes)
+
+
+def _charge_tuned_round(context: Context, rounds: int, number: int) -> None:
+    """Allow each planned round once. Rounds differ in their cost, so counting them would not bound ε."""
+    last = context.state.get(PRIVACY_STATE_KEY, {}).get("rounds", 0)
+    if not last < number <= rounds:
+        raise BudgetExhausted(f"this node has reached private round {last} of {rounds}, and refuses round {number}")
+    context.state[PRIVACY_STATE_KEY] = ConfigRecord({"rounds": number})
 
 
 def _charge_round(context: Context, rounds: int) -> None:

@@ -14,16 +14,21 @@ import numpy.typing as npt
 from ...core.extras import explain_imports
 
 with explain_imports():
-    from flwr.app import Array, ArrayRecord, RecordDict
+    from flwr.app import Array, ArrayRecord, ConfigRecord, RecordDict
 
+from ...algorithms.extras import list_uploads
+from ...algorithms.interface import Tensors
 from ...client_sdk.rounds.validation import validate_result
 from ...client_sdk.task import LocalResult
 from ...core.metrics import flatten_metrics, keep_finite
 from ...errors import InvalidUpdate, LayoutMismatch
 from ...models.layout import Layout, Role, TensorSpec, infer_layout
 from ...models.modelfile import Model
+from ...plan import AlgorithmPlan
 
 Arrays = dict[str, npt.NDArray[Any]]
+
+ALGORITHM, EXTRAS, UPDATE = "foedus-algorithm", "foedus-extras", "foedus-update"  # keys of records in a message
 
 
 def arrays_of(model: Model) -> ArrayRecord:
@@ -63,15 +68,36 @@ def to_record(model: Model, received: ArrayRecord) -> ArrayRecord:
         )
 
 
-def parse_result(content: RecordDict, sent: Model, weighted_by: str) -> LocalResult:
+def pack_vectors(vectors: Tensors) -> ArrayRecord:
+    """Convert an algorithm's vectors to a record."""
+    return ArrayRecord({name: Array(vector) for name, vector in vectors.items()})
+
+
+def add_broadcast(content: RecordDict, algorithm: AlgorithmPlan | None, broadcast: Tensors) -> None:
+    """Add the server's algorithm, and the vectors that it sends with the model, to a message's content."""
+    if algorithm is not None:
+        content[ALGORITHM] = ConfigRecord(algorithm.model_dump())
+    if broadcast:
+        content[EXTRAS] = pack_vectors(broadcast)
+
+
+def parse_result(
+    content: RecordDict, sent: Model, weighted_by: str, algorithm: AlgorithmPlan | None = None
+) -> LocalResult:
     """Parse and validate an untrusted training reply.
 
     Raises:
         ProtocolError: The reply does not match the layout of ``sent``, or its example count is invalid.
     """
-    if len(content.array_records) != 1:
-        raise InvalidUpdate(f"the reply has {len(content.array_records)} ArrayRecords, expected one")
-    arrays = decode_arrays(next(iter(content.array_records.values())))
+    records = dict(content.array_records)
+    sizes = {extra.name: extra.size for extra in list_uploads(algorithm, sent.layout)}
+    extras = parse_vectors(records.pop(EXTRAS, ArrayRecord()), sizes)
+    update_D = None
+    if UPDATE in records:
+        update_D = parse_vectors(records.pop(UPDATE), {UPDATE: sent.layout.num_trainable})[UPDATE]
+    if len(records) != 1:
+        raise InvalidUpdate(f"the reply has {len(records)} ArrayRecords, expected one")
+    arrays = decode_arrays(next(iter(records.values())))
     for tensor in sent.layout.tensors:
         if tensor.role is not Role.FROZEN and tensor.name in arrays:
             dtype = arrays[tensor.name].dtype
@@ -80,7 +106,21 @@ def parse_result(content: RecordDict, sent: Model, weighted_by: str) -> LocalRes
     with np.errstate(over="ignore"):  # overflowed values are later rejected as non-finite
         model = Model.of(sent.layout, arrays, sent.frozen)
     num_examples, metrics = parse_metrics(content, weighted_by)
-    return validate_result(LocalResult(model=model, num_examples=num_examples, num_steps=0, metrics=metrics))
+    return validate_result(
+        LocalResult(
+            model=model, num_examples=num_examples, num_steps=0, metrics=metrics, extras=extras, update_D=update_D
+        )
+    )
+
+
+def parse_vectors(record: ArrayRecord, sizes: Mapping[str, int]) -> Tensors:
+    """Return a record's finite float32 vectors in the order of ``sizes``, or raise ``InvalidUpdate``."""
+    arrays = decode_arrays(record)
+    for name, size in sizes.items():
+        vector = arrays.get(name, np.zeros(0))
+        if vector.dtype != np.float32 or vector.shape != (size,) or not np.isfinite(vector).all():
+            raise InvalidUpdate(f"expected {size} finite float32 values in {name!r}")
+    return {name: arrays[name] for name in sizes}
 
 
 def parse_metrics(content: RecordDict, weighted_by: str) -> tuple[int, Mapping[str, float]]:

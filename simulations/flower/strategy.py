@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from ...core.extras import explain_imports
@@ -15,13 +15,22 @@ with explain_imports():
     from flwr.serverapp import strategy as flower
 
 from ...aggregators.aggregator import Aggregator
-from ...client_sdk.task import LocalResult
-from ...errors import ConfigError, FoedusError, TooFewUpdates
-from ...models.layout import Layout
-from ...server.model_update.optimizers import FedAvg, ServerOptimizer
+from ...aggregators.registry import aggregator_for
+from ...client_sdk.task import LocalResult, Task
+from ...core.conflict import Conflict, raise_conflicts
+from ...errors import ConfigError, FoedusError, RoundFailed, TooFewUpdates
+from ...models.layout import Layout, Role
+from ...plan import Plan
+from ...planning.resolver import resolve
+from ...server.api.inputs import PlanSource, load_plan
+from ...server.model_update.optimizers import FedAvg, ServerOptimizer, build_optimizer
+from ...server.rounds.pausing import find_cause
 from ...server.rounds.sampling import median_metrics, weighted_mean
+from ..engines import find_need_for_secure_aggregation
 from ..inprocess.step import ModelUpdater
-from .records import model_of, parse_metrics, parse_result, to_record
+from ..notices import log_warnings
+from .client import needs_foedus
+from .records import add_broadcast, model_of, parse_metrics, parse_result, to_record
 
 PLAIN = FedAvg()
 
@@ -72,10 +81,36 @@ class FoedusStrategy(flower.FedAvg):
         self.layout = layout
         self.reference_node = reference_node
         self.name = name
+        self.plan: Plan | None = None
         super().__init__(
             **{"train_metrics_aggr_fn": self._average_metrics, "evaluate_metrics_aggr_fn": self._aggregate_evaluations}
             | flower
         )
+
+    @classmethod
+    def from_plan(cls, plan: PlanSource, task: Task, num_nodes: int, **options: Any) -> FoedusStrategy:
+        """Create a strategy with a plan's rule, server optimizer and automatic DP-SGD settings.
+
+        Its attribute ``plan`` is the resolved plan, with the settings for ``client_app``. Sampling and evaluation
+        follow ``options``, which go to the constructor. By default, each round waits for ``num_nodes`` nodes.
+
+        Raises:
+            ConfigError: Submission would refuse the plan, or it cannot run in Flower.
+        """
+        layout = task.layout()
+        spec = resolve(load_plan(plan, task.name, {})[0], num_nodes, layout)
+        raise_conflicts(list_unsupported(spec.plan, layout))
+        log_warnings(spec.notices)
+        if spec.plan.mode.hides_updates or spec.plan.evaluation.protected:
+            log.warning("this strategy skips secure aggregation and private evaluation, and reads each node's reply")
+        defaults: dict[str, Any] = {"min_train_nodes": num_nodes, "min_available_nodes": num_nodes}
+        if spec.plan.example_privacy is not None:  # such nodes send no metrics
+            defaults["fraction_evaluate"] = 0.0
+        aggregator = aggregator_for(spec.plan.aggregator)
+        optimizer = build_optimizer(spec.plan.server_optimizer)
+        strategy = cls(aggregator=aggregator, optimizer=optimizer, layout=layout, **defaults | options)
+        strategy.plan = spec.plan
+        return strategy
 
     def summary(self) -> None:
         """Log the rule, the optimizer and Flower's sampling settings."""
@@ -99,21 +134,28 @@ class FoedusStrategy(flower.FedAvg):
             if messages:
                 self._check_num_nodes(len(messages) - (reference is not None))
             self._updater = ModelUpdater(
-                self.aggregator, self.optimizer, None if reference is None else self.name(reference)
+                self.aggregator, self.optimizer, None if reference is None else self.name(reference), self.plan
             )
+        self._algorithm = self.plan.algorithm if self.plan else None
+        for message in messages:
+            add_broadcast(message.content, self._algorithm, self._updater.broadcast)
         self._sent, self._model = arrays, model_of(arrays, self.layout)
         return messages
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
-        """Return the next model and the training metrics, or ``(None, None)`` if aggregation fails."""
+        """Return the next model and the training metrics, or ``(None, None)`` if aggregation fails.
+
+        Raises:
+            RoundFailed: A foedus server would pause the run, to keep the rest of the privacy budgets.
+        """
         results: dict[str, LocalResult] = {}
         contents: dict[str, RecordDict] = {}
         received = self._collect_replies(replies)
         for node, content in received.items():
             try:
-                results[node] = parse_result(content, self._model, self.weighted_by_key)
+                results[node] = parse_result(content, self._model, self.weighted_by_key, self._algorithm)
                 contents[node] = content
             except FoedusError as error:
                 log.warning("node %s is excluded from round %d: %s", node, server_round, error)
@@ -122,6 +164,9 @@ class FoedusStrategy(flower.FedAvg):
         except FoedusError as error:
             log.warning("round %d failed, keeping the previous model: %s", server_round, error)
             return None, None
+        if self.plan is not None and (cause := find_cause(self.plan, step.notices)):
+            raise RoundFailed(cause.text)
+        log_warnings(step.notices)
         for node, reason in step.excluded.items():
             log.warning("node %s is excluded from round %d: %s", node, server_round, reason)
         counted = [content for node, content in contents.items() if node not in step.excluded]
@@ -166,3 +211,23 @@ class FoedusStrategy(flower.FedAvg):
         if self.aggregator.rule.f == 0:
             return self._average_metrics(contents, weighted_by)
         return MetricRecord(median_metrics([parse_metrics(content, weighted_by) for content in contents]))
+
+
+def list_unsupported(plan: Plan, layout: Layout, *, has_fleet: bool = False) -> Iterator[Conflict]:
+    """Yield a conflict for each setting that a run in Flower would ignore."""
+    has_buffers = layout.of(Role.BUFFER) or layout.of(Role.COUNTER)
+    secure = find_need_for_secure_aggregation(plan)
+    settings = {
+        "coordinator": (plan.coordinator != "synchronous", f'coordinator = "{plan.coordinator}"'),
+        "fleet": (has_fleet, "[fleet]"),
+        "central-dp": (plan.site_privacy, "central DP"),
+        "secure-aggregation": (secure, f"secure aggregation that changes the result ({secure})"),
+        "compression": (plan.compresses, "[compression]"),
+        "split-learning": (plan.split, "split learning"),
+        "optimizer-state": (plan.training.keep_optimizer_state, "training.keep_optimizer_state"),
+        "local-buffers": (plan.aggregator.buffers == "local" and has_buffers, 'aggregator.buffers = "local"'),
+        "algorithm": (needs_foedus(plan.algorithm), "an algorithm that keeps state at the sites or the server"),
+    }
+    for rule, (is_used, label) in settings.items():
+        if is_used:
+            yield Conflict(f"flower/{rule}", f"the Flower engine does not support {label}", "use --engine inproc")

@@ -15,7 +15,7 @@ from ...client_sdk.algorithm.runner import train_model
 from ...client_sdk.held_out.overlap import SplitHistory
 from ...client_sdk.rounds.evaluation import evaluate_task
 from ...client_sdk.rounds.validation import validate_result
-from ...client_sdk.task import JobOrigin, LocalResult, Task
+from ...client_sdk.task import JobOrigin, LocalResult, Measurement, Task, TrainingJob
 from ...core.counts.layout import Counts
 from ...core.parameters import use_parameters
 from ...models.modelfile import Model
@@ -38,6 +38,24 @@ from ..ledger import SimulatedLedger
 from .cohort import make_job, sample_cohort
 from .links import Links
 from .step import ModelUpdater
+
+
+def evaluate_site(
+    plan: Plan, task: Task, model: Model, site: str, number: int, state: SiteState, history: SplitHistory
+) -> Measurement:
+    """Evaluate a model after a round, as a site with the default policy does."""
+    return evaluate_task(
+        task,
+        model,
+        plan.evaluation,
+        plan.rounds,
+        parameters=plan.training.parameters,
+        algorithm=plan.algorithm,
+        state=state,
+        dp_sgd=plan.example_privacy is not None,
+        history=history,
+        origin=JobOrigin(plan.name, number, site),
+    )
 
 
 class TaskExecutor:
@@ -114,20 +132,9 @@ class TaskExecutor:
         plan, models = self.plan, self.get_site_models()
         reports, counts, overlapping = [], {}, []
         omissions: dict[str, Notice] = {}
-        for site, model in models.items():
+        for site in models:
             self.ledgers[site].charge_evaluation(plan.evaluation, plan.rounds)
-            result = evaluate_task(
-                self.tasks[site],
-                model,
-                plan.evaluation,
-                plan.rounds,
-                parameters=plan.training.parameters,
-                algorithm=plan.algorithm,
-                state=self.states[site],
-                dp_sgd=plan.example_privacy is not None,
-                history=self._splits[site],
-                origin=JobOrigin(plan.name, number, site),
-            )
+        for site, result in self._run_evaluations(models, number).items():
             reports.append((site, result.num_examples, result.metrics))
             counts[site] = result.counts
             omissions = {one.code: one for one in warn_of_omitted(site, result.omitted)} | omissions
@@ -156,6 +163,12 @@ class TaskExecutor:
         self._record(outcome.notices, number)
         return outcome.metrics, outcome.score
 
+    def _run_evaluations(self, models: Mapping[str, Model], number: int) -> dict[str, Measurement]:
+        return {
+            site: evaluate_site(self.plan, self.tasks[site], model, site, number, self.states[site], self._splits[site])
+            for site, model in models.items()
+        }
+
     def _record(self, notices: Iterable[Notice], number: int) -> None:
         for notice in notices:
             first = self.notices.get(notice.code, replace(notice, round=number))
@@ -169,6 +182,9 @@ class TaskExecutor:
         }
         for site, job in jobs.items():
             self.ledgers[site].charge_training(job)
+        return self._run_jobs(models, jobs)
+
+    def _run_jobs(self, models: Mapping[str, Model], jobs: Mapping[str, TrainingJob]) -> dict[str, LocalResult]:
         done = {}
         if self._vectorised:
             from .vectorised import train_vectorised  # imports torch, which array tasks do not need

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import logging
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import asdict, replace
 from functools import lru_cache, partial
 
 from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
@@ -13,28 +15,26 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy.strategy_utils import sample_nodes
 from flwr.simulation import run_simulation
 
-from ...aggregators.registry import aggregator_for
-from ...algorithms.registry import algorithm_for
-from ...client_sdk.task import Task
+from ...client_sdk.held_out.overlap import SplitHistory
+from ...client_sdk.task import LocalResult, Measurement, Task, TrainingJob
 from ...client_sdk.tasks.adapters.flower.telemetry import disable_telemetry
-from ...core.conflict import Conflict, raise_conflicts
+from ...core.conflict import raise_conflicts
 from ...core.ray_start import quiet_ray_start
 from ...errors import RoundFailed
 from ...models.modelfile import Model
+from ...models.site_state import SiteState
 from ...plan import Plan
 from ...planning.resolver import RunSpec
-from ...server.model_update.optimizers import build_optimizer
-from ..engines import Runtime, describe_emulation, describe_idle_keys, find_need_for_secure_aggregation
+from ..engines import Runtime, describe_emulation, describe_idle_keys
 from ..flower.client import client_app
 from ..flower.grid import InProcessGrid
-from ..flower.records import arrays_of, model_of
-from ..flower.strategy import FoedusStrategy
+from ..flower.records import add_broadcast, arrays_of, model_of, parse_result
+from ..flower.strategy import list_unsupported
 from ..history import History
-from ..inprocess.cohort import make_job, sample_cohort
-from ..inprocess.loop import run_rounds
-from ..ledger import SimulatedLedger, describe_spent_privacy
+from ..inprocess.executors import SynchronousExecutor, evaluate_site
 from ..notices import attach_notices, log_warnings
 from ..resolution import resolve_for_tasks, select_sites
+from ..simulation import run_executor
 from .settings import Case
 from .sites import build_sites
 
@@ -57,7 +57,7 @@ def _quiet() -> Iterator[None]:
 def run_in_flower(case: Case, *, on_ray: bool) -> History:
     """Simulate a case in Flower. On Ray, each node is an actor with one core.
 
-    Cohorts, seeds and models are bit-identical to those of the in-process engine. Time is not simulated.
+    Without DP noise, the models are bit-identical to those of the in-process engine. Time is not simulated.
 
     Raises:
         ConfigError: Submission would refuse the plan, or it uses a feature that this engine lacks.
@@ -70,7 +70,7 @@ def run_in_flower(case: Case, *, on_ray: bool) -> History:
     spec = resolve_for_tasks(case.plan, tasks, model)
     spec.require_round()
     plan, tasks = spec.plan, _load_nodes(case_json)
-    raise_conflicts(_list_unsupported(plan, case, model))
+    raise_conflicts(list_unsupported(plan, model.layout, has_fleet=case.fleet is not None))
     log_warnings(spec.notices)
     app = _make_client_app(plan, case_json)
     if not on_ray:
@@ -88,44 +88,27 @@ def run_in_flower(case: Case, *, on_ray: bool) -> History:
     return histories[0]
 
 
-def _list_unsupported(plan: Plan, case: Case, model: Model) -> Iterator[Conflict]:
-    """Yield a conflict for each setting that this engine would ignore."""
-    algorithm, has_buffers = algorithm_for(plan.algorithm), model.buffers_B.size or model.counters_C.size
-    secure = find_need_for_secure_aggregation(plan)
-    settings = {
-        "coordinator": (plan.coordinator != "synchronous", f'coordinator = "{plan.coordinator}"'),
-        "fleet": (case.fleet, "[fleet]"),
-        "central-dp": (plan.site_privacy, "central DP"),
-        "secure-aggregation": (secure, f"secure aggregation that changes the result ({secure})"),
-        "protected-evaluation": (plan.evaluation.protected, "private or masked evaluation"),
-        "compression": (plan.compresses, "[compression]"),
-        "split-learning": (plan.split, "split learning"),
-        "optimizer-state": (plan.training.keep_optimizer_state, "training.keep_optimizer_state"),
-        "local-buffers": (plan.aggregator.buffers == "local" and has_buffers, 'aggregator.buffers = "local"'),
-        "algorithm": (
-            algorithm and (algorithm.keeps_state or algorithm.has_server_half()),
-            "an algorithm that keeps state at the sites or the server",
-        ),
-    }
-    for rule, (is_used, label) in settings.items():
-        if is_used:
-            yield Conflict(f"flower/{rule}", f"the Flower engine does not support {label}", "use --engine inproc")
-
-
 def _make_client_app(plan: Plan, case_json: str) -> ClientApp:
     """Create a ClientApp for the case that also reports each node's site name. Ray sends it with every message."""
-    make_app = partial(
-        client_app,
+    trainer = client_app(
         partial(_get_task, case_json),
         training=plan.training,
+        privacy=plan.example_privacy,
         rounds=plan.rounds,
         seed=plan.seed,
         algorithm=plan.algorithm,
         site=partial(_get_site, case_json),
     )
     app = ClientApp()
-    app.train()(make_app(privacy=plan.example_privacy))
-    app.evaluate()(make_app())  # an app with DP-SGD refuses exact metrics, which a site with the default policy sends
+    app.train()(trainer)
+
+    @app.evaluate()
+    def evaluate(message: Message, context: Context) -> Message:
+        task = _get_task(case_json, context)
+        model = model_of(message.content["arrays"], task.layout())
+        number = message.content["config"]["server-round"]
+        result = evaluate_site(plan, task, model, _get_site(case_json, context), number, SiteState(), SplitHistory())
+        return Message(RecordDict({"result": ConfigRecord({"json": json.dumps(asdict(result))})}), reply_to=message)
 
     @app.query()
     def report_site(message: Message, context: Context) -> Message:
@@ -136,61 +119,41 @@ def _make_client_app(plan: Plan, case_json: str) -> ClientApp:
 
 def _run_on_grid(spec: RunSpec, tasks: Mapping[str, Task], model: Model, grid: Grid) -> History:
     plan = spec.plan
-    executor = _FlowerExecutor(plan, tasks, model, grid)
-    rounds = run_rounds(executor, plan.rounds, plan.evaluation)
-    privacy, loss = describe_spent_privacy(plan, executor.ledgers)
-    history = History(
-        rounds=rounds,
-        model=model_of(executor.arrays, model.layout),
-        notices=(*describe_emulation(plan), *describe_idle_keys(plan, Runtime.IN_PROCESS)),
-        privacy=privacy,
-        privacy_loss=loss,
-    )
-    return attach_notices(spec, history)
+    history = run_executor(_FlowerExecutor(plan, tasks, model, grid))
+    rounds = tuple(replace(one, num_bytes=0, upload_bytes=0) for one in history.rounds)  # Flower's traffic differs
+    notices = (*history.notices, *describe_emulation(plan), *describe_idle_keys(plan, Runtime.IN_PROCESS))
+    return attach_notices(spec, replace(history, rounds=rounds, notices=notices))
 
 
-class _FlowerExecutor:
-    """Round executor that drives ``FoedusStrategy`` with the cohorts that the foedus server would sample."""
+class _FlowerExecutor(SynchronousExecutor):
+    """The in-process engine's server, whose sites train and evaluate on Flower nodes."""
 
     def __init__(self, plan: Plan, tasks: Mapping[str, Task], model: Model, grid: Grid) -> None:
-        names = _query_site_names(grid, len(tasks))
-        self.ledgers = {site: SimulatedLedger(task) for site, task in tasks.items()}
-        self.plan, self.grid, self.arrays = plan, grid, arrays_of(model)
-        self.nodes = {name: node for node, name in names.items()}
-        reference = plan.aggregator.reference
-        self.strategy = FoedusStrategy(
-            aggregator=aggregator_for(plan.aggregator),
-            optimizer=build_optimizer(plan.server_optimizer),
-            layout=model.layout,
-            reference_node=None if reference is None else self.nodes[reference],
-            name=names.__getitem__,
-            min_available_nodes=len(names),
-        )
+        super().__init__(plan, tasks, model)
+        self._grid = grid
+        self._names = _query_site_names(grid, len(tasks))
 
-    def train(self, number: int) -> Iterable[Message]:
-        plan, cohort = self.plan, sample_cohort(self.plan, self.nodes, number)
-        for site in cohort:
-            self.ledgers[site].charge_training(make_job(plan, number, site))
-        messages = self.strategy.configure_train(number, self.arrays, ConfigRecord(), self.grid)
-        nodes = {self.nodes[site] for site in cohort}
-        replies = list(self.grid.send_and_receive([m for m in messages if m.metadata.dst_node_id in nodes]))
-        for reply in replies:
-            if reply.has_error():  # the strategy would go on without the site
-                site = self.strategy.name(reply.metadata.src_node_id)
+    def _run_jobs(self, models: Mapping[str, Model], jobs: Mapping[str, TrainingJob]) -> dict[str, LocalResult]:
+        number = next(iter(jobs.values())).round
+        replies = self._send(MessageType.TRAIN, models, number)
+        return {site: parse_result(replies[site], self.model, "num-examples", self.plan.algorithm) for site in models}
+
+    def _run_evaluations(self, models: Mapping[str, Model], number: int) -> dict[str, Measurement]:
+        replies = self._send(MessageType.EVALUATE, models, number)
+        return {site: Measurement(**json.loads(replies[site]["result"]["json"])) for site in models}
+
+    def _send(self, kind: str, sites: Collection[str], number: int) -> dict[str, RecordDict]:
+        """Send the global model to the sites, and return their replies."""
+        content = RecordDict({"arrays": arrays_of(self.model), "config": ConfigRecord({"server-round": number})})
+        add_broadcast(content, self.plan.algorithm, self._broadcast)
+        messages = [Message(content, node, kind) for node, site in self._names.items() if site in sites]
+        replies = {}
+        for reply in self._grid.send_and_receive(messages):
+            site = self._names[reply.metadata.src_node_id]
+            if reply.has_error():
                 raise RoundFailed(f"site {site} has failed in round {number}: {reply.error.reason}")
+            replies[site] = reply.content
         return replies
-
-    def aggregate(self, number: int, replies: Iterable[Message]) -> None:
-        arrays, _ = self.strategy.aggregate_train(number, replies)
-        if arrays is None:
-            raise RoundFailed(f"the updates of round {number} cannot be aggregated", hint="--engine inproc says why")
-        self.arrays = arrays
-
-    def evaluate(self, number: int) -> dict[str, float]:
-        for ledger in self.ledgers.values():
-            ledger.charge_evaluation(self.plan.evaluation, self.plan.rounds)
-        messages = self.strategy.configure_evaluate(number, self.arrays, ConfigRecord(), self.grid)
-        return dict(self.strategy.aggregate_evaluate(number, self.grid.send_and_receive(messages)) or {})
 
 
 def _query_site_names(grid: Grid, num_sites: int) -> dict[int, str]:

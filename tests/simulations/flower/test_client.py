@@ -98,8 +98,8 @@ def test_only_an_algorithm_without_state_runs() -> None:
         client_app(task, algorithm=AlgorithmPlan(name="scaffold"))
 
 
-def test_automatic_privacy_settings_are_refused() -> None:
-    with pytest.raises(ConfigError, match="needs a foedus server"):
+def test_automatic_privacy_settings_need_a_resolved_plan() -> None:
+    with pytest.raises(ConfigError, match="of a resolved plan"):
         client_app(private_task, privacy=ExamplePrivacy(tune="auto", target_epsilon=8.0))
 
 

@@ -120,7 +120,7 @@ def list_warnings(notices):
 PLANS = ordinary_settings.list_plans()
 # The settings that the engine supports, alone and with each other.
 SUPPORTED = {"auto", "median", "trimmed-mean", "multi-krum", "clip-norm", "local-buffers", "dp-sgd", "sampling"}
-SUPPORTED |= {"late", "fedprox", "fedadam"}
+SUPPORTED |= {"late", "fedprox", "fedadam", "masked-metrics", "private-metrics"}
 
 
 @pytest.mark.parametrize("name", PLANS)
