@@ -30,7 +30,6 @@ class _LayerSharding:
         dim: Sharded dimension of the weight.
         given, needed: Placement of the input as it arrives, and as the layer computes with it.
         output: Placement of the output.
-        is_head: The output is the model's logits.
         spread: In training mode, return the output as a DTensor that is sharded over the vocabulary.
     """
 
@@ -39,7 +38,6 @@ class _LayerSharding:
     given: Placement
     needed: Placement
     output: Placement
-    is_head: bool = False
     spread: bool = False
 
     def prepare_input(self, _layer: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -52,7 +50,8 @@ class _LayerSharding:
         if self.spread and layer.training:
             return output.redistribute(placements=[Shard(-1)])
         local = output.redistribute(placements=[self.output]).to_local().contiguous()
-        return local.clone() if self.is_head and local._is_view() else local  # FSDP2 cannot hook a returned view
+        # Autograd forbids in-place changes to this view, and FSDP2 cannot hook it.
+        return local.clone() if local._is_view() else local
 
 
 def apply_tensor_parallel(module: nn.Module, plan: TensorPlan, mesh: DeviceMesh, *, spread_output: bool) -> None:
@@ -106,7 +105,7 @@ def _resolve_style(
     if style == "vocabulary" and isinstance(layer, nn.Embedding):
         return _LayerSharding(mesh, 0, whole, whole, outside)
     if style == "vocabulary":
-        return _LayerSharding(mesh, 0, outside, whole, whole, is_head=True, spread=spread_output)
+        return _LayerSharding(mesh, 0, outside, whole, whole, spread=spread_output)
     if style in COLWISE:
         return _LayerSharding(mesh, dim, outside, whole, features if style == "colwise" else whole)
     return _LayerSharding(mesh, 1 - dim, features if style == "rowwise" else whole, features, outside)

@@ -5,8 +5,8 @@ The trial runs on placeholder weights and keeps only a sample of each gradient, 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -32,6 +32,7 @@ from ..model.proxy import clone_batch
 from ..model.randomness import BlockRandomness, seed_process
 from ..torch_versions import SHARDING_VERSION, TORCH_VERSION
 from .tensor import apply_tensor_parallel, sharded_layers
+from .tensor_flow import LinearFlow
 from .tensor_plan import Style, TensorPlan, infer_tp_plans, resolve_tp_plan, unwrap_adapter
 
 TRIAL_SEED = 1
@@ -62,12 +63,12 @@ def find_tp_config(
 
     Collective over all ranks. The trial runs on the device of ``mesh``. Raises ``ConfigError`` if no plan matches.
     """
+    trial = _Trial(task, blocks, sample, mesh)
     model, tp = build_on_meta(task), mesh.size()
     declared = task.tensor_parallel
-    parts = infer_tp_plans(model, tp) if declared is None else [[resolve_tp_plan(model, declared, tp)]]
+    parts = infer_tp_plans(model, tp, trial.trace) if declared is None else [[resolve_tp_plan(model, declared, tp)]]
     linear = {name for name, module in model.named_modules() if isinstance(unwrap_adapter(module), nn.Linear)}
     del model
-    trial = _Trial(task, blocks, sample, mesh)
     config = trial.check({name: style for plans in parts for name, style in plans[0].items()}) if parts else None
     if config is None and declared is None:
         for plans in parts:  # add the first working alternative of each part
@@ -86,7 +87,7 @@ class _Trial:
     """Comparison of sharded models with the unsharded one. ``reason`` describes the latest mismatch."""
 
     def __init__(self, task: TorchTask, blocks: tuple[str, ...] | None, sample: Any, mesh: DeviceMesh) -> None:
-        self.reason = "no layer has a recognised name, such as q_proj or fc1"
+        self.reason = "the model calls no nn.Linear with weights of its own that can be divided"
         self._task, self._blocks, self._mesh = task, blocks, mesh
         self._device = torch.device(mesh.device_type)
         self._sample = to_device(sample, self._device)
@@ -113,14 +114,34 @@ class _Trial:
             self.reason = reason or "it fails on another rank"
         return None if failed else config
 
+    def trace(self, skipped: TensorPlan) -> TensorPlan:
+        """Return the plan that the data flow allows both in training and in evaluation mode."""
+        with self._open_model() as (model, sample):
+            flow = LinearFlow(model, skipped)
+            seed_process(TRIAL_SEED, self._device)
+            for training in (True, False):
+                for loss in filter(None, (self._task.loss, self._task.example_losses)):
+                    try:
+                        with module_mode(model, training=training), flow:
+                            loss(model, clone_batch(sample))
+                    except Exception:  # noqa: BLE001  (the training loss need not work in evaluation mode)
+                        flow.is_complete = False
+            return flow.plan(self._mesh.size())
+
     def _run(self, config: TensorParallelConfig) -> dict[str, Tensor]:
         """Return the losses and a sample of each gradient, by description. Record the sharded dropout calls."""
+        with self._open_model() as (model, sample):
+            return self._differentiate(model, sample, config)
+
+    @contextmanager
+    def _open_model(self) -> Iterator[tuple[nn.Module, Any]]:
         if not self._placeholders:
-            return self._differentiate(self._task.fresh().to(self._device), self._sample, config)
+            yield self._task.fresh().to(self._device), self._sample
+            return
         # In half precision, rounding would hide a wrong plan.
         sample = map_batch(lambda x: x.float() if isinstance(x, Tensor) and x.dtype in HALF else x, self._sample)
         with placeholder_weights(build_on_meta(self._task), self._device, widen=True) as model:
-            return self._differentiate(model, sample, config)
+            yield model, sample
 
     def _differentiate(self, model: nn.Module, sample: Any, config: TensorParallelConfig) -> dict[str, Tensor]:
         self._tolerance = max(tolerance(parameter.dtype) for parameter in model.parameters())

@@ -1,4 +1,4 @@
-"""Tensor-parallel plans: declared by the task, provided by a Hugging Face model, or inferred from layer names.
+"""Tensor-parallel plans: declared by the task, provided by a Hugging Face model, or inferred.
 
 A ``colwise`` layer shards its output features, and the following ``rowwise`` layer all-reduces its output, so each rank
 works on its own heads or hidden units (Megatron-LM, Shoeybi et al. 2019). ``colwise_gather_output`` and
@@ -13,7 +13,7 @@ Two styles occur only in inferred plans. ``heads`` divides an attention module's
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import Literal
 
@@ -95,10 +95,13 @@ def resolve_tp_plan(model: nn.Module, patterns: Mapping[str, TensorStyle], tp: i
     return plan
 
 
-def infer_tp_plans(model: nn.Module, tp: int) -> list[list[TensorPlan]]:
+def infer_tp_plans(
+    model: nn.Module, tp: int, trace: Callable[[TensorPlan], TensorPlan] | None = None
+) -> list[list[TensorPlan]]:
     """Return alternative plans, fastest first, for each of the vocabulary, the feed-forward layers and attention.
 
-    The model's own plan takes precedence over layer names. A part that the model lacks is left out.
+    The model's own plan takes precedence over layer names. A part that the model lacks is left out. In a model
+    without known attention layers, ``trace`` plans the linear layers, except for those that it is given.
     """
     modules = dict(model.named_modules())
     vocabulary = _match_vocabulary(modules, tp)
@@ -111,12 +114,19 @@ def infer_tp_plans(model: nn.Module, tp: int) -> list[list[TensorPlan]]:
         if is_new and not any(_check_style(modules[name], style, tp) for name, style in group.items()):
             (attention if is_attention else feed_forward).update(group)
             heads |= _match_heads(parent, modules[parent], tp) if is_attention else {}
+    alternatives = [feed_forward, _gathered(feed_forward)]
+    if trace is not None and not attention:
+        has_embedding = any(isinstance(layer, nn.Embedding) for layer in modules.values())
+        kept = vocabulary if has_embedding else {}
+        if traced := trace(kept):
+            alternatives = [traced, _gathered(traced), {**vocabulary, **_gathered(feed_forward)}]
+            vocabulary = kept
     parts: list[list[TensorPlan]] = [
         [vocabulary],
-        [feed_forward, _gathered(feed_forward)],
+        alternatives,
         [attention, *([attention | heads] if heads else []), _gathered(attention)],
     ]
-    return [plans for plans in parts if plans[0]]
+    return [list(filter(None, plans)) for plans in parts if plans[0]]
 
 
 def unwrap_adapter(module: nn.Module) -> nn.Module:

@@ -24,6 +24,9 @@ BY_TWO = [
     Case(L(tp=2), per_person=True),
 ]
 BY_FOUR = [Case(L(dp=2, tp=2)), Case(L(dp=2, tp=2, shard=True)), Case(L(dp=2, tp=2, shard=True), "shallow", True)]
+BY_FOUR += [Case(L(dp=2, tp=2, shard=True), "odd"), Case(L(tp=4), "odd")]
+STACKS = ("one", "template", "four", "odd", "in place", "norm", "softmax", "reversed", "inner residual", "called twice")
+INFERRED = [Case(L(tp=2), name) for name in STACKS]
 
 
 def assert_same(arrays, extras, expected, label):
@@ -34,7 +37,7 @@ def assert_same(arrays, extras, expected, label):
     assert np.linalg.norm(extras["statistics"]) > 0.3
 
 
-@pytest.mark.parametrize("cases", [BY_TWO, BY_FOUR], ids=["two ranks", "four ranks"])
+@pytest.mark.parametrize("cases", [BY_TWO, BY_FOUR, INFERRED], ids=["two ranks", "four ranks", "inferred plans"])
 def test_steps_and_statistics_are_those_of_one_process(cases):
     tasks = [make_task(case.model, case.per_person) for case in cases]
     terms = [task.private_terms(make_job(task, 2)) for task in tasks]

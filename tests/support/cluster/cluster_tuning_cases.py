@@ -8,6 +8,7 @@ import cluster_models
 import numpy as np
 import torch
 from cluster_cases import BY_SEQUENCE, CPU, whole_state
+from cluster_linear_cases import STACKS, stack
 from foedus.client_sdk.cluster.mesh import make_mesh
 from foedus.client_sdk.cluster.parallel.build import parallelize_model
 from foedus.client_sdk.cluster.training.dpsgd import build_rank_dp_sgd
@@ -33,18 +34,22 @@ class Noiseless(TorchTask):
         return replace(terms, batch_size=terms.num_examples, noise_multiplier=1e-9, measurement=event)
 
 
+def compute_losses(model, batch):
+    return nn.functional.cross_entropy(model(batch[0]), batch[1], reduction="none")
+
+
 def make_task(model="deep", per_person=False):
-    if model in PLANS:
+    if model in PLANS or model in STACKS:
         generator = torch.Generator().manual_seed(0)
         data = torch.utils.data.TensorDataset(3 + torch.randn(NUM, 10, generator=generator), torch.arange(NUM) % 5)
         widths = (10, 16, 7, 5) if model == "deep" else (10, 16, 5)
-        pairs = lambda: [(nn.Linear(*widths[i : i + 2]), nn.Tanh()) for i in range(len(widths) - 1)]  # noqa: E731
         task = TorchTask(
             name="tuned",
-            model=lambda: nn.Sequential(*[layer for pair in pairs() for layer in pair][:-1]),
+            model=STACKS[model][0] if model in STACKS else stack(*widths),
             loss=lambda model, batch: nn.functional.cross_entropy(model(batch[0]), batch[1]),
+            example_losses=compute_losses if model in STACKS else None,
             train_data=lambda: data,
-            tensor_parallel=PLANS[model],
+            tensor_parallel=PLANS.get(model),
             optimizer=lambda parameters, training: torch.optim.Adam(parameters.values()),  # tuning replaces it
         )
     else:

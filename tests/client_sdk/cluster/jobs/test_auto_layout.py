@@ -136,8 +136,8 @@ def test_the_commands_measure_choose_and_record(tmp_path: Path) -> None:
     assert data["accumulated"] == -(-8 // (data["chosen"]["micro_batch_size"] * data["chosen"]["dp"]))
     assert data["half_speedup"] > 0
     axes = {(row["dp"], row["tp"], row["pp"]) for row in [data["chosen"], *data["considered"]]}
-    assert axes == {(1, 1, 1), (2, 1, 1), (1, 1, 2)}
-    assert [row["tp"] for row in data["refused"]] == [2], "layers without usual names are not shared"
+    assert axes == {(1, 1, 1), (2, 1, 1), (1, 2, 1), (1, 1, 2)}
+    assert not data["refused"]
     assert not list((home / "cluster" / "jobs").iterdir())
     # One measurement is kept, and does for the task's training.
     (kept,) = (home / "cluster" / "probes").iterdir()
