@@ -104,7 +104,8 @@ class ClusterSettings(Settings):
     Attributes:
         micro_batch_size: Examples per forward pass, in any layout. Each micro-batch has its own seed and batch
             statistics. Defaults to one replica's share of the batch, which a pipeline splits into two micro-batches per
-            stage, and at most the task's ``micro_batch_size``.
+            stage, and at most the task's ``micro_batch_size``. For example-level DP-SGD on CPUs, the replicas share
+            at least 512 examples.
         schedule: Pipeline schedule, used when ``pp`` is above 1.
         precision: Autocast dtype. "as-built" uses the task's ``precision``, which by default disables autocast.
         recompute: Enable activation checkpointing: keep only each block's inputs and recompute the rest in the backward

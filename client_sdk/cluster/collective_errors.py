@@ -51,22 +51,27 @@ def run_on_all_ranks(action: Callable[[], T], doing: str, group: dist.ProcessGro
         FoedusError: On every rank, if any rank failed. Other exceptions become a ``StoreError`` prefixed with
             ``doing``.
     """
-    result: T | None = None
-    error: FoedusError | None = None
-    try:
-        with storage_errors(doing):
-            result = action()
-    except FoedusError as exc:
-        error = exc
-    except Exception as exc:  # noqa: BLE001  (the other ranks are waiting, so report any error)
-        error = StoreError(f"{doing}: {type(exc).__name__}: {exc}")
+    result, error = _attempt(action, doing)
     raise_on_all_ranks(error, group)
     return cast("T", result)
 
 
 def run_on_rank_0(action: Callable[[], T], doing: str, group: dist.ProcessGroup | None = None) -> T:
     """Run ``action`` on rank 0 and broadcast its result. Collective; errors propagate as in ``run_on_all_ranks``."""
-    first = dist.get_rank(group) == 0
-    result = [run_on_all_ranks(action if first else lambda: cast("T", None), doing, group)]
-    dist.broadcast_object_list(result, src=0, group=group)
-    return result[0]
+    own = _attempt(action, doing) if dist.get_rank(group) == 0 else (None, None)
+    outcomes = [own] * dist.get_world_size(group)
+    dist.all_gather_object(outcomes, own, group=group)  # unlike a broadcast, this also makes rank 0 wait
+    result, error = outcomes[0]
+    if error is not None:
+        raise error
+    return cast("T", result)
+
+
+def _attempt(action: Callable[[], T], doing: str) -> tuple[T | None, FoedusError | None]:
+    try:
+        with storage_errors(doing):
+            return action(), None
+    except FoedusError as error:
+        return None, error
+    except Exception as error:  # noqa: BLE001  (the other ranks are waiting, so report any error)
+        return None, StoreError(f"{doing}: {type(error).__name__}: {error}")

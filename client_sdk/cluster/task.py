@@ -32,6 +32,7 @@ from ..algorithm.shared_noise import build_clipped_sum
 from ..cluster_settings import ClusterSettings, ParallelLayout, adapt_for_dpsgd, validate_dpsgd_layout
 from ..config import TaskEntry
 from ..dpsgd.calibration import require_charged, resolve_privacy
+from ..dpsgd.step import CPU_BATCH_SIZE
 from ..dpsgd.tuning.step import RoundTuning
 from ..frozen import build_frozen, with_own_base
 from ..home import SiteHome
@@ -403,8 +404,14 @@ class ClusterTask:
         self, training: LocalTraining, report: Callable[[int], None], *, private: bool
     ) -> tuple[ParallelLayout, ClusterSettings]:
         parallel, settings = self._resolve_layout(training, report, private=private)
+        batch_size = training.batch_size
+        if private:  # a Poisson sample may exceed the plan's batch size, and automatic settings ignore it
+            batch_size = settings.micro_batch_size or batch_size
+            is_on_cpu = read_device_type(self.task) == "cpu" and settings.sbatch is None
+            if is_on_cpu and self.task.person is None:
+                batch_size = max(batch_size, CPU_BATCH_SIZE)
         # Fix the micro-batch size, so that the result does not change if the job continues with fewer ranks.
-        size = micro_batch_size(settings, parallel, training.batch_size)
+        size = micro_batch_size(settings, parallel, batch_size)
         if private and self.task.examples_at_once:
             size = min(size, self.task.examples_at_once)
         elif self.settings.micro_batch_size is None:

@@ -9,7 +9,6 @@ from ...task import no_check
 from ..collective_errors import run_on_rank_0
 from ..elastic.job_folder import JobResult
 from ..elastic.rank import RankContext
-from ..model.micro_batches import micro_batch_size
 from ..training.dpsgd import build_rank_dp_sgd
 from .exact_results import write_sums
 from .isolation import reload_task
@@ -23,7 +22,7 @@ def run_clipped_sum_job(rank: RankContext) -> None:
     people = task.find_units(data.examples)
     terms, tuning = read_privacy(rank, job, len(people or data.examples))
     model, _ = load_model(rank, task, device, UNTRAINED, data, open_received(rank))
-    size = micro_batch_size(rank.local.job.settings, rank.local.job.layout, job.training.batch_size)
+    size = rank.local.job.settings.micro_batch_size
     method = build_rank_dp_sgd(model, task, data, job.seed, terms, size, people, tuning, open_cache(rank, task))
     statistics_S = None
     if tuning is not None:

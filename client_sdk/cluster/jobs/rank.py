@@ -170,6 +170,8 @@ def dispatch_job(rank: RankContext) -> None:
             return _offload_base(rank)
         case _:
             from .train import train_or_evaluate as work
+    if not rank.resident.num_jobs:
+        gc.freeze()  # the collection after each job would otherwise traverse all of torch
     job = rank.local.job
     parameters = job.training.parameters if job.training else {}
     with (

@@ -19,7 +19,6 @@ from ...training.conversion import module_to_layout
 from ...training.loading import Batches
 from ..elastic.job_folder import JobResult
 from ..elastic.rank import RankContext
-from ..model.micro_batches import micro_batch_size
 from ..parallel.sharded import ShardedModel
 from ..training.dpsgd import RankRunner, build_rank_dp_sgd
 from .isolation import reload_task
@@ -34,7 +33,7 @@ def run_rehearsal_job(rank: RankContext) -> None:
     job = TrainingJob(run=spec.run, round=1, site=spec.site, training=spec.training, seed=0, privacy=spec.privacy)
     data = replace(task.training_batches(job, device, private=True), check=no_check)
     model, layout = build_unloaded(rank, task, device, data)
-    size = micro_batch_size(spec.settings, spec.layout, spec.training.batch_size)
+    size = spec.settings.micro_batch_size
 
     def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
         return take_step(build_rank_dp_sgd(model, task, synthetic, job.seed, terms, size, people), layout, job)

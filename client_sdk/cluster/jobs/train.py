@@ -137,7 +137,8 @@ def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     terms = load_correction(rank.folder, job.correction, model, shard_map) if job.correction else []
     dpsgd = None
     if job.privacy is not None:
-        dpsgd = build_rank_dp_sgd(model, task, data, job.seed, parameters, size, people, tuning, open_cache(rank, task))
+        at_once, store = settings.micro_batch_size, open_cache(rank, task)
+        dpsgd = build_rank_dp_sgd(model, task, data, job.seed, parameters, at_once, people, tuning, store)
     monitoring = monitor_job(rank, task, model, sample, min(size, plan.num_examples), size)
     with open_checkpointer(rank, model, plan.num_examples) as checkpointer, monitoring as monitor:
         start = checkpointer.restore() or Progress()

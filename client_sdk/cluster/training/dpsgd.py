@@ -47,7 +47,7 @@ def build_rank_dp_sgd(
     data: Batches,
     seed: int,
     terms: DpSgdParameters,
-    at_once: int,
+    at_once: int | None,
     people: People | None = None,
     tuning: RoundTuning | None = None,
     store: OutputStore | None = None,

@@ -104,6 +104,15 @@ def test_replicas_encode_each_example_once_in_small_physical_batches(on_cluster,
     np.testing.assert_allclose(trained.trainable_D, expected.trainable_D, atol=1e-7)
 
 
+def test_the_batch_size_of_the_plan_does_not_limit_automatic_physical_batches(on_cluster, tmp_path):
+    task = on_cluster(cluster_private_task.encoding, "dp", folder=str(tmp_path), at_once=NUM)
+    job = replace(make_job(task, 1), training=LocalTraining(steps=1, batch_size=2))
+    assert task.private_terms(job).measurement.sampling_probability == 1
+    take_notes(tmp_path, "passes")
+    task.train_privately(task.initial(0), job)
+    assert max(take_notes(tmp_path, "passes")["0"]) == NUM // 2
+
+
 def assert_same_metrics(units, task, model):
     expected = list(task.evaluate_examples(model))
     assert sum(map(bool, expected)) == raising_task.NUM_SOUND < len(expected)

@@ -49,7 +49,7 @@ class Classifier(nn.Module):
         return self.head(2 * self.encoder(x))
 
 
-def encoding(folder):
+def encoding(folder, at_once=AT_ONCE):
     """A head on a frozen encoder, whose layers are the model's blocks."""
 
     def losses(model, batch):
@@ -62,7 +62,7 @@ def encoding(folder):
         model=lambda: Classifier(folder),
         loss=lambda *both: losses(*both).mean(),
         example_losses=losses,
-        examples_at_once=AT_ONCE,
+        examples_at_once=at_once,
         train_data=lambda: TensorDataset(inputs, torch.arange(NUM) % 3),
     )
 
