@@ -135,6 +135,11 @@ class Collection:
         if site in self._last_active:
             record_activity(self._last_active, site, now)
 
+    def expire(self, site: str) -> None:
+        """Let a pending site time out now."""
+        if self._last_active.pop(site, None) is not None:
+            self._last_active = {site: float("-inf"), **self._last_active}
+
     def postpone(self, seconds: float, latest: float) -> None:
         """Move the time limits that have started, but not ``ends`` beyond the time ``latest``."""
         for limit in self.limits:
@@ -374,6 +379,13 @@ class Collector:
         """Restart a site's timeout in every collection, because a site executes its assignments one at a time."""
         for collection in self._open.values():
             collection.keep_alive(site, self._clock.monotonic())
+
+    def expire(self, site: str, run: str) -> None:
+        """Let a site time out now in a run's open collections."""
+        for work, collection in self._open.items():
+            if work.run == run and isinstance(collection, Collection):
+                collection.expire(site)
+                self.wake(work)
 
     def settle(self, site: str, work: Work, *, accepted: bool) -> None:
         """Pass a site's recorded response to the collection for ``work``, if one is open."""

@@ -30,6 +30,7 @@ class Request:
         substitutes: Names that come last.
         none: Sign no committee.
         reset: Discard the previous choice.
+        replaced: Sites that give up their seats, and get none at this signing.
 
     Raises:
         ConfigError: The options contradict each other.
@@ -39,8 +40,11 @@ class Request:
     substitutes: tuple[str, ...] = ()
     none: bool = False
     reset: bool = False
+    replaced: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
+        if self.replaced and (self.names or self.none or self.reset):
+            raise ConfigError("--replace cannot be combined with another option for the committee")
         if self.none and (self.names or self.reset):
             raise ConfigError("--no-committee cannot be combined with --member, --substitute or --reset-committee")
         if len(self.members) > NUM_MEMBERS or len(self.substitutes) > MAX_SUBSTITUTES:
@@ -100,6 +104,8 @@ def propose_committee(
     if request.reset or (request.names and was_none):
         previous = None
     server = Candidate(SERVER_NAME, server_key)
+    if request.replaced:
+        return _replace_candidates(operator, sites, server, previous, request.replaced)
     named = _resolve(request.names, (*sites, server))
     selection = _choose_selection(request, previous, max(len(sites), num_sites_before))
 
@@ -129,6 +135,31 @@ def propose_committee(
         return (4 if candidate.is_server else 1 if candidate.name in hosts else 3, 0, candidate.name)
 
     return Proposal(tuple(sorted(chosen, key=position)), selection)
+
+
+def _replace_candidates(
+    operator: Ed25519PrivateKey,
+    sites: Sequence[Candidate],
+    server: Candidate,
+    previous: CommitteeRoster | None,
+    replaced: Collection[str],
+) -> Proposal:
+    """Keep the other candidates, and fill the four seats with further sites or, if there are none, with the server."""
+    if previous is None or not previous.candidates:
+        raise ConfigError("this key has signed no committee", hint="propose one with --reset-committee")
+    _resolve([name for name in replaced if name not in previous.names], sites)
+    ranked = sorted(sites, key=lambda site: _secret_rank(operator, site))
+    eligible = [one for one in (*ranked, server) if one.name not in replaced]
+    if len(eligible) < NUM_MEMBERS:
+        raise ConfigError(
+            f"a committee needs {NUM_MEMBERS} members, but only {len(eligible)} would remain",
+            hint="enrol another site or a host without data",
+        )
+    kept = [one for one in previous.candidates if one in eligible]
+    chosen = tuple(dict.fromkeys([*kept, *eligible]))[: max(NUM_MEMBERS, len(kept))]
+    if previous.selection is Selection.FIXED:
+        return Proposal(chosen, Selection.FIXED)
+    return Proposal(chosen, Selection.WITH_SERVER if server in chosen else Selection.SITES_ONLY)
 
 
 def _resolve(names: Sequence[str], eligible: Sequence[Candidate]) -> list[Candidate]:

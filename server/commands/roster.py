@@ -104,6 +104,13 @@ def pin(public_key: str, operator: Path) -> None:
     help="Put this site, or @server, on the committee. Repeat it four times to allow only the named candidates.",
 )
 @click.option("--substitute", "substitutes", multiple=True, metavar="NAME", help="Name a substitute (at most two).")
+@click.option(
+    "--replace",
+    "replaced",
+    multiple=True,
+    metavar="NAME",
+    help="Give this lost site's committee seat to another site or, if there is none, to the server.",
+)
 @click.option("--no-committee", is_flag=True, help="Sign no committee, now and at later signings.")
 @click.option("--reset-committee", is_flag=True, help="Discard the previous choice of candidates and propose anew.")
 @click.option(
@@ -135,6 +142,7 @@ def sign(
     operator: Path,
     as_json: bool,
     admit: bool = False,
+    replaced: tuple[str, ...] = (),
 ) -> None:
     """Admit members, and sign the roster of their names, keys and roles.
 
@@ -152,7 +160,7 @@ def sign(
     from .roster_committee import describe_proposed, format_proposed, read_copy, save_copy
     from .roster_signing import add_committee, assign_roles, draft, publish, read_roster_key, sign_draft, sign_members
 
-    request = Request(members, substitutes, none=no_committee, reset=reset_committee)
+    request = Request(members, substitutes, none=no_committee, reset=reset_committee, replaced=replaced)
     chosen_roles = _parse_roles(roles)
     key_file = file or _default_key_path(operator)
     secret = read_roster_key(key_file)

@@ -238,7 +238,7 @@ def add_committee(
         ProtocolError: The server claims the key of a site.
     """
     if not drawn.server_key:
-        if request and (request.names or request.reset):
+        if request and (request.names or request.reset or request.replaced):
             raise ConfigError("the server does not support committees", hint="upgrade foedus on the server")
         return drawn
     if drawn.server_key in drawn.public_keys:

@@ -90,6 +90,15 @@ def record_need(fed: Federation, run: Run, number: int, site: str, size: int) ->
     _save(fed, run, number, [replace(record, sites_needed=size)])
 
 
+def stop_waiting(fed: Federation, run: Run, site: str) -> None:
+    """Go on without an offline site. It takes part again if it returns."""
+    fed.collector.expire(site, run.id)
+    record = list_sites(fed, run).get(site)
+    last = fed.rounds.last(run.id)
+    if record is not None and last is not None:
+        _save(fed, run, last.number, [attendance.note_unavailable(record, "not connected")])
+
+
 def describe_revoked(fed: Federation, run: Run, among: Collection[str] | None = None) -> str:
     """Return a clause that starts with "; " about the run's revoked and suspended sites, or "" if there are none."""
     barred = fed.registry.barred_sites()

@@ -73,13 +73,20 @@ async def retry_attempt(
 
 
 async def wait_to_retry(
-    fed: Federation, run: Run, round: Round, shortfall: Shortfall, charged: Collection[str] = (), fallback: str = ""
+    fed: Federation,
+    run: Run,
+    round: Round,
+    shortfall: Shortfall,
+    charged: Collection[str] = (),
+    fallback: str = "",
+    advice: str = "",
 ) -> bool:
     """Record a failure, report whom the run waits for, and wait until a retry is due or a site connects.
 
     Args:
         charged: Sites that a retry would charge again for distributed DP.
         fallback: The explanation if no site is known to be the cause.
+        advice: A clause that follows the explanation.
 
     Returns:
         False at once if no retry is left.
@@ -104,7 +111,7 @@ async def wait_to_retry(
     if is_exhausted(plan, state, now):
         return False
     cause = f"waiting for {format_reasons(shortfall.sites)} in round {round.number}" if shortfall.sites else fallback
-    cause += describe_revoked(fed, run, shortfall.sites)
+    cause += describe_revoked(fed, run, shortfall.sites) + advice
     if paying:
         text = f"A failed attempt cost privacy budget at {paying}, so the run's ε can exceed the planned one."
         record_notice(fed, run.id, Notice("retry_charged", f"{text} Check it with 'foedus run show'."), round.number)

@@ -21,6 +21,7 @@ from ..coordinators.analytics.runner import QueryRunner
 from ..federation import Federation
 from ..hosting.backup.rollback import require_watermarks
 from ..notices import check_metric
+from ..protection.committee.lost_members import release_replaced
 from ..rounds.suspension import disconnect_site
 from ..rounds.whole_models import map_to_whole_digests
 from ..run_files import fetch_models
@@ -384,6 +385,7 @@ class OperationsService(HistoryMethods):
         roster = self._fed.rosters.publish(request.signed, request.committee, request.submitters, request.members)
         self._fed.feed.publish("roster_published", detail=f"version {roster.version}")
         repeat_proposals(self._fed)
+        release_replaced(self._fed)
         self._fed.sessions.send_peers(PublishedRoster(roster.to_bytes()))
         committee = self._fed.rosters.committee(roster.version) if request.committee else None
         return views.roster_to_pb(roster, committee, b"")

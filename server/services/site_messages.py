@@ -45,6 +45,7 @@ from ..monitoring.notice_sources.private_metrics import warn_of_omitted
 from ..monitoring.notice_sources.site_history import warn_of_lost_charges
 from ..notices import record_notice
 from ..protection.committee.key_rotation import accept_new_keys, greet_candidate
+from ..protection.committee.lost_members import report_absence
 from ..protection.session.evaluation import list_open_requests
 from ..protection.session.site_limits import is_weight_refusal_settled
 from ..rounds.assignments import list_outstanding, list_releases
@@ -121,6 +122,7 @@ class SessionHandler:
         fed.registry.set_without_data(site, hello.without_data)
         fed.sessions.open(session)
         fed.feed.publish("site_connected", site=site)
+        report_absence(fed, site)
         return session
 
     def end(self, session: LiveSession) -> None:
@@ -130,6 +132,7 @@ class SessionHandler:
         fed.split_relay.drop_unclaimed(session.site)
         fed.registry.set_last_seen(session.site, fed.clock.now())
         fed.feed.publish("site_disconnected", site=session.site, detail=session.closing)
+        report_absence(fed, session.site)
 
     def handle(self, session: LiveSession, message: SiteMessage) -> None:
         """Process one message from a site.

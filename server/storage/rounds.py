@@ -173,6 +173,7 @@ class RoundRecords:
         marked: Collection[str],
         memory: float,
         noised: NoisedRelease | None = None,
+        state: RoundState = RoundState.SPENT,
     ) -> Round:
         """End a round without a model (state "spent") after its secure aggregate was, or may have been, unmasked.
 
@@ -183,6 +184,7 @@ class RoundRecords:
             blamed: Sites known to have corrupted it.
             marked: Sites whose rejection rate rises, with decay ``memory``.
             noised: Privacy loss of the aggregate, if it was noised.
+            state: In any other state, the round has its base model as its result.
         """
         with self.store.transaction(f"ending round {number} of run {run}") as db:
             changed = db.execute(
@@ -193,6 +195,13 @@ class RoundRecords:
             if changed:
                 if noised is not None:
                     record_release(db, run, number, noised)
+                if state is not RoundState.SPENT:
+                    db.execute(
+                        "UPDATE rounds SET state = ?, model_sha256 = base_sha256, "
+                        "optimizer_sha256 = base_optimizer_sha256, aggregator_sha256 = base_aggregator_sha256 "
+                        "WHERE run = ? AND number = ?",
+                        (state, run, number),
+                    )
                 mark_aborted(db, Work(run, number, Phase.TRAIN), code, reason, summed, blamed)
                 update_reputations(db, dict.fromkeys(marked, True), memory)
                 fields = {

@@ -16,6 +16,8 @@ from ...rounds.shortfall import describe_silence, format_reasons
 from .key_rotation import holds_key
 from .uploads import is_outdated
 
+INCOMPLETE = f"the committee needs {NUM_MEMBERS} candidates"
+
 
 def find_record(fed: Federation, candidate: Candidate) -> PeerRecord | None:
     """Return the verified peer record of a candidate that can serve now, otherwise None."""
@@ -88,10 +90,24 @@ def describe_missing_committee(fed: Federation, rule: AggregatorPlan) -> str:
     absent = explain_absence(fed, committee.candidates, rule)
     if (count := len(committee.candidates) - len(absent)) >= NUM_MEMBERS:
         return ""
-    return (
-        f"the committee needs {NUM_MEMBERS} candidates, and {count} can serve: start {format_reasons(absent)}, "
-        "or name others with 'foedus roster sign'"
-    )
+    return f"{INCOMPLETE}, and {count} can serve: start {format_reasons(absent)}{describe_replacement(fed)}"
+
+
+def describe_replacement(fed: Federation) -> str:
+    """Return a clause that starts with "; " and has the command that replaces the absent candidates, or ""."""
+    committee = fed.rosters.latest_committee()
+    if committee is None:
+        return ""
+    sites = fed.registry.signing_keys().keys()
+    serving = {site for site in sites if fed.sessions.find_committee_record(site)}
+    lost = {one.name for one in committee.candidates if not one.is_server} - serving
+    if not lost:
+        return "; 'foedus roster sign' can name other candidates"
+    if len(serving) < NUM_MEMBERS - 1:
+        return "; a replacement needs another site, or a host without data"
+    # Other absent sites are named too, so that the seat does not go to one of them.
+    options = " ".join(f"--replace {site}" for site in sorted(lost | (sites - serving)))
+    return f"; if the loss is permanent, the holder of the roster key runs 'foedus roster sign {options}'"
 
 
 def describe_outdated(fed: Federation, sites: Collection[str], rule: AggregatorPlan) -> str:

@@ -127,7 +127,7 @@ async def _collect_stage(
         return reopened
     absent = explain_pending(fed, run, collection, decision)
     if decision.state is CollectionState.MET:  # after a restart, the candidates may still be reconnecting
-        await wait_for_sites(fed, run, round.number, lambda: describe_unavailable(fed, descriptor))
+        await wait_for_sites(fed, run, round.number, lambda: _describe_awaited(fed, stage))
         if (renewed := renew_exchange_keys(fed, stage)) is not None:
             return renewed
     # No await until the uploads are fixed.
@@ -162,6 +162,15 @@ async def _collect_stage(
     shortfall = _diagnose(fed, round, decision, replaceable)
     on_failure(decision.silent)
     return await _retry(fed, run, round, reason, shortfall if shortfall.sites else None)
+
+
+def _describe_awaited(fed: Federation, stage: CommitteeStage) -> str:
+    """Name the missing candidates, unless a retry can use a newer committee."""
+    text = describe_unavailable(fed, stage.descriptor)
+    latest = fed.rosters.latest_committee()
+    if text and latest is not None and latest.roster_version > stage.roster_version:
+        return describe_missing_committee(fed, stage.descriptor.aggregator)
+    return text
 
 
 def _choose_uploads(

@@ -1,30 +1,68 @@
-"""Recovery of a round whose uploads are fixed, but encrypted to a committee that can no longer be formed.
+"""Recovery from the loss of a committee member.
 
-Members compute a stage on one set of uploads only, so the round cannot be collected again. It is aborted, and the next
-round starts from the same model. That is safe if no update was shared yet, or if every contributor accepts a second
-aggregate of the model: the lost member and the server may already have the first.
+Until a stage's uploads are fixed, the sites share their stored updates anew with the next committee. Afterwards the
+members accept no other uploads, so the round is aborted, and the next one starts from the same model. That is safe if
+no update was shared yet, or if every contributor accepts a second aggregate of the model: the lost member and the
+server may already have the first.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from ....algorithms.private_training.selection import select_private_training
 from ....errors import NotFound, RoundFailed, SiteVeto
 from ....privacy.committee.protocol.descriptor import Stage
 from ....privacy.committee.roster import NUM_MEMBERS, Candidate
 from ....protos.messages import Outcome, Phase, Release, Work
 from ...federation import Federation
 from ...notices import record_notice
+from ...rounds.membership import stop_waiting
+from ...rounds.retries import announce_wait
 from ...rounds.shortfall import format_reasons
 from ...storage.committee import CommitteeStage
 from ...storage.members import MemberState
-from ...storage.records import Notice, Round, Run, Verdict
-from .candidates import find_record, list_allowed
+from ...storage.records import ALIVE, Notice, Round, RoundState, Run, RunState, Verdict
+from .candidates import INCOMPLETE, describe_missing_committee, find_record, list_allowed
 from .jobs import release_rounds
 
 
 class CommitteeLost(RoundFailed):
     """Fewer than four of the candidates that can open a stage's uploads will serve again."""
+
+
+def report_absence(fed: Federation, site: str) -> None:
+    """Update the reasons of committee runs after a site has come or gone. A round notices that only at its deadline."""
+    committee = fed.rosters.latest_committee()
+    if committee is None or site not in committee.names:
+        return
+    for run in fed.runs.all((RunState.RUNNING,)):
+        last = fed.rounds.last(run.id)
+        if last is None or last.protection != "committee":
+            continue
+        if last.model_sha256 and last.number >= run.plan.rounds:
+            continue
+        if run.reason and not run.reason.startswith(INCOMPLETE):
+            continue
+        if text := describe_missing_committee(fed, run.plan.aggregator):
+            announce_wait(fed, run, last.number, text)
+        elif run.reason:
+            fed.runs.set_reason(run.id, "")
+
+
+def release_replaced(fed: Federation) -> None:
+    """Stop waiting for the offline candidates that the latest roster has replaced."""
+    fed.sessions.announce_change()
+    latest = fed.rosters.latest_committee()
+    if latest is None:
+        return
+    before = fed.rosters.committee(latest.roster_version - 1)
+    for site in before.names if before else ():
+        if site in latest.names or fed.sessions.get(site):
+            continue
+        for run in fed.runs.all(ALIVE):
+            if run.plan.protection == "committee":
+                stop_waiting(fed, run, site)
 
 
 def describe_loss(
@@ -41,6 +79,7 @@ def describe_loss(
     is_outdated = latest is not None and latest.version > stage.roster_version
     named = committee.candidates if (committee := fed.rosters.latest_committee()) else ()
     had_time = fed.clock.monotonic() >= fed.started + run.plan.cohort.deadline_seconds  # to reconnect after a restart
+    given_up = {site for site, record in fed.run_sites.all(run.id).items() if record.offline}
 
     def explain(candidate: Candidate) -> str:
         name = candidate.name
@@ -52,7 +91,7 @@ def describe_loss(
             return "no longer has the round's exchange key"
         if is_outdated and refusals.get(name) == SiteVeto.__name__:
             return "refuses the round's outdated roster"
-        is_failing = name in suspects if find_record(fed, candidate) else had_time
+        is_failing = name in suspects if find_record(fed, candidate) else (had_time or name in given_up)
         return "no longer a candidate" if is_outdated and candidate not in named and is_failing else ""
 
     lost = {candidate.name: reason for candidate in allowed if (reason := explain(candidate))}
@@ -69,7 +108,9 @@ def abort_round(fed: Federation, run: Run, round: Round, loss: CommitteeLost) ->
     """
     stage, work = fed.committee.current(run.id, round.number), Work(run.id, round.number, Phase.TRAIN)
     shared = set(stage.uploads or ()) if stage.descriptor.stage is Stage.UPDATE else set()
-    if strict := shared - fed.participations.find_allowing_repeats(work):
+    is_final = _exhausts_budget(fed, run, round)
+    strict = shared - fed.participations.find_allowing_repeats(work)
+    if strict and not is_final:
         raise RoundFailed(
             f"{loss}. A second aggregate of this model could reveal an update, which the policy of "
             f"{', '.join(sorted(strict))} forbids. Resume the run if those candidates can return with their keys; "
@@ -82,10 +123,22 @@ def abort_round(fed: Federation, run: Run, round: Round, loss: CommitteeLost) ->
         )
     reason, parts = str(loss), fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     text = f"Round {round.number} has no model, and the next starts from the same one: {reason}."
+    state = RoundState.SPENT
+    if is_final:
+        state = RoundState.COMMITTED if run.plan.evaluation.every else RoundState.EVALUATED
+        text = f"Round {round.number} keeps the previous model, because the run's ε allows no further round: {reason}."
     record_notice(fed, run.id, Notice("committee_lost", f"{text} Check the members' connections."), round.number)
     memory = fed.config.reputation.memory
     round = fed.rounds.abort_unmasked(
-        run.id, round.number, code=loss.code, reason=reason, summed=shared, blamed=(), marked=(), memory=memory
+        run.id,
+        round.number,
+        code=loss.code,
+        reason=reason,
+        summed=shared,
+        blamed=(),
+        marked=(),
+        memory=memory,
+        state=state,
     )
     for part in parts:
         if part.verdict in (Verdict.ASKED, Verdict.ACCEPTED):
@@ -94,3 +147,11 @@ def abort_round(fed: Federation, run: Run, round: Round, loss: CommitteeLost) ->
     fed.inbox.forget_round(run.id, round.number)
     fed.feed.publish("round_failed", run=run.id, round=round.number, detail=reason)
     return round
+
+
+def _exhausts_budget(fed: Federation, run: Run, round: Round) -> bool:
+    """Return whether a run has a trained model, and a round after this one would exceed its planned ε."""
+    if run.plan.example_privacy is None or round.number < run.plan.rounds:
+        return False
+    last = fed.rounds.last_model(run.id)
+    return last is not None and select_private_training(run.plan).trains(last[0])

@@ -29,7 +29,7 @@ from ...rounds.retries import announce_wait, wait_to_retry
 from ...rounds.shortfall import Shortfall, format_reasons
 from ...storage.committee import CommitteeStage, FailedJob
 from ...storage.records import Notice, Round, Run
-from .candidates import explain_absence, find_record, list_allowed
+from .candidates import describe_replacement, explain_absence, find_record, list_allowed
 from .jobs import run_job
 from .key_rotation import rotate_used_keys
 from .lost_members import CommitteeLost, describe_loss
@@ -94,7 +94,8 @@ def describe_unavailable(
     absent = explain_absence(fed, usable)
     if len(usable) - len(absent) >= NUM_MEMBERS:
         return ""
-    return f"waiting for committee candidates {format_reasons(absent)} in round {descriptor.round}"
+    text = f"waiting for committee candidates {format_reasons(absent)} in round {descriptor.round}"
+    return text + describe_replacement(fed)
 
 
 async def _wait_for_members(fed: Federation, run: Run, stage: CommitteeStage, refusals: Mapping[str, str]) -> None:
@@ -212,5 +213,5 @@ def _diagnose(
 
 
 async def _wait_for_suspects(fed: Federation, run: Run, round: Round, shortfall: Shortfall) -> None:
-    if not await wait_to_retry(fed, run, round, shortfall):
+    if not await wait_to_retry(fed, run, round, shortfall, advice=describe_replacement(fed)):
         raise QuorumNotMet(f"round {round.number}: no committee could finish: {format_reasons(shortfall.sites)}")

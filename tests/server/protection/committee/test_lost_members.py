@@ -52,7 +52,7 @@ async def test_run_continues_once_the_server_replaces_a_revoked_member(world, be
     await world.set_up(4)
     before_job[stage] = lambda: revoke(world, 3)
     run = await world.submit(make_plan(rounds=2, **UNEVALUATED))
-    await world.waits(run, "name others with 'foedus roster sign'")
+    await world.waits(run, "'foedus roster sign --replace s3'")
     sign_roster(world.local, world.operator, members=["@server"])
     world.fed.feed.publish("roster_published")
 
