@@ -608,6 +608,7 @@ class StudyProposal:
     base_state: str = field(default="", repr=False)  # the fingerprints of the frozen base
     changes_sites: bool = False  # an exact query has other sites than the earlier ones
     adds_site: bool = False  # an exact result on its columns has almost the same sites, but not the recipient
+    seats_server: bool = False  # the roster names the server for the committee
 
     @property
     def sha256(self) -> str:

@@ -530,6 +530,7 @@ def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
         base_state=message.base_state,
         changes_sites=message.changes_sites,
         adds_site=message.adds_site,
+        seats_server=message.seats_server,
     )
 
 

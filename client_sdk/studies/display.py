@@ -7,6 +7,7 @@ import math
 from ...core.output import format_time
 from .entries import Decision
 from .overview import Study
+from .server_seat import SERVER_SEAT
 
 _EXPOSED = "DP-SGD still protects the records. An approval accepts this for this study only."
 _UNITS = {
@@ -21,7 +22,8 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
     """Return the label and text of everything that a decision about a study rests on."""
     code = f"task {study.task or 'unknown'}, SHA-256 {study.code_sha256}" if study.code_sha256 else ""
     facts = [
-        *(("exposure", f"{text} {_EXPOSED}") for text in study.exposures.values()),
+        ("exposure", study.server_seat),
+        *(("exposure", f"{text} {_EXPOSED}") for name, text in study.exposures.items() if name != SERVER_SEAT),
         ("state", format_state(study)),
         ("waits because", study.waiting_reason),
         ("new set of sites", study.new_sites),

@@ -52,6 +52,8 @@ class Proposal:
         repeated_updates, repeated_evaluations: How many results it asks for beyond the plan, as after a restore.
         table, cohort: The data and the new set of sites for which it asks consent to exact results; see ``cohorts``.
         adds_site: Whether the server says that it has an exact result on the query's columns without this site.
+        server_seat: Whether the server is a committee candidate: from the start, or only since an earlier decision.
+            It is empty for a study that release 0.4.0 or earlier has recorded.
     """
 
     study: str
@@ -82,6 +84,7 @@ class Proposal:
     table: str = ""
     cohort: str = ""
     adds_site: bool = False
+    server_seat: Literal["", "none", "initial", "added"] = ""
 
     @property
     def sha256(self) -> str:
@@ -198,6 +201,7 @@ _LATER_FIELDS: dict[type[Entry], tuple[str, ...]] = {
         "table",
         "cohort",
         "adds_site",
+        "server_seat",
     ),
     Decision: ("exposures",),
     Disclosure: ("update_sha256",),

@@ -16,6 +16,7 @@ from ...errors import Objection, SiteVeto
 from ...plan import Plan
 from ...privacy.analytics.differencing import Cohort
 from ...privacy.analytics.query import Query
+from ...privacy.peers.records import SERVER_NAME
 from ...privacy.secagg.parameters.descriptor import SessionDescriptor
 from ...protos.messages import Assignment, Phase, Question, StudyDecision, StudyProposal, Work
 from ...protos.objections import AWAITS_APPROVAL
@@ -48,6 +49,7 @@ from .releases import (
     find_repetition,
     list_evaluated_models,
 )
+from .server_seat import SEAT_TAKEN, record_seat, request_seat
 from .sessions import find_pooling_excess, find_session_excess
 from .size import PublicTerms, read_public_terms
 from .terms import find_excess, find_first_rounds, read_terms, restore_sizes
@@ -81,9 +83,13 @@ class StudyGate:
         policy = load(Policy, self._home.policy)
         with self._record.held() as histories:
             if (proposal := place_proposal(histories, message, self._home, policy, find_code, time.time())) is not None:
-                self._record.append(proposal)
+                history = histories.by_id.get(proposal.study)
+                self._record.append(record_seat(proposal, history, is_announced=message.seats_server))
                 log_event(log, "study_proposed", study=proposal.study, run=proposal.run, name=proposal.name)
             self._resume(histories.by_run[message.run], message.run, policy)
+            candidates = policy.committee.candidates
+            if message.seats_server and (candidates == "any" or SERVER_NAME in candidates):
+                self._request_seat(histories.by_run[message.run], message.run, policy)
 
     def end(self, run: str, outcome: str) -> None:
         """Record that a run or query has ended, if the site knows it."""
@@ -193,6 +199,18 @@ class StudyGate:
                 check = partial(find_session_excess, session=session, num_sites=num_sites)
                 excess = _check_round(history, Work(run, session.round, Phase.TRAIN), policy, plan, check)
             self._handle_excess(history, run, policy, excess)
+
+    def admit_server_seat(self, run: str) -> None:
+        """Check that the server may hold shares of a run's updates, and otherwise ask the administrator."""
+        policy = load(Policy, self._home.policy)
+        if not policy.approve_studies:
+            return
+        with self._record.read() as histories:
+            history = histories.by_run.get(run) or History(run)
+            approved = self._require_consent(history, run, policy)
+            if approved is None or approved.server_seat == "none":
+                self._request_seat(history, run, policy)
+                raise _await_approval(history, f"{SEAT_TAKEN}, so the study")
 
     def check_cohort(self, run: str, table: str, cohort: Cohort, risk: str) -> Objection | None:
         """Return the objection to an exact sum that lacks the site's consent, and ask the administrator for it.
@@ -437,6 +455,13 @@ class StudyGate:
             cause = f"the server repeats work, as it does after a restore, and is now in round {round}"
             self._renew(history, replace(renewed, reason=cause + describe_repeats(renewed)))
         self._handle_excess(history, run, policy, excess)
+
+    def _request_seat(self, history: History, run: str, policy: Policy) -> None:
+        if not policy.approve_studies or history.has_ended(run):
+            return
+        if (request := request_seat(history, run)) is not None:
+            self._record.append(request)
+            log_event(log, "study_needs_approval", logging.WARNING, study=history.id, reason=SEAT_TAKEN)
 
     def _renew(self, history: History, proposal: Proposal) -> None:
         """Record a proposal as a new version, unless the study already waits for an approval."""

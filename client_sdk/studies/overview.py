@@ -44,6 +44,7 @@ from .messages import SentMessages, summarise_messages
 from .privacy_unit import StudyUnit, find_charged_unit, find_study_unit
 from .record import StudyRecord
 from .review_notes import read_notes
+from .server_seat import SERVER_SEAT, describe_seat
 from .terms import Terms, find_first_rounds, outline_tabular, read_terms
 
 LedgerEntry: TypeAlias = Charge | Released  # the entries that belong to a run or query
@@ -67,6 +68,7 @@ class Study:
         changed_by: The operators who have amended or extended it.
         objection: Why the site refuses the study, whatever the administrator decides.
         exposures: Who can read the site's noisy update beyond what its policy allows. An approval must accept that.
+        server_seat: Who can read the update because the server is on the committee, if it is.
         conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
         costs: What a run costs the training records, and the held-out ones.
         training_changes: How an open run differs from the code that its task was ported from.
@@ -107,6 +109,7 @@ class Study:
     changed_by: tuple[str, ...] = ()
     objection: str = ""
     exposures: dict[str, str] = field(default_factory=dict, hash=False)
+    server_seat: str = ""
     conflicts: tuple[str, ...] = ()
     costs: tuple[str, ...] = ()
     training_changes: tuple[str, ...] = ()
@@ -341,6 +344,10 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     stated = terms.tabular if latest.kind == "query" and terms.tabular else terms.plan or terms.query
     changes = read_notes(files.home, latest.run).changes
     data = _describe_data(files, history, latest)
+    exposures = policy.list_exposures(terms.plan) if terms.plan and not history.is_done else {}
+    server_seat = describe_seat(latest, terms.plan)
+    if server_seat and latest.server_seat == "added":
+        exposures = {SERVER_SEAT: server_seat, **exposures}
     return replace(
         study,
         name=latest.name,
@@ -352,7 +359,8 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         unverified_reason="the work differs from the plan" if history.deviation else latest.unverified_reason,
         changed_by=tuple(latest.changed_by.split()),
         objection=refusal.reason if (refusal := check_proposal(policy, latest)) and not history.is_done else "",
-        exposures=policy.list_exposures(terms.plan) if terms.plan and not history.is_done else {},
+        exposures=exposures,
+        server_seat=server_seat,
         conflicts=tuple(map(describe_conflict, outlook.objections)),
         costs=tuple(list_costs(terms.plan, targets, outlook.metrics)) if terms.plan and not terms.tabular else (),
         training_changes=(*changes.warnings, *changes.notes),

@@ -133,7 +133,7 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
     @cache
     def describe() -> StudyProposal:
         tabular, signatures = fed.studies.find_tabular(run.id), fed.signatures.bundle(run.id)
-        return StudyProposal(run.id, text, False, 0, tabular, signatures)
+        return StudyProposal(run.id, text, False, 0, tabular, signatures, seats_server=_seats_server(fed))
 
     def build(session: LiveSession) -> StudyProposal:
         proposal = replace(describe(), num_sites=len(list_sites() | {session.site}))
@@ -164,6 +164,11 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
             _send(fed, session, run.id, sha256, partial(build, session))
 
 
+def _seats_server(fed: Federation) -> bool:
+    committee = fed.rosters.latest_committee()
+    return committee is not None and any(candidate.is_server for candidate in committee.candidates)
+
+
 def _find_best_numbering(fed: Federation, run: Run) -> str:
     return find_best_numbering(review.numbering for review in list_reviews(fed, run.id).values() if review.accepts)
 
@@ -189,6 +194,7 @@ def _propose_query(fed: Federation, stored: StoredQuery, sessions: list[LiveSess
     proposal = StudyProposal(
         stored.id, text, True, len(sites), fed.studies.find_tabular(stored.id), fed.signatures.bundle(stored.id)
     )
+    proposal = replace(proposal, seats_server=_seats_server(fed))  # a tabular plan is approved with its first query
     compare = cache(partial(compare_cohorts, fed, stored.query, sites))
 
     def build(site: str) -> StudyProposal:

@@ -240,7 +240,10 @@ class Contributor:
             except SecureSumFailed as error:
                 raise SiteVeto(str(error.objections[0]), objections=error.objections) from None
         recipients = store.list_recipients(work, offer.descriptor.stage)
-        return checks.select_candidates(offer.policy, offer.candidates, recipients)
+        allowed = checks.select_candidates(offer.policy, offer.candidates, recipients)
+        if any(offer.candidates[index].is_server for index in allowed):
+            self.budgets.studies.admit_server_seat(work.run)
+        return allowed
 
     def _record_history(self, offer: VerifiedOffer) -> tuple[int, ...]:
         """Run ``_check_history`` and record the contribution. Ranges are too coarse to use up a model."""
