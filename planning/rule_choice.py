@@ -7,14 +7,20 @@ from dataclasses import dataclass
 from typing import Any
 
 from ..aggregators.rules.geometric_median import GeometricMedian
+from ..algorithms.tuning.algorithm import choose_units
 from ..core.conflict import Conflict, raise_conflicts
 from ..core.notice import Notice
 from ..core.parameters import STATISTICS
 from ..core.protections import Access
 from ..core.site_names import format_sites
 from ..plan import AGREEMENT, DEFAULT_MIN_SITES, ROBUST, Plan
+from ..protos.features import mixes_by_agreement
 
 RULE_OPTIONS = ("m", "iterations", "clip", "selections", "coordinates", "parameters", "reference")
+_TRUSTED_LEADER = (
+    "No rule binds the leader, and every site takes turns as leader: a malicious site can then replace the model. "
+    'To trust no leader, set gossip.topology = "full".'
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +41,7 @@ def choose_rule(plan: Plan, num_sites: int = 0, outdated: Collection[str] = ()) 
     Args:
         plan: Any plan.
         num_sites: Number of sites that train, or 0 if unknown.
-        outdated: The parties to the run that lack the rule "agreement".
+        outdated: The parties to the run that lack the rule "agreement" under the plan's coordinator.
 
     Raises:
         ConfigError: The plan cannot have a robust rule, or sets options that depend on the rule.
@@ -47,6 +53,9 @@ def choose_rule(plan: Plan, num_sites: int = 0, outdated: Collection[str] = ()) 
     settings, reason = _select(plan, f, num_sites, outdated)
     text = f'aggregator.name = "robust" selected {settings["name"]} with f = {f}. {reason}'
     promises_little = settings["name"] != "geometric-median" and not (settings["name"] == AGREEMENT and plan.is_tuned)
+    if plan.gossip is not None:
+        text += f" {_TRUSTED_LEADER}"
+        promises_little = True
     return RuleChoice(
         plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update=settings | {"f": f})}),
         Notice("rule_selected", text, "warning" if promises_little else "info"),
@@ -83,19 +92,39 @@ def _select_for_dp_sgd(plan: Plan, outdated: Collection[str]) -> tuple[dict[str,
             "but an attacker who knows the rule can still ruin the model, and a class that only one site has may be "
             "lost. Check the model on data that you trust."
         )
+    return {"name": AGREEMENT}, _explain_agreement(plan)
+
+
+def _explain_agreement(plan: Plan) -> str:
     reason = "It clips the noisy updates, and lowers the weight of up to f sites that keep opposing the others."
     if not plan.is_tuned:
         reason += ' Without privacy.tune = "auto", an attacker who knows the rule can still ruin the model.'
     else:
         reason += " With few sites and much noise, an attacker can still do great harm: simulate one first."
-    reason += " A class that only one site has may be lost."
-    return {"name": AGREEMENT}, reason
+    return reason + " A class that only one site has may be lost."
+
+
+def describe_mixing_rule(plan: Plan, outdated: Collection[str]) -> Iterator[Notice]:
+    """State whether clipped gossip with automatic DP-SGD settings applies the rule "agreement"."""
+    if plan.gossip is None or plan.gossip.mixing != "clipped":
+        return
+    if mixes_by_agreement(plan):
+        text = f'Each site applies the rule "{AGREEMENT}" with f = {plan.gossip.liars} to the models that it receives.'
+        yield Notice("rule_selected", f"{text} {_explain_agreement(plan)}", "info")
+        return
+    fix = 'set gossip.topology = "full", without gossip.clip or [algorithm]'
+    if choose_units(plan) and outdated:
+        fix = f"upgrade foedus at {format_sites(sorted(outdated))}, and submit again"
+    text = "Clipping alone does not stop an attacker who sends poison in place of the noise of DP-SGD."
+    yield Notice("rule_on_weights", f'{text} To have each site apply the rule "{AGREEMENT}", {fix}.')
 
 
 def find_agreement_obstacle(plan: Plan) -> str:
     """Return why the rule "agreement" cannot run under a plan, as the rest of a sentence about it, or ""."""
-    if plan.coordinator != "synchronous":
-        return 'needs coordinator = "synchronous"'
+    if plan.coordinator != "synchronous" and not plan.is_tuned:
+        return 'needs coordinator = "synchronous", or privacy.tune = "auto"'
+    if plan.gossip is not None and plan.aggregator.reject_norm:
+        return "does not take aggregator.reject_norm in a gossip run"
     if plan.protection not in ("none", "committee"):
         return 'needs protection = "auto" or "none"'
     if plan.aggregator.pre or plan.aggregator.clip_norm:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from ..aggregators.rules.agreement import SHORTEST_RUN
+from ..algorithms.tuning.algorithm import choose_units
 from ..algorithms.validation import fit_algorithm
 from ..core.notice import Notice
 from ..core.site_names import format_sites
@@ -23,12 +24,23 @@ def add_schedule(plan: Plan) -> Plan:
     privacy = plan.example_privacy
     if privacy is None:
         return plan
-    is_plain = plan.coordinator == "synchronous" and plan.server_optimizer == FedAvg()
+    is_plain = plan.server_optimizer == FedAvg()
     if is_plain and allows_unequal_steps(plan):
         plan = plan.model_copy(update={"privacy": privacy.with_tuned("distance")})
     if plan.aggregator.name == AGREEMENT and not plan.aggregator.parameters:
         plan = _set_rule_memory(plan)
-    return plan
+    return _add_mixing_rule(plan)
+
+
+def _add_mixing_rule(plan: Plan) -> Plan:
+    """Have clipped gossip on the full graph apply the rule "agreement". Clipping alone does not hold under DP-SGD."""
+    if plan.algorithm is None or plan.gossip is None or plan.gossip.mixing != "clipped":
+        return plan
+    units = choose_units(plan)
+    if units is None:
+        return plan
+    algorithm = AlgorithmPlan.model_validate(plan.algorithm.model_dump() | {"units": units})
+    return plan.model_copy(update={"algorithm": algorithm})
 
 
 def use_earlier_schedule(plan: Plan) -> Plan:
@@ -93,7 +105,8 @@ def _set_rounds(plan: Plan, rounds: int) -> Plan:
 
 def _set_rule_memory(plan: Plan) -> Plan:
     parameters = {}
-    if plan.rounds >= SHORTEST_RUN:  # in a shorter run both versions are equal, and more sites have the first
+    # In a shorter run both versions are equal. More sites have the first, but only for synchronous runs.
+    if plan.rounds >= SHORTEST_RUN or plan.coordinator != "synchronous":
         parameters = {"version": RULE_VERSION, "rounds": plan.rounds}
     return plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update={"parameters": parameters})})
 

@@ -46,13 +46,24 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
 
 
 def needs_short_rounds(plan: Plan) -> bool:
-    """Return whether a plan has a schedule, or a version of the rule "agreement", that release 0.4.0 lacks."""
+    """Return whether a plan has a schedule, or a version or use of the rule "agreement", that release 0.4.0 lacks."""
     if plan.aggregator.name == AGREEMENT and plan.aggregator.parameters:
+        return True
+    if plan.aggregator.name == AGREEMENT and plan.coordinator != "synchronous":
+        return True
+    if mixes_by_agreement(plan):
         return True
     privacy = plan.example_privacy
     if privacy is not None and (privacy.tunes("distance") or privacy.tunes("rounds")):
         return True
     return plan.evaluation.first
+
+
+def mixes_by_agreement(plan: Plan) -> bool:
+    """Return whether each site of a gossip run applies the rule "agreement" to the models that it receives."""
+    if plan.gossip is None or plan.algorithm is None:
+        return False
+    return plan.gossip.mixing == "clipped" and plan.is_tuned and "units" in plan.algorithm.options
 
 
 def _needs_private_coordinator(settings: Plan | Assignment) -> bool:

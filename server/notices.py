@@ -42,7 +42,7 @@ def check_recent_weights(fed: Federation, run: Run) -> Iterable[Notice]:
     last, _ = fed.rounds.last_model(run.id) or (0, "")
     window = count_recent_rounds(run.plan.aggregator)
     parts = fed.participations.list_since(Work(run.id, max(1, last - window + 1), Phase.TRAIN))
-    weights = relate_weights((number, part.site, part.weight) for number, part in parts)
+    weights = relate_weights((part.combined_in or number, part.site, part.weight) for number, part in parts)
     remaining = {site: own for site, own in weights.items() if run.plan.cohort.admits(site)}
     has_ended = run.state in (RunState.FINISHED, RunState.STOPPED)
     return check_weights(remaining, last, "" if has_ended else run.id, window)

@@ -1,6 +1,6 @@
 """State of a site in a gossip run, and the messages that sites exchange.
 
-Shape suffixes: D model values, K transmitted values, W unsigned integers ("words") of a masked vector.
+Shape suffixes: D model values, K transmitted values, S settings, W unsigned integers ("words") of a masked vector.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ Arrays: TypeAlias = Mapping[str, npt.NDArray[Any]]
 # A push-sum site that only sends halves its weight each round. Peers reject its messages below this weight.
 MIN_WEIGHT: Final = 2.0**-32
 MAX_WEIGHT: Final = 2.0**32  # weights sum to the number of sites; larger ones could overflow
+MAX_SCORES: Final = 256  # the highest scores, which must fit in the header of a message
+MAX_SCORE: Final = 1e12
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -106,6 +108,14 @@ class Link:
 
 
 @dataclass(frozen=True, slots=True, eq=False)
+class TrainingStart:
+    """The weights from which a site has trained in a round, and the automatic DP-SGD settings of that round."""
+
+    trainable_D: Values
+    settings_S: Values
+
+
+@dataclass(frozen=True, slots=True, eq=False)
 class GossipState:
     """State of a site between two gossip rounds.
 
@@ -113,11 +123,15 @@ class GossipState:
         values_D: The flat float32 model to train and evaluate: trainable values, then floating-point buffers.
         weight: Push-sum mass, n times the site's share of the global mean. 1 for other methods; 0 without a model.
         links: CHOCO estimates, by neighbour.
+        scores: For the rule "agreement", each site's score.
+        start: For that rule, the start of the training that produced this model. It never leaves the site.
     """
 
     values_D: Values
     weight: float = 1.0
     links: Mapping[str, Link] = field(default_factory=dict)
+    scores: Mapping[str, float] = field(default_factory=dict)
+    start: TrainingStart | None = None
 
     @property
     def ready(self) -> bool:
@@ -145,7 +159,9 @@ class GossipState:
         for name, link in self.links.items():
             counts = np.array([link.exchanges, link.idle])
             arrays |= {f"mine/{name}": link.mine_D, f"theirs/{name}": link.theirs_D, f"counts/{name}": counts}
-        return arrays
+        if self.start is not None:
+            arrays |= {"start": self.start.trainable_D, "settings": self.start.settings_S}
+        return arrays | encode_scores(self.scores)
 
     @staticmethod
     def from_arrays(arrays: Arrays) -> GossipState:
@@ -155,10 +171,28 @@ class GossipState:
             name: Link(arrays[f"mine/{name}"], arrays[f"theirs/{name}"], *arrays[f"counts/{name}"].tolist())
             for name in names
         }
-        return GossipState(arrays["values"], float(arrays["weight"][0]), links)
+        start = None
+        if "start" in arrays:
+            start = TrainingStart(arrays["start"], arrays["settings"])
+        return GossipState(arrays["values"], float(arrays["weight"][0]), links, decode_scores(arrays), start)
 
 
 JOINING = GossipState(np.empty(0, np.float32), weight=0.0)  # a site that has no model yet
+
+
+def encode_scores(scores: Mapping[str, float]) -> dict[str, npt.NDArray[Any]]:
+    """Return the highest positive scores as arrays for a safetensors file."""
+    ranked = sorted((score, site) for site, score in scores.items() if score)
+    return {f"score/{site}": np.array([score], np.float64) for score, site in ranked[-MAX_SCORES:]}
+
+
+def decode_scores(arrays: Arrays) -> dict[str, float]:
+    """Parse the output of ``encode_scores`` from an untrusted peer. Raise InvalidUpdate if it is invalid."""
+    keys = [key for key in arrays if key.startswith("score/")]
+    scores = {key.removeprefix("score/"): float(_read_array(arrays, key, np.float64, 1)[0]) for key in keys}
+    if not all(0 <= score <= MAX_SCORE for score in scores.values()):
+        raise InvalidUpdate(f"the peer message has a score outside the range from 0 to {MAX_SCORE:g}")
+    return scores
 
 
 def _read_array(arrays: Arrays, name: str, dtype: type[np.generic], length: int | None = None) -> npt.NDArray[Any]:

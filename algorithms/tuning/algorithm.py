@@ -18,7 +18,7 @@ from ...errors import ConfigError
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
 from ...models.structure import Layer, Structure, count_group_values, find_structure
-from ...plan import MAX_CLIP_NORM, MIN_CLIP_NORM, LocalTraining, Plan
+from ...plan import AGREEMENT, MAX_CLIP_NORM, MIN_CLIP_NORM, AlgorithmPlan, LocalTraining, Plan
 from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, Tensors, Vector
 from .direction import Tuning as Tuning
 from .direction import precondition, undo_precondition
@@ -53,7 +53,7 @@ class AutoTune(Algorithm):
         clip_norm: The plan's clip norm, or 0 to choose one.
         learning_rate: The plan's learning rate, or 0 to choose one.
         units: If set, sites upload their centred steps in these units, so that a robust rule works in the coordinates
-            of DP-SGD. Otherwise they upload the change of their weights.
+            of DP-SGD. Otherwise they upload the change of their weights. In gossip, the receiver converts a model.
         common_distance: If set, the server chooses how far all sites move in a round, and adds momentum. Otherwise
             each site chooses by its own size.
     """
@@ -87,9 +87,14 @@ class AutoTune(Algorithm):
                 "algorithm.units needs a built-in robust rule, without weighting or a bound on the norm",
                 hint="remove [algorithm]",
             )
+        if plan.gossip is not None and plan.aggregator.name == AGREEMENT and not self.units:
+            raise ConfigError(
+                f"under a gossip leader, aggregator {AGREEMENT!r} needs algorithm.units",
+                hint="remove [algorithm], aggregator.reject_norm and aggregator.weighting",
+            )
         if self.common_distance and not _allows_common_distance(plan):
             raise ConfigError(
-                'algorithm.common_distance needs synchronous rounds, local noise, and "distance" in privacy.tuned',
+                'algorithm.common_distance needs a global model, local noise, and "distance" in privacy.tuned',
                 hint="remove [algorithm] and privacy.tuned",
             )
 
@@ -201,7 +206,7 @@ class AutoTune(Algorithm):
         update_D = self._convert_update(state, round.layout, round.update_D)
         if state and round.number not in list_measured_rounds(self.rounds):
             if round.is_buffered:
-                update_D = update_D * np.float32(self._scale_buffer(state, round))
+                update_D = update_D * np.float32(self._scale_buffer(state, round, distance))
             return update_D, state
         structure = find_structure(round.layout)
         measurement_noise, training_noise = _read_noise(round.extras)
@@ -252,12 +257,12 @@ class AutoTune(Algorithm):
             "sites": np.array([len(round.sites)], np.float32),
         }
 
-    def _scale_buffer(self, state: Tensors, round: ServerRound) -> float:
+    def _scale_buffer(self, state: Tensors, round: ServerRound, distance: Distance) -> float:
         """Return the factor that leaves a mean of fewer or smaller sites with the planned noise."""
         scale = math.sqrt(len(round.sites) / float(state["sites"][0]))
         if self.units != "noise":  # in those units, all sites have the same noise
             _, training_noise = _read_noise(round.extras)
-            scale *= float(state[NOISE][0]) / training_noise
+            scale *= float(state[NOISE][0]) / (training_noise * distance.local)
         return min(1.0, scale)
 
     def _convert_update(self, state: Tensors, layout: Layout, update_D: Vector) -> Vector:
@@ -289,7 +294,7 @@ def _allows_common_distance(plan: Plan) -> bool:
     privacy = plan.example_privacy
     if privacy is None or not privacy.tunes("distance"):
         return False
-    return plan.coordinator == "synchronous" and not plan.shares_noise
+    return plan.gossip is None and not plan.shares_noise
 
 
 def _check_noise(structure: Structure, layout: Layout, noise: float) -> Iterator[str]:
@@ -308,7 +313,9 @@ def _check_noise(structure: Structure, layout: Layout, noise: float) -> Iterator
 
 def choose_units(plan: Plan) -> str | None:
     """Return ``AutoTune.units``: None for the mean, or if a setting may refer to the change of the weights."""
-    rule = plan.aggregator
+    gossip, rule = plan.gossip, plan.aggregator
+    if gossip is not None and (gossip.topology, gossip.mixing, gossip.clip) == ("full", "clipped", None):
+        return "noise"  # each site then applies the rule "agreement"
     if rule.name == "mean" or rule.name not in list_rules():
         return None
     if rule.clip_norm or rule.reject_norm or rule.weighting == "examples":
@@ -316,6 +323,11 @@ def choose_units(plan: Plan) -> str | None:
     if plan.protection not in ("none", "committee"):
         return None
     return "clip-norm" if rule.name in _SELECTING_RULES else "noise"
+
+
+def has_units(algorithm: AlgorithmPlan | None) -> bool:
+    """Return whether a plan's robust rule works in the coordinates of DP-SGD."""
+    return algorithm is not None and algorithm.name == AutoTune.name and "units" in algorithm.options
 
 
 def _restore_gain(round: ServerRound) -> ServerRound:

@@ -15,7 +15,7 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
@@ -27,11 +27,13 @@ from ...core.logs import log_event
 from ...errors import Corrupt, FoedusError, InvalidUpdate, NotFound, StaleRound
 from ...models.layout import Layout
 from ...models.modelfile import Model, round_sha256
+from ...plan import AGREEMENT
 from ...privacy.merges.entries import MergeInput, read_receipt, to_canonical_json
 from ...privacy.peers.envelopes import ExchangeId
 from ...privacy.peers.records import PeerRecord
 from ...protos.messages import Delivery
 from ..peers.transport import Arrival, PeerTransport, sent_file
+from .agreement import AgreementMerge
 from .arrays import read_arrays, write_arrays
 from .merge_ledger import MergeLedger
 from .merge_rules import AggregatorMerge, ExactMean, FullModel, MergeRule
@@ -167,11 +169,12 @@ class GlobalMerge:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MergedModel:
-    """Result of a global merge, with the run's initial model and this site's contribution."""
+    """Result of a global merge, with the run's initial model, this site's contribution and the rule's scores."""
 
     model: Model
     initial: Model
     contribution: LocalModel
+    scores: Mapping[str, float] = field(default_factory=dict)
 
 
 async def merge_all(
@@ -201,10 +204,11 @@ async def merge_all(
         folder=store.round_folder(view.work.run),
         on_arrival=lambda sender, sha256: report(Delivery(view.work, view.exchange.attempt, sender, site, sha256)),
     )
+    state = contribution.state
     full = await merge.run(
-        FullModel(contribution.state.whole, contribution.counters_C, contribution.report.num_examples)
+        FullModel(state.whole, contribution.counters_C, contribution.report.num_examples, state.scores)
     )
-    return MergedModel(to_model(full), initial, contribution)
+    return MergedModel(to_model(full), initial, contribution, full.scores)
 
 
 def _load_inputs(view: Neighbourhood, site: str, store: GossipStore) -> tuple[Model, LocalModel, MergeRule]:
@@ -214,6 +218,8 @@ def _load_inputs(view: Neighbourhood, site: str, store: GossipStore) -> tuple[Mo
         raise NotFound(f"this site's model of gossip run {run} is missing from its disk")
     if view.aggregator is None or view.leader != site:
         return initial, contribution, ExactMean()  # only the leader applies the rule
+    if view.aggregator.name == AGREEMENT:
+        return initial, contribution, AgreementMerge(view.aggregator, initial.layout, contribution.state)
     start = store.load(run, "begun", view.work.round)  # this site's model before the round's training
     values_V, counters_C = flatten_model(initial), initial.counters_C
     if start is not None:

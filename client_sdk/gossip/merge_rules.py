@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar, Protocol
 
 import numpy as np
@@ -20,7 +20,7 @@ from ...aggregators.buffers import choose_buffer_combination, merge_counters, no
 from ...aggregators.compute.engine import combine_into
 from ...aggregators.compute.rows import ArrayRows
 from ...aggregators.gossip.means import merge_models
-from ...aggregators.gossip.state import GossipMessage
+from ...aggregators.gossip.state import GossipMessage, decode_scores, encode_scores
 from ...errors import InvalidUpdate, TooFewUpdates
 from .arrays import Arrays
 
@@ -33,15 +33,18 @@ class FullModel:
         payload: Trainable values and buffers. Its weight is 0 if the site has no model yet.
         counters_C: Integer counters.
         num_examples: Example count that the site last reported.
+        scores: For the rule "agreement", the scores after the last merge that the sender took part in.
     """
 
     payload: GossipMessage
     counters_C: npt.NDArray[np.int64]
     num_examples: int = 0
+    scores: Mapping[str, float] = field(default_factory=dict)
 
     def to_arrays(self) -> Arrays:
         """Return the arrays to store in a safetensors file."""
-        return {**self.payload.arrays(), "counters": self.counters_C, "examples": np.array([self.num_examples])}
+        arrays = {**self.payload.arrays(), "counters": self.counters_C, "examples": np.array([self.num_examples])}
+        return arrays | encode_scores(self.scores)
 
     @staticmethod
     def from_arrays(arrays: Arrays, num_values: int, num_counters: int) -> FullModel:
@@ -56,7 +59,7 @@ class FullModel:
         num_examples = int(arrays["examples"][0])
         if (payload.ready and not payload.whole) or num_examples < 0:
             raise InvalidUpdate("the received model is incomplete or has a negative number of examples")
-        return FullModel(payload, arrays["counters"], num_examples)
+        return FullModel(payload, arrays["counters"], num_examples, decode_scores(arrays))
 
 
 @dataclass(frozen=True, slots=True, eq=False)

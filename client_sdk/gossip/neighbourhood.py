@@ -10,8 +10,9 @@ from typing import Final
 
 from ...aggregators.gossip.mixing import GossipMethod, create_gossip_method
 from ...aggregators.gossip.topology import Graph, build_graph, elect_leader, receivers
+from ...algorithms.tuning.algorithm import has_units
 from ...errors import ProtocolError
-from ...plan import AggregatorPlan, Gossip
+from ...plan import AGREEMENT, AggregatorPlan, Gossip
 from ...privacy.peers.clique_masks import CliqueMasks, derive_clique_masks
 from ...privacy.peers.envelopes import ExchangeId
 from ...privacy.peers.records import PeerRecord
@@ -36,6 +37,8 @@ class Neighbourhood:
         leader: Site that combines all models in a global merge.
         aggregator: Rule of a global merge, or None for the mean.
         typical_examples: The size of a site whose step is not scaled, or 0 if none is.
+        compares_steps: True if a rule works in the coordinates of DP-SGD.
+        mixing_rule: The rule that each site applies in place of ``method``, if any.
     """
 
     work: Work
@@ -52,6 +55,8 @@ class Neighbourhood:
     leader: str
     aggregator: AggregatorPlan | None
     typical_examples: int = 0
+    compares_steps: bool = False
+    mixing_rule: AggregatorPlan | None = None
 
     @property
     def num_averaged(self) -> int:
@@ -84,7 +89,17 @@ def build_neighbourhood(assignment: Assignment, site: str) -> Neighbourhood:
         leader=_leader(ready, assignment.seed, work.round, peers.attempt),
         aggregator=peers.aggregator,
         typical_examples=peers.typical_examples,
+        compares_steps=has_units(assignment.algorithm),
+        mixing_rule=_find_mixing_rule(assignment, peers.settings),
     )
+
+
+def _find_mixing_rule(assignment: Assignment, settings: Gossip) -> AggregatorPlan | None:
+    algorithm = assignment.algorithm
+    if algorithm is None or not has_units(algorithm) or settings.mixing != "clipped":
+        return None
+    rounds = algorithm.options.get("rounds", assignment.rounds)
+    return AggregatorPlan(name=AGREEMENT, f=settings.liars, parameters={"version": 2, "rounds": rounds})
 
 
 # Cached because the inputs repeat in every phase of a round, and for every site of a simulation.

@@ -8,8 +8,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
 
+from ...algorithms.interface import Tensors
 from ...core.logs import log_event
 from ...errors import FoedusError, TaskFailed
+from ...models.layout import Layout
 from ...models.modelfile import Model
 from ..algorithm.broadcast import read_broadcast
 from ..algorithm.initial_model import prepare_initial
@@ -49,10 +51,11 @@ class SiteTrainer:
         return await asyncio.to_thread(stored.read)
 
     async def prepare(self, initial: Model) -> Model:
-        path = await fetch_broadcast(self.executor.job, self.home, self.connect, self.on_bytes, initial.layout)
-        algorithm = self.executor.job.assignment.algorithm
-        broadcast = await asyncio.to_thread(read_broadcast, path, algorithm, initial.layout)
-        return prepare_initial(initial, algorithm, broadcast)
+        return prepare_initial(initial, self.executor.job.assignment.algorithm, await self.broadcast(initial.layout))
+
+    async def broadcast(self, layout: Layout) -> Tensors:
+        path = await fetch_broadcast(self.executor.job, self.home, self.connect, self.on_bytes, layout)
+        return await asyncio.to_thread(read_broadcast, path, self.executor.job.assignment.algorithm, layout)
 
     async def train(self, model: Model, rounds_done: int) -> LocalResult:
         """Check the policy, charge the privacy ledger and train."""

@@ -11,6 +11,7 @@ from ...plan import Cohort
 from ...planning.byzantine import count_outvoting
 from ...planning.sampling import SampledCohort, sample_poisson, sample_uniform
 from ...privacy.mechanisms.central_dp import count_rest_rounds, sampling_probability
+from ...protos.features import mixes_by_agreement
 from ..federation import Federation
 from ..monitoring.notice_sources.metrics import format_choices
 from ..protection.interface import Attempt
@@ -60,6 +61,8 @@ def find_pool(fed: Federation, run: Run, attempt: Attempt) -> Pool:
     if plan.buffer is not None:
         settings = [plan.cohort.model_copy(update={"minimum": max(plan.cohort.minimum, plan.fewest_updates)})]
     if plan.gossip is not None and not select_private_training(plan).trains(number):
+        settings = _raise_minimum(settings, count_outvoting(plan))
+    if mixes_by_agreement(plan):  # fewer sites would spend their budgets without mixing
         settings = _raise_minimum(settings, count_outvoting(plan))
     reference = plan.aggregator.reference or find_cyclic_holder(fed, run, number)
     size, too_few = fit_size(fed, run, number, eligible, request.needs, reference)

@@ -173,8 +173,8 @@ class RunRecords:
         """Return the digests of the models, bases, patches and states that one run, or any, still needs.
 
         Every run keeps the state of its last committed round, from which it can be extended. A run that is live or has
-        failed also keeps the models that await evaluation and, if it is asynchronous, older models: sites may have yet
-        to download them, and FedAsync needs the base model of each update that is not yet aggregated.
+        failed also keeps the models that await evaluation and, if it is asynchronous, older models and states: sites
+        may have yet to download them, and FedAsync needs the base model of each update that is not yet aggregated.
         """
         rows = self.store.query(
             """
@@ -182,6 +182,12 @@ class RunRecords:
             resumable AS (SELECT * FROM listed WHERE state IN ('queued', 'running', 'paused', 'failed')),
             newest AS (SELECT rounds.* FROM listed JOIN rounds ON run = id AND number =
                 (SELECT max(number) FROM rounds WHERE run = id AND model_sha256 IS NOT NULL)),
+            pending AS (SELECT rounds.* FROM resumable JOIN rounds ON rounds.run = id
+                JOIN participations p ON p.run = id AND p.round = rounds.number
+                WHERE json_extract(plan_json, '$.coordinator') = 'asynchronous'
+                AND p.phase = CASE rounds.protection WHEN 'none' THEN 'train' ELSE 'prepare' END
+                AND (p.verdict = 'asked' OR (p.verdict = 'accepted' AND (p.combined_in IS NULL OR p.combined_in IN
+                    (SELECT number FROM rounds WHERE run = id AND state IN ('collecting', 'closed')))))),
             open AS (SELECT rounds.* FROM listed JOIN rounds ON run = id WHERE rounds.state IN ('collecting', 'closed'))
             SELECT initial_sha256 AS sha256 FROM listed UNION SELECT best_sha256 FROM listed
             UNION SELECT maximised_runs.best_sha256 FROM listed JOIN maximised_runs ON run = id
@@ -200,12 +206,8 @@ class RunRecords:
             UNION SELECT base_optimizer_sha256 FROM open
             UNION SELECT base_aggregator_sha256 FROM open
             UNION SELECT model_sha256 FROM resumable JOIN rounds ON run = id WHERE rounds.state = 'committed'
-            UNION SELECT base_sha256 FROM resumable JOIN rounds ON rounds.run = id
-                JOIN participations p ON p.run = id AND p.round = rounds.number
-                WHERE json_extract(plan_json, '$.coordinator') = 'asynchronous'
-                AND p.phase = CASE rounds.protection WHEN 'none' THEN 'train' ELSE 'prepare' END
-                AND (p.verdict = 'asked' OR (p.verdict = 'accepted' AND (p.combined_in IS NULL OR p.combined_in IN
-                    (SELECT number FROM rounds WHERE run = id AND state IN ('collecting', 'closed')))))
+            UNION SELECT base_sha256 FROM pending
+            UNION SELECT base_aggregator_sha256 FROM pending
             """,
             id,
         )

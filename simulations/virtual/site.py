@@ -35,6 +35,7 @@ from ...client_sdk.transport.patches import select_patches
 from ...client_sdk.transport.transfer import MODELS_KEPT
 from ...core.clock import Clock, ManualClock
 from ...errors import NotApproved, NotFound, StaleRound, StoreError
+from ...models.layout import Layout
 from ...models.modelfile import Model
 from ...models.site_state import NoSiteState, SiteState
 from ...protos.messages import (
@@ -328,6 +329,10 @@ class VirtualTrainer:
     async def prepare(self, initial: Model) -> Model:
         """Adapt a gossip run's initial model to the automatic settings."""
         return prepare_initial(initial, self.job.assignment.algorithm, await self._fetch_broadcast())
+
+    async def broadcast(self, layout: Layout) -> Tensors:  # noqa: ARG002  (the simulated server is trusted)
+        """Download the round's automatic settings."""
+        return await self._fetch_broadcast()
 
     def open_state(self) -> SiteState:
         """Return the state of the site's last counted update."""

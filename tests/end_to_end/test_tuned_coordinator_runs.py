@@ -88,13 +88,23 @@ async def test_asynchronous_run_learns(tmp_path, policy, keys):
         run = await run_with_restart(world, ASYNCHRONOUS | keys)
         check_result(world, run, await world.finished(run))
         assert [part.verdict for part in world.parts(run, 1).values()] == ["accepted"] * NUM_SITES
+        if "aggregator" in keys:
+            assert world.fed.participations.last_scores(run, ROUNDS + 1).keys() == world.homes.keys()
 
 
-@pytest.mark.parametrize("mixing", ["masked", "clipped"])
-async def test_gossip_run_learns(tmp_path, mixing):
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"gossip": {"topology": "full", "mixing": "masked"}},
+        {"gossip": {"topology": "full", "mixing": "clipped"}},
+        {"gossip": {"topology": "leader"}, "aggregator": {"name": "robust"}},
+    ],
+    ids=["masked", "clipped", "leader"],
+)
+async def test_gossip_run_learns(tmp_path, keys):
     async with Consortium(tmp_path) as world:
         await set_up(world, EVERYBODY)
-        run = await run_with_restart(world, GOSSIP | {"gossip": {"topology": "full", "mixing": mixing}})
+        run = await run_with_restart(world, GOSSIP | keys)
         for home in world.homes.values():
             check_result(world, run, GossipStore(home.gossip).load_model(run))
 

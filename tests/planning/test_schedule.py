@@ -85,7 +85,6 @@ def test_stated_steps_and_evaluations_are_kept():
 @pytest.mark.parametrize(
     ("keys", "rounds"),
     [
-        ({"coordinator": "asynchronous", "buffer": {"size": 3}}, 6),
         ({"server_optimizer": {"name": "fedavg", "learning_rate": 0.5}}, 6),
         ({"coordinator": "gossip", "gossip": {"topology": "ring"}}, 31),
     ],
@@ -114,6 +113,37 @@ def test_an_older_site_gets_six_long_rounds_which_the_stored_plan_keeps():
     assert not needs_short_rounds(spec.plan)
     assert "upgrade foedus at north" in next(one.text for one in spec.notices if one.code == "long_rounds")
     assert resolve(spec.plan, 4, layout, running=True).plan == spec.plan
+
+
+ASYNCHRONOUS = {"coordinator": "asynchronous", "buffer": {"size": 3}}
+GOSSIP = {"coordinator": "gossip", "protection": "none"}
+
+
+@pytest.mark.parametrize("rounds", [6, "auto"])
+@pytest.mark.parametrize(
+    ("keys", "rule", "fallback"),
+    [
+        (ASYNCHRONOUS, "agreement", "trimmed-mean"),
+        (GOSSIP | {"gossip": {"topology": "leader"}}, "agreement", "trimmed-mean"),
+        (GOSSIP | {"gossip": {"topology": "full", "mixing": "clipped"}, "aggregator": {}}, "mean", "mean"),
+    ],
+)
+def test_other_coordinators_use_agreement_unless_a_site_is_older(keys, rule, fallback, rounds):
+    written, layout = make_plan(rounds=rounds, **keys), LAYOUTS["network"]()
+    plan = resolve(written, 4, layout).plan
+    assert (plan.aggregator.name, plan.algorithm.options["units"]) == (rule, "noise")
+    assert needs_short_rounds(plan)
+    older = resolve(written, 4, layout, without_short_rounds=["north"])
+    assert older.plan.aggregator.name == fallback
+    assert not needs_short_rounds(older.plan)
+    assert any("north" in one.text for one in older.notices if one.code in ("rule_selected", "rule_on_weights"))
+    for stored in (plan, older.plan):
+        assert resolve(stored, 4, layout, running=True).plan == stored
+
+
+def test_a_robust_leader_run_warns_that_the_leader_is_trusted():
+    notices = resolve(make_plan(gossip={"topology": "leader"}, **GOSSIP), 4).notices
+    assert [one.level for one in notices if "can then replace the model" in one.text] == ["warning"]
 
 
 def test_only_a_very_large_site_takes_more_steps():

@@ -153,8 +153,6 @@ class RoundDescriptor:
             if self.groups or self.scores:
                 raise ConfigError(f"only a round descriptor of the rule {AGREEMENT} has groups and scores")
             return
-        if self.staleness:
-            raise ConfigError(f"the rule {AGREEMENT} does not take staleness weights")
         if len(self.groups) > MAX_GROUPS or sum(self.groups) != len(self.trainable_sizes):
             raise ConfigError(f"a round descriptor must divide the trainable tensors into at most {MAX_GROUPS} groups")
         sites = [site for site, _ in self.scores]

@@ -21,11 +21,14 @@ CAPPED, NO_LIMITS = replace(STRICT_UPLOAD_LIMITS, allows_weights=True), UploadLi
 class Round:
     """A round after its first stage. The model ends in a head of 290 weights and 10 biases."""
 
-    def __init__(self, updates, f=1, limits=NO_LIMITS, version=VERSION_2):
+    def __init__(self, updates, f=1, limits=NO_LIMITS, version=VERSION_2, staleness=()):
         shapes = {"body.a": updates.shape[1] - 305, "body.b": 5, "head.weight": (10, 29), "head.bias": 10}
         self.layout = infer_layout({name: np.zeros(shape, np.float32) for name, shape in shapes.items()})
         self.local, self.updates, self.limits = LocalCommittee(len(updates), 5), updates, limits
         first = self.local.describe(AggregatorPlan(name="agreement", f=f, parameters=version), self.layout)
+        if staleness:
+            sites = [self.local.upload(first, index, row).site for index, row in enumerate(updates)]
+            first = replace(first, staleness=tuple(sorted(zip(sites, staleness, strict=True))))
         job, run = self.run(replace(first, min_updates=max(3, len(updates))))
         self.sites = [header.site for header in job.headers]
         exponents = combine_ranges(job, run.reports, run.open_output).exponents
@@ -60,6 +63,13 @@ def test_a_committee_with_a_substitute_matches_the_reference(n, f, size, version
         assert np.linalg.norm(result[group] - expected[group]) < 0.003 * np.linalg.norm(expected[group])
     np.testing.assert_allclose(case.aggregate.decision.scores_N, scores, atol=1e-3)
     np.testing.assert_allclose(case.aggregate.decision.weights_N, weights, atol=1e-3)
+
+
+def test_the_rule_sees_stale_updates_after_their_discount():
+    updates, staleness, earlier = draw_noisy(4, 1000, attackers=1), [512, 724, 1024, 1024], [0, 0.2, 0, 0.1]
+    result = Round(updates, staleness=staleness).compute(earlier)
+    expected, _, _ = agree(updates * np.c_[staleness] / 1024, 1, (700, 290, 10), earlier, **VERSION_2)
+    assert np.linalg.norm(result - expected) < 0.003 * np.linalg.norm(expected)
 
 
 def test_no_default_replaces_an_update_of_the_honest_majority():
@@ -104,7 +114,7 @@ def test_the_server_can_choose_neither_the_groups_nor_invalid_scores():
     assert not replace(case.descriptor, groups=(1, 1, 2)).matches(case.layout)
     site = case.sites[0]
     changes = [{"scores": ((site, score),)} for score in (np.nan, np.inf, -1.0)]
-    changes += [{"scores": ((site, 1.0),) * 2}, {"groups": (1, 1, 1, 1)}, {"groups": ()}, {"staleness": ((site, 1),)}]
+    changes += [{"scores": ((site, 1.0),) * 2}, {"groups": (1, 1, 1, 1)}, {"groups": ()}]
     changes += [{"aggregator": AggregatorPlan(name="agreement", f=1, parameters={"version": 3})}]
     for change in [*changes, {"aggregator": AggregatorPlan(name="krum", f=0)}]:
         with pytest.raises(ConfigError):
