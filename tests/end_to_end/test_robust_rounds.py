@@ -248,7 +248,6 @@ def journalled(local, name):
         ({"name": "multi-crum", "f": 1}, 5, "no aggregator 'multi-crum'", "did you mean multi-krum"),
         ({"name": "median", "clip": 1.0}, 5, "aggregator 'median'.*'clip'", "did you mean clip_norm?"),
         ({"name": "krum", "f": 1, "parameters": {"momentum": 0.5}}, 5, "aggregator 'krum'.*'momentum'", "known: f"),
-        ({"name": "centered-clipping"}, 5, "aggregator 'centered-clipping'.*'clip'", "set clip"),
         ({"name": "dnc", "f": 1, "parameters": {"c": "x"}}, 5, "c is 'x', expected a positive number", ""),
         ({"name": "centered-clipping"}, 5, "aggregator 'centered-clipping'.*'clip'", "set clip"),
         ({"name": "fltrust"}, 5, "'fltrust' needs a reference site", "set aggregator.reference to the trusted site"),
