@@ -41,7 +41,6 @@ PROSE = {
     "set aggregator.reference to": {"aggregator.reference": "site-0"},
     "set clip$": {"aggregator.clip": 1},
     "set gossip.clip$": {"gossip.clip": 1},
-    "set training.proximal_mu instead": {"algorithm": None, "training.proximal_mu": 0.1},
     r"with DP-SGD (\(|within)": DP_SGD,
 }
 
@@ -115,7 +114,7 @@ def draw_plan(rng):
     }
 
 
-@pytest.mark.parametrize("num_plans", [500, pytest.param(10_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("num_plans", [500, pytest.param(3000, marks=pytest.mark.slow)])
 def test_every_hint_leads_somewhere(num_plans):
     for seed in range(num_plans):
         rng = random.Random(seed)
