@@ -140,10 +140,11 @@ def test_engine_gives_the_resolvers_verdict_warnings_and_privacy_statement(name)
         return
     history = run_in_flower(case, on_ray=False)
     assert (history.spec.plan, history.spec.privacy) == (spec.plan, spec.privacy)
-    assert list_warnings(history.notices) == list_warnings(spec.notices)
     assert history.privacy == run(case.plan, build_sites(case).tasks).privacy
     assert ("training records: ε = " in history.privacy) == ("dp-sgd" in name)
-    assert np.isfinite(history.rounds[0].metrics["loss"])
+    if "private-metrics" not in name:  # their noise can drop a metric, with a warning
+        assert list_warnings(history.notices) == list_warnings(spec.notices)
+        assert np.isfinite(history.rounds[0].metrics["loss"])
 
 
 def test_engine_uses_only_the_plans_sites_and_clips_by_secure_clip_norm():
