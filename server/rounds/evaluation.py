@@ -153,6 +153,7 @@ def _list_evaluators(fed: Federation, run: Run, round: Round) -> set[str]:
     """Return the connected sites and the round's contributors, which may be reconnecting after a server restart."""
     asked = fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     contributed = {p.site for p in asked if p.verdict is Verdict.ACCEPTED}
+    contributed -= {site for site, record in fed.run_sites.all(run.id).items() if record.offline}
     contributed |= {p.site for _, p in list_aggregated(fed, run, round)}  # including those assigned in earlier rounds
     sites = {*fed.available_to(run), *drop_departed(fed, run, contributed)} - list_not_evaluating(fed, run.id)
     return fed.protection(round.protection).filter_evaluators(run, sites)

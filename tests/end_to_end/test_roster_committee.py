@@ -156,3 +156,23 @@ async def test_the_servers_keys_survive_a_restart(
         assert restarted.record == record
         assert public_key(restarted.private_key(record.exchange_key)) == record.exchange_key
         assert other.fed.identity.record.signing_key != record.signing_key
+
+
+async def test_a_lost_seat_goes_to_a_site_before_the_server(tmp_path):
+    async with loopback(tmp_path) as local:
+        operator = Operator(local, "abcd")
+        with pytest.raises(ConfigError, match="signed no committee"):
+            await operator.sign("--replace=d")
+        await operator.sign()
+        operator.add("e")
+        assert await operator.sign("--replace=d") == "a b c e"
+        assert await operator.sign("--replace=d", "--replace=e") == "a b c @server"
+        assert await operator.sign() == "a b c @server d e"
+        for options, text in (
+            (["--replace=x"], "not an active site"),
+            (["--replace=c", "--replace=d", "--replace=e"], "only 3 would remain"),
+            (["--replace=a", "--member=e"], "cannot be combined"),
+        ):
+            with pytest.raises(ConfigError, match=text):
+                await operator.sign(*options)
+        assert await operator.sign("--reset-committee") == "a b c d e"

@@ -124,8 +124,11 @@ def abort_round(fed: Federation, run: Run, round: Round, loss: CommitteeLost) ->
     reason, parts = str(loss), fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     text = f"Round {round.number} has no model, and the next starts from the same one: {reason}."
     state = RoundState.SPENT
+    is_baseline = run.plan.buffer is None and not select_private_training(run.plan).trains(round.number)
+    if is_final or is_baseline:  # the verdict needs these two evaluations
+        is_due = run.plan.evaluation.due(round.number, run.plan.rounds)
+        state = RoundState.COMMITTED if is_due else RoundState.EVALUATED
     if is_final:
-        state = RoundState.COMMITTED if run.plan.evaluation.every else RoundState.EVALUATED
         text = f"Round {round.number} keeps the previous model, because the run's ε allows no further round: {reason}."
     record_notice(fed, run.id, Notice("committee_lost", f"{text} Check the members' connections."), round.number)
     memory = fed.config.reputation.memory
