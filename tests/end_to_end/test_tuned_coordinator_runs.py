@@ -64,7 +64,9 @@ def check_result(world, run, model):
     assert accuracy > 0.85
     assert last.evaluation_metrics["accuracy"] == pytest.approx(accuracy, abs=0.15)
     assert json.loads(last.pooled)["private_sites"] == sorted(world.homes)
-    assert {round.attempt for round in world.fed.rounds.all(run)[2:-1]} == {1}
+    gossip = world.fed.runs.find(run).plan.gossip
+    attempts = 2 if gossip and gossip.topology == "leader" else 1  # a global merge counts as an attempt
+    assert {round.attempt for round in world.fed.rounds.all(run)[2:-1]} == {attempts}
     for home in world.homes.values():
         charges = list_charges(home)
         training = list_events(one.use for one in charges if one.use.purpose == "training")

@@ -1,12 +1,14 @@
 """``privacy.tune = "auto"`` and private evaluation in asynchronous and gossip runs, in virtual time."""
 
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 
 import foedus
 import numpy as np
 import pytest
 import torch
 import tuning_site
+from foedus.aggregators.rules.agreement import Agreement
 from foedus.algorithms.extras import decode_extras, encode_extras
 from foedus.algorithms.interface import Extra
 from foedus.algorithms.tuning.algorithm import list_measured_rounds
@@ -14,6 +16,7 @@ from foedus.client_sdk.gossip.private_evaluation import has_evaluation_left
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.errors import ConfigError, InvalidUpdate
 from foedus.plan import Evaluation
+from foedus.simulations.attacks import Informed
 from foedus.simulations.virtual.fleet import Fleet, Machine
 
 SIZES = {"a": 40, "b": 100, "c": 200, "d": 500}
@@ -81,6 +84,32 @@ def test_a_byzantine_site_chooses_neither_the_settings_nor_the_weights_of_clippe
     tasks["b"] = replace(tasks["b"], byzantine=True)
     history = gossip(tasks, {"mixing": "clipped"}, rounds=10)
     assert tuning_site.score(history.model.arrays()) > 0.8
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"coordinator": "asynchronous", "buffer": {"size": 3}},
+        {"coordinator": "gossip", "gossip": {"topology": "leader"}},
+        {"coordinator": "gossip", "gossip": {"topology": "full"}},
+    ],
+    ids=["asynchronous", "leader", "full"],
+)
+def test_an_attackers_score_is_carried_over_the_rounds(keys, monkeypatch):
+    judge, scores = Agreement.judge_groups, []
+
+    def record(rule, geometry, scores_N):
+        decision = judge(rule, geometry, scores_N)
+        scores.append((scores_N[0], decision.scores_N[0]))  # "a" is the fastest site, so it is in every buffer
+        return decision
+
+    monkeypatch.setattr(Agreement, "judge_groups", record)
+    tasks = make_tasks()
+    tasks["a"] = Informed(tasks["a"])
+    foedus.simulate(tasks, aggregator="robust", rounds=12, fleet=FLEET, privacy=PLAN["privacy"], **keys)
+    before, after = zip(*(pair for pair, _ in groupby(scores)), strict=True)  # on the full graph, all sites repeat it
+    assert before[1:] == after[:-1]
+    assert max(before) > 0
 
 
 def test_clipped_gossip_needs_an_honest_majority_of_statistics():
