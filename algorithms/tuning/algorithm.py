@@ -141,7 +141,7 @@ class AutoTune(Algorithm):
         if STATISTICS not in extras:
             raise unsupported_task_error(site.task.name)
         sent, gain = self._report(site, extras)
-        if site.round == 1:
+        if site.round == 1 or SETTINGS not in site.broadcast:
             left_out_D = site.received.trainable_D - self.start(site).trainable_D
             return Contribution(replace(trained, trainable_D=trained.trainable_D + left_out_D), sent)
         if gain != 1:

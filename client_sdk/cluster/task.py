@@ -31,7 +31,7 @@ from ..algorithm.runner import with_proximal_term
 from ..algorithm.shared_noise import build_clipped_sum
 from ..cluster_settings import ClusterSettings, ParallelLayout, adapt_for_dpsgd, validate_dpsgd_layout
 from ..config import TaskEntry
-from ..dpsgd.calibration import require_charged, resolve_privacy
+from ..dpsgd.calibration import repeat_measurement, require_charged, resolve_privacy
 from ..dpsgd.step import CPU_BATCH_SIZE
 from ..dpsgd.tuning.step import RoundTuning
 from ..frozen import build_frozen, with_own_base
@@ -173,7 +173,7 @@ class ClusterTask:
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
         """Train on the cluster with DP-SGD. See ``train`` and ``TorchTask.train_privately``."""
-        terms = self.private_terms(job)
+        terms, job = repeat_measurement(self.private_terms(job), job)
         require_charged(terms, job, terms.num_examples)
         result = self._run_training(received, job, terms)
         if result.num_examples:  # the ranks have read the data themselves

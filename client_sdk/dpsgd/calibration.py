@@ -23,6 +23,14 @@ def require_charged(parameters: DpSgdParameters, job: TrainingJob, num_read: int
         raise TaskFailed(f"the DP-SGD settings or the size of the training set {changed}", hint=hint)
 
 
+def repeat_measurement(parameters: DpSgdParameters, job: TrainingJob) -> tuple[DpSgdParameters, TrainingJob]:
+    """Make round 2 only measure if round 1 was aborted, and so gave no settings. The round's charge covers that."""
+    if job.round != 2 or job.broadcast or parameters.measurement is None:
+        return parameters, job
+    require_charged(parameters, job, parameters.num_examples)
+    return replace(parameters, trains=False), replace(job, charged_rate=None)
+
+
 def _list_charged(parameters: DpSgdParameters, job: TrainingJob) -> tuple[PoissonSampledGaussian, ...]:
     """Return the events charged for one training. Values that the job does not state are taken from ``parameters``."""
     if job.charged_rate is None:  # no ledger is involved

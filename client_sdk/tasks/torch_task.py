@@ -36,7 +36,7 @@ from ..cluster_settings import Precision
 from ..data_rules import DataNotes, EqualRows, get_data_rules
 from ..devices.choice import UNSET, parse_device
 from ..dpsgd.build import build_dp_sgd
-from ..dpsgd.calibration import require_charged
+from ..dpsgd.calibration import repeat_measurement, require_charged
 from ..dpsgd.checks.validation import infer_example_losses
 from ..dpsgd.checks.weighting import describe_weights
 from ..dpsgd.encoder_cache.store import OutputStore
@@ -457,7 +457,8 @@ class TorchTask:
             TaskFailed: the machine has stopped working, so the result would be noise.
         """
         with use_labels(received.layout.labels):
-            result = self._train(received, job, self.private_terms(job))
+            terms, job = repeat_measurement(self.private_terms(job), job)
+            result = self._train(received, job, terms)
             self.rehearsals.require(job, partial(self._rehearse, job))
         return result
 
