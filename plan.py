@@ -64,6 +64,7 @@ AUTO_ROUNDS = 31  # of a plan that leaves them out; submission lowers them for a
 AUTO_EVALUATIONS = 3  # of such a plan, besides that of the untrained model
 TUNED_STEPS = 30  # steps of a whole run with privacy.tune = "auto", at a small site
 FEWEST_STEPS_OF_HEAD = 2  # per round, if only a linear layer trains; its steps cost little
+FEWEST_STEPS_OF_FEDPROX = 4  # per round; the proximal term is zero in the first
 TUNED_STEPS_FROM_SCRATCH = 100
 TUNED_STEPS_OF_LORA = 15  # without a head; the noise limits its distance, which more steps would only subdivide
 DEFAULT_RETRY_SECONDS = 7 * 86_400.0  # outlasts a holiday weekend
@@ -315,7 +316,8 @@ class LocalTraining(Settings):
         learning_rate: Local learning rate at the end of warm-up.
         momentum: Momentum, for "sgd" only.
         weight_decay: Weight decay, as in the PyTorch optimizer.
-        proximal_mu: FedProx's μ, which adds μ/2·‖w − w_received‖² to the loss (Li et al. 2020, eq. 2).
+        proximal_mu: FedProx's μ, which adds μ/2·‖w − w_received‖² to the loss (Li et al. 2020, eq. 2). With
+            automatic DP-SGD settings, it is relative to the learning rates. See docs/guides/algorithms.md.
         max_seconds: Time budget of a site's training in one round, after which it sends what it has. Without
             ``epochs`` and ``steps``, each site trains until the budget ends. See docs/guides/non-iid.md.
         max_gradient_norm: L2 norm to which the batch gradient is clipped, including the proximal term.
@@ -616,7 +618,7 @@ class SecureAggregation(_AdaptiveSettings):
 
 
 _TrainingKey = Literal["steps", "batch_size", "learning_rate", "clip_norm"]
-TunedKey = Literal[_TrainingKey, "rounds", "evaluation", "distance"]
+TunedKey = Literal[_TrainingKey, "rounds", "evaluation", "distance", "proximal_scale"]
 
 
 class ExamplePrivacy(Settings):
@@ -642,7 +644,8 @@ class ExamplePrivacy(Settings):
             that the plan sets. The first round then only estimates statistics, within the same ε. With
             ``target_epsilon``, the default is "auto" unless the plan sets both ``unit`` and the length of training.
         tuned: For "auto": the keys that are still to be chosen. Defaults to those that the plan does not set.
-            Submission adds "distance" if the server is to choose how far all sites move in a round.
+            Submission adds "distance" if the server is to choose how far all sites move in a round, and
+            "proximal_scale" if FedProx's μ is relative to the automatic learning rates.
     """
 
     unit: Literal["example"] = "example"
@@ -1178,11 +1181,14 @@ class Plan(_AdaptiveSettings):
                 chosen = [spread_steps(total, rounds or self.rounds) for total in totals]
                 if privacy.tunes("distance"):
                     chosen.append(max(chosen[0], FEWEST_STEPS_OF_HEAD))
+                if privacy.tunes("proximal_scale"):
+                    chosen += [max(steps, FEWEST_STEPS_OF_FEDPROX) for steps in chosen]
                 is_default["steps"] = training.steps in chosen
         is_default["clip_norm"] = privacy.clip_norm == ExamplePrivacy.model_fields["clip_norm"].default
         is_default["rounds"] = self.rounds == AUTO_ROUNDS
         is_default["evaluation"] = is_default["rounds"] and self.evaluation.every == spread_evaluations(AUTO_ROUNDS)
         is_default["distance"] = True
+        is_default["proximal_scale"] = is_default["learning_rate"] and training.proximal_mu > 0
         tuned = tuple(key for key in get_args(TunedKey) if key in privacy.tuned and is_default[key])
         object.__setattr__(self, "privacy", privacy.model_copy(update={"tuned": tuned}))
         return self

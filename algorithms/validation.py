@@ -38,6 +38,8 @@ def list_algorithm_conflicts(plan: Plan) -> Iterator[Conflict]:
     for feature, reason in list_conflicts(algorithm):
         if feature.is_used(plan):
             reasons.setdefault(feature, reason)
+    if reasons.keys() & {Feature.ASYNCHRONOUS, Feature.GOSSIP}:  # submission may have set the quorum for them
+        reasons.pop(Feature.PARTIAL_PARTICIPATION, None)
     for feature, reason in reasons.items():
         rule = f"algorithm/{feature.name.lower().replace('_', '-')}"
         yield Conflict(rule, f"{refusal} {feature}: {reason}", f"{feature.fix}, or choose another algorithm")

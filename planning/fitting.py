@@ -23,6 +23,7 @@ from .byzantine import add_default_f, count_outvoting
 from .capabilities import list_unsupported
 from .evaluation_only import fit_evaluation_only
 from .gossip_choice import choose_gossip, describe_readers
+from .proximal import check_proximal_term, fit_proximal_term, list_proximal_conflicts
 from .rule_choice import choose_rule
 from .schedule import add_schedule, use_earlier_schedule, warn_of_earlier_schedule
 from .tuning import add_tuning_algorithm, check_rule_coordinates
@@ -61,6 +62,7 @@ class Fitting:
             return
         self._select_gossip()
         self._unify_update_bound()
+        self.plan = fit_proximal_term(self.plan)
         self._select_rule()
         self._select_protection()
         self._add_tuning()
@@ -122,6 +124,8 @@ class Fitting:
         elif is_new:
             self.plan = add_schedule(self.plan)
         self.notices += check_rule_coordinates(self.plan, self._outdated)
+        self.notices += check_proximal_term(self.plan)
+        self.conflicts += list_proximal_conflicts(self.plan, self._without_short_rounds)
         self._check_gossip_statistics()
 
     def _check_gossip_statistics(self) -> None:

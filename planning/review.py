@@ -48,7 +48,16 @@ def review_training(
         outline = outline_cohort(plan, size, _SMALL_MODEL)
         return _review_round(site, outline, max(roster_size, outline.num_sites), epsilon, earlier_uses)
 
-    return _count_sites(review, num_sites, plan.cohort.fraction)
+    def suggest_buffer(objection: Objection) -> Objection:
+        if plan.buffer is None or objection.rule != "sum/size" or objection.fix:
+            return objection
+        size = objection.sites_needed
+        if size <= plan.fewest_updates:
+            return objection
+        fix = f"set buffer.size = {max(size, plan.buffer.size)} and secure.min_sites = {size}"
+        return replace(objection, fix=fix)
+
+    return _count_sites(lambda size: map(suggest_buffer, review(size)), num_sites, plan.cohort.fraction)
 
 
 def review_evaluation(
@@ -151,8 +160,8 @@ def _check_sum(
     limits = site.for_training(session.mode, noised=plan.noises_sum)
     if epsilon is not None:
         limits = site.for_training(session.mode, noised=plan.noises_sum, dp_sgd=True, epsilon=epsilon)
-    # ``check_round`` has judged the different models.
-    return replace(limits, mixed_models=True).list_objections(session, roster_size)
+    # ``check_round`` has judged the different models, and all updates of the outline are fresh.
+    return replace(limits, mixed_models=True).list_objections(replace(session, staleness=()), roster_size)
 
 
 def _check_reuse(

@@ -56,6 +56,8 @@ def needs_short_rounds(plan: Plan) -> bool:
     privacy = plan.example_privacy
     if privacy is not None and (privacy.tunes("distance") or privacy.tunes("rounds")):
         return True
+    if privacy is not None and privacy.tunes("proximal_scale"):
+        return True
     return plan.evaluation.first
 
 
