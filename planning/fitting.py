@@ -24,7 +24,7 @@ from .capabilities import list_unsupported
 from .evaluation_only import fit_evaluation_only
 from .gossip_choice import choose_gossip, describe_readers
 from .proximal import check_proximal_term, fit_proximal_term, list_proximal_conflicts
-from .rule_choice import choose_rule
+from .rule_choice import choose_rule, describe_mixing_rule
 from .schedule import add_schedule, use_earlier_schedule, warn_of_earlier_schedule
 from .tuning import add_tuning_algorithm, check_rule_coordinates
 from .validation import find_conflicts
@@ -108,7 +108,8 @@ class Fitting:
         self.notices.append(Notice("buffer_selected", text, "info"))
 
     def _select_rule(self) -> None:
-        choice = choose_rule(add_default_f(self.plan), self._num_sites, self._outdated)
+        outdated = self._outdated if self.plan.coordinator == "synchronous" else self._without_short_rounds
+        choice = choose_rule(add_default_f(self.plan), self._num_sites, outdated)
         self.plan = choice.plan
         if choice.notice:
             self.notices.append(choice.notice)
@@ -126,6 +127,7 @@ class Fitting:
         self.notices += check_rule_coordinates(self.plan, self._outdated)
         self.notices += check_proximal_term(self.plan)
         self.conflicts += list_proximal_conflicts(self.plan, self._without_short_rounds)
+        self.notices += describe_mixing_rule(self.plan, self._without_short_rounds)
         self._check_gossip_statistics()
 
     def _check_gossip_statistics(self) -> None:

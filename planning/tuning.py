@@ -39,7 +39,7 @@ def add_tuning_algorithm(plan: Plan, *, compatible: bool = False) -> Plan:
     if not plan.is_tuned or plan.algorithm is not None:
         return plan
     table, units = {"name": AutoTune.name}, choose_units(plan)
-    if plan.gossip is not None:  # the sites exchange models, not steps
+    if plan.gossip is not None and plan.aggregator.name != AGREEMENT:  # a leader's other rules compare models
         units = None
     if units and (plan.aggregator.name == AGREEMENT or not compatible):
         table["units"] = units
@@ -59,7 +59,7 @@ def check_rule_coordinates(plan: Plan, outdated: Collection[str]) -> Iterator[No
         return
     fix = 'use a built-in rule with protection = "auto", and without weighting, clip_norm or reject_norm'
     if plan.gossip is not None:
-        fix = 'set coordinator = "synchronous"'
+        fix = 'use aggregator.name = "robust" with a current foedus at all sites, or set coordinator = "synchronous"'
     elif choose_units(plan) and outdated:
         fix = f"upgrade foedus at {format_sites(sorted(outdated))}, and submit again"
     elif choose_units(plan):

@@ -20,19 +20,23 @@ from typing import Final, Protocol
 import numpy as np
 
 from ...aggregators.gossip.mixing import create_gossip_method, mix_if_finite
-from ...aggregators.gossip.state import JOINING, GossipState
+from ...aggregators.gossip.state import JOINING, GossipState, TrainingStart
 from ...aggregators.gossip.step_scaling import choose_step_scale, scale_step
 from ...algorithms.extras import encode_extras
+from ...algorithms.interface import Tensors
+from ...algorithms.tuning.algorithm import SETTINGS
 from ...algorithms.tuning.initial_head import has_untrained_head
 from ...core.logs import log_event
 from ...core.metrics import CONSENSUS_DISTANCE
 from ...errors import FoedusError, NotFound, StaleRound
+from ...models.layout import Layout
 from ...models.modelfile import Model
 from ...privacy.peers.envelopes import ExchangeId
 from ...protos.messages import Assignment, Delivery, Evaluation, Outcome, Refusal, Release, SiteMessage
 from ..peers.transport import PeerTransport, sent_file
 from ..rounds.encoding import require_finite
 from ..task import LocalResult, Measurement
+from .agreement import AgreementMixing
 from .exchange import ModelExchange
 from .global_merge import merge_all
 from .merge_ledger import MergeLedger
@@ -51,6 +55,10 @@ class LocalTrainer(Protocol):
 
     async def prepare(self, initial: Model) -> Model:
         """Adapt the initial model to the automatic settings, as the server does in other runs."""
+        ...
+
+    async def broadcast(self, layout: Layout) -> Tensors:
+        """Download the round's automatic settings."""
         ...
 
     async def train(self, model: Model, rounds_done: int) -> LocalResult:
@@ -296,6 +304,10 @@ class Peer:
         start = unflatten_model(initial, state, counters_C)
         if view.work.round > 1 and _is_untrained(start, initial):
             start = await trainer.prepare(start)  # it must not be scaled like a step
+        if view.compares_steps:
+            settings_S = (await trainer.broadcast(initial.layout)).get(SETTINGS)
+            if settings_S is not None:
+                state = replace(state, start=TrainingStart(start.trainable_D, settings_S))
         result = await trainer.train(start, rounds_done)
         trained = result.model
         initial.layout.require(trained.layout, "the trained model")
@@ -313,9 +325,12 @@ class Peer:
         exchange = await asyncio.to_thread(self._build_exchange, view)
         received = await asyncio.to_thread(exchange.load_received)
         payloads = {sender: item.payload for sender, item in received.items()}
-        state = await asyncio.to_thread(mix_if_finite, view.method, local.state, payloads, view.delivered, self.site)
         initial = await asyncio.to_thread(self.store.load_initial, view.work.run)
         assert initial is not None  # noqa: S101  (saved in the training phase)
+        method = view.method
+        if view.mixing_rule is not None:
+            method = AgreementMixing(view.mixing_rule, initial.layout)
+        state = await asyncio.to_thread(mix_if_finite, method, local.state, payloads, view.delivered, self.site)
         evaluation = NOT_EVALUATED
         if state.ready and view.evaluates:
             evaluation = await trainer.evaluate(unflatten_model(initial, state, local.counters_C))
@@ -338,7 +353,7 @@ class Peer:
 
     async def _merge(self, view: Neighbourhood, trainer: LocalTrainer) -> LocalModel:
         merged = await merge_all(view, self.site, self.store, self.transport, self.ledger(view.work.run), self.send)
-        state, contribution = GossipState(flatten_model(merged.model)), merged.contribution
+        state, contribution = GossipState(flatten_model(merged.model), scores=merged.scores), merged.contribution
         evaluation = await trainer.evaluate(merged.model) if view.evaluates else NOT_EVALUATED
         evaluation = _with_distance(evaluation, contribution.state, state)
         counters_C, attempt = merged.model.counters_C, view.exchange.attempt
