@@ -19,6 +19,7 @@ from ..surveys import SurveyStore
 from .entries import Decision, Verdict
 from .overview import Study, find_study, list_studies
 from .record import StudyRecord
+from .server_seat import SERVER_SEAT
 
 MIN_DIGEST_LENGTH = 16  # hexadecimal digits
 
@@ -41,8 +42,9 @@ def approve_study(
         )
     if len(sha256) < MIN_DIGEST_LENGTH or not study.sha256.startswith(sha256.lower()):
         raise _make_changed_error(study.id, sha256)
+    policy = load_policy(home, keep_copies=False)
     # After an approval, the site's objection would tell the server that it has equal rows.
-    questions = SurveyStore(home).list_objections(load_policy(home, keep_copies=False), study.task, study.code_sha256)
+    questions = SurveyStore(home).list_objections(policy, study.task, study.code_sha256)
     if questions:
         raise ConfigError(f"study {study.id} cannot be approved: {questions[0].reason}", hint=questions[0].fix)
     if study.exposures and not accept_exposure:
@@ -51,6 +53,12 @@ def approve_study(
             hint="to accept that for this study, add --accept-exposure",
         )
     share = choose_epsilon(study, epsilon)
+    relies_on_noise = study.exposures.keys() - {SERVER_SEAT}
+    if relies_on_noise and not policy.derive_requirements(study.task).trusts_own_noise(share or math.inf):
+        raise ConfigError(
+            f"study {study.id} exposes the site's update at ε = {share or math.inf:.3g}, which exceeds dp_sgd_epsilon",
+            hint="approve less with --epsilon, or raise that key under [secure] and [committee] in policy.toml",
+        )
     return _decide(home, study.id, "approved", study.sha256, share, exposures=" ".join(study.exposures))
 
 

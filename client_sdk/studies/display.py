@@ -36,6 +36,7 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
         ("purpose", study.purpose or "not stated"),
         ("approval reference", study.approval_reference),
         ("warning", study.deviation and f"the server asked for {study.deviation}, which its plan does not state"),
+        *(("warning", caution) for caution in study.cautions),
         ("data", format_data(study)),
         *(("records", fact) for fact in study.records),
         *(("subgroup", subgroup) for subgroup in study.subgroups),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -270,12 +271,15 @@ class StudyGate:
         with self._record.read() as histories:
             history = histories.by_run.get(run) or History(run)
             approval, approved = history.approval, history.find_approved(run)
+            proposals = [one for one in history.proposals if one.run == run]
         if approval is None or approved is None:
             return set(), set()
-        plan = read_terms(approved).plan
-        if plan is None:
-            return set(), set()
-        return set(policy.list_exposures(plan)), set(approval.exposures.split())
+        # The site may still hold a job or a model of an earlier version, which must have had noise too.
+        plans = [read_terms(one).plan for one in proposals if one.version <= approved.version]
+        needed = set.intersection(*({*policy.list_exposures(plan)} if plan else set() for plan in plans))
+        if not policy.derive_requirements(approved.task).trusts_own_noise(approval.epsilon or math.inf):
+            return needed, set()
+        return needed, set(approval.exposures.split())
 
     def list_objections(self, run: str) -> tuple[Objection, ...]:
         """Return why the site refuses all work of a run or query, unless it only awaits an approval."""

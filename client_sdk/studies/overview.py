@@ -15,6 +15,7 @@ from typing import Any, Literal, TypeAlias
 from ...core.class_names import parse_names
 from ...core.configuration import load
 from ...errors import ConfigError, NotFound
+from ...planning.notices.robustness import check_discarded_updates
 from ...privacy.events import NoiselessRelease
 from ..approval import load_policy
 from ..config import SiteConfig
@@ -71,6 +72,7 @@ class Study:
         server_seat: Who can read the update because the server is on the committee, if it is.
         conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
         costs: What a run costs the training records, and the held-out ones.
+        cautions: Known costs of the plan's rule in accuracy.
         training_changes: How an open run differs from the code that its task was ported from.
         records: What foedus does with the task's records in an open run, such as renumbering their classes.
         questions: What it cannot know about them, each with the line that answers it.
@@ -112,6 +114,7 @@ class Study:
     server_seat: str = ""
     conflicts: tuple[str, ...] = ()
     costs: tuple[str, ...] = ()
+    cautions: tuple[str, ...] = ()
     training_changes: tuple[str, ...] = ()
     records: tuple[str, ...] = ()
     questions: tuple[str, ...] = ()
@@ -363,6 +366,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         server_seat=server_seat,
         conflicts=tuple(map(describe_conflict, outlook.objections)),
         costs=tuple(list_costs(terms.plan, targets, outlook.metrics)) if terms.plan and not terms.tabular else (),
+        cautions=_list_cautions(terms, latest.num_sites),
         training_changes=(*changes.warnings, *changes.notes),
         records=data.facts,
         questions=data.questions,
@@ -389,6 +393,12 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         privacy_unit=unit,
         spent_epsilon=spent,
     )
+
+
+def _list_cautions(terms: Terms, num_sites: int) -> tuple[str, ...]:
+    if terms.plan is None:
+        return ()
+    return tuple(notice.text for notice in check_discarded_updates(terms.plan, num_sites))
 
 
 def _describe_data(files: SiteFiles, history: History, latest: Proposal) -> DataNotes:

@@ -1,6 +1,7 @@
 """The quickstart with one line changed, among real sites whose strict policies stay as they are."""
 
 import asyncio
+import re
 import tomllib
 from dataclasses import dataclass
 
@@ -8,13 +9,16 @@ import foedus
 import mode_site
 import numpy as np
 import torch
+from click.testing import CliRunner
 from committee_federation import Consortium
+from foedus.cli import root
 from foedus.client_sdk.analytics.consent import select_profile
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.results import fetch_site_model
 from foedus.client_sdk.studies.decisions import approve_study
 from foedus.client_sdk.studies.gate import StudyGate
 from foedus.client_sdk.studies.overview import list_budgets, list_studies
+from foedus.server.commands.roster_signing import make_roster_key, read_roster_key
 from safetensors.torch import load_file
 
 POLICY = "approve_studies = true\n"
@@ -99,7 +103,15 @@ def approve(home):
     return study.exposures.keys()
 
 
+def run_command(world, command):
+    options = ["--yes", "--file", str(world.folder / "roster.key"), "--operator", str(world.local.home.operator)]
+    result = CliRunner().invoke(root, [*command.split(), *options])
+    assert not result.exit_code, result.output
+
+
 async def enrol(world, cell, width):
+    make_roster_key(world.folder / "roster.key")
+    world.operator = read_roster_key(world.folder / "roster.key")
     for index in range(cell.sites):
         name, keys = f"s{index}", tomllib.loads("" if index else cell.site_line)
         task = TaskEntry(entry=mode_site.ENTRY, parameters={"width": width, "prefix": str(world.folder / name)}, **keys)
@@ -112,7 +124,7 @@ async def enrol(world, cell, width):
 
 
 async def attend(world, run, cell):
-    """Give every approval that the run asks for until it ends, and return the accepted exposures."""
+    """Give the approvals and the command that the run asks for until it ends, and return the accepted exposures."""
     gates, exposures, last = {name: StudyGate(home) for name, home in world.homes.items()}, set(), f"s{cell.sites - 1}"
     while (now := world.fed.runs.find(run)).state in ("queued", "running"):
         for name in world.running:
@@ -120,7 +132,10 @@ async def attend(world, run, cell):
                 exposures |= await asyncio.to_thread(approve, world.homes[name])
         if cell.loses_site and world.fed.rounds.find(run, 3) and last in world.running:
             await world.disconnect(last)
-        await asyncio.sleep(0.2)
+        printed = re.search("'foedus (roster sign --replace [^']+)'", now.reason)
+        if printed and world.fed.rosters.latest().version == 1:
+            await asyncio.to_thread(run_command, world, printed[1])
+        await asyncio.sleep(0.5)
     assert now.state == "finished", now.reason
     return exposures
 

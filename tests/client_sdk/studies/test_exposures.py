@@ -196,3 +196,29 @@ def test_an_approval_of_an_earlier_release_is_no_consent(site, mode):
     assert site.find("r1").state == "waiting"
     DecisionForm(study="r1", action="approve", sha256=site.find("r1").sha256, accept_exposure="yes").record(site.home)
     assert allows(site, assign(mode, "r1"))
+
+
+@modes
+def test_consent_does_not_reach_an_earlier_version_without_noise(site, mode):
+    site.home.policy.write_text(NO_BUDGET)
+    site.propose("r1", mode | {"privacy": None})
+    approve_study(site.home, "r1", site.find("r1").sha256)
+    site.propose("r1", mode, version=2)
+    approve_study(site.home, "r1", site.find("r1").sha256, accept_exposure=True)
+    assert not allows(site, assign(mode | {"privacy": None}, "r1"))
+
+
+def test_an_extension_cannot_expose_an_update_beyond_the_limit(site):
+    site.home.policy.write_text(NO_BUDGET)
+    mode = GOSSIP | {"privacy": {"unit": "example", "target_epsilon": 9.0}}
+    accept(site, mode)
+    assert allows(site, assign(mode, "r1"))
+    site.propose("r1", mode | {"rounds": 50}, version=2)
+    with pytest.raises(ConfigError, match="exceeds dp_sgd_epsilon"):
+        approve_study(site.home, "r1", site.find("r1").sha256, accept_exposure=True)
+
+
+def test_the_approval_page_states_the_cost_of_krum(site):
+    site.propose("r1", {"protection": "auto", "aggregator": {"name": "krum"}})
+    shown = CliRunner().invoke(root, ["site", "studies", "show", "r1", "--home", str(site.home.path)])
+    assert "krum discards 5 of the 6 updates" in shown.output
