@@ -35,7 +35,7 @@ class LinearFlow(TorchFunctionMode):
         super().__init__()
         self.is_complete, self._is_in_layer = True, False
         self._layers = {name: layer for name, layer in model.named_modules() if type(layer) is nn.Linear}
-        self._sources = WeakIdKeyDictionary()  # for each tensor, the layers of which it is an elementwise function
+        self._sources: Any = WeakIdKeyDictionary()  # the layers of which each tensor is an elementwise function
         self._inputs: dict[str, set[frozenset[str]]] = defaultdict(set)  # the sources in each call of a layer
         self._readers: dict[str, set[str | None]] = defaultdict(set)  # None is an operation that needs all features
         self._uses: Counter[Tensor] = Counter(p for one in model.modules() for p in one.parameters(recurse=False))
