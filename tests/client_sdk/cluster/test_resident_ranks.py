@@ -63,6 +63,8 @@ def test_later_jobs_start_no_process_receive_no_base_and_match_new_ranks(tmp_pat
     layout, homes = LAYOUTS[name], (tmp_path / "kept", tmp_path / "new")
     kept, new = load(homes[0], layout), load(homes[1], layout, idle_seconds=0)
     saving = replace(JOB, checkpoints=tmp_path / "checkpoints")
+    if layout.pp == 1:
+        kept.private_terms(PRIVATE)  # the rehearsal precedes a run, and discards the base
     model = train_model(kept, kept.initial(1), saving).model  # its base is not the one that the ranks build
     assert len(started) == layout.num_ranks
     evaluate_task(kept, model, None, 1, parameters={"offset": 5})

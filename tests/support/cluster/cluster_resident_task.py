@@ -117,4 +117,5 @@ def task(notes, quirk="", device="cpu"):
         test_data=examples,
         evaluation_batch_size=16,  # so that every replica gets a batch
         device=device,
+        tensor_parallel={"*.fc1": "colwise", "*.fc2": "rowwise"},  # a trial would send the gradients of other layers
     )
