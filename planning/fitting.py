@@ -62,7 +62,7 @@ class Fitting:
             return
         self._select_gossip()
         self._unify_update_bound()
-        self.plan = fit_proximal_term(self.plan)
+        self.plan = fit_proximal_term(self.plan, self._without_short_rounds)
         self._select_rule()
         self._select_protection()
         self._add_tuning()

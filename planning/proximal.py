@@ -13,12 +13,15 @@ from ..core.site_names import format_sites
 from ..plan import FEWEST_STEPS_OF_FEDPROX, Plan
 
 MAX_RELATIVE_MU = 1.0  # beyond it, the proximal term allows less than the distance that was chosen for a round
+MAX_EARLIER_MU = 0.01  # with the unscaled term of release 0.4.0, ten times as much ruins the quickstart's model
 
 
-def fit_proximal_term(plan: Plan) -> Plan:
+def fit_proximal_term(plan: Plan, outdated: Collection[str] = ()) -> Plan:
     """Give both spellings of FedProx one form. A stored plan has its own algorithm, and so keeps its term."""
     privacy = plan.example_privacy
     if privacy is None or not plan.is_tuned or plan.shares_noise:
+        return plan
+    if outdated and 0 < plan.training.proximal_mu <= MAX_EARLIER_MU:
         return plan
     names_fedprox = plan.algorithm is not None and plan.algorithm.name == FedProx.name
     if names_fedprox and not plan.training.proximal_mu:
@@ -58,7 +61,7 @@ def check_proximal_term(plan: Plan) -> Iterator[Notice]:
         return
     if _has_earlier_term(plan):
         text = "This plan does not scale FedProx to the automatic learning rates, so its term can undo training."
-        yield Notice("proximal_term", f"{text} Submit it without [algorithm].")
+        yield Notice("proximal_term", f"{text} Submit it without [algorithm], with a current foedus at all parties.")
     elif training.steps == 1 and not privacy.tunes("steps"):
         yield Notice("proximal_term", "FedProx has no effect on a round of one step. Remove training.steps.")
     elif training.epochs == 1 and privacy.tunes("batch_size"):

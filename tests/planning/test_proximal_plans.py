@@ -75,3 +75,12 @@ def test_a_stored_plan_keeps_its_steps_and_its_term():
     spec = fit(stored, running=True)
     assert spec.plan.model_dump() == stored
     assert "can undo training" in read_warning(spec)
+
+
+def test_a_weak_term_still_runs_with_older_sites():
+    spec = fit({"training": {"proximal_mu": 0.001}}, without_short_rounds=["north"])
+    assert spec.plan.training.proximal_mu == 0.001
+    assert not spec.plan.privacy.tunes("proximal_scale")
+    assert "proximal_term" in {notice.code for notice in spec.notices}
+    with pytest.raises(ConfigError, match="cannot scale FedProx"):
+        fit({"training": {"proximal_mu": 0.1}}, without_short_rounds=["north"])
