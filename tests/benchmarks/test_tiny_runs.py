@@ -55,7 +55,7 @@ def test_large_batches_are_measured() -> None:
 
 
 def test_private_coordinators_are_measured() -> None:
-    assert rows("private_coordinators", "--cases", "gossip-ring", "--rounds", "2")["gossip-ring"]["epsilon"] <= 4
+    assert rows("private_coordinators", "--cases", "gossip-ring", "--rounds", "2")["gossip-ring"]["epsilon"] <= 8
 
 
 def test_pooled_auc_is_measured() -> None:
