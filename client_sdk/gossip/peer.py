@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 import numpy as np
 
@@ -28,7 +28,7 @@ from ...algorithms.tuning.algorithm import SETTINGS
 from ...algorithms.tuning.initial_head import has_untrained_head
 from ...core.logs import log_event
 from ...core.metrics import CONSENSUS_DISTANCE
-from ...errors import FoedusError, NotFound, StaleRound
+from ...errors import ConfigError, FoedusError, NotFound, StaleRound
 from ...models.layout import Layout
 from ...models.modelfile import Model
 from ...privacy.peers.envelopes import ExchangeId
@@ -57,10 +57,6 @@ class LocalTrainer(Protocol):
         """Adapt the initial model to the automatic settings, as the server does in other runs."""
         ...
 
-    async def broadcast(self, layout: Layout) -> Tensors:
-        """Download the round's automatic settings."""
-        ...
-
     async def train(self, model: Model, rounds_done: int) -> LocalResult:
         """Train ``model``. ``rounds_done`` counts this site's earlier rounds in the run."""
         ...
@@ -75,6 +71,15 @@ class LocalTrainer(Protocol):
 
     async def evaluate(self, model: Model) -> Measurement:
         """Evaluate ``model`` on held-out data."""
+        ...
+
+
+@runtime_checkable
+class SettingsSource(Protocol):
+    """The further method that the rule "agreement" needs of a ``LocalTrainer``."""
+
+    async def broadcast(self, layout: Layout) -> Tensors:
+        """Download the round's automatic settings."""
         ...
 
 
@@ -305,6 +310,8 @@ class Peer:
         if view.work.round > 1 and _is_untrained(start, initial):
             start = await trainer.prepare(start)  # it must not be scaled like a step
         if view.compares_steps:
+            if not isinstance(trainer, SettingsSource):
+                raise ConfigError("the run's robust rule needs a trainer with the method broadcast")
             settings_S = (await trainer.broadcast(initial.layout)).get(SETTINGS)
             if settings_S is not None:
                 state = replace(state, start=TrainingStart(start.trainable_D, settings_S))
