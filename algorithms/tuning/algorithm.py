@@ -87,7 +87,8 @@ class AutoTune(Algorithm):
                 "algorithm.units needs a built-in robust rule, without weighting or a bound on the norm",
                 hint="remove [algorithm]",
             )
-        if plan.gossip is not None and plan.aggregator.name == AGREEMENT and not self.units:
+        is_gossip = plan.gossip is not None and plan.protection == "none"  # another protection has its own refusal
+        if is_gossip and plan.aggregator.name == AGREEMENT and not self.units:
             raise ConfigError(
                 f"under a gossip leader, aggregator {AGREEMENT!r} needs algorithm.units",
                 hint="remove [algorithm], aggregator.reject_norm and aggregator.weighting",
