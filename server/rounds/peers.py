@@ -13,6 +13,7 @@ from ...aggregators.gossip.topology import choose_cyclic_site
 from ...algorithms.private_training.selection import select_private_training
 from ...algorithms.tuning.algorithm import choose_units
 from ...errors import StaleRound
+from ...plan import AGREEMENT
 from ...planning.byzantine import count_outvoting
 from ...protos.messages import Delivery, Evaluation, Peers, Phase, Work
 from ..federation import Federation
@@ -87,7 +88,13 @@ def list_leader_candidates(fed: Federation, run: Run, round: Round) -> frozenset
         for phase in (Phase.TRAIN, Phase.MIX)
         for part in fed.participations.in_phase(run.id, round.number, phase)
     }
-    return frozenset(site for site in members if newest[site]) or members
+    able = frozenset(site for site in members if newest[site]) or members
+    previous = fed.rounds.find(run.id, round.number - 1)
+    if run.plan.aggregator.name != AGREEMENT or previous is None:
+        return able
+    # The leader clips around its own model, so one that has missed rounds would undo a part of them.
+    current = able & list_merged(fed, run, previous)
+    return current if len(current) > 1 else able  # a second candidate must be left for a retry
 
 
 def _list_model_holders(fed: Federation, run: Run, round: Round) -> frozenset[str]:

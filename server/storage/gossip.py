@@ -74,13 +74,15 @@ class GossipRecords:
         last = max((row["phase"] for row in rows), default="")  # the later phase, "unite", sorts after "mix"
         return frozenset(row["sha256"] for row in rows if row["phase"] == last)
 
-    def has_mixed(self, run: str) -> bool:
-        """Return whether mixing has changed any site's trained model in this run."""
+    def has_mixed(self, run: str, since: int = 0) -> bool:
+        """Return whether mixing has changed any site's trained model in this run, from round ``since`` on."""
         return bool(
             self.store.query(
                 "SELECT 1 FROM participations AS one JOIN participations AS other USING (run, round, site) "
-                "WHERE run = ? AND one.phase = 'train' AND other.phase = 'mix' AND one.sha256 != other.sha256 LIMIT 1",
+                "WHERE run = ? AND one.phase = 'train' AND other.phase = 'mix' AND one.sha256 != other.sha256 "
+                "AND round >= ? LIMIT 1",
                 run,
+                since,
             )
         )
 

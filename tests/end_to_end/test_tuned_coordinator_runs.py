@@ -1,9 +1,11 @@
 """``privacy.tune = "auto"`` in asynchronous and gossip runs, between a real server and unequal sites with budgets."""
 
+import asyncio
 import json
 from dataclasses import replace
 
 import committee_task
+import foedus
 import grpc
 import pytest
 import tuning_site
@@ -92,6 +94,21 @@ async def test_asynchronous_run_learns(tmp_path, policy, keys):
         assert [part.verdict for part in world.parts(run, 1).values()] == ["accepted"] * NUM_SITES
         if "aggregator" in keys:
             assert world.fed.participations.last_scores(run, ROUNDS + 1).keys() == world.homes.keys()
+
+
+@pytest.mark.parametrize("mixing", ["masked", "clipped"])
+async def test_gossip_pauses_while_the_sites_cannot_mix(tmp_path, mixing):
+    async with Consortium(tmp_path) as world:
+        await set_up(world, '[peers]\nnobody = "any"\n')
+        run = await submit(world, GOSSIP | {"gossip": {"topology": "full", "mixing": mixing}})
+        await world.until(lambda: has_stopped(world, run))
+        assert "to mix in rounds 2 and 3" in world.fed.runs.find(run).reason
+        for home in world.homes.values():
+            assert len(list_charges(home)) == 3
+            home.policy.write_text(home.policy.read_text().replace("nobody", '"*"'))
+        await asyncio.to_thread(lambda: foedus.connect(world.local.home.operator).resume(run))
+        await world.until(lambda: has_stopped(world, run))
+        assert world.fed.runs.find(run).state == "finished"
 
 
 @pytest.mark.parametrize(

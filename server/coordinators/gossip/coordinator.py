@@ -29,6 +29,7 @@ from ...rounds.selection_state import judge_evaluation, load_selection
 from ...rounds.shortfall import diagnose, list_training_parts
 from ...rounds.summaries import describe_absent, describe_timeout, format_list
 from ...storage.records import Participation, Round, Run, Verdict
+from ...studies.review import list_reviews
 from .evaluation import combine_metrics, list_answers
 from .exchange import ExchangeCollection
 from .global_merge import MergeCollection
@@ -145,7 +146,22 @@ async def mix_models(fed: Federation, run: Run, round: Round) -> Round:
         round,
         summary + format_list("; still mixing their neighbours' models: ", sorted(collection.open_sites)),
     )
+    _require_mixing(fed, run, round.number)
     return round
+
+
+def _require_mixing(fed: Federation, run: Run, number: int) -> None:
+    """Pause a run whose sites spend their budgets alone. Losing a site may cost one round without mixing."""
+    plan = run.plan
+    if plan.gossip is None or plan.gossip.mixing not in ("masked", "clipped"):
+        return
+    if not select_private_training(plan).first_training_round < number < plan.rounds:
+        return
+    if fed.gossip.has_mixed(run.id, since=number - 1):
+        return
+    if any(review.has_budget for review in list_reviews(fed, run.id).values()):
+        reason = f"no site received enough models to mix in rounds {number - 1} and {number}"
+        pause_run(fed, run, f"{reason}; check the sites' logs and [peers], and then resume the run")
 
 
 async def merge_models(fed: Federation, run: Run, round: Round) -> Round:

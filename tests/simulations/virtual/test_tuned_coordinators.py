@@ -1,7 +1,7 @@
 """``privacy.tune = "auto"`` and private evaluation in asynchronous and gossip runs, in virtual time."""
 
 from dataclasses import dataclass, field, replace
-from itertools import groupby
+from itertools import groupby, pairwise
 
 import foedus
 import numpy as np
@@ -12,6 +12,7 @@ from foedus.aggregators.rules.agreement import Agreement
 from foedus.algorithms.extras import decode_extras, encode_extras
 from foedus.algorithms.interface import Extra
 from foedus.algorithms.tuning.algorithm import list_measured_rounds
+from foedus.client_sdk.gossip.agreement import AgreementMerge
 from foedus.client_sdk.gossip.private_evaluation import has_evaluation_left
 from foedus.client_sdk.losses import ClassificationLoss
 from foedus.errors import ConfigError, InvalidUpdate
@@ -110,6 +111,22 @@ def test_an_attackers_score_is_carried_over_the_rounds(keys, monkeypatch):
     before, after = zip(*(pair for pair, _ in groupby(scores)), strict=True)  # on the full graph, all sites repeat it
     assert before[1:] == after[:-1]
     assert max(before) > 0
+
+
+def test_a_site_that_has_missed_a_merge_does_not_lead_the_next(monkeypatch):
+    merge, merges = AgreementMerge.__call__, []
+
+    def record(rule, models, seed):
+        leaders = {site for site, one in models.items() if np.array_equal(one.payload.values_K, rule.own.values_D)}
+        merges.append((leaders, set(models)))
+        return merge(rule, models, seed)
+
+    monkeypatch.setattr(AgreementMerge, "__call__", record)
+    fleet = Fleet(Machine(step_seconds=100), named={"a": Machine(step_seconds=100, on_seconds=500, off_seconds=500)})
+    gossip(make_tasks(), {"topology": "leader"}, aggregator="robust", rounds=60, fleet=fleet)
+    returns = [leaders for (_, before), (leaders, now) in pairwise(merges) if "a" in now - before]
+    assert len(returns) >= 4
+    assert {"a"} not in returns
 
 
 def test_clipped_gossip_needs_an_honest_majority_of_statistics():
