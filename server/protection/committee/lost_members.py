@@ -121,10 +121,13 @@ def abort_round(fed: Federation, run: Run, round: Round, loss: CommitteeLost) ->
             f"{loss}. max_failed_rounds is {run.plan.max_failed_rounds}, and the {count} rounds before it were "
             f"aborted: submit a new run from 'foedus run fetch {run.id} last FILE'"
         )
+    method = select_private_training(run.plan)
+    if _lacks_settings(run, round) and not (method.measures(round.number + 1) and round.number + 1 < run.plan.rounds):
+        raise RoundFailed(f"{loss}. No round is left to measure the automatic DP-SGD settings: submit a new run")
     reason, parts = str(loss), fed.participations.in_phase(run.id, round.number, Phase.TRAIN)
     text = f"Round {round.number} has no model, and the next starts from the same one: {reason}."
     state = RoundState.SPENT
-    is_baseline = run.plan.buffer is None and not select_private_training(run.plan).trains(round.number)
+    is_baseline = run.plan.buffer is None and not method.trains(round.number)
     if is_final or is_baseline:  # the verdict needs these two evaluations
         is_due = run.plan.evaluation.due(round.number, run.plan.rounds)
         state = RoundState.COMMITTED if is_due else RoundState.EVALUATED
@@ -157,4 +160,10 @@ def _exhausts_budget(fed: Federation, run: Run, round: Round) -> bool:
     if run.plan.example_privacy is None or round.number < run.plan.rounds:
         return False
     last = fed.rounds.last_model(run.id)
-    return last is not None and select_private_training(run.plan).trains(last[0])
+    committed = fed.rounds.find(run.id, last[0]) if last else None
+    return committed is not None and not _lacks_settings(run, committed)
+
+
+def _lacks_settings(run: Run, round: Round) -> bool:
+    """Return whether a round could only measure, because no earlier one has given the automatic settings."""
+    return bool(select_private_training(run.plan).measuring_rounds) and round.base_aggregator_sha256 is None
