@@ -11,6 +11,7 @@ from ..core.conflict import Conflict
 from ..core.notice import Notice
 from ..core.site_names import format_sites
 from ..plan import FEWEST_STEPS_OF_FEDPROX, Plan
+from ..protos.features import needs_short_rounds
 
 MAX_RELATIVE_MU = 1.0  # beyond it, the proximal term allows less than the distance that was chosen for a round
 MAX_EARLIER_MU = 0.01  # with the unscaled term of release 0.4.0, ten times as much ruins the quickstart's model
@@ -36,6 +37,8 @@ def fit_proximal_term(plan: Plan, outdated: Collection[str] = ()) -> Plan:
 def count_fewest_steps(plan: Plan) -> int:
     """Return the steps per round that the proximal term needs, or 1 without one."""
     if not plan.training.proximal_mu or _has_earlier_term(plan):
+        return 1
+    if not needs_short_rounds(plan):  # a submitter of release 0.4.0 may have signed the steps
         return 1
     return FEWEST_STEPS_OF_FEDPROX
 

@@ -84,3 +84,8 @@ def test_a_weak_term_still_runs_with_older_sites():
     assert "proximal_term" in {notice.code for notice in spec.notices}
     with pytest.raises(ConfigError, match="cannot scale FedProx"):
         fit({"training": {"proximal_mu": 0.1}}, without_short_rounds=["north"])
+
+
+def test_an_older_submitter_keeps_the_steps_that_it_has_signed():
+    keys = {"rounds": 40, "training": {"proximal_mu": 0.01, "learning_rate": 0.1}}
+    assert fit(keys, without_short_rounds=["the submitter"]).plan.training.steps == 1
