@@ -111,7 +111,7 @@ def _check_sums(plan: Plan) -> Iterator[Notice]:
             f"Secure aggregation may run with only {fewest} sites, and then any {fewest - 1} of them can "
             "compute the remaining site's "
             "update. By default, sites that require secure aggregation refuse sums of fewer than "
-            f"{DEFAULT_MIN_SITES} updates. "
+            f"{DEFAULT_MIN_SITES} updates, unless they add their own DP-SGD noise and allow small_sums. "
             "If you have more sites, raise secure.min_sites.",
         )
 
