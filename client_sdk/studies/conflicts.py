@@ -19,6 +19,7 @@ from .entries import Proposal
 from .history import History
 from .review import RunRequest, check_policy, outline_work, review_run
 from .review_notes import read_notes
+from .server_seat import SEAT_TAKEN
 from .terms import find_first_rounds
 
 
@@ -76,7 +77,19 @@ def review_open_run(files: SiteFiles, history: History, proposal: Proposal, plan
     budget = read_budget(files.entries, reservations, use, limits, share)
     work = outline_work(policy, request, budget, notes.traits)
     review = review_run(policy, objections, work, budget, notes.traits)
+    held = next((one for one in reservations if (one.federation, one.run) == (files.federation, proposal.run)), None)
+    if held is not None and _asks_only_for_seat(history, proposal):  # an estimate must not overrule the reservation
+        return Outlook(
+            (*objections, *held.objections), held.metrics, held.metrics_epsilon, is_disjoint([work.use], limits)
+        )
     return Outlook(review.objections, review.cost.metrics, review.cost.metrics_epsilon, is_disjoint([work.use], limits))
+
+
+def _asks_only_for_seat(history: History, proposal: Proposal) -> bool:
+    approved = history.find_approved(proposal.run)
+    if approved is None or history.waiting_reason != SEAT_TAKEN:
+        return False
+    return (approved.request_json, approved.code_sha256) == (proposal.request_json, proposal.code_sha256)
 
 
 def describe_conflict(objection: Objection) -> str:

@@ -231,7 +231,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("MessageHeader", "num_bytes sha256 sealed_sha256 signature", MODEL),
     ("GossipMessage", "values_K chosen_D words_W", MODEL),
     ("GossipMessage", "weight exchanges", CONTROL),
-    ("FullModel", "payload counters_C", MODEL),
+    ("FullModel", "payload counters_C scores", MODEL),
     ("FullModel", "num_examples", SIZE),
     ("Seal", "federation run site key number unix_seconds", CONTROL),
     ("Seal", "previous deed_sha256 signature", MODEL),

@@ -6,6 +6,7 @@ from foedus.client_sdk.policy import Policy, WorkRequest, check, format_policy_t
 from foedus.core.configuration import load
 from foedus.errors import ConfigError, PolicyRefused, error_classes
 from foedus.plan import Evaluation
+from foedus.protos.bounds import printable
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
@@ -46,7 +47,8 @@ def test_each_limit_refuses_with_a_reason(limits, request_, code):
     refusal = check(policy(**limits), request_)
     assert refusal.code == code
     assert issubclass(error_classes()[refusal.code], PolicyRefused)
-    assert 20 < len(refusal.reason) < 200
+    assert 20 < len(refusal.objections[0].reason) < 200
+    assert printable(refusal.reason) == refusal.reason  # the server shows all of the fix
 
 
 @pytest.mark.parametrize("limits", [{"hours": "12:30-12:31"}, {"smallest_cohort": 5}, {"max_rounds": 4}])

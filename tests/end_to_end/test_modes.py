@@ -27,7 +27,8 @@ def draw(seed, count):
 @pytest.mark.parametrize("name", CELLS)
 async def test_strict_sites_train_a_good_model(tmp_path, name):
     cell, (features, labels) = CELLS[name], draw(1, 4000)
-    outcome = await run_cell(tmp_path, cell, draw(0, 20_000), (features, labels), rounds=6, evaluation={"every": 6})
+    evaluation = {"every": 6, "first": True}
+    outcome = await run_cell(tmp_path, cell, draw(0, 20_000), (features, labels), rounds=6, evaluation=evaluation)
     assert outcome.accuracy > np.mean(features.argmax(1) == labels) - MARGINS.get(name, 0.07)
     assert outcome.run.verdict.usable
     assert all(0 < epsilon <= 8 for epsilon in outcome.epsilons)

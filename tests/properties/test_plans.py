@@ -188,7 +188,7 @@ def test_any_text_is_a_plan_or_a_config_error(text):
         ({"mixing": "median"}, "'average'"),
         ({"mixing": "masked"}, 'needs topology "full" or "groups"'),
         ({"mixing": "masked", "topology": "groups", "group_size": 2}, "group_size of at least 3"),
-        ({"mixing": "clipped"}, "needs 3 neighbours per site, .* gives 2: set clip"),
+        ({"mixing": "clipped"}, "needs 3 neighbours per site, .* gives 2: .* set gossip.clip"),
     ],
 )
 def test_gossip_that_cannot_work_is_refused(values: dict[str, object], reason: str) -> None:
