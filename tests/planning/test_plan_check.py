@@ -100,7 +100,7 @@ def test_nearest_plan_runs_and_keeps_its_protection(plans, num_sites):
         changed = check_plan(apply_changes(values, result.nearest.changes), result.nearest.num_sites)
         assert isinstance(changed, Runnable), values
         before, after = validate(Plan, values, "plan"), changed.outline.plan
-        is_protected = after.protection != "none" or (after.gossip is not None and after.protection_is_auto)
+        is_protected = after.protection != "none" or (after.gossip is not None and after.gossip.mixing == "masked")
         assert is_protected == (values["protection"] != "none" or before.secure.noise != "none"), values
         assert (type(after.privacy), after.secure.noise) == (type(before.privacy), before.secure.noise), values
         if before.aggregator.name != "mean" and before.site_privacy is None and before.secure.noise == "none":
