@@ -1,0 +1,5 @@
+"""Twenty small PyTorch programs on synthetic data, written as is usual in their fields and not adapted to DP-SGD."""
+
+from . import frameworks, images, sequences, tables
+
+PROGRAMS = {program.name: program for field in (tables, sequences, images, frameworks) for program in field.PROGRAMS}
