@@ -26,12 +26,14 @@ class Structure:
         body: All other tensors, such as hidden layers and LoRA matrices.
         first: The first linear layer of the body, if there is one.
         has_frozen_part: Whether the model has frozen tensors, which marks it as pretrained.
+        is_observed: Whether the sites have observed the structure. Runs of release 0.4.0 and earlier guess it.
     """
 
     head: Layer | None
     body: tuple[str, ...]
     first: Layer | None
     has_frozen_part: bool
+    is_observed: bool = False
 
     @property
     def layers(self) -> tuple[Layer, ...]:
