@@ -14,6 +14,7 @@ from typing import Any, Protocol, runtime_checkable
 from ..algorithms.interface import Tensors, Vector
 from ..algorithms.interface.correction import GradientCorrector
 from ..algorithms.private_training.interface import DpSgdParameters as DpSgdParameters
+from ..algorithms.tuning.run_structure import get_structure
 from ..core.clock import Clock, SystemClock
 from ..core.counts.layout import CountLayout
 from ..core.metric_direction import needs_whole_dataset
@@ -83,6 +84,7 @@ class TrainingJob:
         charged_events: All events of that charge, with their noise. They cover every training of the round.
         has_checked_split: The ledger has found the training set and the held-out set disjoint for this job.
         begin_step: The built-in loop calls this with the step's number and the optimizers, for a task's own schedule.
+        structure: For automatic DP-SGD settings, the run's encoded model structure. It is taken from ``algorithm``.
     """
 
     run: str
@@ -105,8 +107,11 @@ class TrainingJob:
     charged_events: tuple[PoissonSampledGaussian, ...] = ()
     has_checked_split: bool = False
     begin_step: Callable[[int, Sequence[Any]], None] = field(default=no_preparation, repr=False, compare=False)
+    structure: str = ""
 
     def __post_init__(self) -> None:
+        if self.algorithm is not None:
+            object.__setattr__(self, "structure", get_structure(self.algorithm))
         if self.training.parameters:  # a task may pop or edit them, which must not change the plan or its digests
             object.__setattr__(self, "training", deepcopy(self.training))
 

@@ -9,7 +9,7 @@ import hashlib
 import json
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property, lru_cache
 from typing import Any
@@ -66,6 +66,7 @@ class Layout:
         tensors: The tensors.
         labels: The class names in the order of the model's outputs, if known. Equality and the digest ignore them.
         base_state: The JSON of the model's ``BaseState``, if it has one. They ignore it too.
+        structure: The run's encoded ``Structure``, if it has one. They ignore it too, and no model file stores it.
 
     Raises:
         ConfigError: a name is repeated, a dimension is negative, or a dtype is invalid for its role.
@@ -74,6 +75,7 @@ class Layout:
     tensors: tuple[TensorSpec, ...]
     labels: tuple[str, ...] = field(default=(), compare=False)
     base_state: str = field(default="", compare=False, repr=False)
+    structure: str = field(default="", compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "tensors", tuple(sorted(self.tensors, key=_role_order)))
@@ -89,6 +91,10 @@ class Layout:
             raise ConfigError(f"the model has more than {MAX_VALUES} values")
         if not self.num_trainable:
             raise ConfigError("the model has no trainable tensor", hint="mark at least one as trainable")
+
+    def with_structure(self, structure: str | None) -> Layout:
+        """Return the layout with an encoded structure, or as it is if there is none."""
+        return replace(self, structure=structure) if structure else self
 
     def of(self, role: Role) -> tuple[TensorSpec, ...]:
         """Return the tensors with this role, in order."""

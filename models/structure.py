@@ -1,11 +1,16 @@
-"""The parts of a model that DP-SGD tuning and agreement weighting treat separately, from its layout alone."""
+"""The parts of a model that DP-SGD tuning and agreement weighting treat separately."""
 
 from __future__ import annotations
 
+import math
+import re
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import groupby, pairwise, permutations
 
-from .layout import Layout, Role
+from .layout import Layout, Role, names
+
+ENCODING = r"head=([0-9]{0,6}),first=([0-9]{0,6})(,lora)?"  # the weights' positions among the trainable tensors
+UNCLEAR = "head=,first="
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,6 +20,11 @@ class Layer:
     weight: str
     bias: str
     width: int
+
+    @property
+    def path(self) -> str:
+        """The name of the layer's module."""
+        return self.weight.rpartition(".")[0]
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +37,7 @@ class Structure:
         first: The first linear layer of the body, if there is one.
         has_frozen_part: Whether the model has frozen tensors, which marks it as pretrained.
         is_observed: Whether the sites have observed the structure. Runs of release 0.4.0 and earlier guess it.
+        has_only_adapters: Whether they have observed that all trainable tensors are low-rank adapters.
     """
 
     head: Layer | None
@@ -34,6 +45,7 @@ class Structure:
     first: Layer | None
     has_frozen_part: bool
     is_observed: bool = False
+    has_only_adapters: bool = False
 
     @property
     def layers(self) -> tuple[Layer, ...]:
@@ -45,6 +57,8 @@ class Structure:
         """Whether LoRA matrices are all that trains, as in a language model."""
         if self.head is not None or not self.has_frozen_part:
             return False
+        if self.is_observed:
+            return self.has_only_adapters
         return all("lora" in name.lower() for name in self.body)
 
     @property
@@ -55,24 +69,71 @@ class Structure:
 
 
 def find_structure(layout: Layout) -> Structure:
-    """Divide the trainable tensors into head and body."""
-    tensors, layers = layout.of(Role.TRAINABLE), []
-    for weight, bias in pairwise(tensors):
+    """Return the structure that the layout carries. Without one, guess it from the order and names of the tensors.
+
+    Any text in ``layout.structure`` gives groups that partition the trainable tensors, so a site need not trust it.
+    """
+    tensors, layers = names(layout.of(Role.TRAINABLE)), list_linear_layers(layout)
+    is_lora = False
+    if match := re.fullmatch(ENCODING, layout.structure):
+        head = layers.pop(int(match[1] or -1), None)
+        first = layers.get(int(match[2] or -1))
+        is_lora = bool(match[3])
+    else:
+        head = layers.pop(len(tensors) - 2, None)
+        first = next(iter(layers.values()), None)
+    body = tuple(name for name in tensors if head is None or name not in (head.weight, head.bias))
+    return Structure(head, body, first, bool(layout.of(Role.FROZEN)), match is not None, is_lora)
+
+
+def encode_structure(layout: Layout, head: Layer | None, first: Layer | None, *, is_lora: bool = False) -> str:
+    """Return the text for ``Layout.structure``."""
+    positions: dict[Layer | None, int] = {layer: index for index, layer in list_linear_layers(layout).items()}
+    return f"head={positions.get(head, '')},first={positions.get(first, '')}{',lora' * is_lora}"
+
+
+def list_linear_layers(layout: Layout) -> dict[int, Layer]:
+    """Return the pairs of tensors that could be an ``nn.Linear``, by the weight's position."""
+    layers = {}
+    for index, (weight, bias) in enumerate(pairwise(layout.of(Role.TRAINABLE))):
         prefix = weight.name.removesuffix("weight")
         is_linear = len(weight.shape) == 2 and bias.shape == weight.shape[:1] and weight.size > 0
         if is_linear and (weight.name, bias.name) == (f"{prefix}weight", f"{prefix}bias"):
-            layers.append(Layer(weight.name, bias.name, weight.shape[1]))
-    head = layers.pop() if layers and layers[-1].bias == tensors[-1].name else None
-    body = tuple(tensor.name for tensor in (tensors[:-2] if head else tensors))
-    return Structure(head, body, layers[0] if layers else None, bool(layout.of(Role.FROZEN)))
+            layers[index] = Layer(weight.name, bias.name, weight.shape[1])
+    return layers
+
+
+def has_only_factors(layout: Layout) -> bool:
+    """Return whether each trainable tensor is a factor of a low-rank product with the shape of a frozen matrix."""
+    shapes = {one: (one.shape[0], math.prod(one.shape[1:])) for one in layout.tensors if len(one.shape) > 1}
+    frozen = {shape for tensor, shape in shapes.items() if tensor.role is Role.FROZEN}
+    frozen |= {(columns, rows) for rows, columns in frozen}
+    factors = set()
+    for (rows, rank), (inner, columns) in permutations(set(shapes.values()), 2):
+        if rank == inner < min(rows, columns) and (rows, columns) in frozen:
+            factors |= {(rows, rank), (rank, columns)}
+    return all(shapes.get(tensor) in factors for tensor in layout.of(Role.TRAINABLE))
+
+
+def count_learning_values(layout: Layout) -> int:
+    """Return the number of values that must learn. In a pretrained model with a head, a noisy body barely moves."""
+    structure = find_structure(layout)
+    if structure.head and structure.has_frozen_part:
+        return next(tensor.size for tensor in layout.tensors if tensor.name == structure.head.weight)
+    return layout.num_trainable
 
 
 def count_group_tensors(layout: Layout) -> tuple[int, ...]:
-    """Return the number of tensors in each group. The groups are consecutive."""
-    return tuple(map(len, find_structure(layout).groups.values()))
+    """Return the number of tensors in each group of a robust rule. A head in the middle splits the body in two."""
+    return tuple(map(len, _split_sizes(layout)))
 
 
 def count_group_values(layout: Layout) -> tuple[int, ...]:
-    """Return the number of values in each group."""
-    sizes = {tensor.name: tensor.size for tensor in layout.of(Role.TRAINABLE)}
-    return tuple(sum(sizes[name] for name in names) for names in find_structure(layout).groups.values())
+    """Return the number of values in each group of ``count_group_tensors``."""
+    return tuple(map(sum, _split_sizes(layout)))
+
+
+def _split_sizes(layout: Layout) -> list[list[int]]:
+    groups = {name: group for group, members in find_structure(layout).groups.items() for name in members}
+    spans = groupby(layout.of(Role.TRAINABLE), lambda tensor: groups[tensor.name])
+    return [[tensor.size for tensor in span] for _, span in spans]

@@ -46,7 +46,9 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
 
 
 def needs_short_rounds(plan: Plan) -> bool:
-    """Return whether a plan has a schedule, or a version or use of the rule "agreement", that release 0.4.0 lacks."""
+    """Return whether a plan has a schedule, a model structure or a use of "agreement" that release 0.4.0 lacks."""
+    if plan.is_tuned and plan.algorithm is not None and "structure" in plan.algorithm.options:
+        return True
     if plan.aggregator.name == AGREEMENT and plan.aggregator.parameters:
         return True
     if plan.aggregator.name == AGREEMENT and plan.coordinator != "synchronous":

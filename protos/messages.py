@@ -653,6 +653,7 @@ class StudyReview:
         warnings, notes: How the run differs from the code that the task was ported from; see ``TrainingChanges``.
         numbering: How the site's class numbers relate to the run's; see ``client_sdk.class_numbering``.
         code: The code that was reviewed.
+        structure: The encoded model structure that the rehearsal has observed; see ``models.structure``.
     """
 
     run: str
@@ -665,6 +666,7 @@ class StudyReview:
     notes: tuple[str, ...] = ()
     numbering: str = ""
     code: TaskCode | None = None
+    structure: str = ""
 
     @property
     def accepts(self) -> bool:

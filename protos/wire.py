@@ -9,10 +9,12 @@ that the server relays, and a ``SecureMessage`` belongs to secure aggregation.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from dataclasses import asdict
 
 from ..errors import ProtocolError
+from ..models.structure import ENCODING
 from .address import MAX_ADDRESSES
 from .assignments import assignment_from_pb, assignment_to_pb, counted_from_pb, counted_to_pb, work_from_pb, work_to_pb
 from .bounds import (
@@ -561,6 +563,7 @@ def _review_from_pb(message: session_pb2.StudyReview) -> StudyReview:
         warnings=tuple(map(printable, message.warnings[:MAX_OBJECTIONS])),
         notes=tuple(map(printable, message.notes[:MAX_OBJECTIONS])),
         numbering=message.numbering,
+        structure=message.structure if re.fullmatch(ENCODING, message.structure) else "",
         code=code_from_pb(message.code) if message.HasField("code") else None,
     )
 

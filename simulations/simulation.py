@@ -11,6 +11,8 @@ from functools import wraps
 from typing import Any, Literal, ParamSpec
 
 from ..algorithms.personalised import personalise_all
+from ..algorithms.tuning.run_structure import with_structure
+from ..client_sdk.algorithm.structure import poll_structure
 from ..client_sdk.frozen import with_own_base
 from ..client_sdk.task import Task
 from ..client_sdk.tasks.interchange.importing import import_model
@@ -256,6 +258,7 @@ def run_untimed(
 ) -> History:
     """Run a resolved plan in the in-process loop. It gives the same models as the virtual clock, but faster."""
     initial = initial or next(iter(tasks.values())).initial(plan.seed)
+    plan = with_structure(plan, poll_structure(plan, tasks, plan.name))
     executor = (GossipExecutor if plan.gossip else SynchronousExecutor)(plan, tasks, initial, vectorised=vectorised)
     return run_executor(executor)
 

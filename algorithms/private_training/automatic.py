@@ -7,12 +7,13 @@ from dataclasses import dataclass, replace
 
 from ...errors import ConfigError
 from ...models.layout import Layout
-from ...models.structure import count_group_values, find_structure
+from ...models.structure import count_learning_values, find_structure
 from ...plan import AlgorithmPlan, ExamplePrivacy
 from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.events import Event, PoissonSampledGaussian
 from ..tuning.algorithm import AutoTune, list_measured_rounds
 from ..tuning.length import MAX_DOUBLINGS, Lengthening, allows_momentum, choose_lengthening
+from ..tuning.run_structure import bind_structure
 from ..tuning.statistics import count_statistics
 from .interface import DpSgdParameters, PrivateTraining, planned_steps
 
@@ -62,10 +63,7 @@ class AutomaticDpSgd(PrivateTraining):
         return count_statistics(find_structure(layout))
 
     def count_learning_values(self, layout: Layout) -> int:
-        structure = find_structure(layout)
-        if structure.head and structure.has_frozen_part:  # a noisy body barely moves, so only the head must learn
-            return count_group_values(layout)[-2]
-        return layout.num_trainable
+        return count_learning_values(bind_structure(layout, self.algorithm))
 
     def choose_lengthening(self, num_units: int) -> Lengthening:
         """Return what a site adds to the plan's steps, as far as the plan leaves that open."""

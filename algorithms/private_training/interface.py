@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import ClassVar
 
@@ -30,6 +30,7 @@ class DpSgdParameters:
         trains: False in a round that only measures. The other fields then describe the later rounds.
         momentum: The momentum that automatic settings add to plain SGD.
         relative_size: The rounded size, in units of that from which automatic settings lengthen the run.
+        observed_structure: For automatic settings, the encoded structure that the rehearsal has found in the model.
     """
 
     privacy: ExamplePrivacy
@@ -42,6 +43,7 @@ class DpSgdParameters:
     trains: bool = True
     momentum: float = 0.0
     relative_size: float = 1.0
+    observed_structure: str = field(default="", compare=False)
 
     @property
     def sampling_probability(self) -> float:

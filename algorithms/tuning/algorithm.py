@@ -17,7 +17,7 @@ from ...aggregators.registry import list_rules
 from ...errors import ConfigError
 from ...models.layout import Layout, Role
 from ...models.modelfile import Model
-from ...models.structure import Layer, Structure, count_group_values, find_structure
+from ...models.structure import Layer, Structure, count_learning_values, find_structure
 from ...plan import AGREEMENT, MAX_CLIP_NORM, MIN_CLIP_NORM, AlgorithmPlan, LocalTraining, Plan
 from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, Tensors, Vector
 from .direction import Tuning as Tuning
@@ -56,6 +56,7 @@ class AutoTune(Algorithm):
             of DP-SGD. Otherwise they upload the change of their weights. In gossip, the receiver converts a model.
         common_distance: If set, the server chooses how far all sites move in a round, and adds momentum. Otherwise
             each site chooses by its own size.
+        structure: The model's encoded structure, which the server adds before round 1. See ``run_structure``.
     """
 
     name = "auto-tune"
@@ -66,6 +67,7 @@ class AutoTune(Algorithm):
     learning_rate: float = 0.0
     units: Literal["noise", "clip-norm"] | None = None
     common_distance: Literal[True] | None = None
+    structure: str | None = None
 
     def choose_options(self, plan: Plan) -> Mapping[str, bool | int | float | str]:
         if (privacy := plan.example_privacy) is None:
@@ -100,7 +102,7 @@ class AutoTune(Algorithm):
             )
 
     def uploads(self, layout: Layout) -> tuple[Extra, ...]:
-        size = count_statistics(find_structure(layout))
+        size = count_statistics(find_structure(layout.with_structure(self.structure)))
         extras = (
             Extra(STATISTICS, size, "differentially private statistics of its gradients", noised=True),
             Extra(NOISE, 2, "the rounded level of its noise, which hints at its number of records", noised=True),
@@ -110,7 +112,7 @@ class AutoTune(Algorithm):
         return (*extras, Extra(SIZE, 1, "its number of records, to within 19%", noised=True))
 
     def downloads(self, layout: Layout) -> tuple[Extra, ...]:
-        structure = find_structure(layout)
+        structure = find_structure(layout.with_structure(self.structure))
         size = 2 * len(structure.groups) + sum(layer.width for layer in structure.layers)
         settings = Extra(SETTINGS, size, "the clip norms, the step lengths and the mean inputs of up to two layers")
         if not self.common_distance:
@@ -125,7 +127,7 @@ class AutoTune(Algorithm):
 
     def prepare_head(self, model: Model, broadcast: Tensors) -> Model:
         """Return the model to measure or to train from in place of the initial one. See ``choose_start``."""
-        start_D = self._choose_start(model.layout, model.trainable_D, broadcast)
+        start_D = self._choose_start(model.layout.with_structure(self.structure), model.trainable_D, broadcast)
         if start_D is model.trainable_D:
             return model
         return replace(model, trainable_D=start_D)
@@ -149,7 +151,7 @@ class AutoTune(Algorithm):
             return Contribution(trained, sent, (trained.trainable_D - site.received.trainable_D) / np.float32(gain))
         if self.units is None:
             return Contribution(trained, sent)
-        layout = site.received.layout
+        layout = site.received.layout.with_structure(self.structure)
         change_D = np.subtract(trained.trainable_D, site.received.trainable_D, dtype=np.float64)
         steps_D = undo_precondition(layout, read_tuning(find_structure(layout), site.broadcast), change_D)
         if self.units == "noise":  # it falls with the batch size, so a larger site counts more without a claimed count
@@ -183,6 +185,8 @@ class AutoTune(Algorithm):
         return {SETTINGS: state[SETTINGS]}
 
     def update(self, state: Tensors, round: ServerRound) -> tuple[Vector, Tensors]:
+        if round.layout is not None:
+            round = replace(round, layout=round.layout.with_structure(self.structure))
         if not self.common_distance:
             if self.units is None and round.sites_choose_steps:
                 round = _restore_gain(round)
@@ -245,7 +249,7 @@ class AutoTune(Algorithm):
             path = num_steps * distance.local * distance.server
             # Sites may choose more steps than the plan states. Their measurement shows how little noise they have.
             mean_noise = min(noise / path, _RUN_NOISE * measurement_noise / root)
-            drowning = _check_noise(structure, round.layout, mean_noise / scales.share)
+            drowning = _check_noise(round.layout, mean_noise / scales.share)
             warnings += [*drowning, *_check_rate(chosen, groups, round.training)]
             if warnings:
                 round.notify(" ".join(warnings))
@@ -298,11 +302,9 @@ def _allows_common_distance(plan: Plan) -> bool:
     return plan.gossip is None and not plan.shares_noise
 
 
-def _check_noise(structure: Structure, layout: Layout, noise: float) -> Iterator[str]:
+def _check_noise(layout: Layout, noise: float) -> Iterator[str]:
     """Warn if the noise in each value of the run's mean gradient, in clip norms, leaves little to learn."""
-    size = layout.num_trainable
-    if structure.head and structure.has_frozen_part:  # a noisy body barely moves, so only the head must learn
-        size = count_group_values(layout)[-2]
+    size = count_learning_values(layout)
     relative = noise * math.sqrt(size)
     if relative > DROWNED:
         yield (

@@ -219,7 +219,8 @@ def _load_inputs(view: Neighbourhood, site: str, store: GossipStore) -> tuple[Mo
     if view.aggregator is None or view.leader != site:
         return initial, contribution, ExactMean()  # only the leader applies the rule
     if view.aggregator.name == AGREEMENT:
-        return initial, contribution, AgreementMerge(view.aggregator, initial.layout, contribution.state)
+        layout = initial.layout.with_structure(view.structure)
+        return initial, contribution, AgreementMerge(view.aggregator, layout, contribution.state)
     start = store.load(run, "begun", view.work.round)  # this site's model before the round's training
     values_V, counters_C = flatten_model(initial), initial.counters_C
     if start is not None:

@@ -11,6 +11,7 @@ from typing import Final
 from ...aggregators.gossip.mixing import GossipMethod, create_gossip_method
 from ...aggregators.gossip.topology import Graph, build_graph, elect_leader, receivers
 from ...algorithms.tuning.algorithm import has_units
+from ...algorithms.tuning.run_structure import get_structure
 from ...errors import ProtocolError
 from ...plan import AGREEMENT, AggregatorPlan, Gossip
 from ...privacy.peers.clique_masks import CliqueMasks, derive_clique_masks
@@ -39,6 +40,7 @@ class Neighbourhood:
         typical_examples: The size of a site whose step is not scaled, or 0 if none is.
         compares_steps: True if a rule works in the coordinates of DP-SGD.
         mixing_rule: The rule that each site applies in place of ``method``, if any.
+        structure: The run's encoded model structure, if it has one.
     """
 
     work: Work
@@ -57,6 +59,7 @@ class Neighbourhood:
     typical_examples: int = 0
     compares_steps: bool = False
     mixing_rule: AggregatorPlan | None = None
+    structure: str = ""
 
     @property
     def num_averaged(self) -> int:
@@ -91,6 +94,7 @@ def build_neighbourhood(assignment: Assignment, site: str) -> Neighbourhood:
         typical_examples=peers.typical_examples,
         compares_steps=has_units(assignment.algorithm),
         mixing_rule=_find_mixing_rule(assignment, peers.settings),
+        structure=get_structure(assignment.algorithm),
     )
 
 

@@ -336,7 +336,7 @@ class Peer:
         assert initial is not None  # noqa: S101  (saved in the training phase)
         method = view.method
         if view.mixing_rule is not None:
-            method = AgreementMixing(view.mixing_rule, initial.layout)
+            method = AgreementMixing(view.mixing_rule, initial.layout.with_structure(view.structure))
         state = await asyncio.to_thread(mix_if_finite, method, local.state, payloads, view.delivered, self.site)
         evaluation = NOT_EVALUATED
         if state.ready and view.evaluates:

@@ -45,7 +45,7 @@ from ..surveys import SurveyStore, needs_survey
 from .base_state import review_base
 from .class_names import review_classes
 from .data_survey import survey_now
-from .task_facts import plan_noised_sums, plan_training, read_traits
+from .task_facts import observe_model, plan_noised_sums, plan_training, read_traits
 
 log = logging.getLogger(__name__)
 
@@ -120,6 +120,8 @@ class Assessor:
             review = self._accept(task, policy, request, objections, traits, control)
         answer = _build_message(run, message.request_json, message.num_sites, review, policy, plan)
         answer = replace(answer, code=describe_code(task.code_sha256))
+        if review.accepts:
+            answer = replace(answer, structure=self._observe_model(task, request, control))
         return replace(answer, warnings=changes.warnings, notes=changes.notes, numbering=numbering)
 
     def read_consent(self, run: str) -> tuple[str, float | None]:
@@ -235,6 +237,15 @@ class Assessor:
             log_event(log, "task_not_described", logging.WARNING, error, task=plan.task)
             return TaskTraits()
         return traits if affects_review else TaskTraits(unit=traits.unit)
+
+    def _observe_model(self, task: SiteTask, request: RunRequest, control: Control) -> str:
+        try:
+            return observe_model(task, request, self.site, control)
+        except Interrupted:
+            raise
+        except Exception as error:  # noqa: BLE001  (the first job reports it before any charge)
+            log_event(log, "task_not_described", logging.WARNING, error, task=request.plan.task)
+            return ""
 
     def _probe_metrics(self, task: SiteTask, plan: Plan, traits: TaskTraits, control: Control) -> TaskTraits:
         try:

@@ -1,4 +1,4 @@
-"""Calls into task code for the review of a run. Only ``plan_training`` and a probe read records."""
+"""Calls into task code for the review of a run. Only a probe and those that plan DP-SGD read records."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from ...planning.outline import outline_round
 from ...privacy.events import Event, event_from_json
 from ...privacy.guarantee import Coverage
 from ...privacy.secagg.client.dp_events import make_example_event
+from ..algorithm.structure import read_structure
 from ..isolation.call import Call, Control
 from ..isolation.site_tasks import SiteTask, call_task, read_layout
 from ..ledger.reservations import PlannedUse
@@ -19,7 +20,7 @@ from ..rounds.evaluation import SplitTask
 from ..rounds.private_metrics import find_default_obstacle
 from ..rounds.task_calls import DescribeEvaluation, JobSettings, PlanDpSgd
 from ..studies.cost import RunWork, plan_rounds
-from ..studies.review import TaskTraits
+from ..studies.review import RunRequest, TaskTraits
 from ..task import Task, job_seed
 
 
@@ -29,6 +30,25 @@ class ChecksSplit(Call[bool]):
 
     def perform(self, task: Task, _control: Control) -> bool:
         return isinstance(task, SplitTask)
+
+
+@dataclass(frozen=True, slots=True)
+class ReadStructure(Call[str]):
+    """Return the result of ``read_structure``."""
+
+    job: JobSettings
+
+    def perform(self, task: Task, control: Control) -> str:
+        return read_structure(task, self.job.to_job(control))
+
+
+def observe_model(task: SiteTask, request: RunRequest, site: str, control: Control) -> str:
+    """Return the model's encoded structure if the run has yet to settle it, and otherwise ""."""
+    plan = request.plan
+    if not plan.is_tuned or request.rounds_done or request.rounds_trained:
+        return ""
+    job = _describe_job(plan, request.run, request.calibrated_rounds or plan.rounds, site, 1)
+    return call_task(task, ReadStructure(job), control)
 
 
 def read_traits(task: SiteTask, plan: Plan, control: Control, *, probe: bool = False) -> TaskTraits:
@@ -80,17 +100,20 @@ def plan_noised_sums(task: SiteTask, work: RunWork, num_sites: int, control: Con
 def _plan_round(
     task: SiteTask, work: RunWork, site: str, number: int, control: Control
 ) -> tuple[tuple[Event, ...], Coverage]:
-    plan = work.plan
-    job = JobSettings(
-        run=work.use.run,
+    job = _describe_job(work.plan, work.use.run, work.calibrated_rounds, site, number)
+    events, unit = call_task(task, PlanDpSgd(job), control)
+    return tuple(map(event_from_json, events)), unit
+
+
+def _describe_job(plan: Plan, run: str, rounds: int, site: str, number: int) -> JobSettings:
+    return JobSettings(
+        run=run,
         round=number,
         site=site,
         training=plan.training,
         seed=job_seed(plan.seed, number, site),
         privacy=plan.example_privacy,
-        rounds=work.calibrated_rounds,
+        rounds=rounds,
         checkpoints=None,
         algorithm=plan.algorithm,
     )
-    events, unit = call_task(task, PlanDpSgd(job), control)
-    return tuple(map(event_from_json, events)), unit

@@ -347,7 +347,8 @@ def _plan_evaluation(task: SiteTask, job: TrainingJob, evaluation: Evaluation | 
 
 def _plan_training(task: SiteTask, job: TrainingJob, protection: Protection, control: Control) -> _Planned:
     if job.privacy is not None:
-        events, unit = call_task(task, PlanDpSgd(JobSettings.from_job(job)), control)
+        checks_guess = job.round == 1 and not job.structure
+        events, unit = call_task(task, PlanDpSgd(JobSettings.from_job(job), checks_guess), control)
         return tuple(map(event_from_json, events)), unit
     if find_personal(job.algorithm):  # noise in the sum would not cover the personal weights, whose metrics are sent
         return (NoiselessRelease(),), "example"

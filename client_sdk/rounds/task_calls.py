@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ...algorithms.compression.uploads import UpdateCompressor
 from ...algorithms.extras import encode_extras
+from ...algorithms.tuning.run_structure import require_right_guess
 from ...core.files import atomic_write, preallocate
 from ...core.parameters import use_parameters
 from ...models.frozen_base import FrozenBase, Manifest, locate_tensors
@@ -261,12 +262,18 @@ class ListMissingTensors(Call[list[str]]):
 
 @dataclass(frozen=True, slots=True)
 class PlanDpSgd(Call[tuple[list[str], Coverage]]):
-    """Return the privacy events of a job with DP-SGD, each as JSON, and their privacy unit."""
+    """Return the privacy events of a job with DP-SGD, each as JSON, and their privacy unit.
+
+    With ``checks_guess``, refuse the job if the order of the tensors suggests another head than the observed one.
+    """
 
     job: JobSettings
+    checks_guess: bool = False
 
     def perform(self, task: Task, control: Control) -> tuple[list[str], Coverage]:
         parameters = dp_sgd_parameters(task, self.job.to_job(control))
+        if self.checks_guess and (observed := getattr(parameters, "observed_structure", "")):
+            require_right_guess(task.layout(), observed)
         events = [event_to_json(event) for event in parameters.events] if parameters else []
         return events, getattr(parameters, "unit", "example")  # a task may return an object of its own
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from itertools import chain
 from typing import Any, Literal, cast, get_args
 
@@ -46,6 +46,7 @@ from ..dpsgd.precision import AutocastRunner
 from ..dpsgd.ranks import Ranks
 from ..dpsgd.rehearsal import Rehearsals, rehearse
 from ..dpsgd.step import DpSgd
+from ..dpsgd.tuning.observation import observe_structure
 from ..dpsgd.tuning.step import RoundTuning
 from ..dpsgd.units import plan_people
 from ..dpsgd.weight_rules import WeightRules
@@ -195,6 +196,8 @@ class TorchTask:
             they are written in the task's source or the plan. If they are counted from the data, ε does not hold.
         clip_by_class: Whether DP-SGD clips the examples of lighter classes to less, which keeps the effect of class
             weights. By default it does so if they weight the whole loss.
+        head: The path of the output layer, such as "classifier", for the automatic DP-SGD settings. It must be an
+            ``nn.Linear`` with a bias. By default, foedus observes on synthetic examples which layer ends the model.
         source_files: The files in which DP-SGD looks for class weights. Those that create the task are added.
     """
 
@@ -227,6 +230,7 @@ class TorchTask:
     mean_metrics: Sequence[str] | None = None
     public_class_weights: bool = False
     clip_by_class: bool | None = None
+    head: str | None = None
     source_files: tuple[str, ...] = field(default=(), repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -248,6 +252,7 @@ class TorchTask:
             f"renumber_targets = {self.renumber_targets!r}, expected True or False": (
                 not isinstance(self.renumber_targets, bool | None)
             ),
+            f"head = a {type(self.head).__name__}, expected a module's path": not isinstance(self.head, str | None),
             f"mean_metrics = {self.mean_metrics!r}, expected a list of names": isinstance(self.mean_metrics, str),
             "a train_function, which would ignore its optimizer and micro_batch_size: remove one or the other": bool(
                 self.train_function and (self.optimizer or self.micro_batch_size)
@@ -445,9 +450,10 @@ class TorchTask:
         people = self.find_units(data.examples, data.check)
         num_units = len(data.examples if people is None else people)
         terms = select_private_training(job).calibrate(num_units, job.round)
-        if terms.momentum and find_structure(self.layout()).is_lora_only:
+        if terms.momentum and find_structure(self.layout().with_structure(job.structure)).is_lora_only:
             terms = replace(terms, momentum=0.0)  # one step that overshoots can ruin a pretrained model
-        return replace(terms, unit=self.privacy_unit)
+        observed = self._observed_structures.get(repr(job.training.parameters), "")
+        return replace(terms, unit=self.privacy_unit, observed_structure=observed)
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
         """Train with DP-SGD (Abadi et al. 2016). The training loss has no noise, so it is not reported.
@@ -488,17 +494,30 @@ class TorchTask:
         data, layout = replace(data, device=self.checked_device), self.layout()
         module = self.fresh().to(data.device)
         runner, losses = AutocastRunner(module, self.precision, data.device), self.private_losses
+        observe = cache(partial(observe_structure, runner, losses, data, job, layout, self.head))
 
         def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
+            observed = layout.with_structure(observe())  # before DP-SGD adds its hooks
             uncharged, store = replace(job, charged_rate=None), OutputStore(self.encoder_cache_bytes)
             method = self._build_dp_sgd(terms, uncharged, module, synthetic, people, store=store)
-            return take_step(method, layout, job)
+            return take_step(method, observed, job)
 
         state = ModelState(module, parameters=False)  # the model function may return the same module every time
         try:
-            return rehearse(runner, losses, data, job, self.privacy_unit, step)
+            result = rehearse(runner, losses, data, job, self.privacy_unit, step)
+            self.note_structure(job, observe())
+            return result
         finally:
             state.restore()
+
+    def note_structure(self, job: TrainingJob, structure: str) -> None:
+        """Keep the structure that a rehearsal has observed, if any, for the job's parameters."""
+        if structure:
+            self._observed_structures[repr(job.training.parameters)] = structure
+
+    @cached_property
+    def _observed_structures(self) -> dict[str, str]:
+        return {}
 
     @cached_property
     def private_losses(self) -> Losses:

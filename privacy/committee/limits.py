@@ -89,7 +89,7 @@ def describe_opened(aggregator: AggregatorPlan) -> str:
     if aggregator.name not in DISTANCE_RULES:
         return ""
     if aggregator.name == AGREEMENT:
-        return "the distances between the updates and their norms, in up to three groups of tensors, and their weights"
+        return "the distances between the updates and their norms, in up to four groups of tensors, and their weights"
     norms = ", their norms" * (aggregator.clip_norm is not None)
     decision = "their weights" if is_weighted(aggregator) else "the selection"
     return f"the distances between the updates{norms} and {decision}"

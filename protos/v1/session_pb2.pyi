@@ -381,7 +381,7 @@ class ReviewRequest(_message.Message):
     def __init__(self, id: _Optional[str] = ..., plan_json: _Optional[str] = ..., num_sites: _Optional[int] = ..., model_sha256: _Optional[str] = ...) -> None: ...
 
 class StudyReview(_message.Message):
-    __slots__ = ("run", "sha256", "objections", "metrics", "has_budget", "sites_needed", "warnings", "notes", "numbering", "code")
+    __slots__ = ("run", "sha256", "objections", "metrics", "has_budget", "sites_needed", "warnings", "notes", "numbering", "code", "structure")
     RUN_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
     OBJECTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -392,6 +392,7 @@ class StudyReview(_message.Message):
     NOTES_FIELD_NUMBER: _ClassVar[int]
     NUMBERING_FIELD_NUMBER: _ClassVar[int]
     CODE_FIELD_NUMBER: _ClassVar[int]
+    STRUCTURE_FIELD_NUMBER: _ClassVar[int]
     run: str
     sha256: str
     objections: _containers.RepeatedCompositeFieldContainer[_common_pb2.Objection]
@@ -402,7 +403,8 @@ class StudyReview(_message.Message):
     notes: _containers.RepeatedScalarFieldContainer[str]
     numbering: str
     code: TaskCode
-    def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ..., metrics: _Optional[str] = ..., has_budget: bool = ..., sites_needed: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., numbering: _Optional[str] = ..., code: _Optional[_Union[TaskCode, _Mapping]] = ...) -> None: ...
+    structure: str
+    def __init__(self, run: _Optional[str] = ..., sha256: _Optional[str] = ..., objections: _Optional[_Iterable[_Union[_common_pb2.Objection, _Mapping]]] = ..., metrics: _Optional[str] = ..., has_budget: bool = ..., sites_needed: _Optional[int] = ..., warnings: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., numbering: _Optional[str] = ..., code: _Optional[_Union[TaskCode, _Mapping]] = ..., structure: _Optional[str] = ...) -> None: ...
 
 class StudyDecision(_message.Message):
     __slots__ = ("run", "sha256", "state", "reason")

@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from ...algorithms.tuning.run_structure import get_structure
 from ...models.modelfile import ModelFile
 from ..federation import Federation
 from ..model_update.aggregate import EncryptedAggregate, StepContext
@@ -57,4 +58,5 @@ def load_step_context(fed: Federation, run: Run, round: Round) -> StepContext:
         scratch=lambda name: fed.blobs.scratch(f"{run.id}-{round.number}-{attempt}-{name}"),
         workers=fed.workers,
         scores=load_scores(fed, run, round.number),
+        structure=get_structure(run.plan.algorithm),
     )

@@ -20,6 +20,7 @@ from ..rounds.membership import is_starting, list_sites, record_opening
 from ..rounds.retries import announce_wait
 from ..rounds.reviews import ReviewWait, confirm_start
 from ..rounds.shortfall import describe_attestation_refusals
+from ..rounds.structure import settle_structure
 from ..rounds.whole_models import choose_start
 from ..sessions import FEW_SITES
 from ..storage.records import Round, Run, with_protection
@@ -71,6 +72,7 @@ async def _open_attempt(
     """Wait for the sites and store the attempt. ``states`` has the digests of the optimizer's and the rule's state."""
     retrying = fed.runs.find(run.id).reason if attempt.culprits else ""  # keep showing whom the run waits for
     pool, selection = await _wait_for_cohort(fed, run.id, attempt, protection)
+    settle_structure(fed, fed.runs.find(run.id), pool.eligible)
     run = fed.runs.find(run.id)
     ineligible = explain_ineligible(fed, with_protection(run, protection), attempt, pool)
     record_opening_code(fed, run, attempt.number, pool.eligible)

@@ -35,6 +35,7 @@ class StepContext:
         scratch: Maps a name to a path that no other round or attempt uses.
         workers: The executor for blocks, or None for threads in this process.
         scores: Each site's latest score, if the rule carries scores over the rounds.
+        structure: The run's encoded model structure, if it has one.
     """
 
     number: int
@@ -45,6 +46,7 @@ class StepContext:
     scratch: Callable[[str], Path]
     workers: Workers | None
     scores: Mapping[str, float] = field(default_factory=dict)
+    structure: str = ""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

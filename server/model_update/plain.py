@@ -76,7 +76,7 @@ def aggregate_by_rule(
         seed,
         context.workers,
         discounts=discounts,
-        groups=count_group_values(context.model.layout),
+        groups=count_group_values(context.model.layout.with_structure(context.structure)),
         scores=context.scores,
     )
     scores = {site: UpdateScore(update.round, None, None) for site, update in updates.items()}  # for the reference site

@@ -66,7 +66,7 @@ def explain_unverified(fed: Federation, run: Run, unstored: SignedStatement | No
         return ""
     chain = [*chain, unstored] if unstored else chain
     start = "Sites show this run as unverified, and those that limit submitters refuse it, because"
-    study = Study(fed.config.federation, run.id, run.plan, chain[0].statement.tabular_sha256)
+    study = Study(fed.config.federation, run.id, run.stated_plan, chain[0].statement.tabular_sha256)
     if mismatch := find_mismatch(study, chain):
         return (
             f"{start} {mismatch}. Use the server's version of foedus and its plugins to submit, amend and extend runs."

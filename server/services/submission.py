@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from ...algorithms.tuning.run_structure import get_structure
 from ...core.class_names import parse_names
 from ...core.configuration import validate_json
 from ...core.files import storage_errors, sync_file
@@ -23,7 +24,6 @@ from ...plan import AGREEMENT, ROBUST, Plan
 from ...planning.check.verdict import resolve_or_suggest
 from ...planning.notices.algorithm import check_site_features
 from ...planning.resolver import RunSpec, resolve
-from ...planning.rule_choice import is_party_to
 from ...planning.validation import validate_initial_model
 from ...privacy.lineage import Lineage
 from ...privacy.submitters.statements import RunRequest, SignedStatement
@@ -49,6 +49,7 @@ from ..storage.bases import require_no_model_as_tensor, scratch_files, split_mod
 from ..storage.blobs import WrittenFile
 from ..storage.records import Notice, Run
 from ..studies.proposals import validate_tabular
+from ..studies.review import list_outdated_parties
 from .signatures import claim_id, read_signature, record_signature
 
 MAX_PLAN_BYTES = 256 << 10
@@ -131,6 +132,8 @@ def read_plan(plan_json: str) -> Plan:
 
 async def check_submission(fed: Federation, submitted: Plan, stated_keys: Iterable[str]) -> Submission:
     """Fit a plan to the federation, or raise ConfigError."""
+    if get_structure(submitted.algorithm):
+        raise ConfigError("a plan cannot set algorithm.structure", hint="remove it; a task can declare its head")
     require_named_sites(fed, submitted.cohort)
     num_sites = sum(map(submitted.cohort.admits, fed.registry.active_sites() - fed.registry.hosts()))
     stated = frozenset(stated_keys)
@@ -215,10 +218,7 @@ def _list_outdated(
     """Return the parties because of which a resolved plan must do without a feature that it ``needs``."""
     if not needs(plan):
         return []
-    committee = fed.rosters.latest_committee()
-    candidates = committee.names if committee else ()
-    parties = [site for site in fed.registry.active_sites() if is_party_to(plan, site, is_candidate=site in candidates)]
-    sites = [site for site in parties if fed.sessions.lacks(site, feature)]
+    sites = list_outdated_parties(fed, plan, feature)
     if sites or signed is None or not isinstance(signed.statement.request, RunRequest):
         return sites
     if plan.leaves_rounds_open:  # no earlier client can submit such a plan

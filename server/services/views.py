@@ -45,7 +45,7 @@ def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
         name=record.name,
         state=RunState.PAUSED if record.id in fed.held else record.state,
         reason=fed.held.get(record.id, outage or describe_queued(fed, record.id) or record.reason),
-        plan_json=record.plan.model_dump_json(),
+        plan_json=record.stated_plan.model_dump_json(),
         created_unix_seconds=record.created,
         round=number,
         initial_sha256=record.initial_sha256,

@@ -12,6 +12,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Any
 
+from ...algorithms.tuning.run_structure import with_structure
 from ...core.notice import Notice as Notice
 from ...core.protections import MODES, ProtectionMode
 from ...errors import Objection
@@ -78,6 +79,7 @@ class Run:
             target ε. Otherwise 0.
         selection: State of best-model selection and early stopping as JSON, or empty before the first evaluation.
         submitter: Name of the operator who submitted it, or empty if an earlier release stored it.
+        guesses_structure: Whether an earlier release stored it, so that it never gets an observed model structure.
     """
 
     id: str
@@ -93,6 +95,12 @@ class Run:
     calibrated_rounds: int = 0
     selection: str = field(default="", repr=False)
     submitter: str = ""
+    guesses_structure: bool = False
+
+    @property
+    def stated_plan(self) -> Plan:
+        """The plan as it is signed, approved and shown: without the model structure that ``plan`` gains."""
+        return with_structure(self.plan, "")
 
     @property
     def announced_rounds(self) -> int:
@@ -241,8 +249,8 @@ def with_opening_count(run: Run, round: Round) -> Run:
 
 
 @lru_cache(maxsize=64)
-def _parse_plan(text: str) -> Plan:
-    return Plan.model_validate_json(text)
+def _parse_plan(text: str, structure: str) -> Plan:
+    return with_structure(Plan.model_validate_json(text), structure)
 
 
 def run_from(row: Row) -> Run:
@@ -252,7 +260,7 @@ def run_from(row: Row) -> Run:
         name=row["name"],
         state=RunState(row["state"]),
         reason=row["reason"],
-        plan=_parse_plan(row["plan_json"]),
+        plan=_parse_plan(row["plan_json"], row["structure"] or ""),
         created=row["created"],
         initial_sha256=row["initial_sha256"],
         best_sha256=row["best_sha256"],
@@ -261,6 +269,7 @@ def run_from(row: Row) -> Run:
         calibrated_rounds=row["calibrated_rounds"],
         selection=row["selection"],
         submitter=row["submitter"],
+        guesses_structure=row["structure"] is None,
     )
 
 

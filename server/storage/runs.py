@@ -40,8 +40,8 @@ class RunRecords:
         id = id or secrets.token_hex(6)
         with self.store.transaction("creating a run") as db:
             db.execute(
-                "INSERT INTO runs (id, name, state, reason, plan_json, created, initial_sha256, lineage, submitter) "
-                "VALUES (?, ?, 'queued', '', ?, ?, ?, ?, ?)",
+                "INSERT INTO runs (id, name, state, reason, plan_json, created, initial_sha256, lineage, submitter, "
+                "structure) VALUES (?, ?, 'queued', '', ?, ?, ?, ?, ?, '')",
                 (id, plan.name, plan.model_dump_json(), self.clock.now(), initial_sha256, lineage, submitter),
             )
             db.executemany("INSERT INTO base_blobs VALUES (?, ?)", [(id, sha256) for sha256 in base_blobs])
@@ -98,7 +98,7 @@ class RunRecords:
         Raises:
             RunStateError: The run has changed since ``finished`` was read.
         """
-        id, plan = finished.id, extended.plan.model_dump_json()
+        id, plan = finished.id, extended.stated_plan.model_dump_json()
         with self.store.transaction(f"extending run {id}") as db:
             changed = db.execute(
                 "UPDATE runs SET state = 'running', reason = '', plan_json = ?, extended_after = ?, "
@@ -122,6 +122,12 @@ class RunRecords:
         """Record what a run is waiting for, without changing its state."""
         with self.store.transaction(f"explaining run {id}") as db:
             db.execute("UPDATE runs SET reason = ? WHERE id = ? AND reason <> ?", (reason, id, reason))
+
+    def set_structure(self, id: str, structure: str) -> Run:
+        """Store the encoded structure of the run's model, unless it has one."""
+        with self.store.transaction(f"settling the model structure of run {id}") as db:
+            db.execute("UPDATE runs SET structure = ? WHERE id = ? AND structure = ''", (structure, id))
+        return self.find(id)
 
     def add_notice(self, id: str, notice: Notice, round: int) -> bool:
         """Record that a notice occurred in a round, and return whether its code is new to the run."""

@@ -153,7 +153,7 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
             best_numbering=_find_best_numbering(fed, run),
         )
 
-    text = run.plan.model_dump_json() if sessions else ""
+    text = run.stated_plan.model_dump_json() if sessions else ""
     sha256 = StudyProposal.hash(text)
     for session in sessions:
         if not _is_invited(fed, run, session):

@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from ...core.notice import Notice
 from ...plan import Plan
 from ...planning.ported_training import TrainingChanges, build_notices
+from ...planning.rule_choice import is_party_to
 from ...protos.features import describe_missing_features
 from ...protos.messages import STUDY_REVIEW, ReviewRequest, StudyReview
 from ...protos.objections import hash_review
@@ -29,6 +30,14 @@ def list_invited(fed: Federation, plan: Plan, removed: Collection[str] = ()) -> 
     """Return the sites that a plan admits, except those that are known not to have its task."""
     sites = fed.registry.active_sites() - fed.registry.hosts() - {*removed, *fed.sessions.list_lacking(plan.task)}
     return set(filter(plan.cohort.admits, sites))
+
+
+def list_outdated_parties(fed: Federation, plan: Plan, feature: str) -> list[str]:
+    """Return the sites and committee candidates of a plan that are connected without a feature."""
+    committee = fed.rosters.latest_committee()
+    candidates = committee.names if committee else ()
+    parties = [site for site in fed.registry.active_sites() if is_party_to(plan, site, is_candidate=site in candidates)]
+    return [site for site in parties if fed.sessions.lacks(site, feature)]
 
 
 def list_reviews(fed: Federation, run: str) -> dict[str, StudyReview]:

@@ -99,13 +99,13 @@ class Informed(Malicious):
 
     def train(self, received: Model, job: TrainingJob) -> LocalResult:
         """Train honestly, then replace the update."""
-        own, layout = super().train(received, job), received.layout
+        own, layout = super().train(received, job), received.layout.with_structure(job.structure)
         if job.round == 1 or job.run != self._run:
             self._start_run(job)
         if not self._strikes(job) or not own.num_steps:
             return own
         tuning = _find_tuning(layout, job)
-        sizes, own_D = count_group_values(layout), _read_step(received, own, tuning)
+        sizes, own_D = count_group_values(layout), _read_step(layout, received, own, tuning)
         step_D = self._sign * _centre_gradient(layout, _compute_gradient(self._goal, received), tuning)
         if self._strategy != "direct":
             signals_HD = np.array([self._predict_step(task, received, job, own) for task in self._colluders])
@@ -144,8 +144,9 @@ class Informed(Malicious):
             privacy = privacy.with_fixed_steps()
         noiseless = replace(job, privacy=privacy, training=training)
         result = train_model(task, received, noiseless)
-        tuning = _find_tuning(received.layout, job)
-        step_D = _read_step(received, result, tuning)
+        layout = received.layout.with_structure(job.structure)
+        tuning = _find_tuning(layout, job)
+        step_D = _read_step(layout, received, result, tuning)
         if tuning is None:
             return step_D
         real_noise = result.extras[NOISE][1] * _find_step_noise(task, job) / _find_step_noise(task, noiseless)
@@ -163,9 +164,9 @@ def _find_step_noise(task: Task, job: TrainingJob) -> float:
     return terms.noise_multiplier / terms.batch_size
 
 
-def _read_step(received: Model, result: LocalResult, tuning: Tuning | None) -> Reals:
+def _read_step(layout: Layout, received: Model, result: LocalResult, tuning: Tuning | None) -> Reals:
     change_D = np.subtract(result.model.trainable_D, received.trainable_D, dtype=np.float64)
-    return change_D if tuning is None else undo_precondition(received.layout, tuning, change_D)
+    return change_D if tuning is None else undo_precondition(layout, tuning, change_D)
 
 
 def _centre_gradient(layout: Layout, gradient_D: Reals, tuning: Tuning | None) -> Reals:

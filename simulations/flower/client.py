@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from ...algorithms.tuning.run_structure import require_right_guess, set_structure
+from ...client_sdk.algorithm.structure import read_structure
 from ...core.extras import explain_imports
 
 with explain_imports():
@@ -83,11 +85,9 @@ def client_app(
         node_task, arrays, config = get_task(context), message.content["arrays"], message.content.get("config", {})
         number, name = int(config.get("server-round", 1)), site(context)
         broadcast: Tensors = {}
-        if is_tuned and algorithm is not None:
-            broadcast = _read_settings(message.content, algorithm, node_task.layout(), number)
-            _charge_tuned_round(context, rounds, number)
-        elif privacy is not None:
-            _charge_round(context, rounds)
+        settled = set_structure(algorithm, str(message.content.get(ALGORITHM, {}).get("structure", "")))
+        if is_tuned and settled is not None:
+            broadcast = _read_settings(message.content, settled, node_task.layout(), number)
         job = TrainingJob(
             run=str(context.run_id),
             round=number,
@@ -96,9 +96,15 @@ def client_app(
             seed=job_seed(seed, number, name),
             privacy=privacy,
             rounds=rounds,
-            algorithm=algorithm,
+            algorithm=settled,
             broadcast=broadcast,
         )
+        if is_tuned and number == 1 and not job.structure:
+            require_right_guess(node_task.layout(), read_structure(node_task, job))
+        if is_tuned:
+            _charge_tuned_round(context, rounds, number)
+        elif privacy is not None:
+            _charge_round(context, rounds)
         trained = train_model(node_task, model_of(arrays, node_task.layout()), job)
         result = validate_result(replace(trained, metrics={}))
         metrics = _to_metric_record(trained.metrics, result.num_examples)

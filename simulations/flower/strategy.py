@@ -7,6 +7,8 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from ...algorithms.tuning.run_structure import with_structure
+from ...client_sdk.algorithm.structure import poll_structure
 from ...core.extras import explain_imports
 
 with explain_imports():
@@ -93,6 +95,7 @@ class FoedusStrategy(flower.FedAvg):
 
         Its attribute ``plan`` is the resolved plan, with the settings for ``client_app``. Sampling and evaluation
         follow ``options``, which go to the constructor. By default, each round waits for ``num_nodes`` nodes.
+        Automatic settings observe the model's head on ``task``. If that has no data, the head must be declared last.
 
         Raises:
             ConfigError: Submission would refuse the plan, or it cannot run in Flower.
@@ -109,7 +112,7 @@ class FoedusStrategy(flower.FedAvg):
         aggregator = aggregator_for(spec.plan.aggregator)
         optimizer = build_optimizer(spec.plan.server_optimizer)
         strategy = cls(aggregator=aggregator, optimizer=optimizer, layout=layout, **defaults | options)
-        strategy.plan = spec.plan
+        strategy.plan = with_structure(spec.plan, poll_structure(spec.plan, {"server": task}, spec.plan.name))
         return strategy
 
     def summary(self) -> None:

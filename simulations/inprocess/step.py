@@ -15,6 +15,7 @@ from ...algorithms.compression.stream import Chunk
 from ...algorithms.extras import build_update_layout
 from ...algorithms.interface import Tensors
 from ...algorithms.registry import algorithm_for
+from ...algorithms.tuning.run_structure import get_structure
 from ...client_sdk.rounds.encoding import encode_result
 from ...client_sdk.task import LocalResult
 from ...core.files import disable_fsync, storage_errors
@@ -132,6 +133,7 @@ class ModelUpdater:
             scratch=self._scratch,
             workers=None,
             scores=self._scores,
+            structure=get_structure(plan.algorithm if plan else None),
         )
         aggregate = aggregate_by_rule(
             self.aggregator,

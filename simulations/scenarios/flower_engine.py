@@ -15,6 +15,8 @@ from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy.strategy_utils import sample_nodes
 from flwr.simulation import run_simulation
 
+from ...algorithms.tuning.run_structure import with_structure
+from ...client_sdk.algorithm.structure import poll_structure
 from ...client_sdk.held_out.overlap import SplitHistory
 from ...client_sdk.task import LocalResult, Measurement, Task, TrainingJob
 from ...client_sdk.tasks.adapters.flower.telemetry import disable_telemetry
@@ -118,7 +120,7 @@ def _make_client_app(plan: Plan, case_json: str) -> ClientApp:
 
 
 def _run_on_grid(spec: RunSpec, tasks: Mapping[str, Task], model: Model, grid: Grid) -> History:
-    plan = spec.plan
+    plan = with_structure(spec.plan, poll_structure(spec.plan, tasks, spec.plan.name))
     history = run_executor(_FlowerExecutor(plan, tasks, model, grid))
     rounds = tuple(replace(one, num_bytes=0, upload_bytes=0) for one in history.rounds)  # Flower's traffic differs
     notices = (*history.notices, *describe_emulation(plan), *describe_idle_keys(plan, Runtime.IN_PROCESS))

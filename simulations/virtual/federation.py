@@ -22,6 +22,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from ...algorithms.personalised import personalise_all
+from ...client_sdk.algorithm.structure import poll_structure
 from ...client_sdk.frozen import with_own_base
 from ...client_sdk.task import Task
 from ...core.files import disable_fsync, private_folder
@@ -39,7 +40,7 @@ from ...server.storage.bases import scratch_files, split_model
 from ...server.storage.blobs import WrittenFile
 from ...server.storage.records import Run, RunState
 from ..ledger import describe_spent_privacy
-from ..resolution import resolve_for_tasks
+from ..resolution import resolve_for_tasks, select_sites
 from .fleet import INSTANT_FLEET, Fleet
 from .loop import LoopClock, VirtualLoop, run_virtually
 from .peer_transport import FEDERATION, PeerNetwork
@@ -171,6 +172,8 @@ class VirtualFederation:
         self._num_runs += 1
         id = hashlib.sha256(f"foedus/virtual-run/{self.seed}/{self._num_runs}".encode()).hexdigest()[:12]
         run = self.server.fed.runs.create(plan, split.model.sha256, id, base_blobs)
+        if structure := poll_structure(plan, select_sites(plan, self.tasks), id):  # virtual sites send no reviews
+            run = self.server.fed.runs.set_structure(id, structure)
         self._specs[id] = spec
         for notice in spec.recorded_notices:
             record_notice(self.server.fed, id, notice)

@@ -36,7 +36,7 @@ class RoundTuning:
     """
 
     def __init__(self, terms: DpSgdParameters, layout: Layout, job: TrainingJob) -> None:
-        self._terms, self._structure = terms, find_structure(layout)
+        self._terms, self._structure = terms, find_structure(layout.with_structure(job.structure))
         tuning = read_tuning(self._structure, job.broadcast) if terms.trains else _no_tuning(self._structure)
         rate, unit = choose_rate(tuning, job.training, terms.privacy), terms.privacy.clip_norm
         self._stride = choose_stride(terms, job)

@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
+from ....algorithms.tuning.run_structure import bind_structure
 from ....core.files import atomic_write, private_folder
 from ....models.layout import Layout
 from ....plan import Plan
@@ -137,7 +138,7 @@ def _simulate_round(plan: Plan, layout: Layout, use: Use, quorum: int) -> RoundD
         aggregator=plan.aggregator,
         min_updates=quorum,
         candidates=tuple(map(_simulate_candidate, range(MAX_CANDIDATES))),
-        groups=group_tensors(layout, plan.aggregator),
+        groups=group_tensors(bind_structure(layout, plan.algorithm), plan.aggregator),
     )
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout, require_maskable
+from ....algorithms.tuning.run_structure import bind_structure
 from ....core.configuration import load
 from ....errors import InvalidUpdate
 from ....planning.shared_noise import count_shared_statistics
@@ -84,6 +85,7 @@ class SessionProtection(SiteProtection):
         else:
             layout = await admit()
         require_maskable(assignment.algorithm, layout)
+        layout = bind_structure(layout, assignment.algorithm)
         num_extras = build_update_layout(assignment.algorithm, layout).num_extras
         sent = shrink_layout(layout, assignment.compression)
         num_sent = sent.num_trainable + count_shared_statistics(assignment.privacy, layout)

@@ -48,7 +48,7 @@ from .quantise import (
 VERSION: Final = 1
 NOISY_VERSION: Final = 2  # of a descriptor with ``noise_step``
 MIN_UPLOADS: Final = 2
-MAX_GROUPS: Final = 3
+MAX_GROUPS: Final = 4
 MAX_SCORE: Final = 1e12
 MAX_DESCRIPTOR_BYTES: Final = 10 * MAX_TENSORS + (32 << 10)
 _MAX_AGGREGATOR_BYTES: Final = 1024

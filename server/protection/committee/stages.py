@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
+from ....algorithms.tuning.run_structure import bind_structure
 from ....errors import InvalidUpdate
 from ....plan import AggregatorPlan
 from ....planning.noise_step import averages_rounding, find_noise_step, fits_public_ranges
@@ -77,7 +78,7 @@ def open_stage(fed: Federation, run: Run, round: Round) -> CommitteeStage | None
         candidates=usable,
         noise_step=noise_step,
         staleness=tuple(sorted((site_id(keys[site]), weight) for site, weight in weights.items() if site in keys)),
-        groups=group_tensors(layout, run.plan.aggregator),
+        groups=group_tensors(bind_structure(layout, run.plan.algorithm), run.plan.aggregator),
         scores=_encode_scores(load_scores(fed, run, round.number), keys),
     )
     if stage and not stage.descriptor.has_public_ranges:

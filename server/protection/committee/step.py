@@ -10,6 +10,7 @@ import numpy as np
 from ....aggregators.decision import WeightedSum
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
+from ....algorithms.tuning.run_structure import bind_structure
 from ....privacy.committee.protocol.job import CommitteeJob
 from ....privacy.committee.protocol.output import CommitteeAggregate, combine_update
 from ....privacy.committee.protocol.report import MemberReport
@@ -27,7 +28,8 @@ DROPPED = "the committee could not open the contribution's encrypted seeds"
 
 async def aggregate_by_committee(fed: Federation, round: ClosedRound) -> Aggregate:
     """Have the committee evaluate the rule, and decode its result. Raises like ``compute_stage``."""
-    plan, number, layout = round.run.plan, round.record.number, round.context.model.layout
+    plan, number = round.run.plan, round.record.number
+    layout = bind_structure(round.context.model.layout, plan.algorithm)
     stage, path = fed.committee.current(round.run.id, number), round.temporary.add("aggregate")
     update_layout = build_update_layout(plan.algorithm, layout)
     sent = shrink_layout(update_layout, plan.upload_compression)

@@ -8,6 +8,7 @@ from typing import Any
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout
+from ....algorithms.tuning.run_structure import bind_structure
 from ....errors import ConfigError
 from ....models.layout import Layout
 from ....plan import Plan
@@ -51,6 +52,7 @@ def build_descriptor(
     Raises:
         ConfigError: A session parameter is out of range.
     """
+    layout = bind_structure(layout, plan.algorithm)
     num_buffers = count_averaged_buffers(plan, build_update_layout(plan.algorithm, layout))
     if num_buffers and outdated:
         raise ConfigError(

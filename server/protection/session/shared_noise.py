@@ -17,6 +17,7 @@ from ....algorithms.extras import build_update_layout
 from ....algorithms.private_training.selection import select_private_training
 from ....algorithms.tuning.algorithm import read_tuning
 from ....algorithms.tuning.direction import choose_rate, precondition
+from ....algorithms.tuning.run_structure import bind_structure
 from ....core.files import atomic_write
 from ....models.layout import Role
 from ....models.structure import find_structure
@@ -67,10 +68,10 @@ def _compute_update(round: ClosedRound, privacy: ExamplePrivacy, mean: GradientM
     if method.measuring_rounds:
         if context.aggregator_state is None:  # the first round only measures
             return np.zeros_like(gradient_D)
-        structure = find_structure(context.model.layout)
-        tuning = read_tuning(structure, AlgorithmState.open(context.aggregator_state).read_broadcast())
+        layout = bind_structure(context.model.layout, round.run.plan.algorithm)
+        tuning = read_tuning(find_structure(layout), AlgorithmState.open(context.aggregator_state).read_broadcast())
         training = training.model_copy(update={"learning_rate": choose_rate(tuning, training, privacy)})
-        gradient_D = precondition(context.model.layout, tuning, mean.mean_D) / training.learning_rate
+        gradient_D = precondition(layout, tuning, mean.mean_D) / training.learning_rate
     if training.weight_decay:
         gradient_D += training.weight_decay * context.model.vector(Role.TRAINABLE)
     step = min(method.count_training_rounds(context.number), num_steps) - 1

@@ -441,4 +441,7 @@ MIGRATIONS: tuple[str, ...] = (
     """
     CREATE TABLE base_states (run TEXT PRIMARY KEY, state_json TEXT NOT NULL) STRICT;
     """,
+    """
+    ALTER TABLE runs ADD COLUMN structure TEXT;
+    """,
 )

@@ -1,0 +1,66 @@
+"""The model structure on which the parties to a run with automatic DP-SGD settings agree.
+
+Sites report what they observe, and the server settles it before round 1. It travels as an option of the algorithm, so
+the digests of assignments cover it. It is no part of the plan that is signed and approved.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from ...errors import ConfigError
+from ...models.layout import Layout
+from ...models.structure import UNCLEAR, find_structure
+from ...plan import AlgorithmPlan, Plan
+
+_ALGORITHM, _OPTION = "auto-tune", "structure"
+
+
+def get_structure(algorithm: AlgorithmPlan | None) -> str:
+    """Return the run's encoded structure, or "" if it has none."""
+    if algorithm is None or algorithm.name != _ALGORITHM:
+        return ""
+    return str(algorithm.options.get(_OPTION, ""))
+
+
+def set_structure(algorithm: AlgorithmPlan | None, structure: str) -> AlgorithmPlan | None:
+    """Return the algorithm with this structure, or without any for "". Other algorithms stay as they are."""
+    if algorithm is None or algorithm.name != _ALGORITHM:
+        return algorithm
+    table = algorithm.model_dump(exclude={_OPTION})
+    if structure:
+        table[_OPTION] = structure
+    return AlgorithmPlan.model_validate(table)
+
+
+def with_structure(plan: Plan, structure: str) -> Plan:
+    """Apply ``set_structure`` to a plan."""
+    if structure == get_structure(plan.algorithm):
+        return plan
+    return plan.model_copy(update={"algorithm": set_structure(plan.algorithm, structure)})
+
+
+def bind_structure(layout: Layout, algorithm: AlgorithmPlan | None) -> Layout:
+    """Return the layout for which ``find_structure`` gives the run's structure."""
+    return layout.with_structure(get_structure(algorithm))
+
+
+def choose_structure(reports: Sequence[str]) -> str:
+    """Return the structure that most sites report, or else ``UNCLEAR``. Return "" if all reports are empty."""
+    if not any(reports):
+        return ""
+    structure, count = Counter(filter(None, reports)).most_common(1)[0]
+    return structure if 2 * count > len(reports) else UNCLEAR
+
+
+def require_right_guess(layout: Layout, observed: str) -> None:
+    """Raise ConfigError if a run without a structure would take another layer for the head than the observed one."""
+    guessed = find_structure(layout).head
+    head = find_structure(layout.with_structure(observed)).head
+    if guessed is None or head is None or guessed == head:
+        return
+    raise ConfigError(
+        f"this run takes the last declared layer ({guessed.weight!r}) for the model's head, but the head is "
+        f"{head.weight!r}. Upgrade foedus at the server and all sites, or declare the head last, and submit again"
+    )

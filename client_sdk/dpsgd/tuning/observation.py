@@ -1,0 +1,208 @@
+"""Find a model's head and first layer in the autograd graph of its loss, on synthetic examples."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import Node
+
+from ....algorithms.private_training.selection import select_private_training
+from ....errors import ConfigError
+from ....models.layout import Layout, Role, names
+from ....models.structure import Layer, encode_structure, has_only_factors, list_linear_layers
+from ...task import TrainingJob
+from ...training.batch_types import batch_leaves
+from ...training.loading import Batches
+from ..checks.passes import open_passes, read_templates, trial_mode
+from ..checks.probe import Runner
+from ..losses import Losses
+from .centring import CentredLayer
+
+# The operations with which a weight acts as a layer. A weight penalty only adds to the loss.
+_PRODUCTS = ("Mm", "Addmm", "Bmm", "Baddbmm", "Mv", "Addmv", "Linear", "Convolution", "Trilinear", "Cdist")
+
+
+def observe_structure(
+    runner: Runner,
+    losses: Losses,
+    data: Batches,
+    job: TrainingJob,
+    layout: Layout,
+    declared_head: str | None,
+    kind: type[CentredLayer] = CentredLayer,
+) -> str:
+    """Return the model's encoded structure, or "" if the job has no automatic settings.
+
+    Only the structure, dtypes and shapes of a few examples of ``data`` are used. On a cluster, the call is collective.
+
+    Raises:
+        ConfigError: ``declared_head`` is not the path of a layer that can be centred.
+    """
+    if not select_private_training(job).measuring_rounds:
+        return ""
+    linears = _find_linears(runner.model, layout, kind)
+    used: list[nn.Module] = []
+    last: set[nn.Module | None] = set()
+    for trace, reached in _trace_examples(runner, losses, data, layout):
+        used += trace.list_used(reached)
+        last |= trace.find_last(reached)
+    head = None
+    if declared_head is not None:
+        head = _find_declared(declared_head, linears.values())
+    elif len(last) == 1:
+        head = next((linears[module] for module in used if module in last and module in linears), None)
+    elif not last and len(layout.of(Role.TRAINABLE)) == 2:  # no values suit the task, but only one layer trains
+        head = next(iter(linears.values()), None)
+    first = next((linears[module] for module in used if linears.get(module) not in (None, head)), None)
+    is_lora = has_only_factors(layout) or _has_only_peft_lora(runner.model)
+    return encode_structure(layout, head, first, is_lora=is_lora)
+
+
+@dataclass(frozen=True, slots=True)
+class _Call:
+    """A forward pass of a layer, with the graph nodes of its outputs. Centring needs a positional input."""
+
+    module: nn.Module
+    nodes: frozenset[Node]
+    is_positional: bool
+
+
+class _Trace:
+    """Losses that record the layers of their latest pass. A layer is an innermost module with trainable parameters."""
+
+    def __init__(self, model: nn.Module, losses: Losses) -> None:
+        self._losses = losses
+        trainable = {parameter: name for name, parameter in model.named_parameters() if parameter.requires_grad}
+        self._tensors = {
+            module: {trainable[one] for one in module.parameters() if one in trainable} for module in model.modules()
+        }
+        self._calls: list[_Call] = []
+        self._starts: dict[nn.Module, int] = {}
+        self._roots: frozenset[Node] = frozenset()
+
+    def __call__(self, model: Any, batch: Any, size: int) -> Tensor:
+        self._calls = []
+        with ExitStack() as hooks:
+            for module, tensors in self._tensors.items():
+                if tensors and not isinstance(module, torch.jit.ScriptModule):  # it supports no hooks
+                    hooks.enter_context(module.register_forward_pre_hook(self._enter))
+                    hooks.enter_context(module.register_forward_hook(self._leave))
+            values = self._losses(model, batch, size)
+        self._roots = _find_nodes(values)
+        return values
+
+    def list_used(self, reached: set[str]) -> list[nn.Module]:
+        """Return the layers that ran and have a tensor among ``reached``, in the order in which they ran."""
+        return [call.module for call in self._calls if call.is_positional and self._tensors[call.module] & reached]
+
+    def find_last(self, reached: set[str]) -> set[nn.Module | None]:
+        """Return the layers that lead to the loss and to no other layer. None stands for one that is not a module."""
+        graph = _walk(self._roots)
+        last: set[nn.Module | None] = set()
+        covered: set[Node] = set()
+        for call in reversed(self._calls):
+            nodes = call.nodes & graph
+            if nodes and nodes.isdisjoint(covered):
+                last.add(call.module)
+            # Reentrant activation checkpointing hides its layers from the graph.
+            if not call.nodes and not last and self._tensors[call.module] & reached:
+                last.add(call.module)
+            covered |= _walk(nodes, covered)
+        if not last or any(_applies_weight(node, covered) for node in graph - covered):
+            last.add(None)
+        return last
+
+    def _enter(self, module: nn.Module, _inputs: Any) -> None:
+        self._starts[module] = len(self._calls)
+
+    def _leave(self, module: nn.Module, inputs: tuple[Any, ...], outputs: Any) -> None:
+        if self._starts[module] == len(self._calls):
+            self._calls.append(_Call(module, _find_nodes(outputs), bool(inputs)))
+
+
+def _trace_examples(runner: Runner, losses: Losses, data: Batches, layout: Layout) -> Iterator[tuple[_Trace, set[str]]]:
+    """Yield the trace of each pass, and the tensors that have had a gradient. Labels may select among several heads."""
+    with trial_mode(runner, data):
+        passes = open_passes(runner, losses, data)
+        trace = _Trace(runner.model, losses)
+        passes.losses = cast("Losses", trace)
+        for template in read_templates(data, runner.any):
+            for load in template.list_singles():
+                if passes.run(load).sketch is None:
+                    continue
+                yield trace, passes.reached
+                if not runner.any(not passes.reached.issuperset(names(layout.of(Role.TRAINABLE)))):
+                    return
+            if runner.any(bool(passes.reached)):
+                return
+
+
+def _find_nodes(outputs: Any) -> frozenset[Node]:
+    tensors = [leaf for leaf in batch_leaves(outputs) if isinstance(leaf, Tensor)]
+    # An in-place operation on a view replaces the view's node, but keeps that of its base.
+    tensors += [tensor._base for tensor in tensors if tensor._base is not None]
+    return frozenset(tensor.grad_fn for tensor in tensors if tensor.grad_fn is not None)
+
+
+def _walk(roots: Iterable[Node | None], known: Collection[Node] = ()) -> set[Node]:
+    """Return the nodes from which ``roots`` are computed, without entering ``known``."""
+    found: set[Node] = set()
+    pending = list(roots)
+    while pending:
+        node = pending.pop()
+        if node is not None and node not in found and node not in known:
+            found.add(node)
+            pending += [source for source, _ in node.next_functions]
+    return found
+
+
+def _applies_weight(node: Node, covered: set[Node]) -> bool:
+    """Return whether a node multiplies a layer's output by a parameter, as a tied output embedding does."""
+    if not node.name().startswith(_PRODUCTS):
+        return False
+    operands = [_walk([source]) & covered for source, _ in node.next_functions if source is not None]
+    is_activation = [any(one.next_functions for one in operand) for operand in operands]
+    return any(is_activation) and not all(is_activation)
+
+
+def _find_linears(model: nn.Module, layout: Layout, kind: type[CentredLayer]) -> Mapping[nn.Module, Layer]:
+    """Return the plain ``nn.Linear`` modules that have a trainable weight and bias of their own."""
+    modules = dict(model.named_modules())
+    owners = Counter(parameter for module in modules.values() for parameter in module.parameters(recurse=False))
+    linears = {}
+    for layer in list_linear_layers(layout).values():
+        module = modules.get(layer.path)
+        if module is not None and kind.supports(module) and all(owners[one] == 1 for one in module.parameters()):
+            linears[module] = layer
+    return linears
+
+
+def _find_declared(path: str, layers: Collection[Layer]) -> Layer:
+    """Return the only layer at or below a path. PEFT wraps a head in further modules."""
+    matches = [layer for layer in layers if layer.path == path or layer.path.startswith(f"{path}.")]
+    if len(matches) == 1:
+        return matches[0]
+    paths = [repr(layer.path) for layer in matches or layers]
+    raise ConfigError(
+        f"the task has head = {path!r}, which is not the path of one nn.Linear with its own trainable weight and bias",
+        hint=f"remove it, or use a path such as {', '.join(paths[-5:])}" if paths else "remove it",
+    )
+
+
+def _has_only_peft_lora(model: nn.Module) -> bool:
+    """Return whether all trainable parameters are adapters of PEFT's LoRA layers, whose base may be quantised."""
+    lora = sys.modules.get("peft.tuners.lora")
+    if lora is None:
+        return False
+    adapters: set[nn.Parameter] = set()
+    for module in model.modules():
+        if isinstance(module, lora.LoraLayer):
+            adapters |= {*module.parameters()} - {*module.get_base_layer().parameters()}
+    return all(parameter in adapters for parameter in model.parameters() if parameter.requires_grad)

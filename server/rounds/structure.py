@@ -1,0 +1,38 @@
+"""Settle the model's structure from the sites' reviews, before the first round of a run with automatic settings."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from ...algorithms.tuning.run_structure import choose_structure, get_structure, require_right_guess
+from ...core.notice import Notice
+from ...core.site_names import format_sites
+from ...protos.features import SHORT_ROUNDS, needs_short_rounds
+from ..federation import Federation
+from ..notices import record_notice
+from ..storage.records import Run
+from ..studies.review import list_outdated_parties, list_reviews
+
+
+def settle_structure(fed: Federation, run: Run, sites: Collection[str]) -> None:
+    """Store the structure that most of ``sites`` have observed. A run with a party of an earlier release gets none.
+
+    Raises:
+        ConfigError: The run must guess its head, and the sites have observed another.
+    """
+    if not run.plan.is_tuned or get_structure(run.plan.algorithm) or fed.rounds.last(run.id) is not None:
+        return
+    reviews = list_reviews(fed, run.id)
+    reports = {site: reviews[site].structure for site in sites if site in reviews}
+    has_older_party = not needs_short_rounds(run.plan) and list_outdated_parties(fed, run.plan, SHORT_ROUNDS)
+    if run.guesses_structure or has_older_party:
+        require_right_guess(fed.layout(run.initial_sha256), choose_structure([*filter(None, reports.values())]))
+        return
+    structure = choose_structure([reports.get(site, "") for site in sites])
+    fed.runs.set_structure(run.id, structure)
+    if others := sorted(site for site, report in reports.items() if report not in ("", structure)):
+        text = (
+            f"The model's head or first layer at {format_sites(others)} differs from what the run uses. The automatic "
+            "settings follow the majority of the sites, and assume no head without one. Compare the sites' task code."
+        )
+        record_notice(fed, run.id, Notice("structure_differs", text))
