@@ -5,6 +5,7 @@ from __future__ import annotations
 from ..people.identifiers import People
 from ..task import DpSgdParameters
 from ..training.loading import Batches
+from .checks.padding import find_padding_rows
 from .checks.probe import Runner
 from .checks.validation import choose_path
 from .checks.weighting import settle_clipping
@@ -40,6 +41,7 @@ def build_dp_sgd(
     module = runner.model
     if terms.privacy.tune == "auto":
         disable_frozen_dropout(module)
+    padding_rows = find_padding_rows(runner, losses, data)
     losses = settle_clipping(runner, losses, data)
     path = choose_path(module, data, losses, at_once, runner)
     return DpSgd(
@@ -59,4 +61,5 @@ def build_dp_sgd(
         cache=cache_encoders(runner, data, losses, path, store, settings),
         ranks=ranks,
         weights=losses.weights,
+        padding_rows=padding_rows,
     )

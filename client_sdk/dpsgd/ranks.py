@@ -57,6 +57,10 @@ class Ranks:
         """Return the values of a parameter that this process holds."""
         return parameter
 
+    def zero_row(self, _parameter: Tensor, local: Tensor, row: int) -> None:
+        """Zero a row of the whole parameter in ``local``, which is shaped like this process's shard."""
+        local[row].zero_()
+
     def set_gradient(self, parameter: Tensor, local: Tensor) -> None:
         """Store the gradient of this process's shard in ``grad``."""
         parameter.grad = local.to(parameter.dtype)
