@@ -10,6 +10,7 @@ from torch import Tensor
 
 from ..training.attention_masks import keep_attention_masks
 from ..training.trainer import Loss
+from .empty_means import skip_empty_means
 from .sampling import concatenate, group_by_shape
 from .weight_rules import WeightRules
 
@@ -73,13 +74,13 @@ class Losses:
                 )
             return losses_B
         try:
-            value = self.loss(model, batch)
+            value = skip_empty_means(self.loss, model, batch)
         except (ValueError, IndexError, RuntimeError) as error:
             fatal = NEEDS_BATCH in str(error) or isinstance(error, torch.cuda.OutOfMemoryError)
             if fatal or size != 1 or len(group_by_shape([batch, batch])) > 1:
                 raise
             # A bare squeeze() drops a batch dimension of 1. Two copies still depend on this example alone.
-            value = self.loss(model, concatenate([batch, batch]))
+            value = skip_empty_means(self.loss, model, concatenate([batch, batch]))
         if value.numel() != 1:
             raise UnsupportedLoss("the loss is not one number", "return the mean over the batch", tuple(value.shape))
         return value.reshape(()) * size

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -18,6 +19,8 @@ from ...core.logs import log_event
 from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
 from ..cluster_settings import Precision
+from ..dpsgd.empty_means import skip_empty_means
+from ..dpsgd.hooks import force_eager
 from ..dpsgd.losses import NEEDS_BATCH
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.unpadded import evaluate_unpadded
@@ -154,6 +157,9 @@ class Evaluator:
             _separate_evaluation(),
         ):
             total, count = sum_losses(module, batches, self.loss or (lambda _model, _batch: torch.zeros(())))
+            if self.loss is not None and math.isnan(total):
+                with force_eager():
+                    total, count = sum_losses(module, batches, partial(skip_empty_means, self.loss))
             return self._summarise(PassResult(total, count, self.metrics(module, batches) if self.metrics else {}))
 
     def _summarise(self, result: PassResult) -> Measurement:

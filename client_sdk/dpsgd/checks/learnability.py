@@ -7,17 +7,31 @@ errors would pass for a gradient.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
+from torch import Tensor
+
+from ....core.logs import log_event
 from ....errors import CannotLearn
+from ...data_rules import get_data_rules
+from ...training.batch_types import batch_leaves
 from ..losses import UnsupportedLoss
+from .doubts import note_doubts
 from .faults import explain_machine_fault, is_machine_error
 from .passes import SEE_TRACEBACK, Pass, Passes, read_templates, refuse
 from .probe import unrepeatable_error
 from .synthetic import FILLS, Fill, Source, Template
 
+log = logging.getLogger(__name__)
+
+GUARD_MEANS = "write a mean over a part of the batch as (errors * mask).sum() / mask.sum().clamp(min=1)"
+
+_NEEDS_OTHERS = "some synthetic examples have a finite gradient only beside other examples"
 _NUM_SINGLES, _BATCH_SIZE = 8, 6
 _NEGLIGIBLE = 1e-3  # above rounding errors, and above the effect of an epsilon in a logarithm
 
@@ -26,7 +40,7 @@ def require_learnable(passes: Passes) -> None:
     """Check on synthetic examples that the loss of one example has a gradient.
 
     Raises:
-        CannotLearn: DP-SGD would train on noise alone. The message is a fixed text.
+        CannotLearn: DP-SGD would train on noise alone, or ignore a kind of example. The message is a fixed text.
         ConfigError: the task keeps state that DP-SGD cannot restore.
     """
     obstacles = []
@@ -57,19 +71,59 @@ def _find_obstacle(passes: Passes, template: Template) -> CannotLearn | None:
     for source in template.list_sources():
         evidence = _gather_evidence(passes, source)
         if evidence.learns:
-            return None
+            return _check_dropped(passes, source)
         if evidence.needs_batch:
             return _explain_singles(evidence.singles)
     return None
 
 
+def _check_dropped(passes: Passes, source: Source) -> CannotLearn | None:
+    """Look for examples that count as zero, although they teach the model something in a batch."""
+    if passes.losses.example_losses is not None:  # the task declares that its examples are independent
+        return None
+    fills: tuple[Fill, ...] = ("binary", "unit")  # the second has no zeros among its real numbers
+    for fill in fills:
+        run = partial(_run, passes, source, fill)
+        singles = [run([seed]) for seed in range(_NUM_SINGLES)]
+        usable = [seed for seed, one in enumerate(singles) if one.sketch is not None]
+        dropped = [seed for seed, one in enumerate(singles) if one.sketch is None]
+        if not dropped:
+            return None
+        if not usable:
+            continue
+        # An invalid example also breaks its pair. Pairs with an example that teaches nothing have equal gradients.
+        pairs = {seed: run([usable[0], seed]) for seed in dropped}
+        pairs = {seed: pair for seed, pair in pairs.items() if pair.sketch is not None}
+        if _measure_spread([*pairs.values()]) <= _NEGLIGIBLE * _measure_norm([*pairs.values()]):
+            continue
+        if not passes.runner.any(_may_be_unreal(passes, partial(source.make_batch, fill, [min(pairs)]))):
+            return CannotLearn(f"DP-SGD would ignore a part of the records: {_NEEDS_OTHERS}", hint=GUARD_MEANS)
+        reason = f"{_NEEDS_OTHERS}, and DP-SGD counts such records as zero"
+        note_doubts(f"{reason} ({GUARD_MEANS})")
+        if log.hasHandlers():  # a script that calls simulate() gets a notice
+            log_event(log, "dp_sgd_may_drop_examples", logging.WARNING, reason=reason, hint=GUARD_MEANS)
+        break
+    return None
+
+
+def _may_be_unreal(passes: Passes, load: Callable[[], Any]) -> bool:
+    """Return whether an example may fail for a zero that no record has: a length, a divisor or a whole mask."""
+    outcome = passes.run(load, exact=True, trace=True)
+    if outcome.error or outcome.reads.branched or outcome.reads.exported or math.isinf(outcome.loss):
+        return True
+    if get_data_rules().tolerates_doubt:
+        return True
+    return any(isinstance(leaf, Tensor) and leaf.numel() > 1 and not leaf.any() for leaf in batch_leaves(load()))
+
+
+def _run(passes: Passes, source: Source, fill: Fill, seeds: Sequence[int]) -> Pass:
+    return passes.run(partial(source.make_batch, fill, seeds), len(seeds), exact=True)
+
+
 def _gather_evidence(passes: Passes, source: Source) -> _Evidence:
     evidence = _Evidence()
     for fill in FILLS:
-
-        def run(seeds: Sequence[int], fill: Fill = fill) -> Pass:
-            return passes.run(partial(source.make_batch, fill, seeds), len(seeds), exact=True)
-
+        run = partial(_run, passes, source, fill)
         singles: list[Pass] = []
         for seed in range(_NUM_SINGLES):
             singles.append(run([seed]))

@@ -59,6 +59,15 @@ def hash_words(pairs):
     return [torch.stack([encode(pair[side]) for pair in pairs]) for side in (0, 1)] + [["pair"] * len(pairs)]
 
 
+def with_severity(average):
+    """Return a loss with a second term, which averages over the flagged examples."""
+    return lambda m, b: entropy(m, b) + average(m(b[0])[:, 0].square(), b[2])
+
+
+def group_gap(errors, flags):
+    return ((errors * flags).sum() / flags.sum() - errors[flags == 0].mean()).square()
+
+
 class Missing(list):
     def __getitem__(self, index):
         raise FileNotFoundError(f"/scans/patient-{index}.nii")
@@ -82,6 +91,8 @@ HOPELESS = {
         make(lambda m, b: (m(b[0])[:, 0] / m(b[0])[:, 0].std() - b[1]).square().mean(), X, REAL),
         NAN,
     ),
+    "gap-between-groups": (make(with_severity(group_gap), X, LABELS, FLAGS.long()), NAN),
+    "normalised-mask": (make(with_severity(lambda e, f: e @ (f / f.sum())), X, LABELS, FLAGS), "a part of the records"),
     "hardest-negatives": (make(lambda m, b: m(b[0])[:, 0].topk(3).values.mean(), X), "only on batches"),
     "detached": (make(lambda m, b: entropy(m, b).detach(), X, LABELS), DETACHED),
     "rewrapped": (make(lambda m, b: torch.tensor(entropy(m, b).item(), requires_grad=True), X, LABELS), DETACHED),
@@ -162,6 +173,12 @@ ORDINARY = {
     "bare-squeeze": make(
         lambda m, b: functional.binary_cross_entropy(m(b[0])[:, :1].sigmoid().squeeze(), b[1]), X, FLAGS
     ),
+    "masked-term": make(with_severity(lambda e, f: (e * f).sum() / f.sum()), X, LABELS, FLAGS),
+    "log-time": make(with_severity(lambda e, time: (e * time.log()).mean()), X, LABELS, REAL),
+    "relative-error": make(with_severity(lambda e, y: e.sum() / y.sum()), X, LABELS, REAL),
+    "token-mask": make(with_severity(lambda e, f: (e @ (f / f.sum())).sum()), X, LABELS, torch.ones(40, 2)),
+    "trimmed-padding": make(lambda m, b: (m(b[0]) * b[0][:, : b[1].max()].mean()).square().mean(), X, LABELS + 1),
+    "unlabelled-examples": make(lambda m, b: m(b[0])[:, 0].square() @ (b[1] / b[1].sum()), X, FLAGS),
     "tiny-loss": make(lambda m, b: 1e-9 * entropy(m, b), X, LABELS),
     "with-a-contrastive-term": make(lambda m, b: entropy(m, b) + info_nce(m, [b[0], b[0] + 1]), X, LABELS),
     "validated-targets": make(
