@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from dataclasses import astuple, replace
 from typing import Literal
 
 import numpy as np
@@ -25,6 +25,7 @@ from .direction import precondition, undo_precondition
 from .distance import Distance, accelerate, choose_distance
 from .initial_head import choose_start
 from .length import GAIN_EXPONENT, MAX_DOUBLINGS, allows_momentum, decode_gain, encode_gain
+from .loss_scale import LossScale
 from .recipe import FROZEN_A_GROWTH, Body, GroupSettings, choose_settings, divide_sensitivity
 from .statistics import Floats, Scales, count_statistics, estimate_scales, lacks_signal, list_norms
 
@@ -36,6 +37,7 @@ DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, ab
 # A robust mean has more noise than a mean, and an attacker's part of it does not average out.
 ROBUST_MEASUREMENT_NOISE, ROBUST_TRAINING_NOISE = 1.5, 1.25
 NOISE_LEVELS_PER_OCTAVE = 8
+_ROUNDS_PER_WARMUP_ROUND = 15
 _RUN_NOISE = 0.3  # bound on the noise in the run's mean gradient, relative to that of the first measurement
 # These rules keep the most central updates. In units of the noise, those would be the smallest sites'.
 _SELECTING_RULES = ("krum", "multi-krum", "bulyan", "bulyan-selection", "mda", "dnc")
@@ -199,10 +201,17 @@ class AutoTune(Algorithm):
             distance = choose_distance(float(octaves[0]), steps, self.rounds - 1, adds_momentum=adds_momentum)
         update_D, after = self._follow_sites(state, round, distance)
         after = {**after, SIZE: octaves, DISTANCE: np.array([distance.local * steps], np.float32)}
-        if state and distance.server > 1:
+        if state and distance.server > 1 and not self._is_warming_up(round):
             velocity_D = state.get(VELOCITY, np.zeros_like(update_D))
             update_D, after[VELOCITY] = accelerate(update_D, velocity_D, distance.server)
         return update_D, after
+
+    def _is_warming_up(self, round: ServerRound) -> bool:
+        """Return whether a network still learns the mean output. Momentum would overshoot, and lose a rare class."""
+        if round.layout is None or round.number - 1 > (self.rounds - 1) // _ROUNDS_PER_WARMUP_ROUND:
+            return False
+        structure = find_structure(round.layout)
+        return structure.is_observed and bool(structure.body) and not structure.has_frozen_part
 
     def _follow_sites(self, state: Tensors, round: ServerRound, distance: Distance) -> tuple[Vector, Tensors]:
         """Return the sites' change of the weights, and the settings after their latest measurement."""
@@ -255,8 +264,7 @@ class AutoTune(Algorithm):
                 round.notify(" ".join(warnings))
         return update_D, {
             SETTINGS: settings,
-            "norms": np.array([scales.norms[name] for name in list_norms(structure)], np.float32),
-            "share": np.array([scales.share], np.float32),
+            **_write_scales(structure, scales),
             "body": np.array([body.norm], np.float32),
             NOISE: np.array([training_noise], np.float32),
             "sites": np.array([len(round.sites)], np.float32),
@@ -404,10 +412,22 @@ def _split_settings(structure: Structure, values: Vector) -> tuple[Vector, dict[
     return pairs.reshape(-1, 2), dict(zip(structure.layers, centres, strict=True))
 
 
+def _write_scales(structure: Structure, scales: Scales) -> Tensors:
+    values = {"norms": [scales.norms[name] for name in list_norms(structure)], "share": [scales.share]}
+    if scales.loss_scale is not None:
+        values["loss_scale"] = list(astuple(scales.loss_scale))
+    if scales.least_body:
+        values["least_body"] = [scales.least_body]
+    return {name: np.array(one, np.float32) for name, one in values.items()}
+
+
 def _read_scales(structure: Structure, state: Tensors) -> Scales:
     centres = {layer: one.astype(np.float64) for layer, one in _split_settings(structure, state[SETTINGS])[1].items()}
     norms = dict(zip(list_norms(structure), state["norms"].tolist(), strict=True))
-    return Scales(centres, norms, float(state.get("share", np.ones(1))[0]))  # older releases stored no share
+    share = float(state.get("share", np.ones(1))[0])  # older releases stored no share
+    if "loss_scale" in state:
+        return Scales(centres, norms, share, LossScale(*state["loss_scale"].tolist()))
+    return Scales(centres, norms, share, least_body=float(state.get("least_body", np.zeros(1))[0]))
 
 
 def _bound_clip_norm(clip_norm: float) -> float:

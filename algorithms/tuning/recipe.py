@@ -25,6 +25,9 @@ LONGEST_STEP, LONGEST_BIAS_STEP = 8.0, 2.2  # gradient descent oscillates with l
 
 # Beyond these multiples of the body's norm, its gradient no longer predicts the loss.
 BODY_STEP, BODY_NOISE = 0.3, 2.0
+# If the noise of a whole body is shorter than this, in clip norms, later steps undo most of it.
+CORRECTED_NOISE, MAX_NOISE_ALLOWANCE = 24.0, 2.5
+LONGEST_ALLOWED_STEP = 4.0  # the allowance stays clear of the bound on stability
 LEAST_GROWING_INPUT = 2.0  # the norm that a head's input is assumed to reach if the body trains from scratch
 
 # Without a head, LoRA must do all the learning. It has to outgrow its initial norm, but can remove only a small part
@@ -84,13 +87,24 @@ def choose_settings(
             settings[group] = GroupSettings(BIAS_CLIP_FACTOR * error, length * loss / error)
             continue
         gradient_norm = error * norms[group]
-        step = min(LONGEST_STEP / share, NOISE_TOLERANCE / own_noise) * loss / gradient_norm
+        allowance = _choose_noise_allowance(structure, noise, body) if group == "body" else 1.0
+        length = NOISE_TOLERANCE / own_noise
+        length = max(length, min(allowance**2 * length, LONGEST_ALLOWED_STEP))
+        step = min(LONGEST_STEP / share, length) * loss / gradient_norm
         if group == "body":
-            step = min(step, BODY_STEP * body.norm / share, BODY_NOISE * body.norm / (own_noise * math.sqrt(body.size)))
+            by_noise = allowance * BODY_NOISE * body.norm / (own_noise * math.sqrt(body.size))
+            step = min(step, BODY_STEP * body.norm / share, by_noise)
         elif structure.body and not structure.has_frozen_part:
             step *= min(1.0, norms[group] / LEAST_GROWING_INPUT)
         settings[group] = GroupSettings(CLIP_FACTOR * gradient_norm, step)
     return settings
+
+
+def _choose_noise_allowance(structure: Structure, noise: float, body: Body) -> float:
+    """Return the factor by which a small network may exceed the bounds on its noise."""
+    if structure.has_frozen_part or not structure.is_observed:
+        return 1.0
+    return min(max(1.0, CORRECTED_NOISE / (noise * math.sqrt(body.size))), MAX_NOISE_ALLOWANCE)
 
 
 def _choose_lora_settings(loss: float, gradient_norm: float, noise: float, body: Body, share: float) -> GroupSettings:

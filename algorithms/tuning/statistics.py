@@ -3,6 +3,7 @@
 Each record contributes one vector of norm at most 1. It holds the direction of each centred layer's input, and
 histograms of a few norms. A layer's *error* is the gradient of its bias. With class weights, the lowest bin of the
 first round's histogram of the loss also holds the record's share of the clip norm minus 1, which is otherwise zero.
+With an observed head, that histogram is one of the loss divided by the error. See ``loss_scale``.
 
 Shape suffixes: I inputs of a layer, H bins, S all statistics, T typical histograms.
 """
@@ -11,13 +12,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 
 import numpy as np
 import numpy.typing as npt
 
 from ...models.structure import Layer, Structure
+from .loss_scale import UNIT, LossScale, choose_loss_units
 
 Floats = npt.NDArray[np.float64]
 
@@ -25,6 +27,11 @@ _OCTAVES_H = np.arange(-24.0, 25.0)  # the centres of a histogram's bins, as pow
 _CANDIDATES = np.arange(-23.0, 23.0, 1 / 32)
 _BIN_WIDTH = 0.8  # standard deviation of a record's bump in a histogram, in octaves
 _FIRST_SPREAD, _LATER_SPREAD = 4.0, 1.0  # of the prior of a histogram's mode, in octaves
+_LOSS_SPREAD = 2.0  # the same for the later errors and reaches, which change faster
+_UNIFORM_HEIGHT = 0.85  # of a histogram whose records lie within about an octave
+_OUTLIER_GAPS = np.arange(4.0, 24.0, 0.25)  # in octaves above the typical record
+_OUTLIER_DEVIATIONS, _FEWEST_OUTLIERS = 4.0, 0.05  # their peak must exceed both
+_FITTED_LOSS = 0.5  # a log loss counts as at least log 2
 _SHIFT_SHARE = 0.5  # of a record's squared norm; the histograms share the rest
 _CLIP_SHARE_WEIGHT = math.sqrt(0.5)  # of the share of the clip norm, within the histogram of the loss
 _LEAST_SHARE = 0.01
@@ -42,7 +49,7 @@ _EXPECTED = {
     "error": 1.0,  # of the head's error
     "loss": 1.0,
 }
-_INITIAL_ONLY = ("error", "loss")  # they set the units of the loss, which do not change as the model learns
+_LOSS_UNITS = ("error", "loss")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -50,11 +57,14 @@ class Scales:
     """The estimates after a measurement: the mean inputs of the centred layers, and the typical norms by name.
 
     ``share`` is an upper estimate of the records' mean share of the clip norm, which only class weights bring below 1.
+    With an observed head, ``loss_scale`` yields the error and the loss. Without one, ``least_body`` bounds the body's norm.
     """
 
     centres: Mapping[Layer, Floats]
     norms: Mapping[str, float]
     share: float = 1.0
+    loss_scale: LossScale | None = None
+    least_body: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -89,6 +99,17 @@ def list_norms(structure: Structure) -> list[str]:
     return [name for name in _EXPECTED if has.get(name, True)]
 
 
+def _follows_loss(structure: Structure) -> bool:
+    return structure.is_observed and structure.head is not None
+
+
+def _list_measured(structure: Structure, *, initial: bool) -> list[str]:
+    """Return the names of the histograms that a round fills."""
+    if initial or _follows_loss(structure):
+        return list_norms(structure)
+    return [name for name in list_norms(structure) if name not in _LOSS_UNITS]
+
+
 def encode_record(structure: Structure, record: RecordGradient, *, initial: bool) -> Floats:
     """Return a record's statistics, whose norm is at most 1 whatever the record. ``initial`` marks the first round."""
     head, first = structure.head, structure.first
@@ -102,11 +123,14 @@ def encode_record(structure: Structure, record: RecordGradient, *, initial: bool
         for layer, input_I in record.inputs.items():
             shifts[layer] = input_I / np.expand_dims(norms["head" if layer == head else "first"], -1)
         ratio = error / record.scale / -np.expm1(-loss / record.scale)
-    if initial:
+    if "loss" in _list_measured(structure, initial=initial):
         # Under a log loss, records that the model already predicts well would understate the others' errors.
         is_log_loss = (head is not None) & (ratio > 0.9) & (ratio < 1.45)
         norms["error"] = np.where(is_log_loss, np.maximum(error, 0.5 * record.scale), error)
         norms["loss"] = np.where(is_log_loss, np.maximum(loss, math.log(2) * record.scale), loss)
+    if _follows_loss(structure):
+        with np.errstate(all="ignore"):
+            norms["loss"] = norms["loss"] / norms["error"]
     shift_weight, histogram_weight = _weigh_blocks(structure, initial=initial)
     blocks = [shift_weight * _clip(shifts[layer]) for layer in structure.layers]
     histograms = {name: _encode_norm(norms.get(name, zero)) for name in list_norms(structure)}
@@ -121,12 +145,14 @@ def estimate_scales(structure: Structure, before: Scales | None, mean_S: Floats,
     shift_weight, histogram_weight = _weigh_blocks(structure, initial=before is None)
     *shifts, rest = np.split(mean_S, np.cumsum([layer.width for layer in structure.layers], dtype=int))
     norms, share = dict(before.norms if before else _EXPECTED), before.share if before else 1.0
-    for name, histogram_H in zip(list_norms(structure), rest.reshape(-1, len(_OCTAVES_H)), strict=True):
-        if before is None and name == "loss":
-            share = _estimate_share(histogram_H / histogram_weight, deviation / histogram_weight)
-        if before is None or name not in _INITIAL_ONLY:
+    histograms = dict(zip(list_norms(structure), rest.reshape(-1, len(_OCTAVES_H)) / histogram_weight, strict=True))
+    noise = deviation / histogram_weight
+    if before is None:
+        share = _estimate_share(histograms["loss"], noise)
+    for name, histogram_H in histograms.items():
+        if before is None or name not in _LOSS_UNITS:
             spread = _LATER_SPREAD if before else _FIRST_SPREAD
-            norms[name] = _find_mode(histogram_H / histogram_weight, deviation / histogram_weight, norms[name], spread)
+            norms[name] = _find_mode(histogram_H, noise, norms[name], spread)
     centres = {}
     for layer, noisy_I in zip(structure.layers, shifts, strict=True):
         names = ("head",) if layer is structure.head else ("first", "body")
@@ -137,7 +163,46 @@ def estimate_scales(structure: Structure, before: Scales | None, mean_S: Floats,
         uncertainty = length * (_CENTRING_ERROR**2 + 2 * deviation / shift_weight)
         for name in names:
             norms[name] *= math.sqrt(min(1.0, max(0.0, 1 - length**2) + uncertainty))
-    return Scales(centres, norms if structure.head else norms | {"error": 1.0}, share)
+    if _follows_loss(structure):
+        loss_scale = _estimate_loss_scale(before, norms, histograms["error"], histograms["loss"], noise)
+        norms["error"], norms["loss"] = choose_loss_units(loss_scale)
+        return Scales(centres, norms, share, loss_scale)
+    if structure.head:
+        return Scales(centres, norms, share)
+    least = before.least_body if before else 0.0
+    if before is None and structure.is_observed:
+        # The gradients of a majority class vanish. A clip norm that followed them would let it outvote the rest.
+        least = norms["body"] * min(1.0, UNIT / norms["loss"])
+    return Scales(centres, norms | {"error": 1.0, "body": max(norms["body"], least)}, share, least_body=least)
+
+
+def _estimate_loss_scale(
+    before: Scales | None, modes: Mapping[str, float], errors_H: Floats, reaches_H: Floats, deviation: float
+) -> LossScale:
+    if before is not None and before.loss_scale is not None:
+        error = _find_mode(errors_H, deviation, before.loss_scale.error, _LOSS_SPREAD)
+        reach = _find_mode(reaches_H, deviation, before.loss_scale.reach, _LOSS_SPREAD)
+        return replace(before.loss_scale, error=error, reach=reach)
+    error, reach = modes["error"], modes["loss"]
+    was_uniform = bool(_measure_heights(errors_H, _CANDIDATES).max() > _UNIFORM_HEIGHT - 2 * deviation)
+    # If most targets are zero, a new model already fits the typical record. Under a squared error, the others' errors
+    # and reaches are larger by the same factor. Noise, or a Byzantine site, would have to raise both peaks.
+    heights = np.minimum(
+        _measure_heights(errors_H, math.log2(error) + _OUTLIER_GAPS),
+        _measure_heights(reaches_H, math.log2(reach) + _OUTLIER_GAPS),
+    )
+    is_visible = bool(heights.max() > max(_OUTLIER_DEVIATIONS * deviation, _FEWEST_OUTLIERS))
+    has_outliers = is_visible and error * reach < _FITTED_LOSS
+    if has_outliers:
+        factor = float(2 ** _OUTLIER_GAPS[heights.argmax()])
+        error *= factor
+        reach *= factor
+    return LossScale(error, reach, error, reach, was_uniform, has_outliers)
+
+
+def _measure_heights(histogram_H: Floats, octaves: Floats) -> Floats:
+    """Return about the share of the records that lie within an octave of each position."""
+    return _make_bumps(np.minimum(octaves, _OCTAVES_H[-1])) @ histogram_H
 
 
 def lacks_signal(
@@ -151,7 +216,8 @@ def lacks_signal(
     names = list_norms(structure)
     by_name = zip(names, mean_S[-len(names) * len(_OCTAVES_H) :].reshape(len(names), -1), strict=True)
     _, weight = _weigh_blocks(structure, initial=initial)
-    histograms = {name: one_H / weight for name, one_H in by_name if initial or name not in _INITIAL_ONLY}
+    measured = _list_measured(structure, initial=initial)
+    histograms = {name: one_H / weight for name, one_H in by_name if name in measured}
     # Most bins are empty. They show the real noise, which exceeds the stated one if sites are unequal or Byzantine.
     noise = max(deviation / weight, math.sqrt(np.mean(np.square([*histograms.values()]))), 1e-6)
     shapes_TH = _list_shapes() * (_ROBUST_HEIGHT if robust else 1.0)
@@ -181,7 +247,7 @@ def _list_shapes() -> Floats:
 def _weigh_blocks(structure: Structure, *, initial: bool) -> tuple[float, float]:
     """Return the bound on the norm of each of a record's shifts, and that on each of its histograms."""
     share = _SHIFT_SHARE if structure.layers else 0.0
-    num_histograms = sum(initial or name not in _INITIAL_ONLY for name in list_norms(structure))
+    num_histograms = len(_list_measured(structure, initial=initial))
     return math.sqrt(share / max(1, len(structure.layers))), math.sqrt((1 - share) / num_histograms)
 
 
