@@ -32,7 +32,7 @@ from ..algorithm.shared_noise import build_clipped_sum
 from ..cluster_settings import ClusterSettings, ParallelLayout, adapt_for_dpsgd, validate_dpsgd_layout
 from ..config import TaskEntry
 from ..dpsgd.calibration import repeat_measurement, require_charged, resolve_privacy
-from ..dpsgd.step import CPU_BATCH_SIZE
+from ..dpsgd.physical_batch import CPU_BATCH_SIZE
 from ..dpsgd.tuning.step import RoundTuning
 from ..frozen import build_frozen, with_own_base
 from ..home import SiteHome
@@ -157,12 +157,15 @@ class ClusterTask:
         def report(_steps: int) -> None:
             job.report(0)
 
+        self.task.rehearsals.note_batch_size(job, None)  # an earlier result must not bound this search
         with take_turn(self.folder, partial(report, 0), alone=True), job_folder(self.folder / "jobs") as folder:
-            parallel, settings = self._resolve_training_layout(job.training, report, private=True)
+            parallel, settings = self._resolve_training_layout(job, report, private=True)
             cluster_job = self._describe_job(
                 "rehearse", parallel, settings, training=job.training, privacy=job.privacy, run=job.run, site=job.site
             )
-            return self._complete(cluster_job, folder, report).num_steps > 0
+            result = self._complete(cluster_job, folder, report)
+        self.task.rehearsals.note_batch_size(job, result.batch_size)
+        return result.num_steps > 0
 
     def _refuse_kept_optimizer(self, job: TrainingJob) -> None:
         if job.training.keep_optimizer_state:
@@ -190,7 +193,7 @@ class ClusterTask:
         received.layout.require(self.layout(), f"task {self.name!r}")
         terms = self.private_terms(job)
         require_charged(terms, job, terms.num_examples)
-        parallel, settings = self._resolve_training_layout(job.training, report, private=True)
+        parallel, settings = self._resolve_training_layout(job, report, private=True)
         with job_folder(self.folder / "jobs") as folder:
             inputs = self._write_model(folder, received) | _write_round(folder, job, terms)
             result = self._complete(self._describe_job("sum", parallel, settings, **inputs), folder, report)
@@ -296,7 +299,7 @@ class ClusterTask:
                 raise JobCancelled
 
         try:
-            parallel, settings = self._resolve_training_layout(job.training, report_probe, private=dpsgd is not None)
+            parallel, settings = self._resolve_training_layout(job, report_probe, private=dpsgd is not None)
         except JobCancelled:
             return LocalResult(model=received, num_examples=0, num_steps=0)
         checkpoints = self.settings.checkpoints or (str(job.checkpoints) if job.checkpoints else None)
@@ -401,10 +404,10 @@ class ClusterTask:
                 self._launch(job, folder, no_report, never_stop)
 
     def _resolve_training_layout(
-        self, training: LocalTraining, report: Callable[[int], None], *, private: bool
+        self, job: TrainingJob, report: Callable[[int], None], *, private: bool
     ) -> tuple[ParallelLayout, ClusterSettings]:
-        parallel, settings = self._resolve_layout(training, report, private=private)
-        batch_size = training.batch_size
+        parallel, settings = self._resolve_layout(job.training, report, private=private)
+        batch_size = job.training.batch_size
         if private:  # a Poisson sample may exceed the plan's batch size, and automatic settings ignore it
             batch_size = settings.micro_batch_size or batch_size
             is_on_cpu = read_device_type(self.task) == "cpu" and settings.sbatch is None
@@ -416,6 +419,8 @@ class ClusterTask:
             size = min(size, self.task.examples_at_once)
         elif self.settings.micro_batch_size is None:
             size = min(size, self.task.micro_batch_size or size)
+        if private:
+            size = self.task.rehearsals.limit_batch_size(job, size) or size
         return parallel, settings.model_copy(update={"micro_batch_size": size})
 
     def _resolve_layout(

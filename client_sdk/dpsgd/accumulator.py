@@ -27,11 +27,12 @@ def accumulate(
     retry: Retry,
     *,
     writes_frozen: bool = True,
+    is_sharded: bool = False,
 ) -> tuple[dict[str, Tensor], Tensor]:
     """Clip every micro-batch starting from the same model state.
 
-    A micro-batch that raises adds nothing, and is replaced by the smaller ones that ``retry`` returns. Only a lack of
-    memory ends the step, since it could otherwise turn every example into zero.
+    A micro-batch that raises adds nothing, and is replaced by the smaller ones that ``retry`` returns. A lack of
+    memory ends the step only if the model ``is_sharded``, because the other ranks then wait in a collective.
 
     Returns:
         The sums, shaped like ``parameters``, and the number of gradients that were within the bound. Both stay on the
@@ -49,7 +50,9 @@ def accumulate(
         try:
             clipped = clip(part, bound)
         except Exception as error:
-            if is_out_of_memory(error) or not part.members:  # a part without members runs none of the task's code
+            if is_sharded and is_out_of_memory(error):
+                raise
+            if not part.members:  # such a part runs none of the task's code
                 raise
             traceback.clear_frames(error.__traceback__)  # frees the activations
             state.restore()

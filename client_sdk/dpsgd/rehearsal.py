@@ -6,7 +6,6 @@ server sees the rehearsal's verdict, which therefore uses neither the values of 
 
 from __future__ import annotations
 
-import copy
 import gc
 import logging
 from collections.abc import Callable, Iterator
@@ -23,7 +22,6 @@ from ...privacy.events import PoissonSampledGaussian
 from ...privacy.guarantee import Unit
 from ..people.identifiers import People, group_by_person
 from ..task import DpSgdParameters, TrainingJob, no_check
-from ..training.batch_types import map_batch
 from ..training.loading import CPU, Batches
 from ..training.rng import isolated_randomness, seed_everything
 from ..training.trainer import module_mode
@@ -31,11 +29,11 @@ from .checks.faults import explain_machine_fault, find_working_example
 from .checks.learnability import require_learnable
 from .checks.passes import Passes, open_passes, trial_mode
 from .checks.probe import Runner
-from .checks.synthetic import stack_singles
 from .checks.weighting import require_usable_weights
 from .clipper import Clipper, trainable_parameters
 from .failures import collect_failures
 from .losses import Losses
+from .physical_batch import BatchSearch, stack_copies
 from .weight_rules import WeightRules
 
 log = logging.getLogger(__name__)
@@ -48,7 +46,14 @@ TakeStep = Callable[[Batches, DpSgdParameters, People | None], Iterator[None]]
 
 
 def rehearse(
-    runner: Runner, losses: Losses, data: Batches, job: TrainingJob, unit: Unit, step: TakeStep, replicas: int = 1
+    runner: Runner,
+    losses: Losses,
+    data: Batches,
+    job: TrainingJob,
+    unit: Unit,
+    step: TakeStep,
+    replicas: int = 1,
+    search: BatchSearch | None = None,
 ) -> bool:
     """Take a step on synthetic values. Return False if none suit the task and nothing shows a fault.
 
@@ -60,6 +65,7 @@ def rehearse(
         unit: The task's privacy unit.
         step: Runs the real step.
         replicas: The number of replicas that share a sample.
+        search: Finds the physical batch size before ``step`` is called.
 
     Raises:
         ConfigError: DP-SGD would fail, or train on noise alone (``CannotLearn``).
@@ -70,8 +76,10 @@ def rehearse(
             return False
         seed_everything(0, CPU)  # as in the trial, since a collate function may draw random numbers
         single = load()
+        if search is not None:
+            search.run(single)
     count = NUM_EXAMPLES * replicas
-    synthetic = Batches([single] * count, count, _stack_copies, data.device, data.check)
+    synthetic = Batches([single] * count, count, stack_copies, data.device, data.check)
     people = None
     if unit == "person":
         people = group_by_person(index // 2 for index in range(count))
@@ -108,6 +116,7 @@ class Rehearsals:
     has_evaluated: bool = False
     _has_stepped: dict[tuple[str, str], bool] = field(default_factory=dict)
     _doubted: set[tuple[str, str]] = field(default_factory=set)
+    _batch_sizes: dict[tuple[str, str], int | None] = field(default_factory=dict)
 
     def require(self, job: TrainingJob, perform: Callable[[], bool]) -> None:
         """Call ``perform``, which returns the result of ``rehearse``, if a rehearsal is due.
@@ -147,6 +156,16 @@ class Rehearsals:
     def has_stepped(self, job: TrainingJob) -> bool:
         """Return whether the run's rehearsal found suitable values and took its step."""
         return self._has_stepped.get(_identify(job), False)
+
+    def note_batch_size(self, job: TrainingJob, size: int | None) -> None:
+        """Record the result of a ``BatchSearch``."""
+        self._batch_sizes[_identify(job)] = size
+        if size is not None:
+            log_event(log, "dp_sgd_physical_batch", logging.INFO, examples_at_once=size)
+
+    def limit_batch_size(self, job: TrainingJob, at_once: int | None) -> int | None:
+        """Return the site's physical batch size, or the one that fits the device if that is smaller."""
+        return min(filter(None, (at_once, self._batch_sizes.get(_identify(job)))), default=None)
 
     def note_example(self, job: TrainingJob, works: bool | None) -> None:
         """Record the result of ``try_example`` after a round.
@@ -189,7 +208,3 @@ def _plan_step(job: TrainingJob, num_units: int) -> DpSgdParameters:
         return terms
     measurement = PoissonSampledGaussian(noise_multiplier=1.0, sampling_probability=1.0, steps=1)
     return replace(terms, measurement=measurement, trains=False)
-
-
-def _stack_copies(singles: list[Any]) -> Any:
-    return map_batch(copy.deepcopy, stack_singles(singles))  # a pass may change its input

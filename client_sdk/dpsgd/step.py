@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
@@ -24,6 +23,7 @@ from .clipping import ClipBound, ClippedSums
 from .feed import Feed, Share
 from .losses import Losses
 from .mechanism import DpSgdMechanism, GaussianNoise
+from .physical_batch import choose_limit
 from .precision import ScaledClipper
 from .ranks import Ranks
 from .rehearsal import try_example
@@ -31,8 +31,6 @@ from .sampling import MicroBatch
 from .tuning.step import RoundTuning
 from .units import UnitClipper
 from .weight_rules import WeightRules
-
-CPU_BATCH_SIZE = 512  # a larger physical batch loses more time to page faults than it saves in calls
 
 _Clip = Callable[[UnitClipper, MicroBatch, ClipBound], ClippedSums]
 
@@ -185,6 +183,7 @@ class DpSgd:
                 bound,
                 partial(feed.retry, step),
                 writes_frozen=self.writes_frozen,
+                is_sharded=self._runner.is_sharded,
             )
 
     def _clip(self, units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
@@ -219,14 +218,8 @@ class DpSgd:
         return Feed(self.data, share)
 
     def _choose_limit(self) -> int:
-        if self.losses is None:
-            return 1
-        if self.at_once:
-            return self.at_once
-        limit = sys.maxsize
-        if self.data.device.type == "cpu":
-            limit = CPU_BATCH_SIZE
-        if self.people:  # one person may have more examples than fit in memory
+        limit = choose_limit(self._losses, self.at_once, self.data.device)
+        if self.people and not self.at_once:  # one person may have more examples than fit in memory
             return min(limit, self.terms.batch_size)
         return limit
 

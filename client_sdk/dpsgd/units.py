@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
+from functools import partial
 from itertools import chain, islice, pairwise
 from typing import Any
 
@@ -137,8 +138,14 @@ class UnitClipper:
             self._rows = dict(zip(group.examples.tolist(), rows.tolist(), strict=True))
 
     def _add_to_rows(self, gradients: Mapping[str, PerSampleGradient], rows: list[int]) -> None:
-        """Add each example's share of its person's mean gradient to that person's row."""
-        rows_B = torch.tensor(rows).to(self._device, non_blocking=True)
+        """Add each example's share of its person's mean gradient to that person's row.
+
+        No row changes until all memory is allocated. Otherwise a repeated pass would count some gradients twice.
+        """
+        rows_G, places_B = (
+            torch.from_numpy(one).to(self._device, non_blocking=True) for one in np.unique(rows, return_inverse=True)
+        )
+        additions: list[Callable[[], Tensor]] = []
         shares_B = torch.tensor([1 / self._counts[row] for row in rows], dtype=self._dtype)
         shares_B = shares_B.to(self._device, non_blocking=True)
         ends = [place + 1 for place, row in enumerate(rows) if rows[place + 1 : place + 2] != [row]]
@@ -146,11 +153,14 @@ class UnitClipper:
             if isinstance(gradient, DenseGradient) or self._sizes[name] <= SMALL_VALUES:
                 grad_BP = gradient.materialise()
                 shared_BP = grad_BP * shares_B.reshape(-1, *[1] * (grad_BP.dim() - 1))
-                self._find_rows(name, shared_BP[0]).index_add_(0, rows_B, shared_BP)
+                own_GP = torch.zeros_like(shared_BP[: len(rows_G)]).index_add_(0, places_B, shared_BP)
+                additions.append(partial(self._find_rows(name, own_GP[0]).index_add_, 0, rows_G, own_GP))
                 continue
             for start, end in pairwise([0, *ends]):  # one product per person takes less memory than one per example
                 own_P = _slice(gradient, start, end).weighted_sum(shares_B[start:end])
-                self._find_rows(name, own_P)[rows[start]] += own_P
+                additions.append(partial(self._find_rows(name, own_P)[rows[start]].add_, own_P))
+        for add in additions:
+            add()
 
     def _find_rows(self, name: str, like_P: Tensor) -> Tensor:
         if name not in self._sums:

@@ -42,6 +42,7 @@ from ..dpsgd.checks.weighting import describe_weights
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.losses import Losses
 from ..dpsgd.model_state import ModelState
+from ..dpsgd.physical_batch import BatchSearch
 from ..dpsgd.precision import AutocastRunner
 from ..dpsgd.ranks import Ranks
 from ..dpsgd.rehearsal import Rehearsals, rehearse
@@ -156,7 +157,7 @@ class TorchTask:
             ``loss``. Passing it declares that neither the model nor this function mixes the examples of a batch, and
             enables batched clipping. By default DP-SGD runs one example at a time, which is safe for any model.
         examples_at_once: Largest physical batch of batched DP-SGD, like ``max_physical_batch_size`` in Opacus.
-            Defaults to ``micro_batch_size``, or else to 512 on a CPU.
+            Defaults to ``micro_batch_size``, or else to 512 on a CPU. The site uses less if that does not fit.
         train_function: A custom training loop. ``train_function(model, train_data(), job)`` trains in place and
             returns the number of examples and the metrics. It calls ``job.report(steps)``, whose last value is the step
             count, and must itself follow ``job.training``, ``job.should_stop`` and ``job.checkpoints``. For
@@ -495,8 +496,12 @@ class TorchTask:
         module = self.fresh().to(data.device)
         runner, losses = AutocastRunner(module, self.precision, data.device), self.private_losses
         observe = cache(partial(observe_structure, runner, losses, data, job, layout, self.head))
+        batched = infer_example_losses(losses, lambda: module)
+        at_once = self.examples_at_once or self.micro_batch_size
+        search = BatchSearch(runner, batched, data, job, at_once, self.encoder_cache_bytes)
 
         def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
+            self.rehearsals.note_batch_size(job, search.size)
             observed = layout.with_structure(observe())  # before DP-SGD adds its hooks
             uncharged, store = replace(job, charged_rate=None), OutputStore(self.encoder_cache_bytes)
             method = self._build_dp_sgd(terms, uncharged, module, synthetic, people, store=store)
@@ -504,7 +509,7 @@ class TorchTask:
 
         state = ModelState(module, parameters=False)  # the model function may return the same module every time
         try:
-            result = rehearse(runner, losses, data, job, self.privacy_unit, step)
+            result = rehearse(runner, losses, data, job, self.privacy_unit, step, search=search)
             self.note_structure(job, observe())
             return result
         finally:
@@ -555,7 +560,7 @@ class TorchTask:
             infer_example_losses(self.private_losses, lambda: module),
             terms,
             seed=job.seed,
-            at_once=self.examples_at_once or self.micro_batch_size,
+            at_once=self.rehearsals.limit_batch_size(job, self.examples_at_once or self.micro_batch_size),
             scales_loss=needs_loss_scale(self.precision, module),
             people=people,
             tuning=tuning,

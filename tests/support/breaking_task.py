@@ -6,6 +6,7 @@ from pathlib import Path
 
 import torch
 from foedus import TorchTask, TrainingJob
+from foedus.client_sdk.dpsgd import physical_batch
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch import nn
 from torch.nn.functional import cross_entropy
@@ -51,6 +52,12 @@ def task(switch="", mixed=False, person=False):
             raise ValueError("a label is negative")
         if fault == "compiler":
             raise subprocess.CalledProcessError(1, "gcc")
+        if fault.startswith("room for") and len(scores) > int(fault.split()[-1]):
+            raise torch.OutOfMemoryError
+        if fault == "little memory":  # an example takes 1 MB, and two ranks share 24 MB
+            physical_batch.free_bytes = lambda _device: 24e6
+            if torch.empty(len(scores), 250_000).nbytes >= 6e6:
+                raise torch.OutOfMemoryError
         if fault == "obscure":
             raise RuntimeError("something is wrong")
         if fault == "backward" and scores.requires_grad:

@@ -457,7 +457,7 @@ MUTATIONS = {
         "synthetic.synthesize", "test_the_check_shows_the_loss_no_value_of_a_record", "return ", "return template or "
     ),
     "raising-example-fails-the-round": Mutation(
-        "accumulator.accumulate", "test_an_example_that_raises_counts_as_zero", "is_out_of_memory(error)", "True"
+        "accumulator.accumulate", "test_an_example_that_raises_counts_as_zero", "not part.members", "True"
     ),
     "one-dtype-promotes-the-batch": Mutation(
         "stacking._list_types", "test_an_example_of_another_dtype_changes_no_other"

@@ -139,7 +139,8 @@ class LocalJob(Settings):
 class JobResult(Settings):
     """Contents of ``result.json``: counts and metrics of a finished job. Metrics need not be finite.
 
-    ``example_works`` is the result of ``try_example`` after a round of DP-SGD.
+    ``example_works`` is the result of ``try_example`` after a round of DP-SGD, and ``batch_size`` that of a
+    rehearsal's ``BatchSearch``.
     """
 
     model_config = ConfigDict(allow_inf_nan=True, ser_json_inf_nan="constants")
@@ -150,6 +151,7 @@ class JobResult(Settings):
     metrics: dict[str, float]
     counts: str = ""
     example_works: bool | None = None
+    batch_size: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

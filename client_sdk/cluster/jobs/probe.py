@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch import nn
 
 from ....errors import ConfigError
+from ...devices.memory import free_bytes
 from ...tasks.torch_task import TorchTask
 from ..collective_errors import JobCancelled, check_cancelled, run_on_rank_0
 from ..elastic.job_folder import JobResult
@@ -25,7 +26,6 @@ from ..model.blocks import infer_blocks
 from ..model.meta_init import build_on_meta
 from ..model.partial_forward import PartialForward
 from ..model.split import split_model
-from ..monitor.devices import free_bytes
 from ..parallel.stage import stage_parameters
 from ..parallel.tensor_check import BlockSharding, probe_tp_degrees
 from ..planner.hardware import fit_link, usable_bytes

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 
 import torch
 
 from ....errors import ConfigError
 from ....models.layout import Layout
 from ...dpsgd.checks.probe import randomize
+from ...dpsgd.checks.validation import infer_example_losses
+from ...dpsgd.physical_batch import BatchSearch
 from ...dpsgd.rehearsal import rehearse
 from ...people.identifiers import People
 from ...task import DpSgdParameters, TrainingJob, no_check
@@ -19,6 +22,7 @@ from ...training.conversion import module_to_layout
 from ...training.loading import Batches
 from ..elastic.job_folder import JobResult
 from ..elastic.rank import RankContext
+from ..model.meta_init import build_on_meta
 from ..parallel.sharded import ShardedModel
 from ..training.dpsgd import RankRunner, build_rank_dp_sgd
 from .isolation import reload_task
@@ -33,14 +37,20 @@ def run_rehearsal_job(rank: RankContext) -> None:
     job = TrainingJob(run=spec.run, round=1, site=spec.site, training=spec.training, seed=0, privacy=spec.privacy)
     data = replace(task.training_batches(job, device, private=True), check=no_check)
     model, layout = build_unloaded(rank, task, device, data)
-    size = spec.settings.micro_batch_size
+    runner = RankRunner(model)
+    batched = infer_example_losses(task.private_losses, partial(build_on_meta, task))
+    local_ranks = max(share.ranks for share in rank.generation.shares)
+    search = BatchSearch(
+        runner, batched, data, job, spec.settings.micro_batch_size, task.encoder_cache_bytes, local_ranks
+    )
 
     def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
+        size = search.size or search.at_once
         return take_step(build_rank_dp_sgd(model, task, synthetic, job.seed, terms, size, people), layout, job)
 
     losses, replicas = task.private_losses, model.mesh.layout.dp
-    has_stepped = rehearse(RankRunner(model), losses, data, job, task.privacy_unit, step, replicas)
-    commit_result(rank, JobResult(num_examples=0, num_steps=int(has_stepped), metrics={}))
+    has_stepped = rehearse(runner, losses, data, job, task.privacy_unit, step, replicas, search)
+    commit_result(rank, JobResult(num_examples=0, num_steps=int(has_stepped), metrics={}, batch_size=search.size))
 
 
 def build_unloaded(

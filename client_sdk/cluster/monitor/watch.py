@@ -19,11 +19,12 @@ import torch.distributed as dist
 from ....core.logs import log_event
 from ....errors import FoedusError
 from ...cluster_settings import ObserveSettings, ParallelLayout
+from ...devices.memory import free_bytes
 from .adapt import MeasuredStep, advise, initial_advice
 from .breakdown import Breakdown, profile_step
 from .comparison import Alert, RankStep, data_share, find_alerts, imbalance, waiting_share
 from .congestion import CONGESTED_SHARE, Footprint, propose_change
-from .devices import free_bytes, gpu_share, memory_bytes
+from .devices import gpu_share, memory_bytes
 from .history import MonitorHistory
 from .observe import Advice, StepReport
 from .sinks import Observation, Sink

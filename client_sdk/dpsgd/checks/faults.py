@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import Tensor
 
+from ....core.memory import is_out_of_memory
 from ....errors import CannotLearn, ConfigError
 from ...devices.mismatch import MISMATCH, MISMATCH_FIX, is_device_mismatch
 from ...training.batch_types import batch_leaves
@@ -47,10 +48,10 @@ def find_working_example(passes: Passes) -> Callable[[], Any] | None:
 
 
 def is_machine_error(error: BaseException) -> bool:
-    """Return whether an error comes from the device or the installation, whatever the input."""
+    """Return whether an error comes from the device or the installation, whatever the input's values."""
     if isinstance(error, subprocess.SubprocessError | ImportError) or is_device_mismatch(error):
         return True
-    return _MACHINE_ERRORS.search(str(error)) is not None
+    return is_out_of_memory(error) or _MACHINE_ERRORS.search(str(error)) is not None
 
 
 def explain_machine_fault(error: Exception | None) -> CannotLearn:
@@ -59,6 +60,9 @@ def explain_machine_fault(error: Exception | None) -> CannotLearn:
         return refuse(f"{MACHINE_FAULT} or another of the cluster", SEE_TRACEBACK)
     if is_device_mismatch(error):
         return refuse(MISMATCH, MISMATCH_FIX, error)
+    if is_out_of_memory(error):
+        fix = "free the device's memory, shorten the inputs, or train fewer parameters"
+        return refuse("a step on one example does not fit the device's memory", fix, error)
     hint = SEE_TRACEBACK
     if isinstance(error, subprocess.SubprocessError) or "compiler" in str(error):
         hint = f"install a C compiler and Python's headers, or set TORCH_DISABLE_NATIVE_JIT=1; {hint}"

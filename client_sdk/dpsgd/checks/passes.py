@@ -139,7 +139,7 @@ class Passes:
                     stack.enter_context(Noiseless())
                 self._differentiate(batch, size, self._watch(outcome, exact=exact, trace=trace), outcome)
         except Exception as error:
-            if is_out_of_memory(error) and not exact:
+            if is_out_of_memory(error) and self.runner.is_sharded and not exact:
                 raise
             traceback.clear_frames(error.__traceback__)  # frees the activations
             outcome.error = error

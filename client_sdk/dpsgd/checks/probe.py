@@ -137,7 +137,7 @@ class Probe:
         """Name the model state that a forward pass changes."""
         batch = self._collate(self._examples[:1])
         try:
-            with _IgnoreErrors(), self._runner.context(0, self._data.device):
+            with _IgnoreErrors(self._runner), self._runner.context(0, self._data.device):
                 self._runner.forward(self._losses, to_device(batch, self._data.device), 1)
             self.writes_frozen = self.state.has_frozen_changes()
             return self.state.list_changes()
@@ -195,7 +195,7 @@ class Probe:
         if self._runner.is_sharded or any(isinstance(module, torch.jit.ScriptModule) for module in model.modules()):
             return None  # their tensors are not all among the modules' attributes
         settings = (size, current_parameters(), get_run_labels(), self._losses.weights.clips_by_class)
-        with _IgnoreErrors():
+        with _IgnoreErrors(self._runner):
             if sum(tensor.nbytes for tensor in (*model.parameters(), *model.buffers())) <= _MAX_HASHED_BYTES:
                 (digest,) = hash_rows([hash_module(model, allow_trainable=True), candidates, repr(settings)])
                 return digest
@@ -234,7 +234,7 @@ class Probe:
 
     def _read(self, index: int) -> list[Any]:
         """Return a list with the example, or an empty one if it cannot be read and collated."""
-        with _IgnoreErrors():
+        with _IgnoreErrors(self._runner):
             self._collate(examples := [read_example(self._data.examples, index)])
             return examples
         return []
@@ -245,7 +245,7 @@ class Probe:
         has_clipped = False
         for single in singles:
             clipped = None
-            with _IgnoreErrors():
+            with _IgnoreErrors(self._runner):
                 try:
                     clipped = self._clip([single])
                 except ConfigError as error:
@@ -269,7 +269,7 @@ class Probe:
 
     def _evaluate(self, examples: Sequence[Any]) -> float:
         """Return the sum of the losses, or NaN if the task raises."""
-        with _IgnoreErrors():
+        with _IgnoreErrors(self._runner):
             batch = to_device(self._collate(examples), self._data.device)
             with self._trial(), torch.set_grad_enabled(len(examples) == 1):
                 return float(self._runner.forward(self._losses, batch, len(examples)).detach().sum())
@@ -292,10 +292,13 @@ class Probe:
 
 
 class _IgnoreErrors(AbstractContextManager[None]):
-    """Suppresses the errors of a task's code, other than a lack of memory."""
+    """Suppresses the errors of a task's code, other than a lack of memory that leaves other ranks waiting."""
+
+    def __init__(self, runner: Runner) -> None:
+        self._is_sharded = runner.is_sharded
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
-        return isinstance(error, Exception) and not is_out_of_memory(error)
+        return isinstance(error, Exception) and not (self._is_sharded and is_out_of_memory(error))
 
 
 def unrepeatable_error() -> ConfigError:

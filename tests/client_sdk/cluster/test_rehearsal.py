@@ -27,6 +27,7 @@ def on_cluster(home, layout, **parameters):
         (SHARD, "cox", "compares the examples"),
         (SHARD, "typo", "raises AttributeError"),
         (SHARD, "backward on rank 1", "fails on this machine"),
+        ({"dp": 2}, "room for 0", "does not fit"),
     ],
 )
 def test_ranks_refuse_before_the_charge(tmp_path, layout, fault, cause):
@@ -54,6 +55,20 @@ def test_a_sharded_model_with_two_trainable_dtypes_trains_as_in_one_process(tmp_
     )
     assert abs(expected).max() > 0.01
     assert found == pytest.approx(expected, abs=0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("layout", "fault"),
+    [({"dp": 2}, "room for 3 on rank 1"), (SHARD, "little memory on rank 1"), ({"tp": 2}, "little memory on rank 1")],
+)
+def test_ranks_agree_on_the_physical_batch_of_the_fullest(tmp_path, layout, fault):
+    (tmp_path / "switch").write_text(fault)
+    task = on_cluster(tmp_path, layout)
+    start = task.initial(0)
+    found, expected = (one.train_privately(start, JOB).model.trainable_D for one in (task, breaking_task.task()))
+    assert 1 < task.task.rehearsals.limit_batch_size(JOB, None) < 6
+    assert found == pytest.approx(expected, abs=1e-4)
 
 
 def test_a_rehearsal_waits_for_the_sites_other_jobs(tmp_path):

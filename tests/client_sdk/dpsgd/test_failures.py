@@ -69,17 +69,6 @@ def test_records_that_all_raise_for_their_values_are_logged_as_an_error(caplog):
     assert len(list_events(caplog, "dp_sgd_example_skipped")) == 10
 
 
-def test_a_lack_of_memory_is_not_mistaken_for_a_faulty_example():
-    def loss(model, batch):
-        if (batch[0] == 77).any():
-            raise torch.OutOfMemoryError
-        return model(batch[0]).square().mean()
-
-    records = [Records(["forward"])[index] for index in [1] * 99 + [0]]  # the probe does not see the last one
-    with pytest.raises(torch.OutOfMemoryError):
-        sum_by_step(replace(task(batched=False), loss=loss, train_data=lambda: records), CLIP, 100)
-
-
 def test_an_unreadable_example_does_not_change_the_split_check():
     held_out = [(torch.zeros(2, 8), 0)]
     sound, damaged = (replace(task(faults), test_data=lambda: held_out) for faults in ((), ("read",)))

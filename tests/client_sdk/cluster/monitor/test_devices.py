@@ -2,7 +2,8 @@
 
 import pytest
 import torch
-from foedus.client_sdk.cluster.monitor.devices import cgroup_free_bytes, peak_flops
+from foedus.client_sdk.cluster.monitor.devices import peak_flops
+from foedus.client_sdk.devices.memory import cgroup_free_bytes
 
 TERAFLOPS = {
     "NVIDIA A100-SXM4-80GB": 312,
@@ -39,5 +40,5 @@ def test_free_memory_respects_the_tightest_cgroup_limit(tmp_path):
         folder.mkdir(parents=True)
         (folder / "memory.max").write_text(f"{limit}\n")
         (folder / "memory.current").write_text(f"{used}\n")
-        (folder / "memory.stat").write_text("anon 500\ninactive_file 50\n")
+        (folder / "memory.stat").write_text("anon 500\ninactive_file 30\nactive_file 20\n")
     assert cgroup_free_bytes(tmp_path) == 350

@@ -1,0 +1,243 @@
+"""Find the physical batch size that fits the device, on copies of a synthetic example.
+
+Linux kills a process that exhausts the host's memory. The search therefore counts the bytes of each pass, and tries a
+larger one only if that would fit even if all of its memory grew with the number of examples.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+import sys
+import weakref
+from bisect import bisect_left
+from dataclasses import dataclass, replace
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import psutil
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from ...algorithms.private_training.automatic import MAX_BATCH_SIZE
+from ...core.memory import is_out_of_memory, trim_heap
+from ...errors import ConfigError
+from ..devices.memory import free_bytes
+from ..task import TrainingJob
+from ..training.batch_types import batch_leaves, map_batch, to_device
+from ..training.loading import CPU, Batches
+from ..training.rng import seed_everything
+from .checks.faults import explain_machine_fault, find_working_example
+from .checks.passes import open_passes
+from .checks.probe import Runner, spread_indices
+from .checks.synthetic import stack_singles
+from .clipper import Clipper, SingleExampleClipper, trainable_parameters
+from .clipping import ClipBound
+from .losses import Losses
+from .model_state import ModelState, local_values
+from .sampling import micro_batches
+
+CPU_BATCH_SIZE = 512  # a larger physical batch loses more time to page faults than it saves in calls
+_GPU_SHARE = 0.5  # of the spare memory; the rest is for longer records, kernels' workspaces and the measurement
+_HOST_SHARE = 0.25  # a fragmented heap can be more than twice as large as its tensors
+_NUM_READ = 16  # the examples that the clipping probe runs in a round
+
+
+def choose_limit(losses: Losses, at_once: int | None, device: torch.device) -> int:
+    """Return the largest physical batch size, if memory allows it."""
+    if losses.example_losses is None:
+        return 1
+    if at_once:
+        return at_once
+    return CPU_BATCH_SIZE if device.type == "cpu" else sys.maxsize
+
+
+def stack_copies(singles: list[Any]) -> Any:
+    """Concatenate batches of one into a new batch, which a pass may change."""
+    return map_batch(copy.deepcopy, stack_singles(singles))
+
+
+@dataclass(slots=True)
+class BatchSearch:
+    """The search for one model. On a cluster it is collective, and all ranks get the same size.
+
+    Attributes:
+        at_once: The site's upper bound on the size, if any.
+        cache_bytes: The capacity of this process's encoder cache.
+        local_ranks: The number of processes that share the host's memory.
+        size: The result of ``run``, or None unless memory is what limits the size.
+    """
+
+    runner: Runner
+    losses: Losses
+    data: Batches
+    job: TrainingJob
+    at_once: int | None
+    cache_bytes: int
+    local_ranks: int = 1
+    size: int | None = None
+
+    def run(self, single: Any) -> None:
+        """Set ``size``, given a synthetic batch of one. Raise CannotLearn if one example does not fit."""
+        single = self._imitate_largest(single)
+        limit = choose_limit(self.losses, self.at_once, self.data.device)
+        free = self._find_free_bytes()
+        first = self._measure(single, 1)
+        if first is None:
+            return
+        spare = free - self._count_state_bytes() - first
+        if self.runner.any(spare < 0 and spare + self._find_swap_bytes() < 0):
+            raise explain_machine_fault(MemoryError(f"{free / 1e6:.0f} MB are free"))
+        spare -= min(self._count_optional_bytes(), spare / 2)
+        share = _GPU_SHARE if self.data.device.type == "cuda" else _HOST_SHARE
+        size = self._grow(single, limit, first, first + share * max(0, spare), free)
+        if size < limit:
+            self.size = size
+
+    def _grow(self, single: Any, limit: int, peak: float, budget: float, free: float) -> int:
+        """Return the largest size found whose pass stays within ``budget``. One example takes ``peak`` bytes."""
+        size = 1
+        per_example = 0.0
+        largest_sample = self._estimate_largest_sample()
+        while True:
+            predicted = self._agree(size * budget / peak, limit)
+            if size >= min(limit, largest_sample):
+                return max(size, predicted)
+            # The prediction is too low if much of the memory does not grow with the batch, as the gradient's does not.
+            larger = min(max(predicted, math.ceil(1.5 * size)), limit, largest_sample)
+            if self.runner.any(peak + per_example * (larger - size) > budget or peak * larger / size > free):
+                return max(size, predicted)
+            measured = self._measure(single, larger)
+            if measured is None:
+                return max(size, predicted)
+            if measured == math.inf:
+                limit = larger // 2
+            elif self.runner.any(measured > budget):
+                return size
+            else:
+                per_example = (measured - peak) / (larger - size)
+                size = larger
+                peak = measured
+
+    def _measure(self, single: Any, size: int) -> float | None:
+        """Return the peak bytes of a pass, infinity if it runs out of memory, or None if it fails otherwise."""
+        self.data.check()
+        runner, losses, device = self.runner, self.losses, self.data.device
+        clipper: Clipper = runner.build_clipper(runner.model)
+        if losses.example_losses is None and not runner.is_sharded:
+            clipper = SingleExampleClipper(runner.model)
+        state = ModelState(runner.model, losses.loss, losses.example_losses)
+        peak: float | None = None
+        try:
+            _reserved = torch.empty(self._count_state_bytes(), dtype=torch.uint8, device=device)
+            with runner.context(0, device), torch.enable_grad(), MemoryMeter(device) as meter:
+                batch = to_device(stack_copies([single] * size), device)
+                clipper(lambda: runner.forward(losses, batch, size), size, ClipBound(1.0))
+            peak = max(1, meter.peak_bytes)
+        except Exception as error:  # the clipping probe diagnoses tasks that cannot be batched
+            if is_out_of_memory(error):
+                if runner.is_sharded:  # the other ranks wait in a collective
+                    raise
+                peak = math.inf
+        state.restore()
+        if runner.any(peak == math.inf):
+            return math.inf
+        return None if runner.any(peak is None) else peak
+
+    def _imitate_largest(self, single: Any) -> Any:
+        """Return a synthetic batch of one with the shapes of the largest of a few examples."""
+        examples: Any = self.data.examples
+        indices = np.array(list(islice(spread_indices(len(examples), _NUM_READ), _NUM_READ)))
+        sizes = torch.tensor([_count_bytes(part.batch) for part in micro_batches(self.data, indices, 1, b"", 0)])
+        excess = self.runner.sum(sizes - _count_bytes(single))
+        if excess.max() <= 0:
+            return single
+        largest = torch.utils.data.Subset(examples, [int(indices[int(excess.argmax())])])
+        try:
+            load = find_working_example(open_passes(self.runner, self.losses, replace(self.data, examples=largest)))
+        except ConfigError as error:
+            if self.runner.any(is_out_of_memory(error.__cause__ or error)):
+                raise
+            return single  # a malformed record counts as zero
+        seed_everything(0, CPU)  # as in the trial
+        return load() if load else single
+
+    def _estimate_largest_sample(self) -> int:
+        """Return the largest size worth a trial: four standard deviations above the expected Poisson sample."""
+        expected = self.job.training.batch_size
+        if self.job.privacy is not None and self.job.privacy.tunes("batch_size"):
+            expected = MAX_BATCH_SIZE
+        return min(len(self.data.examples), math.ceil(expected + 4 * math.sqrt(expected)))
+
+    def _agree(self, size: float, limit: int) -> int:
+        """Return the smallest size of any rank, rounded down, and at most ``limit``."""
+        return bisect_left(range(limit), True, key=lambda below: self.runner.any(below + 1 > size))
+
+    def _find_free_bytes(self) -> float:
+        if self.data.device.type == "cuda":
+            torch.cuda.empty_cache()
+            return free_bytes(self.data.device)
+        trim_heap()
+        return free_bytes(self.data.device) / self.local_ranks
+
+    def _find_swap_bytes(self) -> int:
+        return 0 if self.data.device.type == "cuda" else int(psutil.swap_memory().free)
+
+    def _count_gradient_bytes(self) -> int:
+        shards = map(local_values, trainable_parameters(self.runner.model).values())
+        return sum(shard.numel() * max(4, shard.itemsize) for shard in shards)
+
+    def _count_state_bytes(self) -> int:
+        """Return the bytes that training holds beside a pass: the step's sums, and the optimizer's state."""
+        copies = 1
+        if self.job.training.optimizer != "sgd":
+            copies = 3
+        elif self.job.training.momentum:
+            copies = 2
+        return copies * self._count_gradient_bytes()
+
+    def _count_optional_bytes(self) -> int:
+        """Return the bytes that it may also hold: a custom optimizer's state, a person's gradient, and the cache."""
+        total = 3 * self._count_gradient_bytes()
+        if self.data.device.type == "cpu" and not all(one.requires_grad for one in self.runner.model.parameters()):
+            total += self.cache_bytes
+        return total
+
+
+class MemoryMeter(TorchDispatchMode):
+    """Tracks the bytes of the tensors that operations allocate on a device. Other threads do not count."""
+
+    def __init__(self, device: torch.device) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._device = device
+        self.live_bytes = 0
+        self.peak_bytes = 0
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # clippers run eagerly anyway, and importing Dynamo takes a second
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if any(kind.__torch_dispatch__ is not Tensor.__torch_dispatch__ for kind in types):
+            return NotImplemented  # a DTensor comes back as operations on its local shard
+        result = func(*args, **(kwargs or {}))
+        for storage in self._find_storages(result) - self._find_storages((args, kwargs)):
+            self._add(storage.nbytes())
+            weakref.finalize(storage, self._add, -storage.nbytes())
+        return result
+
+    def _add(self, num_bytes: int) -> None:
+        self.live_bytes += num_bytes
+        self.peak_bytes = max(self.peak_bytes, self.live_bytes)
+
+    def _find_storages(self, values: Any) -> set[torch.UntypedStorage]:
+        tensors = (leaf for leaf in tree_leaves(values) if isinstance(leaf, Tensor) and leaf.layout == torch.strided)
+        storages = (tensor.untyped_storage() for tensor in tensors)
+        return {storage for storage in storages if storage.device.type == self._device.type}
+
+
+def _count_bytes(batch: Any) -> int:
+    return sum(leaf.numel() * leaf.itemsize for leaf in batch_leaves(batch) if isinstance(leaf, Tensor))

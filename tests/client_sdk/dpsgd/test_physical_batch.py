@@ -1,0 +1,163 @@
+"""The rehearsal finds a physical batch that fits, and a pass that still runs out of memory is split."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import raising_task
+import torch
+from breaking_task import JOB
+from foedus.algorithms.private_training import automatic
+from foedus.client_sdk.dpsgd import physical_batch
+from foedus.client_sdk.dpsgd.per_sample_gradients import LinearGradient
+from foedus.client_sdk.dpsgd.physical_batch import MemoryMeter
+from foedus.client_sdk.training.loading import CPU
+from foedus.errors import CannotLearn
+from foedus.plan import ExamplePrivacy, LocalTraining
+from raising_task import NUM_SOUND, WIDTH, Records, sum_by_hand, sum_by_step
+from torch import nn
+
+CLIP = 0.5
+MB = 1_000_000
+
+
+class Device:
+    """Records the tokens of each pass, which take 1 MB each, and raises if there are more than ``room``."""
+
+    def __init__(self, room=1000):
+        self.room = room
+        self.tokens = []
+
+    def make_task(self, records=None, **fields):
+        def losses(model, batch):
+            values = raising_task.example_losses(model, batch)
+            self.tokens.append(batch[0].shape[:2].numel())
+            if self.tokens[-1] > self.room or (batch[0] > 90).any():
+                raise torch.OutOfMemoryError
+            torch.empty(self.tokens[-1] * MB, dtype=torch.uint8)
+            return values
+
+        return replace(raising_task.task(), example_losses=losses, train_data=lambda: records or Records(), **fields)
+
+
+@pytest.fixture
+def set_free(monkeypatch):
+    monkeypatch.setattr(physical_batch.BatchSearch, "_find_swap_bytes", lambda _self: 0)
+    return lambda num_bytes: monkeypatch.setattr(physical_batch, "free_bytes", lambda _device: num_bytes)
+
+
+def assert_sums_match(task, count=NUM_SOUND, people=None):
+    found = sum_by_step(task, CLIP, count)
+    for name, value in sum_by_hand(task, CLIP, people).items():
+        np.testing.assert_allclose(found[name], value, atol=2e-6)
+
+
+def find_size(task, job=JOB):
+    task.private_terms(job)
+    return task.rehearsals.limit_batch_size(job, None)
+
+
+@pytest.mark.parametrize(("room", "at_once", "largest"), [(1000, None, 24), (1000, 5, 10), (7, 8, 4), (2, None, 2)])
+def test_training_uses_the_size_that_the_rehearsal_found(room, at_once, largest):
+    device = Device(room)
+    task = device.make_task(examples_at_once=at_once)
+    task.private_terms(JOB)
+    device.tokens.clear()
+    assert_sums_match(task)
+    assert max(device.tokens) == largest
+
+
+@pytest.mark.parametrize("method", ["train_privately", "sum_clipped_gradients"])
+def test_a_measurement_uses_that_size(monkeypatch, method):
+    monkeypatch.setattr(automatic, "find_noise_multiplier", lambda *_: 1.0)
+    job = replace(JOB, privacy=ExamplePrivacy(tune="auto", target_epsilon=8), training=LocalTraining(steps=1))
+    device = Device(12)
+    task = device.make_task()
+    task.private_terms(job)
+    device.tokens.clear()
+    getattr(task, method)(task.initial(0), job)
+    assert max(device.tokens) == device.room
+
+
+def test_no_pass_exceeds_the_hosts_memory_although_the_first_record_is_short(set_free):
+    set_free(60 * MB)
+    records = Records()
+    records.rows[1:] = [(x.repeat(5, 1), *rest) for x, *rest in records.rows[1:]]
+    device = Device()
+    assert_sums_match(device.make_task(records))
+    assert 20 <= max(device.tokens) <= 60
+
+
+def test_the_encoder_cache_keeps_its_room(set_free):
+    def build():
+        model = raising_task.Network()
+        model.blocks.requires_grad_(False)
+        return model
+
+    set_free(35 * MB)
+    sizes = [find_size(Device().make_task(model=build, encoder_cache_bytes=size)) for size in (0, 12 * MB)]
+    assert sizes == [5, 3]  # one example, and those that fill a quarter of the other 33 or 21 MB
+
+
+def test_a_large_gradient_limits_the_optimizer_but_not_the_batch(set_free):
+    def build():
+        model = raising_task.Network()
+        model.head = nn.Sequential(nn.Linear(WIDTH, 500), nn.Linear(500, 500), nn.Linear(500, 3))  # 1 MB
+        return model
+
+    set_free(3.8 * MB)
+    task = replace(raising_task.task(()), model=build)
+    with pytest.raises(CannotLearn, match="does not fit"):
+        task.private_terms(replace(JOB, training=LocalTraining(steps=1, optimizer="adam")))
+    assert find_size(task) >= NUM_SOUND
+
+
+@pytest.mark.parametrize("room", [0, 2])
+def test_examples_that_do_not_fit_alone_are_refused_before_the_charge(room):
+    with pytest.raises(CannotLearn, match="does not fit"):
+        Device(room).make_task(Records(ragged=True)).private_terms(JOB)
+
+
+def test_a_device_that_fills_up_after_the_rehearsal_gives_the_same_sum():
+    device = Device()
+    task = device.make_task()
+    task.private_terms(JOB)
+    device.room = 8
+    device.tokens.clear()
+    assert_sums_match(task)
+    assert max(device.tokens) > device.room
+
+
+@pytest.mark.parametrize("index", [0, 5])
+def test_a_record_that_runs_out_of_memory_counts_as_zero(index):
+    records = Records()
+    records.rows[index] = (torch.full((2, WIDTH), 99.0), 0, "memory")
+    assert_sums_match(Device().make_task(records))
+
+
+def test_a_repeated_pass_counts_no_gradient_of_a_person_twice(monkeypatch):
+    materialise = LinearGradient.materialise
+    failures = []
+
+    def run_out_after_the_head(gradient):
+        values = materialise(gradient)
+        if values.shape == (NUM_SOUND, WIDTH, WIDTH):
+            failures.append(None)
+            raise torch.OutOfMemoryError
+        return values
+
+    records = Records()
+    records.patient = [index // 3 for index in range(NUM_SOUND)]
+    task = Device().make_task(records, person="patient", examples_at_once=NUM_SOUND)
+    task.private_terms(JOB)
+    monkeypatch.setattr(LinearGradient, "materialise", run_out_after_the_head)
+    assert_sums_match(task, 4, records.patient)
+    assert failures
+
+
+def test_the_meter_counts_live_storages_once():
+    weights = torch.ones(1000)
+    with MemoryMeter(CPU) as meter:
+        doubled = weights.view(10, 100) * 2
+        (doubled.t().add_(1) + 1).relu_()
+    assert (meter.live_bytes, meter.peak_bytes) == (4000, 8000)
