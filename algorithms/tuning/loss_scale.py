@@ -13,9 +13,8 @@ from dataclasses import dataclass
 
 HEADROOM = 2.0  # the units stay this far above the typical record
 UNIT = 1.0  # the order of a fitted likelihood's error and reach; neither unit falls below it
-LONGEST_GROWN_REACH = 2.0
 # An exponential term has a short reach and a large error, which falls faster than measurements can follow.
-STEEP_REACH, STEEP_ERROR = 0.4, 3.0
+STEEP_REACH, STEEP_ERROR = 0.4, 4.0
 SAME_REACH = 3.0  # a classifier's reach stays within this factor
 
 
@@ -48,7 +47,7 @@ def choose_loss_units(scale: LossScale) -> tuple[float, float]:
 
 def _choose_reach(scale: LossScale) -> float:
     # A likelihood has a constant part, so its reach soon overstates the distance that is left.
-    longest = max(scale.first_reach, min(HEADROOM * scale.reach, LONGEST_GROWN_REACH))
+    longest = max(scale.first_reach, min(HEADROOM * scale.reach, UNIT))
     return min(longest, max(HEADROOM * scale.reach, UNIT))
 
 
@@ -59,6 +58,6 @@ def _choose_error(scale: LossScale, reach: float) -> float:
         error = max(error, scale.first_error * reach / scale.first_reach)
     if scale.was_uniform and 1 / SAME_REACH < change < SAME_REACH:  # as for a log loss times a large factor
         error = scale.first_error
-    if scale.first_reach < STEEP_REACH:
-        error = min(error, STEEP_ERROR)
+    if scale.first_reach < STEEP_REACH and scale.first_error > STEEP_ERROR:
+        error = UNIT
     return min(error, scale.first_error)
