@@ -82,6 +82,13 @@ def test_class_weights_are_measured() -> None:
     assert weighted_recall > unweighted_recall + 0.5
 
 
+def test_an_ordinary_program_is_compared_with_its_reference(tmp_path: Path) -> None:
+    options = ("--programs", "second-output", "--reference-steps", "20", "--cache", str(tmp_path / "cache.json"))
+    (row,) = rows("ordinary_models", *options).values()
+    assert min(row["score"], row["reference"]) > row["constant"] + 0.3
+    assert json.loads((tmp_path / "cache.json").read_text())["second-output"]["test"] == row["reference"]
+
+
 def test_boosted_trees_are_compared_with_xgboost() -> None:
     federated, *_, pooled = rows("boosted_trees", "--data", "heart", "--folds", "3")["heart"]["aucs"]
     assert federated == pytest.approx(pooled, abs=0.01)
