@@ -5,7 +5,9 @@ from __future__ import annotations
 from ..people.identifiers import People
 from ..task import DpSgdParameters
 from ..training.loading import Batches
-from .checks.padding import find_padding_rows
+from ..training.spectral_norm import advance_spectral_norms
+from .checks.fixed_values import find_fixed_values
+from .checks.passes import trial_mode
 from .checks.probe import Runner
 from .checks.validation import choose_path
 from .checks.weighting import settle_clipping
@@ -41,7 +43,9 @@ def build_dp_sgd(
     module = runner.model
     if terms.privacy.tune == "auto":
         disable_frozen_dropout(module)
-    padding_rows = find_padding_rows(runner, losses, data)
+    with trial_mode(runner, data):
+        advance_spectral_norms(module)
+    fixed_values = find_fixed_values(runner, losses, data, shares_noise=terms.privacy.noise == "shared")
     losses = settle_clipping(runner, losses, data)
     path = choose_path(module, data, losses, at_once, runner)
     return DpSgd(
@@ -61,5 +65,5 @@ def build_dp_sgd(
         cache=cache_encoders(runner, data, losses, path, store, settings),
         ranks=ranks,
         weights=losses.weights,
-        padding_rows=padding_rows,
+        fixed_values=fixed_values,
     )

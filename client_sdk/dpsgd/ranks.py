@@ -57,9 +57,9 @@ class Ranks:
         """Return the values of a parameter that this process holds."""
         return parameter
 
-    def zero_row(self, _parameter: Tensor, local: Tensor, row: int) -> None:
-        """Zero a row of the whole parameter in ``local``, which is shaped like this process's shard."""
-        local[row].zero_()
+    def zero_values(self, _parameter: Tensor, local: Tensor, coordinates: Tensor) -> None:
+        """Zero values of this process's shard ``local``, given their coordinates in the whole parameter."""
+        local[coordinates.to(local.device, non_blocking=True).unbind(1)] = local.new_zeros(())
 
     def set_gradient(self, parameter: Tensor, local: Tensor) -> None:
         """Store the gradient of this process's shard in ``grad``."""

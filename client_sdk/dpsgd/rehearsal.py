@@ -29,6 +29,7 @@ from .checks.faults import explain_machine_fault, find_working_example
 from .checks.learnability import require_learnable
 from .checks.passes import Passes, open_passes, trial_mode
 from .checks.probe import Runner
+from .checks.stale_state import require_current_state
 from .checks.weighting import require_usable_weights
 from .clipper import Clipper, trainable_parameters
 from .failures import collect_failures
@@ -187,6 +188,8 @@ def _try_model(runner: Runner, losses: Losses, data: Batches) -> Callable[[], An
     passes = open_passes(runner, replace(losses, weights=WeightRules(seen=seen)), data)
     require_learnable(passes)
     load = find_working_example(passes)
+    if load is not None:
+        require_current_state(passes, load)
     passes.state.verify()
     written = losses.weights.written
     if runner.any(bool(seen or written.values or written.has_others)):

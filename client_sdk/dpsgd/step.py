@@ -15,6 +15,7 @@ from ..training.batch_types import to_device
 from ..training.checkpoint import Progress
 from ..training.rng import isolated_randomness
 from ..training.schedule import Indices, step_seed
+from ..training.spectral_norm import current_spectral_norms
 from ..training.trainer import Batches, Loss, closing_steps, module_mode
 from .accumulator import accumulate
 from .checks.probe import Runner
@@ -61,6 +62,7 @@ class DpSgd:
         cache: Replaces ``runner`` for the examples of the training set, and reuses the outputs of frozen encoders.
         ranks: The processes that take the step together.
         weights: The rules for class weights.
+        fixed_values: The coordinates of the values that get no gradient, by parameter name.
     """
 
     module: nn.Module
@@ -81,6 +83,7 @@ class DpSgd:
     cache: Runner | None = None
     ranks: Ranks = field(default_factory=Ranks)
     weights: WeightRules = field(default_factory=WeightRules)
+    fixed_values: Mapping[str, Tensor] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self._parameters = trainable_parameters(self.module)
@@ -118,6 +121,8 @@ class DpSgd:
             sums, num_unclipped = self._sum_clipped(self._feed, self._clip, step, indices, shards)
             # Noise: the replicas' sums are added up, and each value gets noise once.
             add_noise(sums, mechanism.deviation(num_values))
+        for name, coordinates in self.fixed_values.items():  # post-processing, so it is private whatever they hold
+            self.ranks.zero_values(self._parameters[name], sums[name], coordinates)
         # Scale: by the expected batch size, because the size of the sample is secret.
         for name, parameter in self._parameters.items():
             self.ranks.set_gradient(parameter, sums.pop(name).div_(self.terms.batch_size))
@@ -173,7 +178,7 @@ class DpSgd:
         if self.tuning is not None:
             self.tuning.refresh()
             bound = replace(bound, groups=self.tuning.groups)
-        with isolated_randomness(step_seed(self.seed, step), self.data.device):
+        with isolated_randomness(step_seed(self.seed, step), self.data.device), current_spectral_norms(self.module):
             return accumulate(
                 self.module,
                 self._losses,

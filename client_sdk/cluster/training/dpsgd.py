@@ -37,6 +37,7 @@ from ..parallel.dp_tuning import GatheringClipper, ShardedCentredLayer
 from ..parallel.gradient_norm import to_local
 from ..parallel.sharded import ShardedModel
 from ..parallel.single_stage import SingleStageEngine
+from ..state.shards import to_shard
 from .noise import partition_noise
 from .step import any_rank
 
@@ -114,6 +115,11 @@ class MeshRanks(Ranks):
 
     def get_shard(self, parameter: Tensor) -> Tensor:
         return to_local(parameter)
+
+    def zero_values(self, parameter: Tensor, local: Tensor, coordinates: Tensor) -> None:
+        shifted = coordinates - torch.tensor(to_shard("parameter", parameter).region.offsets)
+        is_local = ((shifted >= 0) & (shifted < torch.tensor(local.shape))).all(1)
+        super().zero_values(parameter, local, shifted[is_local])
 
     def set_gradient(self, parameter: Tensor, local: Tensor) -> None:
         parameter.grad = _shard_like(parameter, local, parameter.dtype)

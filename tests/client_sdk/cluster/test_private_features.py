@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import cluster_padded_task
 import cluster_private_task
 import cluster_tuning_cases
 import numpy as np
@@ -10,7 +11,7 @@ import raising_task
 from cluster_private_task import AT_ONCE, NUM, take_notes
 from cluster_tuning_cases import make_job
 from foedus import TrainingJob
-from foedus.client_sdk.algorithm.runner import dp_sgd_parameters
+from foedus.client_sdk.algorithm.runner import dp_sgd_parameters, train_model
 from foedus.client_sdk.algorithm.shared_noise import compute_clipped_sum
 from foedus.client_sdk.cluster_settings import ClusterSettings
 from foedus.client_sdk.config import TaskEntry
@@ -157,3 +158,16 @@ def test_ranks_evaluate_transformers_like_one_process(on_cluster, name, layout):
     for metrics, expected in zip(found, task.task.evaluate_examples(model), strict=True):
         assert "loss" in metrics
         assert dict(metrics) == pytest.approx(dict(expected), rel=1e-4, nan_ok=True)
+
+
+@pytest.mark.parametrize("layout", ["dp", "shard", "tp"])
+def test_padding_rows_and_spectral_norms_are_those_of_one_process(on_cluster, layout):
+    task = on_cluster(cluster_padded_task.task, layout)
+    training = LocalTraining(steps=2, batch_size=6, learning_rate=0.5)
+    job = replace(SHARED, training=training, privacy=ExamplePrivacy(noise_multiplier=1e-6, clip_norm=1.0))
+    initial = task.initial(0)
+    found, expected = (train_model(one, initial, job).model for one in (task, task.task))
+    assert not found.arrays()["0.weight"][cluster_padded_task.PAD].any()
+    np.testing.assert_allclose(found.trainable_D, expected.trainable_D, atol=1e-4)
+    np.testing.assert_allclose(found.buffers_B, expected.buffers_B, atol=1e-4)
+    assert task.evaluate(initial).metrics == pytest.approx(task.task.evaluate(initial).metrics, rel=1e-4)

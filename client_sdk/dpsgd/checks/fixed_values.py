@@ -1,6 +1,6 @@
-"""Find the padding rows of embeddings. They get no gradient, so DP-SGD discards their noisy sums.
+"""Find the trainable values that get no gradient by construction. DP-SGD discards their noisy sums.
 
-``padding_idx`` declares such a row. A trial withdraws the declaration if the table has another use, for example as an
+``padding_idx`` declares a row of them. A trial withdraws the declaration if the table has another use, such as an
 output layer. The server sees the outcome, so the trial has synthetic examples and random trainable weights.
 """
 
@@ -12,11 +12,14 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, cast
 
+import torch
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.nn.utils.parametrizations import _OrthMaps
+from torch.nn.utils.parametrize import ParametrizationList
 from torch.overrides import TorchFunctionMode
 
-from ....errors import CannotLearn
+from ....errors import CannotLearn, ConfigError
 from ...training.loading import Batches
 from ..clipper import trainable_parameters
 from ..losses import Losses
@@ -32,8 +35,36 @@ _PENALTIES = frozenset({"abs", "square", "pow", "__pow__", "norm", "linalg_norm"
 _VALUE_READS = frozenset({"__bool__", "__int__", "__float__", "__contains__", "item", "tolist", "numpy", "nonzero"})
 
 
-def find_padding_rows(runner: Runner, losses: Losses, data: Batches) -> dict[str, int]:
-    """Return the index of the padding row by parameter name. On a cluster, the call is collective."""
+def find_fixed_values(runner: Runner, losses: Losses, data: Batches, *, shares_noise: bool) -> dict[str, Tensor]:
+    """Return the coordinates of the values by parameter name, like ``nonzero``. On a cluster, the call is collective.
+
+    Raises:
+        ConfigError: the noise is shared, and would destroy an orthogonal weight.
+    """
+    signs = _find_householder_signs(runner.model)
+    if not shares_noise:
+        return signs | _find_padding_rows(runner, losses, data)
+    if signs:
+        raise ConfigError(
+            f"shared noise would destroy the signs that the orthogonal parametrization keeps in {next(iter(signs))!r}",
+            hint='pass orthogonal_map="cayley", or set privacy.noise = "local"',
+        )
+    return {}  # a site's share also protects the other sites, whose models may train these values
+
+
+def _find_householder_signs(model: nn.Module) -> dict[str, Tensor]:
+    """Find the diagonals that ``orthogonal`` truncates to integers. Any noise there can erase a column."""
+    originals = set()
+    for module in model.modules():
+        if not isinstance(module, ParametrizationList):
+            continue
+        if getattr(module[0], "orthogonal_map", None) is _OrthMaps.householder:
+            originals.add(module.original)
+    shapes = {name: one.shape for name, one in trainable_parameters(model).items() if one in originals}
+    return {name: torch.eye(shape[-2], shape[-1]).expand(shape).nonzero() for name, shape in shapes.items()}
+
+
+def _find_padding_rows(runner: Runner, losses: Losses, data: Batches) -> dict[str, Tensor]:
     tables = _find_padded_tables(runner.model)
     if not tables:
         return {}
@@ -46,7 +77,7 @@ def find_padding_rows(runner: Runner, losses: Losses, data: Batches) -> dict[str
             continue
         if may_have_skipped and _may_use_weight(runner.model, table):
             continue
-        rows[name] = cast("int", table.padding_idx)
+        rows[name] = torch.tensor([(table.padding_idx, column) for column in range(table.weight.shape[1])])
     return rows
 
 

@@ -101,7 +101,7 @@ def find_unchanged(task):
     return [(name, *at) for name, values in initial.arrays().items() for at in np.argwhere(trained[name] == values)]
 
 
-@pytest.mark.parametrize("example_losses", [None, losses])
+@pytest.mark.parametrize("example_losses", [pytest.param(None, marks=pytest.mark.slow), losses])
 @pytest.mark.parametrize("model", [Codes, Bag, Pretrained, Penalised, Validating, RareLayer])
 def test_only_the_padding_row_keeps_its_values(model, example_losses):
     module = model()

@@ -1,0 +1,63 @@
+"""Refuse a model whose evaluation needs state that only a training pass writes, because DP-SGD discards such writes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import torch
+
+from ....errors import CannotLearn
+from ...training.batch_types import to_device
+from ...training.loading import CPU
+from ...training.rng import seed_everything
+from ...training.spectral_norm import advance_spectral_norms
+from ...training.trainer import module_mode
+from ..clipper import trainable_parameters
+from .passes import Passes
+from .probe import Noiseless, randomize
+
+_TOLERANCE = 0.01
+
+
+def require_current_state(passes: Passes, load: Callable[[], Any]) -> None:
+    """Compare evaluation with training on a synthetic example. Random weights stand for trained ones.
+
+    Raises:
+        CannotLearn: evaluation gives the loss of a training pass with that pass's writes, and another without them.
+    """
+    runner, model = passes.runner, passes.runner.model
+    try:
+        _compute_loss(passes, load)
+        written = passes.state.list_changes()
+        if not runner.any(bool(written)):
+            return
+        passes.state.restore()
+        randomize(trainable_parameters(model), passes.data.device)
+        advance_spectral_norms(model)
+        with module_mode(model, training=False):
+            stale = _compute_loss(passes, load)
+        trained = _compute_loss(passes, load)
+        with module_mode(model, training=False):
+            current = _compute_loss(passes, load)
+    finally:
+        passes.state.restore()
+    gap = abs(stale - trained)
+    writes_close_gap = abs(current - trained) < _TOLERANCE * gap
+    if runner.any(writes_close_gap and gap > _TOLERANCE * abs(trained)):
+        raise CannotLearn(
+            "the model's evaluation depends on state that its training passes write, and DP-SGD discards those writes",
+            hint="compute that state in evaluation mode too, or use torch.nn.utils.parametrizations.spectral_norm "
+            "instead of your own power iteration",
+        ) from ValueError(f"a training pass writes {', '.join(written[:5])}")
+
+
+def _compute_loss(passes: Passes, load: Callable[[], Any]) -> float:
+    """Return the loss without dropout, or NaN if the task raises. The model keeps what the pass writes."""
+    device = passes.data.device
+    seed_everything(0, CPU)
+    with suppress(Exception), passes.runner.context(0, device), torch.no_grad(), Noiseless():
+        return float(passes.runner.forward(passes.losses, to_device(load(), device), 1).sum())
+    return math.nan
