@@ -57,7 +57,8 @@ class Scales:
     """The estimates after a measurement: the mean inputs of the centred layers, and the typical norms by name.
 
     ``share`` is an upper estimate of the records' mean share of the clip norm, which only class weights bring below 1.
-    With an observed head, ``loss_scale`` yields the error and the loss. Without one, ``least_body`` bounds the body's norm.
+    With an observed head, ``loss_scale`` yields the error and the loss. Without one, the norm of the body stays
+    above ``least_body``.
     """
 
     centres: Mapping[Layer, Floats]
