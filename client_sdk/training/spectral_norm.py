@@ -104,8 +104,9 @@ def _compute_input(steps: ParametrizationList, index: int) -> Tensor:
     return values[0]
 
 
-def _gather(weight: Any) -> Any:
-    return weight.full_tensor() if hasattr(weight, "full_tensor") else weight
+def _gather(weight: Any) -> Tensor:
+    whole: Tensor = weight.full_tensor() if hasattr(weight, "full_tensor") else weight
+    return whole
 
 
 def _to_matrix(weight: Tensor, dim: int) -> Tensor:

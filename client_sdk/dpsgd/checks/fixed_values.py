@@ -87,8 +87,9 @@ def _find_padded_tables(model: nn.Module) -> dict[str, _Table]:
     padded: Counter[tuple[Tensor, int]] = Counter()
     tables = {}
     for module in model.modules():
-        holders.update(module.parameters(recurse=False))
-        weight = module._parameters.get("weight")
+        own = dict(module.named_parameters(recurse=False))
+        holders.update(own.values())
+        weight = own.get("weight")
         if isinstance(module, _Table) and module.padding_idx is not None and weight is not None:
             padded[weight, module.padding_idx] += 1
             tables[weight] = module

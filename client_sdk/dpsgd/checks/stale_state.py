@@ -34,11 +34,10 @@ def require_current_state(passes: Passes, load: Callable[[], Any]) -> None:
         written = passes.state.list_changes()
         if not runner.any(bool(written)):
             return
-        passes.state.restore()
-        randomize(trainable_parameters(model), passes.data.device)
-        advance_spectral_norms(model)
+        _reset(passes)
         with module_mode(model, training=False):
             stale = _compute_loss(passes, load)
+        _reset(passes)
         trained = _compute_loss(passes, load)
         with module_mode(model, training=False):
             current = _compute_loss(passes, load)
@@ -52,6 +51,12 @@ def require_current_state(passes: Passes, load: Callable[[], Any]) -> None:
             hint="compute that state in evaluation mode too, or use torch.nn.utils.parametrizations.spectral_norm "
             "instead of your own power iteration",
         ) from ValueError(f"a training pass writes {', '.join(written[:5])}")
+
+
+def _reset(passes: Passes) -> None:
+    passes.state.restore()
+    randomize(trainable_parameters(passes.runner.model), passes.data.device)
+    advance_spectral_norms(passes.runner.model)
 
 
 def _compute_loss(passes: Passes, load: Callable[[], Any]) -> float:

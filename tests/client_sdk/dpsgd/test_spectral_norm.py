@@ -148,11 +148,21 @@ class Counting(nn.Sequential):
         return super().forward(x) * (1 + self.training)
 
 
+class Remembering(nn.Sequential):
+    """Carries state from one call to the next in both modes."""
+
+    last = 0
+
+    def forward(self, x):
+        previous, self.last = self.last, x.sum()
+        return super().forward(x) + previous
+
+
 def test_a_buffer_that_evaluation_would_find_stale_is_refused():
     with pytest.raises(CannotLearn, match="evaluation depends on state"):
         make_task(partial(with_own_norm, always=False)).private_terms(PRIVATE)
 
 
-@pytest.mark.parametrize("wrap", [with_own_norm, Counting])
+@pytest.mark.parametrize("wrap", [with_own_norm, Counting, Remembering])
 def test_writes_that_evaluation_does_not_need_are_accepted(wrap):
     assert make_task(wrap).private_terms(PRIVATE).steps == 4
