@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from ..training.trainer import Loss
+from .hooks import force_eager
 
 _DIVISIONS = {"div", "div_", "divide", "true_divide", "__truediv__"}
 _SUMS = {"add", "add_", "sub", "sub_", "__rsub__", "neg", "sum", "mean", "stack", "cat"}
@@ -24,9 +25,9 @@ _LINEAR = {"mul", "mul_", *_DIVISIONS, *_SUMS, *_COPIES}
 
 def skip_empty_means(loss: Loss, model: Any, batch: Any) -> Tensor:
     """Return the loss without the terms that average over nothing. It stays NaN if there is no other term."""
-    with _EmptyMeans() as means:
+    with force_eager(), _EmptyMeans() as means:
         value = loss(model, batch)
-    remainder = means.find_remainder(value)
+    remainder: Tensor = means.find_remainder(value)
     if remainder is value:
         return value
     value = value.clone()

@@ -20,7 +20,6 @@ from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
 from ..cluster_settings import Precision
 from ..dpsgd.empty_means import skip_empty_means
-from ..dpsgd.hooks import force_eager
 from ..dpsgd.losses import NEEDS_BATCH
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.unpadded import evaluate_unpadded
@@ -158,8 +157,7 @@ class Evaluator:
         ):
             total, count = sum_losses(module, batches, self.loss or (lambda _model, _batch: torch.zeros(())))
             if self.loss is not None and math.isnan(total):
-                with force_eager():
-                    total, count = sum_losses(module, batches, partial(skip_empty_means, self.loss))
+                total, count = sum_losses(module, batches, partial(skip_empty_means, self.loss))
             return self._summarise(PassResult(total, count, self.metrics(module, batches) if self.metrics else {}))
 
     def _summarise(self, result: PassResult) -> Measurement:

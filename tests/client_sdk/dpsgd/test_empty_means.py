@@ -78,6 +78,11 @@ def test_a_finite_loss_is_unchanged(term):
     assert_like_autograd(add_term(term), add_term(term), False)
 
 
+@pytest.mark.slow
+def test_an_empty_term_of_a_compiled_loss_is_skipped():
+    assert_like_autograd(torch.compile(add_term(divide), backend="eager", fullgraph=True), main_term, False)
+
+
 def evaluate(loss, inputs=X):
     data = TensorDataset(inputs, torch.tensor([False, True]))
     task = TorchTask(name="t", model=lambda: nn.Linear(4, 3), loss=loss, train_data=list, test_data=lambda: data)
