@@ -74,6 +74,10 @@ class SurveyStore:
         """Replace a task's survey."""
         self._write(self._locate(task), _SURVEY.dump_json((code_sha256, survey)))
 
+    def save_warning(self, task: str, code_sha256: str, warning: str) -> None:
+        """Replace the result of ``TryExamples``. It has its own file, which no review reads or replaces."""
+        self._write(self._locate(task, "examples"), json.dumps({code_sha256: warning}).encode())
+
     def read_rules(self, policy: Policy, task: str) -> DataRules:
         """Return the rules under which a task's code runs."""
         if task not in policy.tasks:
@@ -85,8 +89,14 @@ class SurveyStore:
     def describe(self, policy: Policy, task: str, code_sha256: str, labels: Names = ()) -> DataNotes:
         """Return the notes on a task's data for a run with these class names."""
         survey = self.read(task, code_sha256) or DataSurvey()
+        arguments = shlex.join([task, "--home", str(self.home.path)])
         with use_data_rules(self.read_rules(policy, task)):
-            return survey.describe(shlex.join([task, "--home", str(self.home.path)]), labels)
+            notes = survey.describe(arguments, labels)
+        with suppress(OSError, ValueError, AttributeError):
+            if warning := json.loads(self._locate(task, "examples").read_bytes()).get(code_sha256):
+                question = f"{warning} Is that intended? If not, fix it and run 'foedus site approve {arguments}'."
+                notes += DataNotes(questions=(question,))
+        return notes
 
     def list_objections(self, policy: Policy, task: str, code_sha256: str) -> list[Objection]:
         """Return an objection while a budget is at stake, and nobody has said what the task's equal rows are."""
@@ -135,8 +145,8 @@ class SurveyStore:
     def _inherited(self) -> Path:
         return self.home.surveys / "inherited.json"
 
-    def _locate(self, task: str) -> Path:
-        return self.home.surveys / f"task-{task}.json"
+    def _locate(self, task: str, kind: str = "task") -> Path:
+        return self.home.surveys / f"{kind}-{task}.json"
 
     def _write(self, path: Path, content: bytes) -> None:
         private_folder(self.home.surveys)

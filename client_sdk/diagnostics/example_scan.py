@@ -5,6 +5,8 @@ The results depend on private records, so only commands that send nothing may us
 
 from __future__ import annotations
 
+import math
+import random
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
@@ -13,6 +15,7 @@ from typing import Any
 
 from torch import nn
 
+from ..dpsgd.checks.learnability import GUARD_MEANS
 from ..dpsgd.checks.probe import spread_indices
 from ..dpsgd.clipper import SingleExampleClipper
 from ..dpsgd.clipping import ClipBound
@@ -30,6 +33,7 @@ from .findings import Finding
 
 _SPREAD = 256  # examples that are tried first, from all over the dataset
 _MAX_NAMED = 5
+_NOTABLE_SHARE = 0.05  # of examples that count as zero
 _FIX = "repair or remove these examples: they fail a plain round, and DP-SGD counts them as zero"
 
 
@@ -56,6 +60,23 @@ class ExampleScan:
         """Whether every example was read but then raised, as in a task that cannot handle a batch of one."""
         return len(self.errors) == self.num_tried > 0 and not self.num_unreadable
 
+    def describe_dropped(self) -> str:
+        """Return the share that DP-SGD would count as zero, with causes and fixes, or "" if it is small."""
+        num_invalid = sum(not math.isfinite(norm) for norm in self.norms.values())
+        num_dropped = len(self.errors) + num_invalid
+        causes = []
+        if self.errors:
+            causes.append(f"{len(self.errors):,} raise an error, which 'foedus site doctor' shows")
+        if num_invalid:
+            causes.append(f"{num_invalid:,} have no finite gradient: impute missing values, and {GUARD_MEANS}")
+        if num_dropped < self.num_tried and not any(0 < norm < math.inf for norm in self.norms.values()):
+            causes.append("No example has a gradient alone: check the labels, and define the loss on one example")
+            num_dropped = self.num_tried
+        if num_dropped <= _NOTABLE_SHARE * self.num_tried:
+            return ""
+        share = f"{num_dropped / self.num_tried:.0%} of the {self.num_tried:,} training examples that were tried"
+        return f"DP-SGD would count {share} as zero. {'. '.join(causes)}."
+
     def report(self, name: str) -> Finding:
         """Return a finding that fails if an example raised."""
         tried = f"{self.total:,}" if self.num_tried == self.total else f"{self.num_tried:,} tried (of {self.total:,})"
@@ -68,14 +89,16 @@ class ExampleScan:
         )
 
 
-def scan_training_set(task: TorchTask, module: nn.Module | None, seconds: float) -> ExampleScan | None:
+def scan_training_set(
+    task: TorchTask, module: nn.Module | None, seconds: float, limit: int | None = None
+) -> ExampleScan | None:
     """Read and collate the training examples for up to ``seconds``, and differentiate them if there is a module.
 
-    Returns None for a stream.
+    With a ``limit``, a random sample of that size is tried. Returns None for a stream.
     """
     data = task.batches(task.train_data(), 1, CPU)
     if module is None:
-        return _scan(data, None, seconds)
+        return _scan(data, None, seconds, limit)
     device, losses = task.checked_device, Losses(task.loss, task.example_losses)
     runner, clipper = AutocastRunner(module.to(device), task.precision, device), SingleExampleClipper(module)
     with module_mode(module, training=True), frozen_statistics(module):
@@ -88,7 +111,7 @@ def scan_training_set(task: TorchTask, module: nn.Module | None, seconds: float)
             finally:
                 state.restore()
 
-        return _scan(data, measure_norm, seconds)
+        return _scan(data, measure_norm, seconds, limit)
 
 
 def scan_held_out_set(task: TorchTask, seconds: float) -> ExampleScan | None:
@@ -97,13 +120,18 @@ def scan_held_out_set(task: TorchTask, seconds: float) -> ExampleScan | None:
     return None if data is None else _scan(task.test_batches(data, CPU), None, seconds)
 
 
-def _scan(data: Batches, measure_norm: Callable[[Any], float] | None, seconds: float) -> ExampleScan | None:
+def _scan(
+    data: Batches, measure_norm: Callable[[Any], float] | None, seconds: float, limit: int | None = None
+) -> ExampleScan | None:
     if data.is_stream:
         return None
     examples = distinct_examples(data)
     scan, deadline = ExampleScan(len(examples)), time.monotonic() + seconds
+    indices = spread_indices(scan.total, _SPREAD)
+    if limit is not None:
+        indices = iter(random.Random(0).sample(range(scan.total), min(limit, scan.total)))
     with isolated_randomness(0, CPU):
-        for index in spread_indices(scan.total, _SPREAD):
+        for index in indices:
             was_read = False
             try:
                 example = read_example(examples, index)
@@ -135,5 +163,7 @@ def check_examples(suffix: str, task: TorchTask, seconds: float, *, run_model: b
         if scan.may_need_batches:
             detail = f"warning: no example works alone, as DP-SGD would need: {next(iter(scan.errors.values()))}"
             finding = replace(finding, ok=True, detail=detail, hint="")
+        elif finding.ok and scan.norms and (dropped := scan.describe_dropped()):
+            finding = replace(finding, detail=f"{finding.detail}; warning: {dropped}")
         findings.append(finding)
     return findings
