@@ -25,6 +25,7 @@ from ..storage.records import Participation, Round, Run, RunState
 from ..storage.registry import SiteReputation
 from ..storage.run_sites import SiteStatus
 from ..studies.code import list_code_notices
+from ..studies.review import list_reviews, list_training_notices
 
 MAX_PARTICIPATIONS = 100  # per round message
 MAX_PARTICIPATION_BYTES = 2 << 20  # per round message; half of the message size limit
@@ -53,7 +54,7 @@ def run_to_pb(fed: Federation, record: Run) -> operations_pb2.Run:
         best_sha256=record.best_sha256 or "",
         calibrated_rounds=record.calibrated_rounds,
         submitter=record.submitter,
-        notices=map(notice_to_pb, [*list_notices(fed, record), *list_code_notices(fed, record)]),
+        notices=map(notice_to_pb, _list_all_notices(fed, record)),
     )
 
 
@@ -249,3 +250,10 @@ def query_summary_to_pb(stored: StoredQuery) -> operations_pb2.Query:
 
 def _asked_site_to_pb(asked: AskedSite) -> operations_pb2.AskedSite:
     return operations_pb2.AskedSite(site=asked.site, verdict=asked.verdict, code=asked.code, reason=asked.reason)
+
+
+def _list_all_notices(fed: Federation, run: Run) -> list[Notice]:
+    notices = [*list_notices(fed, run), *list_code_notices(fed, run)]
+    codes = {notice.code for notice in notices}
+    reviewed = list_training_notices(list_reviews(fed, run.id))  # they are recorded only when a round opens
+    return notices + [notice for notice in reviewed if notice.code not in codes]
