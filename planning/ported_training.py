@@ -113,7 +113,7 @@ def build_notices(changes: TrainingChanges) -> list[Notice]:
     """Return at most one warning and one statement."""
     notices = []
     if changes.warnings:
-        text = f"The run does not train as the task's code would: {'; '.join(changes.warnings)}."
+        text = f"The run may not train as the task's code would: {'; '.join(changes.warnings)}."
         notices.append(Notice("training_changed", text))
     if changes.notes:
         text = f"Compared with the task's own training loop, {'; '.join(changes.notes)}."

@@ -651,6 +651,7 @@ class StudyReview:
         has_budget: Whether the run is charged to a limited privacy budget.
         sites_needed: The fewest sites among which the site trains, or 0 if the plan's minimum is enough.
         warnings, notes: How the run differs from the code that the task was ported from; see ``TrainingChanges``.
+            The warnings include the doubts of the rehearsal.
         numbering: How the site's class numbers relate to the run's; see ``client_sdk.class_numbering``.
         code: The code that was reviewed.
         structure: The encoded model structure that the rehearsal has observed; see ``models.structure``.

@@ -32,6 +32,7 @@ from ..server.api.inputs import PlanSource, load_plan
 from ..server.rounds.pausing import was_paused
 from ..server.storage.records import RunState
 from .class_names import add_labels, agree_on_labels
+from .doubts import report_doubts
 from .engines import (
     Runtime,
     choose_runtime,
@@ -173,6 +174,8 @@ def run(
         log_warnings(row_notices)
         for task in filter(None, map(find_torch_task, admitted.values())) if initial.layout.base_state else ():
             raise_difference(task.compare_base(initial.layout.base_state))
+    with use_labels(labels):
+        spec = report_doubts(spec, admitted)
     if runtime is Runtime.LOCAL_FEDERATION:
         history = _run_in_local_federation(plan, admitted, initial.with_labels(labels))
     else:

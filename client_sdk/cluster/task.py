@@ -32,6 +32,7 @@ from ..algorithm.shared_noise import build_clipped_sum
 from ..cluster_settings import ClusterSettings, ParallelLayout, adapt_for_dpsgd, validate_dpsgd_layout
 from ..config import TaskEntry
 from ..dpsgd.calibration import repeat_measurement, require_charged, resolve_privacy
+from ..dpsgd.checks.doubts import note_doubts
 from ..dpsgd.physical_batch import CPU_BATCH_SIZE
 from ..dpsgd.tuning.step import RoundTuning
 from ..frozen import build_frozen, with_own_base
@@ -165,6 +166,7 @@ class ClusterTask:
             )
             result = self._complete(cluster_job, folder, report)
         self.task.rehearsals.note_batch_size(job, result.batch_size)
+        note_doubts(*result.doubts)
         return result.num_steps > 0
 
     def _refuse_kept_optimizer(self, job: TrainingJob) -> None:

@@ -38,7 +38,8 @@ def approve(
     Shows how the code of TASK differs from the approved version, without running it, and pins it in policy.toml once
     you confirm. A running site needs no restart. Without TASK, reviews every task that the policy lists.
 
-    A site with a privacy budget or study approval then reads the allowed task's data, and prints any question.
+    A site with a privacy budget or study approval then reads the allowed task's data, tries its loss on single
+    examples, and prints any question.
     """
     from ...core.configuration import load
     from ..analytics.consent import declare_equal_rows
@@ -87,12 +88,13 @@ def approve(
 
 def read_data_notes(home: SiteHome, task: str) -> DataNotes:
     """Survey a task's data in a worker. Whatever the task prints goes to standard error, to keep ``--json`` valid."""
+    from ..diagnostics.example_trial import TryExamples
     from ..review.data_survey import survey_again
 
     stdout = os.dup(1)
     os.dup2(2, 1)
     try:
-        return survey_again(home, task)
+        return survey_again(home, task, TryExamples())
     finally:
         os.dup2(stdout, 1)
         os.close(stdout)

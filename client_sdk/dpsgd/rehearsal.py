@@ -25,6 +25,7 @@ from ..task import DpSgdParameters, TrainingJob, no_check
 from ..training.loading import CPU, Batches
 from ..training.rng import isolated_randomness, seed_everything
 from ..training.trainer import module_mode
+from .checks.doubts import collect_doubts, note_doubts
 from .checks.faults import explain_machine_fault, find_working_example
 from .checks.learnability import require_learnable
 from .checks.passes import Passes, open_passes, trial_mode
@@ -115,6 +116,7 @@ class Rehearsals:
     """
 
     has_evaluated: bool = False
+    _warnings: dict[tuple[str, str], tuple[str, ...]] = field(default_factory=dict)
     _has_stepped: dict[tuple[str, str], bool] = field(default_factory=dict)
     _doubted: set[tuple[str, str]] = field(default_factory=set)
     _batch_sizes: dict[tuple[str, str], int | None] = field(default_factory=dict)
@@ -133,7 +135,8 @@ class Rehearsals:
             gc.collect()  # hooks keep the round's model alive in reference cycles
         had_stepped = self._has_stepped.get(key)
         try:
-            has_stepped = perform()
+            with collect_doubts() as doubts:
+                has_stepped = perform()
         except CannotLearn as error:
             if log.hasHandlers():  # a script that calls simulate() gets the error itself
                 log_event(log, "dp_sgd_task_refused", logging.ERROR, error.__cause__ or error, hint=error.hint)
@@ -151,8 +154,14 @@ class Rehearsals:
             reason = "no synthetic values suit the task, so the site cannot prove that DP-SGD works on this machine"
             hint = "'foedus task check' tries the real examples"
             log_event(log, "dp_sgd_check_skipped", logging.WARNING, reason=reason, hint=hint)
+            doubts.append(f"{reason} ({hint})")
+        self._warnings.setdefault(key, tuple(doubts))
         self._has_stepped[key] = has_stepped
         self._doubted.discard(key)
+
+    def get_warnings(self, job: TrainingJob) -> tuple[str, ...] | None:
+        """Return the doubts of the run's first rehearsal, or None before it."""
+        return self._warnings.get(_identify(job))
 
     def has_stepped(self, job: TrainingJob) -> bool:
         """Return whether the run's rehearsal found suitable values and took its step."""
@@ -198,6 +207,7 @@ def _try_model(runner: Runner, losses: Losses, data: Batches) -> Callable[[], An
     if passes.reached and unused:
         reason = f"DP-SGD adds noise to {len(unused)} tensors, such as {unused[0]!r}, that got no gradient in a trial"
         hint = "if they should not change, as in a backbone that runs under no_grad, set requires_grad=False"
+        note_doubts(f"{reason} ({hint})")
         log_event(log, "dp_sgd_unused_parameters", logging.WARNING, reason=reason, hint=hint)
     return load
 

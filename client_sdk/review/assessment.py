@@ -45,7 +45,7 @@ from ..surveys import SurveyStore, needs_survey
 from .base_state import review_base
 from .class_names import review_classes
 from .data_survey import survey_now
-from .task_facts import observe_model, plan_noised_sums, plan_training, read_traits
+from .task_facts import observe_model, plan_noised_sums, plan_training, read_doubts, read_traits
 
 log = logging.getLogger(__name__)
 
@@ -121,6 +121,7 @@ class Assessor:
         answer = _build_message(run, message.request_json, message.num_sites, review, policy, plan)
         answer = replace(answer, code=describe_code(task.code_sha256))
         if review.accepts:
+            changes = replace(changes, warnings=read_doubts(task, request, self.site, control) + changes.warnings)
             answer = replace(answer, structure=self._observe_model(task, request, control))
         return replace(answer, warnings=changes.warnings, notes=changes.notes, numbering=numbering)
 

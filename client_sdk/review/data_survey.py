@@ -13,7 +13,7 @@ from ...planning.tabular import TASK_NAME
 from ..approval import load_policy
 from ..data_rules import DataNotes
 from ..home import SiteHome
-from ..isolation.call import NO_CONTROL, Control, Interrupted
+from ..isolation.call import NO_CONTROL, Call, Control, Interrupted
 from ..isolation.pool import WorkerPool
 from ..isolation.site_tasks import IsolatedTask, SiteTask, call_task, get_name, refresh_task
 from ..isolation.task_spec import LoadTask, SiteFile, SurveyData
@@ -33,8 +33,8 @@ def survey_now(
     _survey(home, policy, task, control, training)
 
 
-def survey_again(home: SiteHome, name: str) -> DataNotes:
-    """Store a new survey of a task in ``site.toml``, for a command of the administrator, and return its notes."""
+def survey_again(home: SiteHome, name: str, trial: Call[str]) -> DataNotes:
+    """Store a task's survey and the warning of ``trial``, for a command of the administrator, and return the notes."""
     policy = load_policy(home)
     file = SiteFile(home.path.absolute(), read_text(home.config))
     config = file.parse()
@@ -44,13 +44,27 @@ def survey_again(home: SiteHome, name: str) -> DataNotes:
     if config.split_worker or not _may_survey(policy, task):
         return DataNotes()
     try:
-        is_stored = _survey(home, policy, refresh_task(task), NO_CONTROL, None)
+        loaded = refresh_task(task)
+        is_stored = _survey(home, policy, loaded, NO_CONTROL, None)
+        if is_stored:
+            _try_examples(home, policy, loaded, trial)
     finally:
         pool.cancel()
         pool.join()
     if not is_stored:
         return DataNotes(facts=("The data could not be read; 'foedus site doctor' says why.",))
     return SurveyStore(home).describe(policy, name, task.code_sha256)
+
+
+def _try_examples(home: SiteHome, policy: Policy, task: SiteTask, trial: Call[str]) -> None:
+    store = SurveyStore(home)
+    name = get_name(task)
+    try:
+        warning = call_task(replace(task, rules=store.read_rules(policy, name)), trial, NO_CONTROL)
+    except Exception as error:  # noqa: BLE001  (the task need not support DP-SGD)
+        log_event(log, "data_not_surveyed", task=name, reason=type(error).__name__)
+        return
+    store.save_warning(name, task.code_sha256, warning)
 
 
 def _may_survey(policy: Policy, task: SiteTask) -> bool:

@@ -13,12 +13,12 @@ from ...privacy.events import Event, event_from_json
 from ...privacy.guarantee import Coverage
 from ...privacy.secagg.client.dp_events import make_example_event
 from ..algorithm.structure import read_structure
-from ..isolation.call import Call, Control
+from ..isolation.call import Call, Control, Interrupted
 from ..isolation.site_tasks import SiteTask, call_task, read_layout
 from ..ledger.reservations import PlannedUse
 from ..rounds.evaluation import SplitTask
 from ..rounds.private_metrics import find_default_obstacle
-from ..rounds.task_calls import DescribeEvaluation, JobSettings, PlanDpSgd
+from ..rounds.task_calls import DescribeEvaluation, JobSettings, ListDoubts, PlanDpSgd
 from ..studies.cost import RunWork, plan_rounds
 from ..studies.review import RunRequest, TaskTraits
 from ..task import Task, job_seed
@@ -81,6 +81,19 @@ def plan_training(task: SiteTask, work: RunWork, site: str, control: Control) ->
             work = replace(work, use=replace(work.use, unit=unit))
         training += plan_rounds(work, by_kind[kind], rounds[0], rounds[-1])
     return replace(work, training=training)
+
+
+def read_doubts(task: SiteTask, request: RunRequest, site: str, control: Control) -> tuple[str, ...]:
+    """Return the warnings of the rehearsal of DP-SGD, which depend on no value of a record."""
+    plan = request.plan
+    if plan.example_privacy is None or not plan.trains or request.rounds_trained:
+        return ()
+    try:
+        return call_task(task, ListDoubts(_describe_job(plan, request.run, plan.rounds, site, 1)), control)
+    except Interrupted:
+        raise
+    except Exception:  # noqa: BLE001  (the first job reports it before any charge)
+        return ()
 
 
 def plan_noised_sums(task: SiteTask, work: RunWork, num_sites: int, control: Control) -> RunWork:

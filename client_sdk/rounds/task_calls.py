@@ -30,6 +30,7 @@ from ..ledger.members import name_split
 from ..storage.local_buffers import restore_local_buffers, save_local_buffers
 from ..storage.state_store import StoredState
 from ..task import JobOrigin, LocalResult, Task, TrainingJob, get_layout, get_privacy_unit, outline_evaluation
+from ..tasks.placement import find_torch_task
 from .encoding import encode_upload
 from .evaluation import SplitTask, evaluate_task, find_private_obstacle, require_per_example
 from .validation import validate_result
@@ -276,6 +277,22 @@ class PlanDpSgd(Call[tuple[list[str], Coverage]]):
             require_right_guess(task.layout(), observed)
         events = [event_to_json(event) for event in parameters.events] if parameters else []
         return events, getattr(parameters, "unit", "example")  # a task may return an object of its own
+
+
+@dataclass(frozen=True, slots=True)
+class ListDoubts(Call[tuple[str, ...]]):
+    """Return the warnings of a run's rehearsal, which takes place now unless it already has."""
+
+    job: JobSettings
+
+    def perform(self, task: Task, control: Control) -> tuple[str, ...]:
+        torch_task = find_torch_task(task)
+        if torch_task is None:
+            return ()
+        job = self.job.to_job(control)
+        if torch_task.rehearsals.get_warnings(job) is None:
+            dp_sgd_parameters(task, job)
+        return torch_task.rehearsals.get_warnings(job) or ()
 
 
 @dataclass(frozen=True, slots=True)

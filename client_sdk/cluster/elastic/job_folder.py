@@ -149,6 +149,7 @@ class JobResult(Settings):
     num_steps: int = 0
     planned_steps: int = 0
     metrics: dict[str, float]
+    doubts: tuple[str, ...] = ()
     counts: str = ""
     example_works: bool | None = None
     batch_size: int | None = None

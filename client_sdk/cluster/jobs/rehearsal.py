@@ -10,6 +10,7 @@ import torch
 
 from ....errors import ConfigError
 from ....models.layout import Layout
+from ...dpsgd.checks.doubts import collect_doubts
 from ...dpsgd.checks.probe import randomize
 from ...dpsgd.checks.validation import infer_example_losses
 from ...dpsgd.physical_batch import BatchSearch
@@ -49,8 +50,12 @@ def run_rehearsal_job(rank: RankContext) -> None:
         return take_step(build_rank_dp_sgd(model, task, synthetic, job.seed, terms, size, people), layout, job)
 
     losses, replicas = task.private_losses, model.mesh.layout.dp
-    has_stepped = rehearse(runner, losses, data, job, task.privacy_unit, step, replicas, search)
-    commit_result(rank, JobResult(num_examples=0, num_steps=int(has_stepped), metrics={}, batch_size=search.size))
+    with collect_doubts() as doubts:
+        has_stepped = rehearse(runner, losses, data, job, task.privacy_unit, step, replicas, search)
+    result = JobResult(
+        num_examples=0, num_steps=int(has_stepped), metrics={}, batch_size=search.size, doubts=tuple(doubts)
+    )
+    commit_result(rank, result)
 
 
 def build_unloaded(
