@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from ...errors import ConfigError
 from ..people.identifiers import People
 from ..task import DpSgdParameters
 from ..training.loading import Batches
-from ..training.spectral_norm import advance_spectral_norms
+from ..training.spectral_norm import advance_spectral_norms, trains_spectral_norm
 from .checks.fixed_values import find_fixed_values
 from .checks.passes import trial_mode
 from .checks.probe import Runner
@@ -43,9 +44,15 @@ def build_dp_sgd(
     module = runner.model
     if terms.privacy.tune == "auto":
         disable_frozen_dropout(module)
+    shares_noise = terms.privacy.noise == "shared"
     with trial_mode(runner, data):
+        if shares_noise and trains_spectral_norm(module):
+            raise ConfigError(
+                "with shared noise, sites upload no buffers, so those of spectral_norm would not fit the final weights",
+                hint='set privacy.noise = "local", or use weight_norm',
+            )
         advance_spectral_norms(module)
-    fixed_values = find_fixed_values(runner, losses, data, shares_noise=terms.privacy.noise == "shared")
+    fixed_values = find_fixed_values(runner, losses, data, shares_noise=shares_noise)
     losses = settle_clipping(runner, losses, data)
     path = choose_path(module, data, losses, at_once, runner)
     return DpSgd(

@@ -31,7 +31,6 @@ from ...models.layout import Layout, Role, TensorSpec, first_not_finite
 from ...models.modelfile import Model
 from .base_state import is_wrapper
 from .frozen import load_frozen, locate_parameters, view_bytes
-from .spectral_norm import correct_spectral_norms
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +80,7 @@ def load_model(module: nn.Module, model: Model, *, device: torch.device | None =
     """Copy the weights of ``model`` into ``module``, converting them to the module's dtypes.
 
     A frozen tensor that the model only names by digest must already be in the module, and is verified there.
-    With ``device``, the module is moved there first. Stale buffers of ``spectral_norm`` are fitted to the weights.
+    With ``device``, the module is moved there first.
 
     Raises:
         BaseUnavailable: the module holds other values for such a tensor, or its stored copy is damaged.
@@ -99,7 +98,6 @@ def load_model(module: nn.Module, model: Model, *, device: torch.device | None =
             if role is not Role.FROZEN:
                 tensor.copy_(torch.from_numpy(np.require(arrays[name], requirements=("C", "A", "W"))))
     load_frozen(frozen_parameters(module), model.frozen, sources)
-    correct_spectral_norms(module)
 
 
 @cache

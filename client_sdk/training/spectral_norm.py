@@ -1,7 +1,7 @@
 """Keep the singular vectors of PyTorch's two ``spectral_norm`` functions in step with the weights.
 
-PyTorch updates these buffers only in a training forward pass, whose writes DP-SGD discards. Aggregation also separates
-them from the weights. The functions here read no example, and are collective if the weights are sharded.
+PyTorch updates these buffers only in a training forward pass, whose writes DP-SGD discards. The functions here
+read no example, and are collective if the weights are sharded.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from torch.nn.utils.parametrize import ParametrizationList
 from torch.nn.utils.spectral_norm import SpectralNorm
 
 _ITERATIONS = 30
-_TOLERANCE = 0.01  # relative change of the estimated norm in one more iteration
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +29,7 @@ class _PowerMethod:
     left: Tensor
     right: Tensor
     is_training: bool
+    is_trainable: bool
 
     def iterate(self, count: int) -> tuple[Tensor, Tensor, Tensor]:
         """Return the two vectors and the estimate after ``count`` iterations."""
@@ -70,17 +70,9 @@ def current_spectral_norms(model: nn.Module) -> Iterator[None]:
 
 
 @torch.no_grad()
-def correct_spectral_norms(model: nn.Module) -> None:
-    """Make evaluation divide by the norm of the current weights, if the stored vectors do not fit them.
-
-    Only the vector that a training pass overwrites is changed, so training continues exactly as it would have.
-    """
-    for method in _find_power_methods(model):
-        product = method.matrix @ method.right.float()
-        stored, following = method.left.float() @ product, method.iterate(1)[2]
-        if abs(stored - following) > _TOLERANCE * following:
-            norm = method.iterate(_ITERATIONS)[2]
-            method.left.copy_(product * norm / product.square().sum())
+def trains_spectral_norm(model: nn.Module) -> bool:
+    """Return whether the vectors of some layer must follow a trainable weight."""
+    return any(method.is_training and method.is_trainable for method in _find_power_methods(model))
 
 
 def _find_power_methods(model: nn.Module) -> Iterator[_PowerMethod]:
@@ -88,12 +80,14 @@ def _find_power_methods(model: nn.Module) -> Iterator[_PowerMethod]:
         for hook in module._forward_pre_hooks.values():
             if isinstance(hook, SpectralNorm):
                 weight, u, v = (getattr(module, f"{hook.name}_{suffix}") for suffix in ("orig", "u", "v"))
-                yield _PowerMethod(_to_matrix(_gather(weight), hook.dim).T, v, u, module.training)
+                yield _PowerMethod(_to_matrix(_gather(weight), hook.dim).T, v, u, module.training, weight.requires_grad)
         if not isinstance(module, ParametrizationList):
             continue
         for index, step in enumerate(module):
             if isinstance(step, _SpectralNorm) and hasattr(step, "_u"):  # a vector is normalized without buffers
-                yield _PowerMethod(_to_matrix(_compute_input(module, index), step.dim), step._u, step._v, step.training)
+                matrix = _to_matrix(_compute_input(module, index), step.dim)
+                is_trainable = any(one.requires_grad for one in module.parameters())
+                yield _PowerMethod(matrix, step._u, step._v, step.training, is_trainable)
 
 
 def _compute_input(steps: ParametrizationList, index: int) -> Tensor:

@@ -11,7 +11,6 @@ from ....plan import LocalTraining
 from ...tasks.torch_task import TorchTask
 from ...training.optimizer import build_optimizer
 from ...training.precision import MasterWeights
-from ...training.spectral_norm import correct_spectral_norms
 from ..collective_errors import raise_on_all_ranks
 from ..state.model_io import load_into_shards
 from ..state.resident_base import ResidentBase
@@ -76,6 +75,4 @@ def load_weights(
     if base:
         base.keep(model.parts, shard_map, intact)
     model.masters.publish()
-    for part in model.parts:
-        correct_spectral_norms(part)
     return shard_map

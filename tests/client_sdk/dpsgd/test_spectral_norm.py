@@ -6,12 +6,11 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
-from foedus import TorchTask, TrainingJob, export_model
+from foedus import TorchTask, TrainingJob
 from foedus.client_sdk.algorithm.runner import train_model
 from foedus.client_sdk.training.conversion import module_to_model
 from foedus.errors import CannotLearn, ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
-from safetensors.torch import load_file
 from torch import nn
 from torch.nn import functional
 from torch.nn.utils import parametrizations, parametrize, prune
@@ -92,29 +91,22 @@ def test_uploaded_vectors_depend_only_on_the_received_weights(wrap):
 
 
 @pytest.mark.parametrize("wrap", SPECTRAL)
-def test_a_model_with_stale_vectors_is_normalized_when_loaded_or_exported(wrap, tmp_path):
-    task = replace(make_task(wrap), model=lambda: wrap(nn.ConvTranspose1d(6, 3, 2)))
-    stale = replace(task.initial(0), buffers_B=task.initial(1).buffers_B / 2)
-    exported = task.fresh()
-    exported.load_state_dict(load_file(export_model(stale, tmp_path / "model", task) / "model.safetensors"))
-    weight = next(values for values in stale.arrays().values() if values.ndim == 3)
-    expected = weight / np.linalg.norm(weight.swapaxes(0, 1).reshape(3, -1), 2)
-    for module in (task.load_module(stale), exported):
-        module.eval()(X)
-        np.testing.assert_allclose(module.weight.detach(), expected, rtol=1e-3)
+def test_stored_vectors_are_loaded_unchanged(wrap):
+    task = make_task(wrap)
+    stored = replace(task.initial(0), buffers_B=task.initial(1).buffers_B / 2)
+    np.testing.assert_array_equal(module_to_model(task.load_module(stored), task.layout()).buffers_B, stored.buffers_B)
 
 
-def test_vectors_that_fit_are_loaded_unchanged():
-    task = make_task(parametrizations.spectral_norm)
-    loaded = module_to_model(task.load_module(task.initial(0)), task.layout())
-    np.testing.assert_array_equal(loaded.buffers_B, task.initial(0).buffers_B)
-
-
-def test_shared_noise_is_refused_only_for_the_householder_map():
+def test_shared_noise_is_refused_only_where_it_would_ruin_the_weight():
     privacy = ExamplePrivacy(noise_multiplier=1.0, clip_norm=1.0, noise="shared")
     job = replace(PLAIN, training=LocalTraining(steps=1, batch_size=6), privacy=privacy)
     with pytest.raises(ConfigError, match="orthogonal"):
         make_task(parametrizations.orthogonal).private_terms(job)
+    for wrap in SPECTRAL:
+        with pytest.raises(ConfigError, match="spectral_norm"):
+            make_task(wrap).private_terms(job)
+        frozen = make_task(lambda layer, wrap=wrap: nn.Sequential(wrap(layer).requires_grad_(False), nn.Linear(3, 3)))
+        assert frozen.private_terms(job).steps == 1
     assert make_task(partial(parametrizations.orthogonal, orthogonal_map="cayley")).private_terms(job).steps == 1
 
 
