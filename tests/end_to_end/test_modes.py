@@ -3,8 +3,10 @@
 import re
 from pathlib import Path
 
+import mode_matrix
 import numpy as np
 import pytest
+import unordered_site
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
@@ -37,6 +39,18 @@ async def test_strict_sites_train_a_good_model(tmp_path, name):
         assert len(outcome.run.verdict.sites) == cell.sites
     if cell.site_line:
         assert [one.num_counted for one in outcome.run.sites if one.site == "s0"] == [6]
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.sample("quickstart")
+@pytest.mark.parametrize("name", ["quickstart", "fedavg", "async-robust", "gossip-robust", "data-parallel"])
+async def test_strict_sites_agree_on_a_head_that_is_not_declared_last(tmp_path, monkeypatch, name):
+    monkeypatch.setattr(mode_matrix, "mode_site", unordered_site)
+    evaluation = {"every": 4, "first": True}
+    outcome = await run_cell(tmp_path, CELLS[name], draw(0, 20_000), draw(1, 4000), rounds=4, evaluation=evaluation)
+    assert outcome.accuracy > 0.9
+    assert len(outcome.run.verdict.sites) == 4
+    assert "structure" not in outcome.run.plan["algorithm"]
 
 
 def is_accepted(cell, num_sites):

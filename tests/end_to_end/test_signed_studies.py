@@ -118,6 +118,11 @@ async def test_a_tuned_run_stores_and_signs_the_steps_that_its_model_needs(tmp_p
         run = await made.submit(cohort={}, **tuned)
         assert made.fed.runs.find(run).plan.training.steps == 34  # 100 in all, over the rounds after the first
         assert made.identify(run).verified
+        made.fed.runs.set_structure(run, "head=2,first=0")
+        async with made.connect("bob") as stub:
+            await operator.amend(stub, run, remove_sites=["b"])
+        assert made.fed.runs.find(run).plan.algorithm.options["structure"] == "head=2,first=0"
+        assert not made.fed.runs.has_notice(run, "signature_mismatch")
 
 
 @pytest.mark.adversarial

@@ -56,6 +56,7 @@ def test_site_returns_the_result_of_one_process(tmp_path, round, layout):
     assert_same(found.model.arrays(), found.extras, expected, layout)
     assert (found.num_examples, found.num_steps) == (expected.num_examples, expected.num_steps)
     assert found.learning_rates == expected.learning_rates
+    assert on_cluster.private_terms(make_job(alone, round)).observed_structure == "head=4,first=0"
 
 
 @pytest.mark.parametrize("layout", [L(tp=2), L(dp=2, shard=True)])

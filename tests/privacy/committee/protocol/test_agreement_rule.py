@@ -114,7 +114,7 @@ def test_the_server_can_choose_neither_the_groups_nor_invalid_scores():
     assert not replace(case.descriptor, groups=(1, 1, 2)).matches(case.layout)
     site = case.sites[0]
     changes = [{"scores": ((site, score),)} for score in (np.nan, np.inf, -1.0)]
-    changes += [{"scores": ((site, 1.0),) * 2}, {"groups": (1, 1, 1, 1)}, {"groups": ()}]
+    changes += [{"scores": ((site, 1.0),) * 2}, {"groups": (1, 1, 1, 1, 0)}, {"groups": ()}]
     changes += [{"aggregator": AggregatorPlan(name="agreement", f=1, parameters={"version": 3})}]
     for change in [*changes, {"aggregator": AggregatorPlan(name="krum", f=0)}]:
         with pytest.raises(ConfigError):
