@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import math
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import groupby, pairwise, permutations
 
 from .layout import Layout, Role, names
 
-ENCODING = r"head=([0-9]{0,6}),first=([0-9]{0,6})(,lora)?"  # the weights' positions among the trainable tensors
+# Weights are identified by their positions among the trainable tensors.
+MAX_PADDING_ROWS = 256
+_PADDING = r",pad=([0-9]{1,6}):([0-9]{1,9})"
+ENCODING = r"head=([0-9]{0,6}),first=([0-9]{0,6})(,lora)?" + f"(?:{_PADDING}){{0,{MAX_PADDING_ROWS}}}"
 UNCLEAR = "head=,first="
 
 
@@ -90,6 +94,20 @@ def encode_structure(layout: Layout, head: Layer | None, first: Layer | None, *,
     """Return the text for ``Layout.structure``."""
     positions: dict[Layer | None, int] = {layer: index for index, layer in list_linear_layers(layout).items()}
     return f"head={positions.get(head, '')},first={positions.get(first, '')}{',lora' * is_lora}"
+
+
+def encode_padding_rows(layout: Layout, rows: Mapping[str, int]) -> str:
+    """Return the suffix of ``Layout.structure`` for embeddings' padding rows, which are given by tensor name."""
+    tensors = names(layout.of(Role.TRAINABLE))
+    parts = [f",pad={index}:{rows[name]}" for index, name in enumerate(tensors) if name in rows]
+    return "".join(parts[:MAX_PADDING_ROWS])
+
+
+def list_padding_rows(layout: Layout) -> dict[str, int]:
+    """Return the rows that ``encode_padding_rows`` has encoded, without any that the model lacks."""
+    stated = {int(index): int(row) for index, row in re.findall(_PADDING, layout.structure)}
+    tables = {index: one for index, one in enumerate(layout.of(Role.TRAINABLE)) if len(one.shape) == 2}
+    return {one.name: stated[index] for index, one in tables.items() if stated.get(index, math.inf) < one.shape[0]}
 
 
 def list_linear_layers(layout: Layout) -> dict[int, Layer]:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from ...models.layout import Layout, Role
-from ...models.structure import Layer, find_structure
+from ...models.structure import Layer, find_structure, list_padding_rows
 from ...plan import ExamplePrivacy, LocalTraining
 from ..interface import Vector
 from .length import compute_noise_gain
@@ -66,6 +66,8 @@ def precondition(layout: Layout, tuning: Tuning, mean_D: Floats) -> Floats:
             views[name] *= tuning.groups[group].step / fraction
     for layer, centre_I in tuning.centres.items():  # a step of the weight must not move the mean output
         views[layer.bias] -= views[layer.weight] @ centre_I
+    for name, row in list_padding_rows(layout).items():
+        views[name][row] = 0
     return step_D
 
 

@@ -166,6 +166,7 @@ class ClusterTask:
             )
             result = self._complete(cluster_job, folder, report)
         self.task.rehearsals.note_batch_size(job, result.batch_size)
+        self.task.note_structure(job, result.structure)
         note_doubts(*result.doubts)
         return result.num_steps > 0
 
@@ -477,7 +478,7 @@ def _write_round(folder: JobFolder, job: TrainingJob, terms: DpSgdParameters | N
         return fields
     if not select_private_training(job).measuring_rounds:
         return fields | {"privacy": resolve_privacy(terms)}
-    return fields | {"privacy": terms.privacy, "tuning": write_tuning(folder, terms, job.broadcast)}
+    return fields | {"privacy": terms.privacy, "tuning": write_tuning(folder, terms, job.broadcast, job.structure)}
 
 
 def make_cluster_task(

@@ -6,7 +6,7 @@ import json
 import math
 import tempfile
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from ...algorithms.compression.uploads import UpdateCompressor, uses_error_feedb
 from ...algorithms.extras import build_update_layout
 from ...algorithms.private_training.selection import select_private_training
 from ...algorithms.registry import algorithm_for
+from ...algorithms.tuning.run_structure import with_structure
 from ...core.clock import SystemClock
 from ...core.configuration import load
 from ...core.counts.layout import CountLayout
@@ -50,6 +51,7 @@ from ...protos.messages import (
 from ..algorithm.features import list_features
 from ..algorithm.runner import train_model
 from ..algorithm.shared_noise import compute_clipped_sum
+from ..algorithm.structure import read_structure
 from ..config import SiteConfig
 from ..data_rules import use_data_rules
 from ..frozen import with_own_base
@@ -157,6 +159,9 @@ def _preview_round(
         digest = _hash_model(received, home)
         metrics = _evaluate(policy, budgets, tasks[task], job, received, digest, Phase.EVALUATE, run_plan, num_sites)
         return _write({"protection": protection, "upload": None, "evaluation": metrics} | _describe_spec(spec), folder)
+    if run_plan and run_plan.is_tuned:
+        run_plan = with_structure(run_plan, read_structure(installed, job))
+        job = replace(job, algorithm=run_plan.algorithm)
     if run_plan:
         use = budgets.plan_use(tasks[task], job, Phase.TRAIN, protection)
         uploads = begin_preview(PreviewRound(run_plan, received.layout, task, policy, budgets, use, assumed))

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...algorithms.private_training.selection import select_private_training
 from ...algorithms.tuning.algorithm import DROWNED
+from ...algorithms.tuning.run_structure import with_structure
 from ...core.class_names import get_run_labels, use_labels
 from ...core.parameters import use_parameters
 from ...errors import ConfigError, FoedusError
@@ -128,6 +129,8 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
         with report.attempt("DP-SGD"):
             report.dp_sgd = dp_sgd_parameters(task, job)
         if terms := report.dp_sgd:
+            plan = with_structure(plan, getattr(terms, "observed_structure", ""))
+            job = replace(job, algorithm=plan.algorithm)
             units = (
                 f"{terms.batch_size:,} of {terms.num_examples:,} {'people' if terms.unit == 'person' else 'examples'}"
             )

@@ -44,15 +44,14 @@ def build_dp_sgd(
     module = runner.model
     if terms.privacy.tune == "auto":
         disable_frozen_dropout(module)
-    shares_noise = terms.privacy.noise == "shared"
     with trial_mode(runner, data):
-        if shares_noise and trains_spectral_norm(module):
+        if terms.privacy.noise == "shared" and trains_spectral_norm(module):
             raise ConfigError(
                 "with shared noise, sites upload no buffers, so those of spectral_norm would not fit the final weights",
                 hint='set privacy.noise = "local", or use weight_norm',
             )
         advance_spectral_norms(module)
-    fixed_values = find_fixed_values(runner, losses, data, shares_noise=shares_noise)
+    fixed_values = find_fixed_values(runner, losses, data, terms.privacy)
     losses = settle_clipping(runner, losses, data)
     path = choose_path(module, data, losses, at_once, runner)
     return DpSgd(

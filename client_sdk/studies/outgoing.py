@@ -165,7 +165,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("StudyReview", "has_budget sites_needed", POLICY),
     ("StudyReview", "metrics", REFUSAL),
     ("StudyReview", "numbering", NUMBERING),
-    ("StudyReview", "notes", SETUP),
+    ("StudyReview", "notes structure", SETUP),
     ("StudyReview", "warnings", (*SETUP, *DOUBTS)),
     ("StudyDecision", "run sha256", CONTROL),
     ("StudyDecision", "state reason", POLICY),

@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import Any
 
 from ...algorithms.compression.auto import CODECS, FULL
+from ...algorithms.tuning.run_structure import get_structure, with_structure
 from ...core.configuration import Settings, validate, validate_json
 from ...core.parameters import DICTIONARY
 from ...errors import ConfigError
@@ -219,6 +220,7 @@ def _derive_assignment(plan: Plan, asked: Assignment) -> Assignment:
     """Return the assignment that the plan implies, with the server's values and the adaptations that it may make."""
     if asked.protection != plan.protection:
         plan = replace_mode(plan, asked.protection)
+    plan = with_structure(plan, get_structure(asked.algorithm))  # it affects neither the guarantee nor the charge
     expected = replace(plan_assignment(plan, asked.work), rounds=asked.rounds, **take_values(asked, ASSIGNMENT))
     if not asked.examples_per_weight:  # equal weights reveal less
         expected = replace(expected, examples_per_weight=0)

@@ -58,10 +58,12 @@ class JobTuning(Settings):
     Attributes:
         terms: The DP-SGD parameters that were charged to the ledger.
         sha256: The digest of the server's settings, which are a file on the client's machine.
+        structure: The run's encoded model structure, if it has one.
     """
 
     terms: DpSgdParameters
     sha256: str
+    structure: str = ""
 
 
 class ClusterJob(Settings):
@@ -149,6 +151,7 @@ class JobResult(Settings):
     num_steps: int = 0
     planned_steps: int = 0
     metrics: dict[str, float]
+    structure: str = ""  # as a rehearsal has observed it
     doubts: tuple[str, ...] = ()
     counts: str = ""
     example_works: bool | None = None

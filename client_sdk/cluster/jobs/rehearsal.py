@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 
 import torch
 
@@ -15,6 +15,7 @@ from ...dpsgd.checks.probe import randomize
 from ...dpsgd.checks.validation import infer_example_losses
 from ...dpsgd.physical_batch import BatchSearch
 from ...dpsgd.rehearsal import rehearse
+from ...dpsgd.tuning.observation import observe_structure
 from ...people.identifiers import People
 from ...task import DpSgdParameters, TrainingJob, no_check
 from ...tasks.torch_rehearsal import take_step
@@ -24,6 +25,7 @@ from ...training.loading import Batches
 from ..elastic.job_folder import JobResult
 from ..elastic.rank import RankContext
 from ..model.meta_init import build_on_meta
+from ..parallel.dp_tuning import ShardedCentredLayer
 from ..parallel.sharded import ShardedModel
 from ..training.dpsgd import RankRunner, build_rank_dp_sgd
 from .isolation import reload_task
@@ -38,7 +40,8 @@ def run_rehearsal_job(rank: RankContext) -> None:
     job = TrainingJob(run=spec.run, round=1, site=spec.site, training=spec.training, seed=0, privacy=spec.privacy)
     data = replace(task.training_batches(job, device, private=True), check=no_check)
     model, layout = build_unloaded(rank, task, device, data)
-    runner = RankRunner(model)
+    runner, losses = RankRunner(model), task.private_losses
+    observe = cache(partial(observe_structure, runner, losses, data, job, layout, task.head, ShardedCentredLayer))
     batched = infer_example_losses(task.private_losses, partial(build_on_meta, task))
     local_ranks = max(share.ranks for share in rank.generation.shares)
     search = BatchSearch(
@@ -47,13 +50,19 @@ def run_rehearsal_job(rank: RankContext) -> None:
 
     def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
         size = search.size or search.at_once
-        return take_step(build_rank_dp_sgd(model, task, synthetic, job.seed, terms, size, people), layout, job)
+        observed = layout.with_structure(observe())  # before DP-SGD adds its hooks
+        return take_step(build_rank_dp_sgd(model, task, synthetic, job.seed, terms, size, people), observed, job)
 
-    losses, replicas = task.private_losses, model.mesh.layout.dp
+    replicas = model.mesh.layout.dp
     with collect_doubts() as doubts:
         has_stepped = rehearse(runner, losses, data, job, task.privacy_unit, step, replicas, search)
     result = JobResult(
-        num_examples=0, num_steps=int(has_stepped), metrics={}, batch_size=search.size, doubts=tuple(doubts)
+        num_examples=0,
+        num_steps=int(has_stepped),
+        metrics={},
+        batch_size=search.size,
+        doubts=tuple(doubts),
+        structure=observe(),
     )
     commit_result(rank, result)
 

@@ -123,7 +123,9 @@ def hash_job(job: ClusterJob, num_examples: int) -> str:
     training = job.training.model_dump_json() if job.training else ""
     training += job.privacy.model_dump_json() if job.privacy else ""
     training += f"/{job.rounds}" if job.training and job.training.schedule_span == "run" else ""
-    training += job.tuning.model_dump_json() if job.tuning else ""
+    if job.tuning:  # a checkpoint of release 0.4.0 keeps its digest
+        training += job.tuning.model_dump_json(exclude={"structure": True, "terms": {"observed_structure"}})
+        training += job.tuning.structure
     training += job.correction.sha256 if job.correction else ""
     text = (
         f"{job.run}/{job.site}/{job.round}/{job.seed}/{num_examples}/{torch.__version__}/{job.code_sha256}/"

@@ -84,6 +84,7 @@ def read_training_job(rank: RankContext) -> TrainingJob:
         training=job.training,
         seed=job.seed,
         has_checked_split=job.has_checked_split,
+        structure=job.tuning.structure if job.tuning else "",
         report=rank.heartbeat.report,
         should_stop=rank.heartbeat.should_stop,
     )

@@ -17,10 +17,10 @@ from ..collective_errors import run_on_rank_0
 from ..elastic.job_folder import JobFolder, JobTuning
 
 
-def write_tuning(folder: JobFolder, terms: DpSgdParameters, broadcast: Tensors) -> JobTuning:
+def write_tuning(folder: JobFolder, terms: DpSgdParameters, broadcast: Tensors, structure: str = "") -> JobTuning:
     """Write the server's settings for the ranks."""
     write_private(folder.broadcast, content := safetensors.numpy.save(dict(broadcast)))
-    return JobTuning(terms=terms, sha256=hashlib.sha256(content).hexdigest())
+    return JobTuning(terms=terms, sha256=hashlib.sha256(content).hexdigest(), structure=structure)
 
 
 def load_tuning(folder: JobFolder, terms: DpSgdParameters, job: TrainingJob) -> RoundTuning:

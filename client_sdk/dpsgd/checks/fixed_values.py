@@ -20,10 +20,12 @@ from torch.nn.utils.parametrize import ParametrizationList
 from torch.overrides import TorchFunctionMode
 
 from ....errors import CannotLearn, ConfigError
+from ....plan import ExamplePrivacy
 from ...training.loading import Batches
 from ..clipper import trainable_parameters
 from ..losses import Losses
 from ..provenance import list_inputs, list_tensors
+from .doubts import note_doubts
 from .passes import open_passes, read_templates, trial_mode
 from .probe import Runner, randomize
 
@@ -35,20 +37,22 @@ _PENALTIES = frozenset({"abs", "square", "pow", "__pow__", "norm", "linalg_norm"
 _VALUE_READS = frozenset({"__bool__", "__int__", "__float__", "__contains__", "item", "tolist", "numpy", "nonzero"})
 
 
-def find_fixed_values(runner: Runner, losses: Losses, data: Batches, *, shares_noise: bool) -> dict[str, Tensor]:
+def find_fixed_values(runner: Runner, losses: Losses, data: Batches, privacy: ExamplePrivacy) -> dict[str, Tensor]:
     """Return the coordinates of the values by parameter name, like ``nonzero``. On a cluster, the call is collective.
 
     Raises:
         ConfigError: the noise is shared, and would destroy an orthogonal weight.
     """
     signs = _find_householder_signs(runner.model)
-    if not shares_noise:
-        return signs | _find_padding_rows(runner, losses, data)
+    if privacy.noise != "shared":
+        return signs | find_padding_rows(runner, losses, data)
     if signs:
         raise ConfigError(
             f"shared noise would destroy the signs that the orthogonal parametrization keeps in {next(iter(signs))!r}",
             hint='pass orthogonal_map="cayley", or set privacy.noise = "local"',
         )
+    if privacy.tune != "auto" and _find_padded_tables(runner.model):
+        note_doubts('shared noise moves the padding rows (mask the padded positions, or set privacy.tune = "auto")')
     return {}  # a site's share also protects the other sites, whose models may train these values
 
 
@@ -64,7 +68,8 @@ def _find_householder_signs(model: nn.Module) -> dict[str, Tensor]:
     return {name: torch.eye(shape[-2], shape[-1]).expand(shape).nonzero() for name, shape in shapes.items()}
 
 
-def _find_padding_rows(runner: Runner, losses: Losses, data: Batches) -> dict[str, Tensor]:
+def find_padding_rows(runner: Runner, losses: Losses, data: Batches) -> dict[str, Tensor]:
+    """Return the part of ``find_fixed_values`` that lies in embeddings."""
     tables = _find_padded_tables(runner.model)
     if not tables:
         return {}

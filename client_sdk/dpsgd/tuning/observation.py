@@ -16,10 +16,11 @@ from torch.autograd.graph import Node
 from ....algorithms.private_training.selection import select_private_training
 from ....errors import ConfigError
 from ....models.layout import Layout, Role, names
-from ....models.structure import Layer, encode_structure, has_only_factors, list_linear_layers
+from ....models.structure import Layer, encode_padding_rows, encode_structure, has_only_factors, list_linear_layers
 from ...task import TrainingJob
 from ...training.batch_types import batch_leaves
 from ...training.loading import Batches
+from ..checks.fixed_values import find_padding_rows
 from ..checks.passes import open_passes, read_templates, trial_mode
 from ..checks.probe import Runner
 from ..losses import Losses
@@ -62,7 +63,12 @@ def observe_structure(
         head = next(iter(linears.values()), None)
     first = next((linears[module] for module in used if linears.get(module) not in (None, head)), None)
     is_lora = has_only_factors(layout) or _has_only_peft_lora(runner.model)
-    return encode_structure(layout, head, first, is_lora=is_lora)
+    structure = encode_structure(layout, head, first, is_lora=is_lora)
+    if job.privacy is None or job.privacy.noise != "shared":
+        return structure
+    # Only the server can discard shared noise.
+    rows = {name: int(coordinates[0, 0]) for name, coordinates in find_padding_rows(runner, losses, data).items()}
+    return structure + encode_padding_rows(layout, rows)
 
 
 @dataclass(frozen=True, slots=True)
