@@ -20,7 +20,7 @@ from typing import Any
 
 import foedus
 from foedus.errors import FoedusError
-from support.programs import PROGRAMS, reference
+from support.programs import HELD_OUT, PROGRAMS, reference
 from support.programs.program import Program, seeded
 from support.report import make_parser, make_row, print_json, publish, table
 from support.timing import machine
@@ -105,19 +105,25 @@ def format_row(row: dict[str, Any]) -> list[str]:
 
 def main() -> None:
     parser = make_parser(__doc__, page=True)
-    parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=list(PROGRAMS), metavar="NAME")
+    parser.add_argument("--programs", nargs="+", metavar="NAME", help="run only these programs")
+    parser.add_argument("--held-out", action="store_true", help="use the five programs reserved for evaluation")
     parser.add_argument("--seeds", type=int, default=1, help="runs of foedus per program; 0 runs only the reference")
     parser.add_argument("--split", choices=HELD_OUT_SEEDS, default="test", help="the records to score on")
     parser.add_argument("--rounds", type=int, help="state the rounds in the plan")
     parser.add_argument("--reference-steps", type=int, default=reference.STEPS)
     parser.add_argument("--cache", type=Path, help="keep the reference's results in this JSON file")
     options = parser.parse_args()
+    programs = HELD_OUT if options.held_out else PROGRAMS
+    options.programs = options.programs or list(programs)
+    if set(options.programs) - set(programs):
+        parser.error(f"argument --programs: choose from {', '.join(programs)}")
     rows = []
     for name in options.programs:
-        rows.append(measure(PROGRAMS[name], options))
+        rows.append(measure(programs[name], options))
         print(*format_row(rows[-1]), rows[-1].get("error", ""), file=sys.stderr)
     header = ["Program", "Metric", "Constant", "Reference", "foedus", "Share"]
-    publish(options, "ordinary-models", table(header, [format_row(row) for row in rows]))
+    marker = "held-out-models" if options.held_out else "ordinary-models"
+    publish(options, marker, table(header, [format_row(row) for row in rows]))
     if options.json:
         print_json("ordinary_models", vars(options), machine(), rows)
 

@@ -10,12 +10,14 @@ from torch.utils.data import DataLoader, Dataset
 
 with pytest.MonkeyPatch.context() as patch:
     patch.syspath_prepend(Path(__file__).resolve().parents[2] / "benchmarks" / "support")
-    from programs import PROGRAMS, frameworks
+    from programs import HELD_OUT, PROGRAMS, frameworks, reference
+    from programs.program import seeded
 
 pytestmark = [pytest.mark.slow, pytest.mark.parity]
 
 SIZE = 84  # the last batch is smaller
 BATCH_SIZE = 32
+ALL_PROGRAMS = PROGRAMS | HELD_OUT
 
 
 class RecordedRun(Dataset):
@@ -56,9 +58,9 @@ class RecordedRun(Dataset):
         )
 
 
-@pytest.mark.parametrize("name", [name for name, program in PROGRAMS.items() if not program.port])
+@pytest.mark.parametrize("name", [name for name, program in ALL_PROGRAMS.items() if not program.port])
 def test_one_site_equals_a_plain_loop(name):
-    program = PROGRAMS[name]
+    program = ALL_PROGRAMS[name]
     run = RecordedRun(
         program, training={"epochs": 1, "batch_size": BATCH_SIZE, "optimizer": "adam", "learning_rate": 0.01}
     )
@@ -90,3 +92,15 @@ def test_one_site_equals_the_trainer():
     trainer.get_train_dataloader = lambda: loader
     trainer.train()
     run.assert_equals(trainer.model)
+
+
+def test_the_reference_updates_only_trainable_parameters(monkeypatch):
+    monkeypatch.setattr(reference, "find_noise_multiplier", lambda _: 1.0)
+    program = HELD_OUT["lora"]
+    with seeded(0):
+        initial = program.model()
+    with seeded(0):
+        trained = reference.train(program, [program.draw(SIZE, seed=0)], "sgd", 0.1, steps=2)
+    for name, parameter in initial.named_parameters():
+        changed = not torch.equal(parameter, trained.get_parameter(name))
+        assert changed == parameter.requires_grad, name

@@ -96,7 +96,7 @@ def find_noise_multiplier(steps: int) -> float:
 
 
 def sum_clipped_gradients(program: Program, model: nn.Module, batch: Any) -> list[Tensor]:
-    """Return the sum for each parameter. An example whose gradient is not finite counts as zero."""
+    """Return the sum for each trainable parameter. An example whose gradient is not finite counts as zero."""
 
     def compute_loss(parameters: dict[str, Tensor], example: Any) -> Tensor:
         def call(*args: Any, **kwargs: Any) -> Any:
@@ -108,7 +108,7 @@ def sum_clipped_gradients(program: Program, model: nn.Module, batch: Any) -> lis
         if isinstance(module, ParametrizationList):  # the power iteration of spectral_norm cannot run under vmap
             module.train()()
             module.eval()
-    parameters = {name: parameter.detach() for name, parameter in model.named_parameters()}
+    parameters = {name: parameter.detach() for name, parameter in model.named_parameters() if parameter.requires_grad}
     with sdpa_kernel(SDPBackend.MATH):
         gradients = vmap(grad(compute_loss), (None, 0), randomness="different")(parameters, batch).values()
     norms = torch.stack([gradient.flatten(1).norm(dim=1) for gradient in gradients]).norm(dim=0)
@@ -122,14 +122,15 @@ def train(program: Program, sites: list[list[Any]], optimizer_name: str, learnin
     pooled = program.collate(examples)
     deviation = CLIP_NORM * find_noise_multiplier(steps) * math.sqrt(len(sites))
     model = program.model().train()
-    optimizer = OPTIMIZERS[optimizer_name](model.parameters(), lr=learning_rate)
+    trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    optimizer = OPTIMIZERS[optimizer_name](trainable, lr=learning_rate)
     for _ in range(steps):
         sampled = torch.rand(len(examples)) < SAMPLE_RATE
         sums = sum_clipped_gradients(program, model, tree_map(itemgetter(sampled), pooled))
-        for parameter, total in zip(model.parameters(), sums, strict=True):
+        for parameter, total in zip(trainable, sums, strict=True):
             parameter.grad = (total + deviation * torch.randn_like(total)) / (SAMPLE_RATE * len(examples))
         for module in model.modules():
-            if isinstance(module, nn.Embedding) and module.padding_idx is not None:
+            if isinstance(module, nn.Embedding) and module.padding_idx is not None and module.weight.requires_grad:
                 module.weight.grad[module.padding_idx] = 0
         optimizer.step()
     return model
