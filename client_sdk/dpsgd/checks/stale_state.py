@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from ....errors import CannotLearn
 from ...training.batch_types import to_device
@@ -16,6 +17,7 @@ from ...training.rng import seed_everything
 from ...training.spectral_norm import advance_spectral_norms
 from ...training.trainer import module_mode
 from ..clipper import trainable_parameters
+from ..model_state import local_values
 from .passes import Passes
 from .probe import Noiseless, randomize
 
@@ -25,13 +27,15 @@ _TOLERANCE = 0.01
 def require_current_state(passes: Passes, load: Callable[[], Any]) -> None:
     """Compare evaluation with training on a synthetic example. Random weights stand for trained ones.
 
+    Only writes to parameters and buffers count. Other attributes, such as an auxiliary loss, are never uploaded.
+
     Raises:
         CannotLearn: evaluation gives the loss of a training pass with that pass's writes, and another without them.
     """
     runner, model = passes.runner, passes.runner.model
     try:
         _compute_loss(passes, load)
-        written = passes.state.list_changes()
+        written = list(_copy_written(passes))
         if not runner.any(bool(written)):
             return
         _reset(passes)
@@ -39,6 +43,11 @@ def require_current_state(passes: Passes, load: Callable[[], Any]) -> None:
             stale = _compute_loss(passes, load)
         _reset(passes)
         trained = _compute_loss(passes, load)
+        kept = _copy_written(passes)
+        _reset(passes)
+        for name, values in _list_tensors(passes).items():
+            if name in kept and kept[name].shape == values.shape:
+                local_values(values).copy_(local_values(kept[name]))
         with module_mode(model, training=False):
             current = _compute_loss(passes, load)
     finally:
@@ -51,6 +60,17 @@ def require_current_state(passes: Passes, load: Callable[[], Any]) -> None:
             hint="compute that state in evaluation mode too, or use torch.nn.utils.parametrizations.spectral_norm "
             "instead of your own power iteration",
         ) from ValueError(f"a training pass writes {', '.join(written[:5])}")
+
+
+def _list_tensors(passes: Passes) -> dict[str, Tensor]:
+    """Return the parameters and buffers under the names that ``ModelState`` gives them."""
+    model = passes.runner.model
+    return dict((*model.named_parameters("model"), *model.named_buffers("model")))
+
+
+def _copy_written(passes: Passes) -> dict[str, Tensor]:
+    changes = set(passes.state.list_changes())
+    return {name: values.detach().clone() for name, values in _list_tensors(passes).items() if name in changes}
 
 
 def _reset(passes: Passes) -> None:

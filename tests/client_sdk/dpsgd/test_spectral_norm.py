@@ -158,3 +158,25 @@ def test_a_buffer_that_evaluation_would_find_stale_is_refused():
 @pytest.mark.parametrize("wrap", [with_own_norm, Counting, Remembering])
 def test_writes_that_evaluation_does_not_need_are_accepted(wrap):
     assert make_task(wrap).private_terms(PRIVATE).steps == 4
+
+
+class Penalised(nn.Sequential):
+    """Keeps an auxiliary loss for the task to add, as the router of a mixture of experts does."""
+
+    penalty = 0.0
+
+    def __init__(self, layer):
+        super().__init__(layer)
+        self.register_buffer("calls", torch.zeros(()))
+
+    def forward(self, x):
+        logits = super().forward(x)
+        if self.training:
+            self.calls += 1
+            self.penalty = logits.logsumexp(1).square().mean()
+        return logits
+
+
+def test_an_auxiliary_loss_of_the_training_pass_is_accepted():
+    task = replace(make_task(Penalised), loss=lambda model, batch: losses(model, batch).mean() + model[0].penalty)
+    assert task.private_terms(PRIVATE).steps == 4
