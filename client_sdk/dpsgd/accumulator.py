@@ -46,7 +46,7 @@ def accumulate(
     }
     within = torch.zeros((), dtype=torch.int64, device=next(iter(sums.values())).device)
 
-    def add(part: MicroBatch) -> None:
+    def add(part: MicroBatch) -> Iterable[MicroBatch]:
         try:
             clipped = clip(part, bound)
         except Exception as error:
@@ -56,17 +56,21 @@ def accumulate(
                 raise
             traceback.clear_frames(error.__traceback__)  # frees the activations
             state.restore()
-            for smaller in retry(part, error):
-                add(smaller)
-            return
+            return retry(part, error)
         state.restore()
         within.add_((clipped.norms_B[: part.size] <= bound.clip_norm).sum())  # norms_B: one norm per example
         for name, value in clipped.sums.items():
             sums[name] += value
+        return ()
 
     with frozen_statistics(model):
         state = ModelState(model, losses.loss, losses.example_losses, writes_frozen=writes_frozen)
-        for part in parts:
-            add(part)
+        _add_all(add, parts)
         state.verify()
     return sums, within
+
+
+def _add_all(add: Callable[[MicroBatch], Iterable[MicroBatch]], parts: Iterable[MicroBatch]) -> None:
+    """Add the parts and their replacements. A recursive closure would keep each step's copy of the model in a cycle."""
+    for part in parts:
+        _add_all(add, add(part))

@@ -68,6 +68,7 @@ class BatchSearch:
         at_once: The site's upper bound on the size, if any.
         cache_bytes: The capacity of this process's encoder cache.
         local_ranks: The number of processes that share the host's memory.
+        optimizer_bytes: The size of the optimizer's state in the latest round, if it is known.
         size: The result of ``run``, or None unless memory is what limits the size.
     """
 
@@ -78,6 +79,7 @@ class BatchSearch:
     at_once: int | None
     cache_bytes: int
     local_ranks: int = 1
+    optimizer_bytes: int = 0
     size: int | None = None
 
     def run(self, single: Any) -> None:
@@ -197,7 +199,8 @@ class BatchSearch:
             copies = 3
         elif self.job.training.momentum:
             copies = 2
-        return copies * self._count_gradient_bytes()
+        gradient_bytes = self._count_gradient_bytes()
+        return max(copies * gradient_bytes, gradient_bytes + self.optimizer_bytes)
 
     def _count_optional_bytes(self) -> int:
         """Return the bytes that it may also hold: a custom optimizer's state, a person's gradient, and the cache."""

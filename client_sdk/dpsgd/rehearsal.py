@@ -120,6 +120,7 @@ class Rehearsals:
     _has_stepped: dict[tuple[str, str], bool] = field(default_factory=dict)
     _doubted: set[tuple[str, str]] = field(default_factory=set)
     _batch_sizes: dict[tuple[str, str], int | None] = field(default_factory=dict)
+    _optimizer_bytes: dict[tuple[str, str], int] = field(default_factory=dict)
 
     def require(self, job: TrainingJob, perform: Callable[[], bool]) -> None:
         """Call ``perform``, which returns the result of ``rehearse``, if a rehearsal is due.
@@ -176,6 +177,14 @@ class Rehearsals:
     def limit_batch_size(self, job: TrainingJob, at_once: int | None) -> int | None:
         """Return the site's physical batch size, or the one that fits the device if that is smaller."""
         return min(filter(None, (at_once, self._batch_sizes.get(_identify(job)))), default=None)
+
+    def note_optimizer_bytes(self, job: TrainingJob, num_bytes: int) -> None:
+        """Record the size of the optimizer's state, which the run's later rehearsals reserve."""
+        self._optimizer_bytes[_identify(job)] = num_bytes
+
+    def get_optimizer_bytes(self, job: TrainingJob) -> int:
+        """Return that size, or 0 before the first round."""
+        return self._optimizer_bytes.get(_identify(job), 0)
 
     def note_example(self, job: TrainingJob, works: bool | None) -> None:
         """Record the result of ``try_example`` after a round.

@@ -159,6 +159,9 @@ class DpSgd:
 
     def try_example(self) -> bool | None:
         """Differentiate a synthetic example with the current weights. See ``rehearsal.try_example``."""
+        self.module.zero_grad()
+        # The example has to fit beside the sums of a step.
+        _sums = [torch.empty_like(shard, dtype=torch.float32) for shard in self._get_shards().values()]
         return try_example(self._runner, self._losses, self.clipper, self.data, writes_frozen=self.writes_frozen)
 
     def clip_norm(self) -> float:

@@ -499,6 +499,7 @@ class TorchTask:
         batched = infer_example_losses(losses, lambda: module)
         at_once = self.examples_at_once or self.micro_batch_size
         search = BatchSearch(runner, batched, data, job, at_once, self.encoder_cache_bytes)
+        search.optimizer_bytes = self.rehearsals.get_optimizer_bytes(job)
 
         def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
             self.rehearsals.note_batch_size(job, search.size)
@@ -740,6 +741,8 @@ class TorchTask:
         progress = train_module(module, job, method, data.device, checkpoint, self.checkpoint_seconds, updater)
         extras = tuning.finish(dp_sgd) if tuning else {}
         if terms is not None:
+            updater.clear()
+            self.rehearsals.note_optimizer_bytes(job, updater.count_bytes(data.device))
             self.rehearsals.note_example(job, dp_sgd.try_example())
         if kept and progress.num_steps:
             kept.save()

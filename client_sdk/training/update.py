@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 
 from ...algorithms.interface.correction import GradientCorrector
 from ...plan import LocalTraining
@@ -58,6 +59,12 @@ class Updater:
         """Clear the previous step's gradients."""
         for tensor in (*self._parameters, *self.masters.copies.values()):
             tensor.grad = None
+
+    def count_bytes(self, device: torch.device) -> int:
+        """Return the size of the optimizer's state and the master copies on a device."""
+        values = tree_leaves([*self.optimizer.state.values(), *self.masters.copies.values()])
+        tensors = [value for value in values if isinstance(value, Tensor) and value.device.type == device.type]
+        return sum(tensor.numel() * tensor.itemsize for tensor in tensors)
 
     def gradients(self) -> list[Tensor]:
         """Return the gradients accumulated so far, in the precision of the master weights."""

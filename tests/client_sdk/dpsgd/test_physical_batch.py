@@ -7,12 +7,13 @@ import pytest
 import raising_task
 import torch
 from breaking_task import JOB
+from foedus import TorchTask
 from foedus.algorithms.private_training import automatic
 from foedus.client_sdk.dpsgd import physical_batch
 from foedus.client_sdk.dpsgd.per_sample_gradients import LinearGradient
 from foedus.client_sdk.dpsgd.physical_batch import MemoryMeter
 from foedus.client_sdk.training.loading import CPU
-from foedus.errors import CannotLearn
+from foedus.errors import CannotLearn, TaskFailed
 from foedus.plan import ExamplePrivacy, LocalTraining
 from raising_task import NUM_SOUND, WIDTH, Records, sum_by_hand, sum_by_step
 from torch import nn
@@ -161,3 +162,42 @@ def test_the_meter_counts_live_storages_once():
         doubled = weights.view(10, 100) * 2
         (doubled.t().add_(1) + 1).relu_()
     assert (meter.live_bytes, meter.peak_bytes) == (4000, 8000)
+
+
+def train_with_room(copies, optimizer=None):
+    """Take three steps on a device that holds so many copies of the weights. Return whether each record's pass fit."""
+    meter = MemoryMeter(CPU)
+    fits = []
+
+    def loss(model, batch):
+        has_room = meter.live_bytes < (copies + 0.5) * model.weight.nbytes
+        if batch[0, 0] >= 90:
+            fits.append(has_room)
+        if not has_room:
+            raise torch.OutOfMemoryError
+        return model(batch).square().mean()
+
+    records = [torch.full((200,), 90.0 + index) for index in range(4)]
+    task = TorchTask(
+        name="t", model=lambda: nn.Linear(200, 200), loss=loss, train_data=lambda: records, optimizer=optimizer
+    )
+    received = task.initial(0)
+    with meter:
+        task.train_privately(received, replace(JOB, training=LocalTraining(steps=3, batch_size=4)))
+    return fits[-12:]
+
+
+def test_later_steps_need_no_more_memory_than_the_first(caplog):
+    caplog.set_level("CRITICAL", "foedus")  # a captured traceback would keep the model alive
+    assert train_with_room(3) == [True] * 12
+
+
+def build_adam(parameters, _training):
+    return torch.optim.Adam(parameters.values())
+
+
+def test_a_round_fails_if_the_tasks_optimizer_leaves_no_room_for_an_example(caplog):
+    caplog.set_level("CRITICAL", "foedus")  # a captured traceback would keep the model alive
+    with pytest.raises(TaskFailed, match="does not fit"):
+        train_with_room(5, build_adam)
+    assert train_with_room(6, build_adam) == [True] * 12
