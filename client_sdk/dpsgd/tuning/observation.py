@@ -44,16 +44,19 @@ def observe_structure(
     Only the structure, dtypes and shapes of a few examples of ``data`` are used. On a cluster, the call is collective.
 
     Raises:
-        ConfigError: ``declared_head`` is not the path of a layer that can be centred.
+        ConfigError: ``declared_head`` is not the path of a trainable ``nn.Linear`` with a bias.
     """
     if not select_private_training(job).measuring_rounds:
         return ""
-    linears = _find_linears(runner.model, layout, kind)
     used: list[nn.Module] = []
     last: set[nn.Module | None] = set()
     for trace, reached in _trace_examples(runner, losses, data, layout):
         used += trace.list_used(reached)
         last |= trace.find_last(reached)
+    linears = _find_linears(runner.model, layout)
+    centred = {module: layer for module, layer in linears.items() if kind.supports(module)}
+    # A subclass is not centred. As the head, it still gets its own clip norms and steps.
+    linears = {module: layer for module, layer in linears.items() if module in centred or module in used}
     head = None
     if declared_head is not None:
         head = _find_declared(declared_head, linears.values())
@@ -61,7 +64,7 @@ def observe_structure(
         head = next((linears[module] for module in used if module in last and module in linears), None)
     elif not last and len(layout.of(Role.TRAINABLE)) == 2:  # no values suit the task, but only one layer trains
         head = next(iter(linears.values()), None)
-    first = next((linears[module] for module in used if linears.get(module) not in (None, head)), None)
+    first = next((centred[module] for module in used if centred.get(module) not in (None, head)), None)
     is_lora = has_only_factors(layout) or _has_only_peft_lora(runner.model)
     structure = encode_structure(layout, head, first, is_lora=is_lora)
     if job.privacy is None or job.privacy.noise != "shared":
@@ -113,12 +116,13 @@ class _Trace:
         graph = _walk(self._roots)
         last: set[nn.Module | None] = set()
         covered: set[Node] = set()
+        visible = {call.module for call in self._calls if call.nodes}
         for call in reversed(self._calls):
             nodes = call.nodes & graph
             if nodes and nodes.isdisjoint(covered):
                 last.add(call.module)
             # Reentrant activation checkpointing hides its layers from the graph.
-            if not call.nodes and not last and self._tensors[call.module] & reached:
+            if call.module not in visible and not last and self._tensors[call.module] & reached:
                 last.add(call.module)
             covered |= _walk(nodes, covered)
         if not last or any(_applies_weight(node, covered) for node in graph - covered):
@@ -178,14 +182,14 @@ def _applies_weight(node: Node, covered: set[Node]) -> bool:
     return any(is_activation) and not all(is_activation)
 
 
-def _find_linears(model: nn.Module, layout: Layout, kind: type[CentredLayer]) -> Mapping[nn.Module, Layer]:
-    """Return the plain ``nn.Linear`` modules that have a trainable weight and bias of their own."""
+def _find_linears(model: nn.Module, layout: Layout) -> Mapping[nn.Module, Layer]:
+    """Return the ``nn.Linear`` modules that have a trainable weight and bias of their own."""
     modules = dict(model.named_modules())
     owners = Counter(parameter for module in modules.values() for parameter in module.parameters(recurse=False))
-    linears = {}
+    linears: dict[nn.Module, Layer] = {}
     for layer in list_linear_layers(layout).values():
         module = modules.get(layer.path)
-        if module is not None and kind.supports(module) and all(owners[one] == 1 for one in module.parameters()):
+        if isinstance(module, nn.Linear) and all(owners[one] == 1 for one in module.parameters()):
             linears[module] = layer
     return linears
 

@@ -61,6 +61,7 @@ def observe(task):
 FORWARDS = {
     "unused layers": (plain, "head"),
     "unused output": (lambda m, x: (plain(m, x), m.spare(m.trunk(x)))[0], "head"),
+    "logged features": (lambda m, x: (plain(m, x), torch.no_grad()(m.trunk)(x))[0], "head"),
     "temperature": (lambda m, x: plain(m, x) / m.temperature, "head"),
     "two calls": (lambda m, x: plain(m, x) + plain(m, -x), "head"),
     "skip connection": (lambda m, x: m.head(hidden := m.trunk(x)) + hidden[:, :4], "head"),
@@ -88,6 +89,20 @@ def test_ordinary_model_with_weight_penalty_keeps_the_guessed_structure():
 
     task = make_task(lambda: nn.Sequential(nn.Linear(4, 8), nn.LayerNorm(8), nn.Linear(8, 4)), penalised)
     assert observe(task) == replace(find_structure(task.layout()), is_observed=True)
+
+
+class XavierLinear(nn.Linear):
+    def reset_parameters(self):
+        nn.init.xavier_uniform_(self.weight)
+        nn.init.zeros_(self.bias)
+
+
+@pytest.mark.parametrize("declared", [None, "2"])
+def test_subclass_of_linear_can_be_the_head(declared):
+    task = make_task(lambda: nn.Sequential(XavierLinear(4, 8), nn.ReLU(), XavierLinear(8, 4)), head=declared)
+    structure = observe(task)
+    assert structure.head.path == "2"
+    assert structure.first is None  # it cannot be centred
 
 
 def test_heads_that_the_label_selects_are_unclear():
