@@ -24,6 +24,11 @@ def get_structure(algorithm: AlgorithmPlan | None) -> str:
     return str(algorithm.options.get(_OPTION, ""))
 
 
+def states_structure(algorithm: AlgorithmPlan | None) -> bool:
+    """Return whether the algorithm has the option, even an empty one."""
+    return algorithm is not None and algorithm.name == _ALGORITHM and _OPTION in algorithm.options
+
+
 def set_structure(algorithm: AlgorithmPlan | None, structure: str) -> AlgorithmPlan | None:
     """Return the algorithm with this structure, or without any for "". Other algorithms stay as they are."""
     if algorithm is None or algorithm.name != _ALGORITHM:

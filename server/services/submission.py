@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from ...algorithms.tuning.run_structure import get_structure
+from ...algorithms.tuning.run_structure import states_structure
 from ...core.class_names import parse_names
 from ...core.configuration import validate_json
 from ...core.files import storage_errors, sync_file
@@ -132,7 +132,7 @@ def read_plan(plan_json: str) -> Plan:
 
 async def check_submission(fed: Federation, submitted: Plan, stated_keys: Iterable[str]) -> Submission:
     """Fit a plan to the federation, or raise ConfigError."""
-    if get_structure(submitted.algorithm):
+    if states_structure(submitted.algorithm):
         raise ConfigError("a plan cannot set algorithm.structure", hint="remove it; a task can declare its head")
     require_named_sites(fed, submitted.cohort)
     num_sites = sum(map(submitted.cohort.admits, fed.registry.active_sites() - fed.registry.hosts()))

@@ -1,5 +1,6 @@
 """Real sites and a server settle the model's structure before any charge."""
 
+import grpc
 import numpy as np
 import pytest
 import unordered_site
@@ -48,6 +49,15 @@ async def test_majority_settles_the_structure_of_a_run_with_shared_noise(tmp_pat
         await world.server.aclose()
         await world.start_server()
         assert get_structure(world.fed.runs.find(run).plan.algorithm) == "head=2,first=4"
+
+
+async def test_plan_cannot_state_a_structure(tmp_path):
+    async with Consortium(tmp_path) as world:
+        await enrol(world, ["", ""])
+        privacy = Plan.model_validate(PLAN).privacy
+        for structure in ("head=2,first=4", ""):
+            with pytest.raises(grpc.RpcError, match=r"cannot set algorithm\.structure"):
+                await submit(world, privacy=privacy, algorithm={"name": "auto-tune", "structure": structure})
 
 
 @pytest.mark.parametrize("older", ["run", "server"])
