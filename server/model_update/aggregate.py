@@ -15,6 +15,7 @@ import numpy.typing as npt
 from ...aggregators.compute.rows import Rows
 from ...aggregators.compute.workers import Workers
 from ...aggregators.decision import Combination
+from ...models.layout import Layout
 from ...models.modelfile import ModelFile
 from ..storage.blobs import WrittenFile
 from ..storage.records import NoisedRelease, Notice, UpdateScore
@@ -36,6 +37,7 @@ class StepContext:
         workers: The executor for blocks, or None for threads in this process.
         scores: Each site's latest score, if the rule carries scores over the rounds.
         structure: The run's encoded model structure, if it has one.
+        whole_layout: The layout with its frozen tensors, if ``model`` was written without them.
     """
 
     number: int
@@ -47,6 +49,7 @@ class StepContext:
     workers: Workers | None
     scores: Mapping[str, float] = field(default_factory=dict)
     structure: str = ""
+    whole_layout: Layout | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)

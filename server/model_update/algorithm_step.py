@@ -68,7 +68,7 @@ class AlgorithmStep:
             notify=lambda text: notices.append(Notice("algorithm_warning", f"algorithm {name!r}: {text}")),
             admits=self.plan.cohort.admits,
             inform=lambda text: notices.append(Notice("algorithm_statement", text, "info")),
-            layout=model.layout,
+            layout=self.context.whole_layout or model.layout,
             sites_choose_steps=self.plan.sites_choose_steps,
             server_learning_rate=self.plan.server_optimizer.learning_rate,
             num_updates=len(self.aggregate.scores),

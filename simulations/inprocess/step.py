@@ -134,6 +134,7 @@ class ModelUpdater:
             workers=None,
             scores=self._scores,
             structure=get_structure(plan.algorithm if plan else None),
+            whole_layout=received.layout,
         )
         aggregate = aggregate_by_rule(
             self.aggregator,
