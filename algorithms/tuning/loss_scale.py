@@ -15,6 +15,7 @@ HEADROOM = 2.0  # the units stay this far above the typical record
 UNIT = 1.0  # the order of a fitted likelihood's error and reach; neither unit falls below it
 # An exponential term has a short reach and a large error, which falls faster than measurements can follow.
 STEEP_REACH, STEEP_ERROR = 0.4, 4.0
+LONGEST_CLASSIFIER_REACH = 5.0  # that of a new classifier of 150 classes
 SAME_REACH = 3.0  # a classifier's reach stays within this factor
 
 
@@ -42,6 +43,8 @@ def choose_loss_units(scale: LossScale) -> tuple[float, float]:
         return scale.first_error, first_loss
     reach = _choose_reach(scale)
     error = _choose_error(scale, reach)
+    # With many classes, the reach falls although the misclassified records still need the first steps.
+    reach = max(reach, min(scale.first_reach, LONGEST_CLASSIFIER_REACH) * error / scale.first_error)
     return error, min(error * reach, first_loss)
 
 
@@ -56,8 +59,8 @@ def _choose_error(scale: LossScale, reach: float) -> float:
     error = max(HEADROOM * scale.error, UNIT)
     if change < 1 / HEADROOM:  # as for a squared error, whose stable learning rate stays the same
         error = max(error, scale.first_error * reach / scale.first_reach)
-    if scale.was_uniform and 1 / SAME_REACH < change < SAME_REACH:  # as for a log loss times a large factor
+    if scale.was_uniform and 1 / SAME_REACH < change < SAME_REACH:  # as for a scaled log loss, or scaled logits
         error = scale.first_error
-    if scale.first_reach < STEEP_REACH and scale.first_error > STEEP_ERROR:
+    elif scale.first_reach < STEEP_REACH and scale.first_error > STEEP_ERROR:
         error = UNIT
     return min(error, scale.first_error)

@@ -134,7 +134,7 @@ EPSILON = (
 DISJOINTNESS = _exact("whether any record is both trained on and held out", When.ACCOUNTED)
 TIMING = _exact("how long each job takes, which hints at the site's size")
 REFUSAL = _exact("why the site refuses a job, or the type of error with which it fails")
-DOUBTS = _exact("warnings from a trial on synthetic values that have the shapes of a few records", When.DP_SGD)
+DOUBTS = _exact("findings of a trial on synthetic values that have the shapes of a few records", When.DP_SGD)
 NUMBERING = _exact("whether the site's class names match the run's, or are as many as the model's outputs")
 
 # Things that do not, given what the server has sent.
@@ -165,8 +165,8 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("StudyReview", "has_budget sites_needed", POLICY),
     ("StudyReview", "metrics", REFUSAL),
     ("StudyReview", "numbering", NUMBERING),
-    ("StudyReview", "notes structure", SETUP),
-    ("StudyReview", "warnings", (*SETUP, *DOUBTS)),
+    ("StudyReview", "notes", SETUP),
+    ("StudyReview", "warnings structure", (*SETUP, *DOUBTS)),
     ("StudyDecision", "run sha256", CONTROL),
     ("StudyDecision", "state reason", POLICY),
     ("Evaluation", "model_sha256", (*CONTROL, *MODEL)),

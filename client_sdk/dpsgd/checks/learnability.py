@@ -96,7 +96,10 @@ def _check_dropped(passes: Passes, source: Source) -> CannotLearn | None:
         pairs = {seed: pair for seed, pair in pairs.items() if pair.sketch is not None}
         if _measure_spread([*pairs.values()]) <= _NEGLIGIBLE * _measure_norm([*pairs.values()]):
             continue
-        if not passes.runner.any(_may_be_unreal(passes, partial(source.make_batch, fill, [min(pairs)]))):
+        # A real number may never be zero, as a sample weight is not.
+        is_proven = any(_run(passes, source, "unit", [seed]).sketch is None for seed in range(_NUM_SINGLES))
+        may_be_unreal = _may_be_unreal(passes, partial(source.make_batch, fill, [min(pairs)]))
+        if is_proven and not passes.runner.any(may_be_unreal):
             return CannotLearn(f"DP-SGD would ignore a part of the records: {_NEEDS_OTHERS}", hint=GUARD_MEANS)
         reason = f"{_NEEDS_OTHERS}, and DP-SGD counts such records as zero"
         note_doubts(f"{reason} ({GUARD_MEANS})")

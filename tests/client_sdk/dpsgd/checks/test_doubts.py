@@ -45,6 +45,15 @@ def test_a_simulation_reports_the_same_doubt_whatever_the_records(loss, text, ca
     assert list_warnings(make(loss)) == [warning]
 
 
+def test_sample_weights_that_may_never_be_zero_are_not_refused():
+    def loss(model, batch):
+        errors = model(batch[0])[:, 0].square()
+        return errors.mean() + errors @ (batch[1] / batch[1].sum())
+
+    (warning,) = list_warnings(make(loss, COUNTS + 0.5))
+    assert "only beside other examples" in warning
+
+
 def test_an_invalid_synthetic_value_is_no_doubt():
     assert not list_warnings(make(log_count, COUNTS + 1))
 

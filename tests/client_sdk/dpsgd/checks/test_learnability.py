@@ -92,7 +92,10 @@ HOPELESS = {
         NAN,
     ),
     "gap-between-groups": (make(with_severity(group_gap), X, LABELS, FLAGS.long()), NAN),
-    "normalised-mask": (make(with_severity(lambda e, f: e @ (f / f.sum())), X, LABELS, FLAGS), "a part of the records"),
+    "normalised-mask": (
+        make(with_severity(lambda e, f: e @ (f / f.sum())), X, LABELS, FLAGS.long()),
+        "a part of the records",
+    ),
     "hardest-negatives": (make(lambda m, b: m(b[0])[:, 0].topk(3).values.mean(), X), "only on batches"),
     "detached": (make(lambda m, b: entropy(m, b).detach(), X, LABELS), DETACHED),
     "rewrapped": (make(lambda m, b: torch.tensor(entropy(m, b).item(), requires_grad=True), X, LABELS), DETACHED),

@@ -6,6 +6,7 @@ import foedus
 import numpy as np
 import pytest
 import torch
+from foedus.algorithms.tuning import algorithm
 from foedus.algorithms.tuning.statistics import RecordGradient, encode_record, estimate_scales
 from foedus.models.structure import Layer, Structure
 from torch import nn
@@ -60,6 +61,17 @@ def test_well_predicted_majority_does_not_lower_the_clip_norm(factor):
     norms = follow(*measurements)
     assert (norms["error"], norms["loss"]) == pytest.approx((factor / 2, factor * np.log(2)), rel=0.1)
     assert follow(*measurements, structure=HEADLESS)["body"] > 0.45 * min(factor, 1)
+
+
+def test_temperature_is_not_taken_for_an_exponential_term():
+    (losses, errors), (later_losses, later_errors) = logistic(0.05 * NORMAL), logistic(NORMAL - 7)
+    assert follow((losses, 14 * errors), (later_losses, 14 * later_errors))["error"] == pytest.approx(7, rel=0.1)
+
+
+def test_classifier_of_many_classes_keeps_its_units():
+    ones = np.ones(1000)
+    norms = follow((np.log(100) * ones, ones), (0.01 * ones, 0.012 * ones))
+    assert (norms["error"], norms["loss"]) == pytest.approx((1, np.log(100)), rel=0.05)
 
 
 def test_units_are_those_of_the_costs_if_most_records_have_none():
@@ -128,3 +140,16 @@ def test_shared_noise_leaves_a_padding_row_at_zero():
     )
     assert model[0].weight[0].norm() < 1e-9
     assert losses(model, draw(100)).mean() < 0.3
+
+
+def test_simulated_server_knows_that_a_model_is_pretrained(monkeypatch):
+    seen, choose = [], algorithm.choose_settings
+    monkeypatch.setattr(algorithm, "choose_settings", lambda *args: seen.append(args[0]) or choose(*args))
+    task = foedus.TorchTask(
+        name="study",
+        model=lambda: nn.Sequential(nn.Linear(2, 2).requires_grad_(False), nn.Linear(2, 1)),
+        loss=lambda model, batch: model(batch).square().mean(),
+        train_data=lambda: list(torch.ones(4, 2)),
+    )
+    foedus.simulate({"north": task}, rounds=2, privacy={"target_epsilon": 1.0}, evaluation={"every": 0})
+    assert [structure.has_frozen_part for structure in seen] == [True]
