@@ -116,9 +116,9 @@ class Rehearsals:
     """
 
     has_evaluated: bool = False
-    _warnings: dict[tuple[str, str], tuple[str, ...]] = field(default_factory=dict)
     _has_stepped: dict[tuple[str, str], bool] = field(default_factory=dict)
     _doubted: set[tuple[str, str]] = field(default_factory=set)
+    _warnings: dict[tuple[str, str], tuple[str, ...]] = field(default_factory=dict)
     _batch_sizes: dict[tuple[str, str], int | None] = field(default_factory=dict)
     _optimizer_bytes: dict[tuple[str, str], int] = field(default_factory=dict)
 

@@ -85,6 +85,8 @@ def _check_dropped(passes: Passes, source: Source) -> CannotLearn | None:
     for fill in fills:
         run = partial(_run, passes, source, fill)
         singles = [run([seed]) for seed in range(_NUM_SINGLES)]
+        if sum(one.sketch is None for one in singles) == 1:  # the comparison below needs two
+            singles += [run([seed]) for seed in range(_NUM_SINGLES, 2 * _NUM_SINGLES)]
         usable = [seed for seed, one in enumerate(singles) if one.sketch is not None]
         dropped = [seed for seed, one in enumerate(singles) if one.sketch is None]
         if not dropped:
