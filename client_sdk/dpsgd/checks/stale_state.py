@@ -46,7 +46,7 @@ def require_current_state(passes: Passes, load: Callable[[], Any]) -> None:
         kept = _copy_written(passes)
         _reset(passes)
         for name, values in _list_tensors(passes).items():
-            if name in kept and kept[name].shape == values.shape:
+            if name in kept and local_values(kept[name]).shape == local_values(values).shape:
                 local_values(values).copy_(local_values(kept[name]))
         with module_mode(model, training=False):
             current = _compute_loss(passes, load)

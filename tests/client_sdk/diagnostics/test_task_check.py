@@ -93,7 +93,7 @@ def test_the_settings_of_a_tuned_plan_are_shown(tmp_path):
     (tmp_path / "private.toml").write_text(plan)
     result = run()
     assert result.exit_code == 0
-    assert re.search(r"\d+ of 40 examples, noise multiplier [\d.]+ .* chosen automatically", result.stdout)
+    assert re.search(r"\d+ of 40 examples, noise multiplier [\d.]+ .* chooses the settings", result.stdout)
 
 
 def test_a_plan_with_shared_noise_is_tried_without_other_sites(tmp_path):
