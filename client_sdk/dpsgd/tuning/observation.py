@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -24,10 +25,13 @@ from ..checks.fixed_values import find_padding_rows
 from ..checks.passes import open_passes, read_templates, trial_mode
 from ..checks.probe import Runner
 from ..losses import Losses
+from ..model_state import local_values
 from .centring import CentredLayer
 
 # The operations with which a weight acts as a layer. A weight penalty only adds to the loss.
 _PRODUCTS = ("Mm", "Addmm", "Bmm", "Baddbmm", "Mv", "Addmv", "Linear", "Convolution", "Trilinear", "Cdist")
+_NUM_EXAMPLES = 16
+_LEAST_MAIN_ERROR = 0.5  # relative to the largest mean error; a head with a small weight would get far too long steps
 
 
 def observe_structure(
@@ -62,6 +66,9 @@ def observe_structure(
         head = _find_declared(declared_head, linears.values())
     elif len(last) == 1:
         head = next((linears[module] for module in used if module in last and module in linears), None)
+    elif last and last <= linears.keys():
+        main = _find_main_output(runner, losses, data, [module for module in linears if module in last])
+        head = None if main is None else linears[main]
     elif not last and len(layout.of(Role.TRAINABLE)) == 2:  # no values suit the task, but only one layer trains
         head = next(iter(linears.values()), None)
     first = next((centred[module] for module in used if centred.get(module) not in (None, head)), None)
@@ -152,6 +159,41 @@ def _trace_examples(runner: Runner, losses: Losses, data: Batches, layout: Layou
                     return
             if runner.any(bool(passes.reached)):
                 return
+
+
+def _find_main_output(runner: Runner, losses: Losses, data: Batches, outputs: list[nn.Module]) -> nn.Module | None:
+    """Return the only output layer that every example trains, if the others' loss terms apply to a subset.
+
+    In one clipping group, those terms would use up the subset's clip norm, and the other examples would outvote it.
+    """
+    squares = torch.zeros(len(outputs))
+
+    def add(index: int, gradient: Tensor) -> None:
+        squares[index] += float(local_values(gradient).float().square().sum())
+
+    def watch(index: int, _module: nn.Module, _inputs: Any, output: Any) -> None:
+        if isinstance(output, Tensor) and output.requires_grad:
+            output.register_hook(partial(add, index))  # type: ignore[no-untyped-call]
+
+    rows = []
+    with trial_mode(runner, data), ExitStack() as hooks:
+        for index, module in enumerate(outputs):
+            hooks.enter_context(module.register_forward_hook(partial(watch, index)))
+        passes = open_passes(runner, losses, data)
+        for source in next(read_templates(data, runner.any)).list_sources()[:1]:
+            for seed in range(_NUM_EXAMPLES):
+                squares.zero_()
+                if passes.run(partial(source.make_batch, "binary", [seed])).sketch is not None:
+                    rows.append(runner.sum(squares.clone()).sqrt())
+    if not rows:
+        return None
+    errors = torch.stack(rows)
+    is_always_trained = (errors > 0).all(0)
+    if is_always_trained.sum() != 1:
+        return None
+    index = int(is_always_trained.nonzero())
+    means = errors.mean(0)
+    return outputs[index] if means[index] >= _LEAST_MAIN_ERROR * means.max() else None
 
 
 def _find_nodes(outputs: Any) -> frozenset[Node]:

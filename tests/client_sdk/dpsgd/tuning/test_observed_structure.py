@@ -67,7 +67,7 @@ FORWARDS = {
     "skip connection": (lambda m, x: m.head(hidden := m.trunk(x)) + hidden[:, :4], "head"),
     "in place on a view": (lambda m, x: plain(m, x[:, None]).mul_(2)[:, 0], "head"),
     "attention": (lambda m, x: plain(m, m.attention(*[x[:, None]] * 3)[0][:, 0]), "head"),
-    "checkpointed head": (lambda m, x: checkpoint(m.head, m.trunk(x), use_reentrant=True), None),
+    "checkpointed head": (lambda m, x: checkpoint(m.head, m.trunk(x), use_reentrant=True), "head"),
     "two heads": (lambda m, x: plain(m, x) + m.spare(m.trunk(x)), None),
     "convolution": (lambda m, x: m.convolution(m.trunk(x)[..., None])[..., 0], None),
     "tied embedding": (lambda m, x: m.trunk(x) @ m.embedding.weight.T, None),
@@ -111,6 +111,16 @@ def test_heads_that_the_label_selects_are_unclear():
         return functional.cross_entropy(head(model.trunk(batch[0])), batch[1])
 
     assert observe(make_task(loss=routed)).head is None
+
+
+@pytest.mark.parametrize(("weight", "head"), [(1.0, "head"), (0.05, None)])
+def test_output_that_every_example_trains_is_the_head_unless_it_is_minor(weight, head):
+    def partly_masked(model, batch):
+        others = functional.cross_entropy(model.spare(model.trunk(batch[0])), batch[1], reduction="none")
+        return weight * cross_entropy(model, batch) + others[batch[1] > 0].mean()
+
+    structure = observe(make_task(loss=partly_masked))
+    assert (structure.head and structure.head.path) == head
 
 
 def test_task_declares_one_of_two_heads():
