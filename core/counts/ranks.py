@@ -47,7 +47,6 @@ NUM_COARSE_BINS = len(COARSE_EDGES) + 1
 
 _LEVELS, _ROWS, _PART_BITS = 6, 3, 4
 NUM_SKETCH_ROWS = 1 + _LEVELS * _ROWS
-_SIGNIFICANT = 2.5  # standard deviations of the noise above which a bin counts as filled
 _RANGE = 4.0  # of asinh(asinh(score)), which covers scores up to 3e11
 _NEGLIGIBLE = 4e-6  # share of the pairs in one bin; all such bins together move the AUC by at most half its root
 
@@ -71,16 +70,6 @@ def count_coarse(scores_N: Floats, positive_N: Booleans) -> Integers:
     return _count(np.searchsorted(COARSE_EDGES, scores_N), positive_N, NUM_COARSE_BINS)
 
 
-def trim_coarse(counts_2B: Floats, deviation_2: Floats) -> Floats:
-    """Drop the outer bins of a noisy histogram that hold only noise, whose standard deviations are given.
-
-    Negative counts remain, because clipping them would pull the AUC towards 0.5.
-    """
-    scores_2B = counts_2B / deviation_2[:, None]
-    filled = np.flatnonzero(np.maximum(scores_2B.max(axis=0), scores_2B.sum(axis=0) / math.sqrt(2)) > _SIGNIFICANT)
-    return counts_2B[:, max(0, filled[0] - 1) : filled[-1] + 2] if len(filled) else counts_2B
-
-
 def measure_ties(counts_2B: Floats) -> float:
     """Return the share of a histogram's pairs that lie within one bin, or NaN if a class is absent."""
     negatives, positives = counts_2B.sum(axis=1).tolist()
@@ -97,6 +86,11 @@ def build_sketch(scores_N: Floats, positive_N: Booleans, width: int) -> Integers
         bins_N = keys_N >> ((_LEVELS - 1 - level) * _PART_BITS)
         slots += [_hash(bins_N, row, width) for row in _list_rows(level)]
     return np.stack([_count(slots_N, positive_N, width) for slots_N in slots], axis=1)
+
+
+def list_sketch_edges(width: int) -> Floats:
+    """Return the lowest score of each bin in a sketch's first row."""
+    return np.sinh(np.sinh((np.arange(width) / width - 0.5) * 2 * _RANGE))
 
 
 def compute_sketch_auc(sketch_2RW: Floats) -> float:

@@ -9,9 +9,10 @@ from typing import Any
 
 import numpy as np
 
+from .curves import Curve, denoise
 from .layout import MAX_CURVES, NUM_CALIBRATION_BINS, OFFSET_STEPS, CountLayout
 from .predictions import tabulate_matrix
-from .ranks import Floats, compute_binned_auc, compute_sketch_auc, measure_ties, trim_coarse
+from .ranks import Floats, compute_sketch_auc, measure_ties
 
 _NUM_RESAMPLES = 32
 _SIGNIFICANT = 2.0  # standard deviations of the noise above which a bin of the calibration curve counts as filled
@@ -117,7 +118,7 @@ def _average_classes(layout: CountLayout, name: str, values_C: Floats, f1_C: Flo
 
 
 def _compute_auc(layout: CountLayout, counts: Floats, deviation: Floats) -> float:
-    return compute_binned_auc(trim_coarse(counts, deviation[:, 0])) if layout.noisy else compute_sketch_auc(counts)
+    return denoise(Curve.read(counts, deviation)).compute_auc() if layout.noisy else compute_sketch_auc(counts)
 
 
 def _calibrate(bins_B3: Floats, deviation: float) -> tuple[float, list[dict[str, float]]]:

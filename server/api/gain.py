@@ -40,11 +40,15 @@ class Threshold:
 
     def is_met(self, before: Estimate, after: Estimate, sign: int) -> bool:
         """Return whether ``after`` is better. ``sign`` is the result of ``find_sign``."""
-        possible = abs(before.value)
-        if sign > 0 and 0 <= before.value <= 1:
-            possible = 1 - before.value
+        possible = _find_possible_gain(before.value, sign)
         noise = math.hypot(before.error, after.error)
         return sign * (after.value - before.value) > max(self.num_errors * noise, self.share * possible)
+
+
+def _find_possible_gain(value: float, sign: int) -> float:
+    if sign > 0 and 0 <= value <= 1:
+        return 1 - value
+    return abs(value)
 
 
 def find_sign(plan: Json, metric: str) -> int:
@@ -86,6 +90,16 @@ def has_gain(run: Json, first: Json, later: Json, metric: str, threshold: Thresh
     if not gains:  # masked
         return True
     return bool(2 * sum(gain > 0 for gain in gains) > len(gains))
+
+
+def allows_gain(run: Json, first: Json, later: Json, metric: str, threshold: Threshold) -> bool:
+    """Return whether the noise could hide the threshold's share of the possible gain."""
+    if metric not in later["evaluation_metrics"]:
+        return False
+    before, after = read_estimate(run, first, metric), read_estimate(run, later, metric)
+    sign = find_sign(run["plan"], metric)
+    most = sign * (after.value - before.value) + threshold.num_errors * math.hypot(before.error, after.error)
+    return most > threshold.share * _find_possible_gain(before.value, sign)
 
 
 def map_evaluators(round: Json) -> dict[str, Json]:

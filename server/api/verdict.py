@@ -15,7 +15,8 @@ from ...core.output import rank_metrics
 from ...core.parameters import STATISTICS
 from ...core.site_names import format_sites
 from ...plan import Evaluation
-from .gain import Estimate, Json, Threshold, find_sign, has_gain, map_evaluators, read_estimate
+from .gain import Estimate, Json, Threshold, allows_gain, find_sign, has_gain, map_evaluators, read_estimate
+from .skill import compare_with_constant, describe_missed, format_interval, get_performance
 
 MAIN_THRESHOLD = Threshold(num_errors=2.0, share=0.01)  # for the last model's main metric
 FURTHER_SHARE = 0.1  # any other comparison is a second chance, and needs a larger gain
@@ -29,7 +30,7 @@ _STYLES = {
     "improved": ("improved", "good"),
     "evaluated": ("evaluated", "good"),
     "best_only": ("use the best model", "warn"),
-    "inconclusive": ("no gain shown", "warn"),
+    "inconclusive": ("cannot tell", "warn"),
     "no_metrics": ("no metrics", "warn"),
     "not_improved": ("no usable result", "bad"),
     "diverged": ("diverged", "bad"),
@@ -54,6 +55,8 @@ class RunVerdict:
         participation: The sites in words, including those that missed rounds.
         epsilon: The site-level ε, or else the sites' highest training ε. None if it is unknown or unbounded.
         privacy: The ε spent in words. ``Run.privacy`` has the full statement.
+        beats_constant: Whether the model is better than a constant predictor, or None if the metrics cannot tell.
+        missed_classes: The classes of which the model finds less than half of the examples.
     """
 
     status: str
@@ -66,6 +69,8 @@ class RunVerdict:
     participation: str = ""
     epsilon: float | None = None
     privacy: str = ""
+    beats_constant: bool | None = None
+    missed_classes: tuple[str, ...] = ()
 
     @property
     def usable(self) -> bool:
@@ -75,16 +80,22 @@ class RunVerdict:
     @property
     def label(self) -> str:
         """The status in a few words."""
+        if self.usable and self.missed_classes:
+            return f"{_STYLES[self.status][0]}, but misses a class"
         return _STYLES[self.status][0]
 
     @property
     def tone(self) -> str:
         """The colour in which to show the status: "good", "warn" or "bad"."""
+        has_flaw = bool(self.missed_classes) or self.beats_constant is False
+        if self.usable and has_flaw:
+            return "warn"
         return _STYLES[self.status][1]
 
     def to_json(self) -> dict[str, Any]:
         """Return the value of "verdict" in the output of ``--json``."""
-        return asdict(self) | {"sites": list(self.sites), "usable": self.usable}
+        lists = {"sites": list(self.sites), "missed_classes": list(self.missed_classes)}
+        return asdict(self) | lists | {"usable": self.usable}
 
 
 def decide_verdict(run: Json) -> RunVerdict | None:
@@ -124,7 +135,7 @@ def _decide_result(run: Json) -> RunVerdict:
         if _has_improved(run, first, last):
             return _confirm(run, first, last, "improved", f"The last model is better than {baseline}")
         if _beats_random_start(run, first, last):
-            return _build(run, last, last, "improved", "The last model's AUC is better than chance")
+            return _build(run, last, last, "improved", "The last model is better than chance")
     best = first
     if run["best_sha256"]:
         best = next((round for round in evaluated if round["model_sha256"] == run["best_sha256"]), first)
@@ -157,7 +168,10 @@ def _beats_random_start(run: Json, first: Json, last: Json) -> bool:
         return False
     if _has_diverged(run, first, last):
         return False
-    return _beats_chance(run, last)
+    finding, _ = compare_with_constant(last)
+    if finding == "unknown":
+        return _beats_chance(run, last)
+    return finding == "better"
 
 
 def _beats_chance(run: Json, round: Json) -> bool:
@@ -168,17 +182,29 @@ def _beats_chance(run: Json, round: Json) -> bool:
 
 def _confirm(run: Json, first: Json, later: Json, status: str, claim: str) -> RunVerdict:
     """Accept a gain, unless another metric contradicts it or the model may have learned only the class frequencies."""
+    finding, _ = compare_with_constant(later)
+    if finding == "unknown" and _has_final_skill(run):
+        return _build(run, first, later, "inconclusive", claim)
+    if finding in ("no_better", "unclear"):
+        return _build(run, first, later, "inconclusive", f"From {_name_baseline(run, first)} to this one")
     check = "accuracy"
     if "auc" in later["evaluation_metrics"]:  # class weights lower the accuracy on purpose
         check = "auc"
     if has_gain(run, later, first, check, _correct_threshold(1)):
         return _build(run, first, later, "inconclusive", f"The model's {check} has fallen")
+    if _saw_only_noise(run) and check not in first["evaluation_metrics"]:
+        check = "accuracy"
     if _saw_only_noise(run) and not has_gain(run, first, later, check, _correct_threshold(1)):
         return _build(run, first, later, "inconclusive", "The gradients looked like pure noise")
     is_weak = later["evaluation_metrics"].get("auc", 1.0) < WEAK_AUC
-    if is_weak and not _beats_chance(run, later):
+    if is_weak and finding == "unknown" and not _beats_chance(run, later):
         return _build(run, first, later, "inconclusive", "The model's AUC is not clearly better than chance")
     return _build(run, first, later, status, claim)
+
+
+def _has_final_skill(run: Json) -> bool:
+    """Return whether the last model was compared with a constant, which an earlier one must then be too."""
+    return "skill" in get_performance(run["rounds"][-1])
 
 
 def _has_diverged(run: Json, first: Json, last: Json) -> bool:
@@ -204,6 +230,11 @@ def _explain_no_gain(run: Json, first: Json, last: Json) -> tuple[str, str]:
     if math.isinf(error):
         return "inconclusive", f"Noise of unknown size prevents a comparison with {baseline}"
     claim = f"The last model is not clearly better than {baseline}"
+    if error and allows_gain(run, first, last, metric, Threshold(MAIN_THRESHOLD.num_errors, FURTHER_SHARE)):
+        return (
+            "inconclusive",
+            f"Given its noise, the evaluation cannot tell whether the last model is better than {baseline}",
+        )
     if error:
         claim += ", given the noise of the evaluation"
     if _classify_baseline(run, first) == "first_evaluated":  # it may have converged by then
@@ -224,11 +255,19 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
         baseline, compared = kind, {name: before[name] for name in metrics if name in before}
     values = []
     for name in metrics:
-        text = str(read_estimate(run, later, name))
+        text = _format_metric(run, later, name)
         if name in compared:
-            text = f"{read_estimate(run, first, name)} → {text}"
+            text = f"{_format_metric(run, first, name)} → {text}"
         values.append(f"{name} {text}")
     sentences = [f"{claim}: {', '.join(values)}."]
+    finding, comparison = compare_with_constant(later)
+    missed, remarks = describe_missed(later)
+    if finding in ("better", "unknown"):
+        sentences += [comparison, *remarks]
+    else:
+        sentences = [comparison, *remarks, *sentences]
+    if (status, finding) == ("inconclusive", "no_better"):
+        status = "not_improved"
     if map_evaluators(first).keys() != map_evaluators(later).keys():
         sentences.append("The two evaluations cover different sites.")
     if kind == "first_evaluated":
@@ -242,7 +281,21 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
         metrics=metrics,
         baseline=baseline,
         baseline_metrics=compared,
+        beats_constant={"better": True, "no_better": False}.get(finding),
+        missed_classes=missed,
     )
+
+
+def _format_metric(run: Json, round: Json, name: str) -> str:
+    """Return a metric with its interval. One site can move that, so a median that disagrees with it is shown too."""
+    estimate = read_estimate(run, round, name)
+    interval = get_performance(round).get("metrics", {}).get(name)
+    if interval is None:
+        return str(estimate)
+    tolerance = MAIN_THRESHOLD.num_errors * estimate.error
+    if interval["low"] - tolerance <= estimate.value <= interval["high"] + tolerance:
+        return format_interval(interval)
+    return f"{estimate} at the median site and {format_interval(interval)} overall"
 
 
 def _choose_metric(run: Json, round: Json) -> str:

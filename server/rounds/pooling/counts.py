@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from ....core.counts.layout import CountLayout, Counts
+from ....core.counts.performance import Performance
 from ....core.counts.ranks import Floats
 from ....core.counts.summary import estimate_errors, summarise
 from ....core.metric_direction import POOLED_PREFIX
@@ -22,6 +23,9 @@ from ....privacy.evaluation import compute_count_noise, select_layout
 from ...monitoring.notice_sources import pooled as notices
 from ...monitoring.notice_sources.metrics import Report
 from ..sampling import uses_median
+from .performance import assess_counts, limit_auc
+
+_MAX_KEPT_COUNTERS = 5_000_000  # of all sites; beyond that, only their sum is held in memory
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,13 +45,14 @@ class Pooling:
     notices: tuple[Notice, ...] = ()
 
 
-def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str]) -> Pooling:
+def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str], round: int = 0) -> Pooling:
     """Pool the unmasked counts in ``texts``, if every site with examples has sent valid ones of one layout."""
     sizes = {site: num_examples for site, num_examples, _ in reports if num_examples}
     layout, lacking = choose_layout(plan.evaluation, {site: texts.get(site, "") for site in sizes})
     if layout is None:
         return Pooling()
     total_K, squares = np.zeros(layout.size), 0.0
+    deviation_K, sites = _find_site_noise(plan, layout), {}
     for site in sorted(sizes.keys() - lacking):
         try:
             values_K = Counts.from_text(texts[site]).to_floats()
@@ -59,19 +64,27 @@ def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str]
         weight = min(1.0, plan.aggregator.max_examples / size)
         total_K += weight * values_K
         squares += weight**2
+        if len(sizes) * layout.size <= _MAX_KEPT_COUNTERS:
+            sites[site] = Performance(layout, weight * values_K, weight * deviation_K, weight * sizes[site])
     if lacking:
         return Pooling(notices=(notices.warn_of_lacking(plan, lacking),))
-    pooling = _compute_metrics(plan, layout, total_K, squares, POOLED_PREFIX if uses_median(plan) else "")
+    num_examples = sum(min(size, plan.aggregator.max_examples) for size in sizes.values())
+    total = Performance(layout, total_K, math.sqrt(squares) * deviation_K, num_examples)
+    pooling = _compute_metrics(plan, round, total, sites, POOLED_PREFIX if uses_median(plan) else "")
+    if layout.noisy and sites:
+        pooling = _replace_median_auc(plan, pooling, sites)
     return replace(pooling, sites=frozenset(sizes))
 
 
-def pool_sum(plan: Plan, counts: Counts, num_sites: int) -> Pooling:
+def pool_sum(plan: Plan, counts: Counts, num_sites: int, num_examples: int = 0, round: int = 0) -> Pooling:
     """Compute the metrics of securely aggregated counts."""
     try:
         counts.validate()
     except ProtocolError as error:
         return Pooling(notices=(notices.warn_of_invalid_sum(error),))
-    return _compute_metrics(plan, counts.layout, counts.to_floats(), num_sites, "")
+    deviation_K = math.sqrt(num_sites) * _find_site_noise(plan, counts.layout)
+    total = Performance(counts.layout, counts.to_floats(), deviation_K, num_examples)
+    return _compute_metrics(plan, round, total, {}, "")
 
 
 def choose_layout(evaluation: Evaluation, texts: Mapping[str, str]) -> tuple[CountLayout | None, set[str]]:
@@ -86,15 +99,32 @@ def choose_layout(evaluation: Evaluation, texts: Mapping[str, str]) -> tuple[Cou
     return chosen, {site for site in texts if chosen is not None and layouts.get(site) != chosen}
 
 
-def _compute_metrics(plan: Plan, layout: CountLayout, total_K: Floats, num_noises: float, prefix: str) -> Pooling:
-    deviation_K = (
-        math.sqrt(num_noises) * compute_count_noise(plan.evaluation, plan.rounds, layout) if layout.noisy else None
-    )
-    summary = summarise(layout, total_K, deviation_K)
+def _find_site_noise(plan: Plan, layout: CountLayout) -> Floats:
+    if layout.noisy:
+        return compute_count_noise(plan.evaluation, plan.rounds, layout)
+    return np.zeros(layout.size)
+
+
+def _compute_metrics(
+    plan: Plan, round: int, total: Performance, sites: Mapping[str, Performance], prefix: str
+) -> Pooling:
+    layout = total.layout
+    summary = summarise(layout, total.values_K, total.deviation_K)
     defined = {name: value for name, value in summary.metrics.items() if math.isfinite(value)}
-    errors = {} if deviation_K is None else estimate_errors(layout, total_K, deviation_K)
+    errors = estimate_errors(layout, total.values_K, total.deviation_K) if layout.noisy else {}
     details: dict[str, Any] = {"metrics": [prefix + name for name in defined], **summary.tables}
+    details["performance"] = assess_counts(plan, total, sites, defined, is_last=round >= plan.last_round)
     if errors:
         details["standard_errors"] = {prefix + name: errors[name] for name in defined}
     found = notices.check_counts(plan, layout, summary, errors)
     return Pooling({prefix + name: value for name, value in defined.items()}, details, notices=tuple(found))
+
+
+def _replace_median_auc(plan: Plan, pooling: Pooling, sites: Mapping[str, Performance]) -> Pooling:
+    """Report the pooled AUC where it does not steer the run. A median of the sites' noisy AUCs is mostly noise."""
+    auc = pooling.metrics.get(POOLED_PREFIX + "auc")
+    if auc is None or plan.evaluation.metric == "auc":
+        return pooling
+    details = dict(pooling.details or {})
+    details["metrics"] = [*details["metrics"], "auc"]
+    return replace(pooling, metrics={**pooling.metrics, "auc": limit_auc(auc, sites)}, details=details)

@@ -12,14 +12,15 @@ import numpy.typing as npt
 from ....core.counts.layout import CountLayout
 from ....core.metric_direction import POOLED_PREFIX
 from ....core.notice import Notice
-from ....plan import Plan
-from ....privacy.evaluation import clamp_metrics, decode_counts, decode_metrics, split_sum
+from ....plan import EvaluationPrivacy, Plan
+from ....privacy.evaluation import calibrate, clamp_metrics, decode_counts, decode_metrics, split_sum
 from ...monitoring.notice_sources.metrics import Report, check_evaluation_complete, check_pooled_complete
 from ...monitoring.notice_sources.pooled import check_averages, warn_of_lacking
 from ..comparison import Score, score_pooled, score_reports
 from ..divergence import estimate_planned_errors
 from ..sampling import aggregate_metrics
 from .counts import Pooling, pool_reports, pool_sum
+from .performance import add_means, add_reported_means
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,10 +34,23 @@ class EvaluationOutcome:
 
 
 def combine_reports(
-    plan: Plan, round: int, reports: Sequence[Report], counts: Mapping[str, str], expected: Collection[str] = ()
+    plan: Plan,
+    round: int,
+    reports: Sequence[Report],
+    counts: Mapping[str, str],
+    expected: Collection[str] = (),
+    choices: Mapping[str, EvaluationPrivacy] | None = None,
 ) -> EvaluationOutcome:
-    """Combine the sites' own metrics and their encoded ``counts``. A notice names absent ``expected`` metrics."""
-    pooling = pool_reports(plan, reports, counts)
+    """Combine the sites' own metrics and their encoded ``counts``. A notice names absent ``expected`` metrics.
+
+    ``choices`` has the noise of each site, if the sites chose it.
+    """
+    pooling = pool_reports(plan, reports, counts, round)
+    if (privacy := plan.evaluation.privacy) is not None:
+        multiplier = calibrate(plan.evaluation, plan.rounds).noise_multiplier
+        planned = privacy.model_copy(update={"noise_multiplier": multiplier})
+        by_site = choices or {site: planned for site, _, _ in reports}
+        pooling = replace(pooling, details=add_reported_means(plan, pooling.details, reports, by_site))
     averages = aggregate_metrics(plan, [(count, values) for _, count, values in reports])
     metrics = clamp_metrics(averages, plan.evaluation) | dict(pooling.metrics)
     score = score_reports(plan, round, metrics, reports)
@@ -69,7 +83,7 @@ def combine_sum(
     means_K, counts = split_sum(sum_K, names, layout)
     pooling = Pooling(notices=(warn_of_lacking(plan, lacking),) if lacking else ())
     if counts is not None:
-        pooling = pool_sum(plan, counts, len(sites))
+        pooling = pool_sum(plan, counts, len(sites), max(decode_counts(means_K, names).values(), default=0), round)
     metrics = clamp_metrics(decode_metrics(means_K, names), plan.evaluation) | dict(pooling.metrics)
     sizes = {name: size for name, size in decode_counts(means_K, names).items() if name not in pooling.metrics}
     sizes |= {name: max(sizes.values(), default=1) for name in names if name in pooling.metrics}
@@ -80,7 +94,7 @@ def combine_sum(
     if errors := estimate_planned_errors(plan, sizes, len(sites)):
         pooled = {"metrics": [], **(outcome.pooled or {})}
         pooled["standard_errors"] = errors | pooled.get("standard_errors", {})
-        return replace(outcome, pooled=pooled)
+        return replace(outcome, pooled=add_means(plan, pooled, metrics, sizes, errors))
     return outcome
 
 

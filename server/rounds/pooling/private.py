@@ -61,7 +61,7 @@ def combine_private(
 ) -> EvaluationOutcome:
     """Combine the unmasked reports of the sites in ``choices``, as ``combine_reports`` does."""
     plan, reports = apply_choices(plan, choices), _drop_rare_metrics(plan, reports)
-    outcome = combine_reports(plan, round, reports, counts, expected)
+    outcome = combine_reports(plan, round, reports, counts, expected, choices)
     return label_private(plan, round, outcome, choices, _estimate_report_errors(plan, choices, reports))
 
 

@@ -47,7 +47,8 @@ def make_run(curve, settings=TUNED, error=None, **changes):
     ("status", "run"),
     [
         ("improved", make_run([0.7, 0.3], error=0.08)),
-        ("not_improved", make_run([0.7, 0.55], error=0.08)),
+        ("inconclusive", make_run([0.7, 0.55], error=0.08)),
+        ("not_improved", make_run([0.7, 0.71], error=0.02)),
         ("not_improved", make_run([0.6931, 0.6925])),
         ("improved", make_run([{"loss": 0.7, "accuracy": 0.5}, {"loss": 1.9, "accuracy": 0.9}], error=0.03)),
         ("inconclusive", make_run([{"loss": 0.7, "auc": 0.5}, {"loss": 0.3, "auc": 0.52}], error=0.03)),

@@ -1,0 +1,174 @@
+"""The ROC curve of one class, from a histogram of its scores. See docs/design/final-evaluation.md.
+
+Scores are log-odds. Shape suffixes: 2 the negative and the positive class, B bins, E their inner edges, G candidates.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from .intervals import CANDIDATES_G, Interval, Z, estimate_rate, invert_test
+from .ranks import COARSE_EDGES, Floats, compute_binned_auc, list_sketch_edges, measure_ties
+
+_FILLED = 0.5  # standard deviations of the noise that the bins of the occupied range exceed on average
+_CERTAIN = 3.0  # the same for one bin on its own
+_OUTER_WIDTH = 1.5  # assumed for the two unbounded bins
+_RIDGE_22 = np.diag([0.01, 0.1])  # keeps the fit finite if the classes are separable
+_NUM_STEPS = 10
+_MAX_ORDER = 0.3  # the most by which the AUC within one bin is taken to differ from 0.5
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Curve:
+    """A histogram of the scores of the negatives and the positives.
+
+    Attributes:
+        noise_2: The variance of the noise in one bin of each class.
+        limits_B2: The lowest and the highest score of each bin.
+    """
+
+    counts_2B: Floats
+    noise_2: Floats
+    limits_B2: Floats
+
+    @staticmethod
+    def read(counts: Floats, deviation: Floats) -> Curve:
+        """Return the curve of a noisy histogram, or that of a sketch in nearly the same bins."""
+        edges_E = np.array(COARSE_EDGES)
+        if counts.ndim == 2:
+            return Curve(counts, deviation[:, 0] ** 2, _list_limits(edges_E))
+        fine = list_sketch_edges(counts.shape[-1])
+        starts_E = np.unique(np.abs(fine[:, None] - edges_E).argmin(axis=0))
+        counts_2B = np.add.reduceat(counts[:, 0], [0, *starts_E], axis=1)
+        return Curve(counts_2B, np.zeros(2), _list_limits(fine[starts_E]))
+
+    def trim(self) -> Curve:
+        """Drop the outer bins that hold only noise. This reads the sum of both classes, so it favours neither."""
+        totals_B = self.counts_2B.sum(axis=0)
+        deviation = math.sqrt(self.noise_2.sum())
+        kept = np.flatnonzero(totals_B > _CERTAIN * deviation).tolist()
+        if deviation:
+            excess = np.cumsum([0, *(totals_B - _FILLED * deviation)])
+            start, end = divmod(int(np.triu(excess - excess[:, None]).argmax()), len(excess))
+            kept += range(start, end)
+        if not kept:
+            return self
+        bins = slice(min(kept), max(kept) + 1)
+        return replace(self, counts_2B=self.counts_2B[:, bins], limits_B2=self.limits_B2[bins])
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Fit:
+    """A curve without most of its noise.
+
+    Attributes:
+        slope: The growth of the outcome's log-odds with the score.
+        inflation: The factor by which the noise raises the variance of that slope.
+    """
+
+    curve: Curve
+    slope: float = 0.0
+    inflation: float = 1.0
+
+    def compute_auc(self) -> float:
+        """Return the AUC, or NaN if a class is absent. The slope orders the pairs within a bin."""
+        negatives_B, positives_B = self.curve.counts_2B
+        binned = compute_binned_auc(self.curve.counts_2B)
+        if math.isnan(binned):
+            return binned
+        order_B = np.clip(self.slope * np.diff(self.curve.limits_B2)[:, 0] / 12, -_MAX_ORDER, _MAX_ORDER)
+        return binned + float((negatives_B * positives_B) @ order_B / negatives_B.sum() / positives_B.sum())
+
+
+def denoise(curve: Curve) -> Fit:
+    """Shrink each bin's share of positives towards a logistic regression on the score, as far as its noise calls for.
+
+    Without this, noise puts positives of a rare outcome among the lowest scores, where they move the AUC most.
+    """
+    curve = curve.trim()
+    if not curve.noise_2.any():
+        return Fit(curve)
+    negatives_B, positives_B = curve.counts_2B
+    totals_B = np.maximum(negatives_B + positives_B, 0)
+    if curve.counts_2B.sum(axis=1).min() <= 0:
+        return Fit(curve)
+    scores_B = curve.limits_B2.mean(axis=1)
+    scores_B -= np.average(scores_B, weights=totals_B)
+    spread = math.sqrt(np.average(scores_B**2 + np.diff(curve.limits_B2)[:, 0] ** 2 / 12, weights=totals_B))
+    design_B2 = np.stack([np.ones_like(scores_B), scores_B / spread], axis=1)
+    line_2 = np.array([math.log(positives_B.sum() / negatives_B.sum()), 0.0])
+    for _ in range(_NUM_STEPS):  # Fisher scoring
+        risk_B = to_probability(design_B2 @ line_2)
+        residual_B = positives_B * (1 - risk_B) - negatives_B * risk_B
+        sampling_B = totals_B * risk_B * (1 - risk_B)
+        noise_B = curve.noise_2[0] * risk_B**2 + curve.noise_2[1] * (1 - risk_B) ** 2
+        signal_B = sampling_B + np.maximum(residual_B**2 - _CERTAIN**2 * noise_B, 0)  # the line need not fit
+        kept_B = signal_B / (signal_B + noise_B)
+        covariance_22 = _invert_information(design_B2, kept_B * sampling_B)
+        line_2 += np.clip(covariance_22 @ (design_B2.T @ (kept_B * residual_B) - _RIDGE_22 @ line_2), -1, 1)
+    positives_B = np.clip(totals_B * risk_B + kept_B * residual_B, 0, totals_B)
+    inflation = covariance_22[1, 1] / _invert_information(design_B2, sampling_B)[1, 1]
+    return Fit(replace(curve, counts_2B=np.stack([totals_B - positives_B, positives_B])), line_2[1] / spread, inflation)
+
+
+def estimate_auc(fit: Fit, exact: float | None = None) -> Interval | None:
+    """Return the AUC, or None if a class is absent. ``exact`` is its value from finer bins."""
+    counts_2B = fit.curve.counts_2B
+    negatives, positives = counts_2B.sum(axis=1).tolist()
+    if min(negatives, positives) <= 0:
+        return None
+    value, unresolved = exact, 0.0
+    if value is None:
+        value, unresolved = fit.compute_auc(), measure_ties(counts_2B) ** 2 / 2
+    # Newcombe's (2006) variance, raised to DeLong's where the scores of the two classes differ in spread.
+    auc_G = CANDIDATES_G
+    shape_G = (1 - auc_G) / (2 - auc_G) + auc_G / (1 + auc_G)
+    variance_G = auc_G * (1 - auc_G) * (1 + ((negatives + positives) / 2 - 1) * shape_G) / (negatives * positives)
+    variance_G += max(0.0, _compute_delong(counts_2B) - np.interp(value, auc_G, variance_G))
+    return invert_test(value, value - auc_G, fit.inflation * variance_G + (unresolved / Z) ** 2)
+
+
+def list_thresholds(fit: Fit) -> list[dict[str, Any]]:
+    """Return the sensitivity and the specificity if a probability above each edge counts as positive."""
+    curve, rows = fit.curve, []
+    for index in range(1, len(curve.limits_B2)):
+        below_2, above_2 = (part.sum(axis=1) for part in np.split(curve.counts_2B, [index], axis=1))
+        noise_below_2 = index * curve.noise_2
+        noise_above_2 = (len(curve.limits_B2) - index) * curve.noise_2
+        sensitivity = estimate_rate(above_2[1], below_2[1], noise_above_2[1], noise_below_2[1])
+        specificity = estimate_rate(below_2[0], above_2[0], noise_below_2[0], noise_above_2[0])
+        if sensitivity and specificity:
+            rates = {"sensitivity": sensitivity.to_json(), "specificity": specificity.to_json()}
+            rows.append({"threshold": float(to_probability(curve.limits_B2[index, 0])), **rates})
+    return rows
+
+
+def to_probability(scores: Floats) -> Floats:
+    """Return the probabilities of log-odds."""
+    return (1 + np.tanh(scores / 2)) / 2
+
+
+def to_midranks(counts_B: Floats) -> Floats:
+    """Return the share of the examples below the middle of each bin."""
+    return np.asarray((np.cumsum(counts_B) - counts_B / 2) / counts_B.sum())
+
+
+def _compute_delong(counts_2B: Floats) -> float:
+    variance = 0.0
+    for own_B, other_B in (counts_2B, counts_2B[::-1]):
+        ranks_B = to_midranks(other_B)
+        variance += own_B @ (ranks_B - np.average(ranks_B, weights=own_B)) ** 2 / own_B.sum() ** 2
+    return variance
+
+
+def _invert_information(design_B2: Floats, weights_B: Floats) -> Floats:
+    information_22 = design_B2.T @ (design_B2 * weights_B[:, None])
+    return np.asarray(np.linalg.inv(information_22 + _RIDGE_22 * (1 + 1e-9 * information_22.trace())))  # never singular
+
+
+def _list_limits(edges_E: Floats) -> Floats:
+    return np.stack([[edges_E[0] - _OUTER_WIDTH, *edges_E], [*edges_E, edges_E[-1] + _OUTER_WIDTH]], axis=1)

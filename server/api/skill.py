@@ -1,0 +1,104 @@
+"""The verdict's comparison with a constant predictor, and the classes that a model misses. These functions are pure."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from ...core.counts.labels import MAX_LISTED
+from .gain import Json
+
+Finding = Literal["better", "no_better", "unclear", "unknown"]
+
+LEAST_SHARE = 0.1  # of the possible gain over a constant; for an AUC, that is 0.55
+USEFUL_SHARE = 0.2  # an interval that reaches this allows a useful model
+MOSTLY = 0.5  # the sensitivity below which a class is mostly missed
+_MAX_MISSED_HIGH = 0.75  # a class whose interval reaches further has too few examples to tell
+_LEAST_DICE = 0.3  # the counts do not show how well one fixed mask would do
+
+
+def get_performance(round: Json) -> Json:
+    """Return a round's intervals. Runs of releases before 0.5.0 have none."""
+    performance: Json = (round.get("pooled") or {}).get("performance", {})
+    return performance
+
+
+def format_interval(interval: Json) -> str:
+    """Return an estimate with its confidence limits."""
+    if 0.1 <= interval["high"] <= 1:
+        return "{value:.2f} ({low:.2f} to {high:.2f})".format(**interval)
+    return "{value:.3g} ({low:.3g} to {high:.3g})".format(**interval)
+
+
+def compare_with_constant(round: Json) -> tuple[Finding, str]:
+    """Return whether a round's model is better than a constant predictor, and a sentence that says so."""
+    skill = get_performance(round).get("skill")
+    if skill is None:
+        return "unknown", "Its metrics allow no comparison with a constant predictor."
+    finding, rival = _judge(skill), "a constant predictor"
+    figures = f"{skill['metric']} {format_interval(skill)} against {skill['constant']:.2f}"
+    if skill["metric"] == "dice":
+        figures += " for an empty mask"
+    if skill["constant"] < skill["low"] <= skill.get("baseline", skill["constant"]):
+        rival = "one constant per site"
+        figures += f", but {skill['baseline']:.2f} comes from the sites' case mixes alone"
+    if skill.get("deciding_site"):
+        figures += f", which depends on the figures of {skill['deciding_site']}"
+    claims = {
+        "better": f"It is better than {rival}",
+        "no_better": f"The model is little or no better than {rival}",
+        "unclear": f"The evaluation cannot tell whether the model is better than {rival}",
+    }
+    return finding, f"{claims[finding]}: {figures}."
+
+
+def _judge(skill: Json) -> Finding:
+    if skill.get("deciding_site"):
+        return "unclear"
+    constant = skill["constant"]
+    least = constant + LEAST_SHARE * (1 - constant)
+    if skill["metric"] == "dice":
+        least = _LEAST_DICE
+    if skill["low"] > skill.get("baseline", constant) and skill["value"] >= least:
+        return "better"
+    if skill["high"] < constant + USEFUL_SHARE * (1 - constant):
+        return "no_better"
+    return "unclear"
+
+
+def describe_missed(round: Json) -> tuple[tuple[str, ...], list[str]]:
+    """Return the names of the classes that a round's model mostly misses, and sentences about them."""
+    performance = get_performance(round)
+    rows = [row for row in performance.get("classes", ()) if "sensitivity" in row]
+    rates = {row["index"]: row["sensitivity"] for row in rows}
+    is_binary = performance.get("kind") == "binary" and bool(rows)
+    if is_binary and "specificity" in rows[0]:
+        rates[0] = rows[0]["specificity"]
+    labels = dict(enumerate((round.get("pooled") or {}).get("labels", ())))
+    low = {labels.get(index, f"class {index}"): rate for index, rate in rates.items() if rate["value"] < MOSTLY}
+    missed = sorted((name for name in low if low[name]["high"] < _MAX_MISSED_HIGH), key=lambda name: low[name]["high"])
+    sentences = []
+    if missed:
+        worst = f"Its sensitivity for {missed[0]} is {format_interval(low[missed[0]])}."
+        sentences += [f"It mostly misses {_join(missed)}.", worst]
+    if missed and is_binary:
+        sentences += _suggest_threshold(rows[0])
+    if doubtful := [name for name in low if name not in missed]:
+        sentences.append(f"There are too few examples to tell whether it finds {_join(doubtful)}.")
+    return tuple(missed), sentences
+
+
+def _suggest_threshold(row: Json) -> list[str]:
+    def find_lower_rate(one: Json) -> float:
+        return float(min(one["sensitivity"]["value"], one["specificity"]["value"]))
+
+    best = max(row.get("thresholds", ()), key=find_lower_rate, default=None)
+    if best is None or find_lower_rate(best) < MOSTLY:
+        return []
+    rates = (f"{name} {format_interval(best[name])}" for name in ("sensitivity", "specificity"))
+    return [f"A threshold of {best['threshold']:.2g} would give {' and '.join(rates)}."]
+
+
+def _join(texts: list[str]) -> str:
+    if len(texts) > MAX_LISTED:
+        return f"{', '.join(texts[:MAX_LISTED])} and {len(texts) - MAX_LISTED} more"
+    return ", ".join(texts)

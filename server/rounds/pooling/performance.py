@@ -1,0 +1,97 @@
+"""The intervals of an evaluation, which ``Round.pooled`` holds as "performance". These functions are pure."""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from ....core.counts.intervals import Interval, estimate_mean
+from ....core.counts.performance import Performance
+from ....core.counts.skill import Skill, assess_skill
+from ....plan import EvaluationPrivacy, Plan
+from ....privacy.evaluation import compute_total_noise
+from ...monitoring.notice_sources.metrics import Report
+from ..sampling import uses_median, weighted_mean
+
+Json = Mapping[str, Any]
+
+MAX_SITES = 10  # the largest ones, whose own counts are examined; a site's influence grows with its counts
+_CONFIRMING_MARGIN = 0.65  # without any one site, a gain must remain significant at a one-sided level of 10%
+_CONTRADICTING_MARGIN = 1.5
+
+
+def assess_counts(
+    plan: Plan, pooled: Performance, sites: Mapping[str, Performance], metrics: Mapping[str, float], *, is_last: bool
+) -> dict[str, Any]:
+    """Return the performance that follows from the counts. ``sites`` is empty if their counts were masked."""
+    is_detailed = is_last or plan.evaluation.target is not None  # a target can make any round the last
+    result = pooled.to_json(metrics, is_detailed=is_detailed)
+    result |= {"num_examples": pooled.num_examples, "noisy": pooled.layout.noisy}
+    if "accuracy" in metrics:
+        result["metrics"]["accuracy"] = estimate_mean(metrics["accuracy"], pooled.num_examples, (0, 1)).to_json()
+    if skill := assess_skill(pooled, sites.values()):
+        result["skill"] = skill.to_json()
+        if is_detailed and uses_median(plan):
+            result["skill"]["deciding_site"] = _find_deciding_site(skill, pooled, sites)
+    return result
+
+
+def limit_auc(pooled: float, sites: Mapping[str, Performance]) -> float:
+    """Keep a pooled AUC within the medians of the sites' confidence limits, which a minority cannot move far."""
+    intervals = [one.estimate("auc") or Interval(0.5, 0.0, 1.0) for one in sites.values()]
+    low = statistics.median(one.low for one in intervals)
+    high = statistics.median(one.high for one in intervals)
+    return min(max(pooled, low), high)
+
+
+def add_reported_means(
+    plan: Plan, pooled: Json | None, reports: Sequence[Report], privacy: Mapping[str, EvaluationPrivacy]
+) -> Json | None:
+    """Add the intervals of the noisy means over all sites' examples. ``privacy`` has each site's noise."""
+    means = weighted_mean([(count, values) for _, count, values in reports], plan.aggregator.max_examples)
+    sizes: dict[str, int] = {}
+    noise: dict[str, float] = {}
+    for site, count, values in reports:
+        for name, deviation in compute_total_noise(privacy[site]).items():
+            if count and name in values:
+                sizes[name] = sizes.get(name, 0) + count
+                noise[name] = math.hypot(noise.get(name, 0.0), deviation)
+    return add_means(plan, pooled, means, sizes, {name: noise[name] / sizes[name] for name in sizes})
+
+
+def add_means(
+    plan: Plan, pooled: Json | None, means: Mapping[str, float], sizes: Mapping[str, int], errors: Mapping[str, float]
+) -> Json | None:
+    """Add the intervals of noisy means, given the number of examples and the standard error of the noise in each."""
+    if plan.evaluation.privacy is None:
+        return pooled
+    bounds = plan.evaluation.privacy.bounds
+    names = sorted(errors.keys() & means.keys() & bounds.keys())
+    if not names:
+        return pooled
+    intervals = {name: estimate_mean(means[name], sizes[name], bounds[name], errors[name]).to_json() for name in names}
+    result = {"metrics": [], **(pooled or {})}
+    known = {"kind": "", "num_examples": max(sizes.values()), "noisy": True, **result.get("performance", {})}
+    return result | {"performance": known | {"metrics": intervals | known.get("metrics", {})}}
+
+
+def _find_deciding_site(skill: Skill, pooled: Performance, sites: Mapping[str, Performance]) -> str:
+    """Return a site without whose counts the comparison with a constant would end otherwise, or ""."""
+    if len(sites) < 2:
+        return ""
+    for name in sorted(sites, key=lambda name: -np.abs(sites[name].values_K).sum())[:MAX_SITES]:
+        own = sites[name]
+        deviation_K = pooled.deviation_K * math.sqrt(1 - 1 / len(sites))
+        num_examples = pooled.num_examples - own.num_examples
+        rest = Performance(pooled.layout, pooled.values_K - own.values_K, deviation_K, num_examples)
+        other = assess_skill(rest, [one for one in sites.values() if one is not own])
+        margin = other.margin if other else 0.0
+        if skill.margin > 1 and margin < _CONFIRMING_MARGIN:
+            return name
+        if skill.margin <= 1 and margin > _CONTRADICTING_MARGIN:
+            return name
+    return ""
