@@ -14,11 +14,14 @@ import numpy as np
 from .intervals import CANDIDATES_G, Interval, Z, estimate_rate, invert_test
 from .ranks import COARSE_EDGES, Floats, compute_binned_auc, list_sketch_edges, measure_ties
 
-_FILLED = 0.5  # standard deviations of the noise that the bins of the occupied range exceed on average
+_FILLED = 0.2  # standard deviations of the noise that the bins of the occupied range exceed on average
 _CERTAIN = 3.0  # the same for one bin on its own
 _OUTER_WIDTH = 1.5  # assumed for the two unbounded bins
-_RIDGE_22 = np.diag([0.01, 0.1])  # keeps the fit finite if the classes are separable
-_NUM_STEPS = 10
+_RIDGE_22 = np.diag([0.01, 0.3])  # keeps the fit finite if the classes are separable
+_MISFIT = 0.2  # of the prevalence; wrong labels put some positives among the lowest scores, whatever the line says
+_NOISE_MARGIN = 1.4  # the Fisher information ignores the noise in the size of a class
+_NUM_STEPS = 6
+_TINY = 1e-9
 _MAX_ORDER = 0.3  # the most by which the AUC within one bin is taken to differ from 0.5
 
 
@@ -48,13 +51,12 @@ class Curve:
 
     def trim(self) -> Curve:
         """Drop the outer bins that hold only noise. This reads the sum of both classes, so it favours neither."""
-        totals_B = self.counts_2B.sum(axis=0)
-        deviation = math.sqrt(self.noise_2.sum())
-        kept = np.flatnonzero(totals_B > _CERTAIN * deviation).tolist()
-        if deviation:
-            excess = np.cumsum([0, *(totals_B - _FILLED * deviation)])
+        kept = np.flatnonzero(self.counts_2B.any(axis=0)).tolist()
+        if self.noise_2.all():
+            deviations_B = (1 / np.sqrt(2 * self.noise_2)) @ self.counts_2B
+            excess = np.cumsum([0, *(deviations_B - _FILLED)])
             start, end = divmod(int(np.triu(excess - excess[:, None]).argmax()), len(excess))
-            kept += range(start, end)
+            kept = [*range(start, end), *np.flatnonzero(deviations_B > _CERTAIN).tolist()]
         if not kept:
             return self
         bins = slice(min(kept), max(kept) + 1)
@@ -68,11 +70,13 @@ class Fit:
     Attributes:
         slope: The growth of the outcome's log-odds with the score.
         inflation: The factor by which the noise raises the variance of that slope.
+        chance_inflation: The same if the scores were unrelated to the outcome.
     """
 
     curve: Curve
     slope: float = 0.0
     inflation: float = 1.0
+    chance_inflation: float = 1.0
 
     def compute_auc(self) -> float:
         """Return the AUC, or NaN if a class is absent. The slope orders the pairs within a bin."""
@@ -101,18 +105,36 @@ def denoise(curve: Curve) -> Fit:
     spread = math.sqrt(np.average(scores_B**2 + np.diff(curve.limits_B2)[:, 0] ** 2 / 12, weights=totals_B))
     design_B2 = np.stack([np.ones_like(scores_B), scores_B / spread], axis=1)
     line_2 = np.array([math.log(positives_B.sum() / negatives_B.sum()), 0.0])
+    rarer = curve.counts_2B.sum(axis=1).min() / curve.counts_2B.sum()
     for _ in range(_NUM_STEPS):  # Fisher scoring
         risk_B = to_probability(design_B2 @ line_2)
-        residual_B = positives_B * (1 - risk_B) - negatives_B * risk_B
+        contrast_2B = np.stack([-risk_B, 1 - risk_B])
+        residual_B = (contrast_2B * curve.counts_2B).sum(axis=0)
         sampling_B = totals_B * risk_B * (1 - risk_B)
-        noise_B = curve.noise_2[0] * risk_B**2 + curve.noise_2[1] * (1 - risk_B) ** 2
-        signal_B = sampling_B + np.maximum(residual_B**2 - _CERTAIN**2 * noise_B, 0)  # the line need not fit
+        noise_B = curve.noise_2 @ contrast_2B**2
+        misfit_B = (_MISFIT * rarer * totals_B) ** 2 + np.maximum(residual_B**2 - _CERTAIN**2 * noise_B, 0)
+        signal_B = sampling_B + misfit_B
         kept_B = signal_B / (signal_B + noise_B)
         covariance_22 = _invert_information(design_B2, kept_B * sampling_B)
         line_2 += np.clip(covariance_22 @ (design_B2.T @ (kept_B * residual_B) - _RIDGE_22 @ line_2), -1, 1)
-    positives_B = np.clip(totals_B * risk_B + kept_B * residual_B, 0, totals_B)
-    inflation = covariance_22[1, 1] / _invert_information(design_B2, sampling_B)[1, 1]
-    return Fit(replace(curve, counts_2B=np.stack([totals_B - positives_B, positives_B])), line_2[1] / spread, inflation)
+        removed_2B = curve.noise_2[:, None] * contrast_2B * residual_B / (signal_B + noise_B)
+        counts_2B = np.maximum(curve.counts_2B - removed_2B, 0)
+        totals_B = counts_2B.sum(axis=0)
+    fitted = replace(curve, counts_2B=counts_2B)
+    prevalence_B = np.full_like(risk_B, counts_2B[1].sum() / max(totals_B.sum(), _TINY))
+    return Fit(fitted, line_2[1] / spread, *(_compute_inflation(fitted, one_B) for one_B in (risk_B, prevalence_B)))
+
+
+def _compute_inflation(curve: Curve, risk_B: Floats) -> float:
+    """Compare the Fisher information about the slope without and with the noise."""
+    scores_B = curve.limits_B2.mean(axis=1)
+    sampling_B = curve.counts_2B.sum(axis=0) * risk_B * (1 - risk_B) + _TINY
+    noise_B = curve.noise_2[0] * risk_B**2 + curve.noise_2[1] * (1 - risk_B) ** 2
+    exact, noisy = (
+        weights_B @ ((scores_B - np.average(scores_B, weights=weights_B)) ** 2 + _TINY)
+        for weights_B in (sampling_B, sampling_B**2 / (sampling_B + noise_B))
+    )
+    return float(1 + _NOISE_MARGIN * (exact / noisy - 1))
 
 
 def estimate_auc(fit: Fit, exact: float | None = None) -> Interval | None:
@@ -129,7 +151,9 @@ def estimate_auc(fit: Fit, exact: float | None = None) -> Interval | None:
     shape_G = (1 - auc_G) / (2 - auc_G) + auc_G / (1 + auc_G)
     variance_G = auc_G * (1 - auc_G) * (1 + ((negatives + positives) / 2 - 1) * shape_G) / (negatives * positives)
     variance_G += max(0.0, _compute_delong(counts_2B) - np.interp(value, auc_G, variance_G))
-    return invert_test(value, value - auc_G, fit.inflation * variance_G + (unresolved / Z) ** 2)
+    inflations = fit.chance_inflation, fit.inflation
+    variance_G *= np.interp((auc_G - 0.5) * np.sign(value - 0.5), (0, abs(value - 0.5)), inflations)
+    return invert_test(value, value - auc_G, variance_G + (unresolved / Z) ** 2)
 
 
 def list_thresholds(fit: Fit) -> list[dict[str, Any]]:
@@ -167,7 +191,9 @@ def _compute_delong(counts_2B: Floats) -> float:
 
 def _invert_information(design_B2: Floats, weights_B: Floats) -> Floats:
     information_22 = design_B2.T @ (design_B2 * weights_B[:, None])
-    return np.asarray(np.linalg.inv(information_22 + _RIDGE_22 * (1 + 1e-9 * information_22.trace())))  # never singular
+    return np.asarray(
+        np.linalg.inv(information_22 + _RIDGE_22 * (1 + _TINY * information_22.trace()))
+    )  # never singular
 
 
 def _list_limits(edges_E: Floats) -> Floats:

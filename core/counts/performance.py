@@ -90,7 +90,17 @@ class Performance:
         parts = [one for one in by_class if one]
         if not parts:
             return None
-        return average_intervals(parts, 1 / max(1, len(parts) - 1))
+        correlation = 1 / max(1, len(parts) - 1)
+        mean = average_intervals(parts, correlation)
+        if not self.layout.noisy:
+            return mean
+        # Noise pulls wide estimates, and those at a bound, towards 0.5. That does not average out.
+        width = np.mean([one.high - one.low for one in parts])
+        at_bound = np.mean([min(one.low, 1 - one.high) == 0 for one in parts])
+        wider = average_intervals(parts, min(1.0, correlation + float(max(width, at_bound))))
+        if mean.value < 0.5:
+            return Interval(mean.value, wider.low, mean.high)
+        return Interval(mean.value, mean.low, wider.high)
 
     def list_classes(self) -> list[dict[str, Any]]:
         """Return the row of each class, or of the most frequent ones if there are very many."""

@@ -1,0 +1,151 @@
+"""The intervals of an evaluation, and the verdict that follows from them."""
+
+import json
+
+import numpy as np
+import pytest
+from foedus import PooledMetrics
+from foedus.core.counts.intervals import estimate_mean, estimate_rate
+from foedus.core.counts.layout import MAX_COUNT, NOISY_STEPS, Counts
+from foedus.core.counts.performance import Performance
+from foedus.core.counts.skill import assess_skill
+from foedus.plan import Plan
+from foedus.privacy.evaluation import compute_count_noise
+from foedus.server.api.verdict import decide_verdict
+from foedus.server.rounds.pooling.outcome import combine_reports
+from scipy.special import expit
+from scipy.stats import binomtest, norm
+from sklearn.metrics import recall_score, roc_auc_score
+
+BINARY = PooledMetrics("binary")
+NOISY = BINARY.layout.restrict(["auc"], noisy=True)
+PRIVATE = {"privacy": {"bounds": {"loss": [0, 3], "auc": [0, 1]}, "noise_multiplier": 0.69}}
+EXACT = Plan(name="toy", task="toy", rounds=2)
+ROBUST = Plan(name="toy", task="toy", rounds=2, aggregator={"name": "median"}, evaluation=PRIVATE)
+
+
+def draw(rng, size, shift=1.19, prevalence=0.1):
+    """Return calibrated logits, whose AUC is Φ(shift / √2), and the labels."""
+    labels = (rng.random(size) < prevalence).astype(int)
+    return (shift or 1) * (rng.normal(shift * labels) - shift / 2) + np.log(prevalence / (1 - prevalence)), labels
+
+
+def evaluate(plan, sites, pooled=BINARY):
+    rng, reports, texts = np.random.default_rng(1), [], {}
+    for number, (scores, labels) in enumerate(sites):
+        own, name = pooled.compute(scores, labels), f"site{number}"
+        reports.append((name, len(labels), {"loss": 0.3}))
+        texts[name] = own.encode(pooled.layout)
+        if plan.evaluation.privacy:
+            noisy = rng.normal(own.count(NOISY), compute_count_noise(plan.evaluation, 2, NOISY))
+            texts[name] = Counts(NOISY, np.rint(noisy * NOISY_STEPS).astype(np.int64)).to_text()
+    return combine_reports(plan, 2, reports, texts)
+
+
+def judge(plan, outcome, labels=()):
+    """Return the verdict on a run whose loss has clearly fallen."""
+    part = {"site": "a", "phase": "evaluate", "verdict": "accepted", "num_examples": 500, "metrics": {"loss": 0}}
+    first = {"number": 1, "state": "evaluated", "model_sha256": "0", "participations": [part]}
+    last = first | {"number": 2, "evaluation_metrics": outcome.metrics, "pooled": {**outcome.pooled, "labels": labels}}
+    run = {"state": "finished", "privacy": "", "initial_sha256": "0", "best_sha256": None, "round": 2}
+    rounds = [first | {"evaluation_metrics": {"loss": 0.9}}, json.loads(json.dumps(last, allow_nan=False))]
+    return decide_verdict(run | {"plan": plan.model_dump(mode="json"), "rounds": rounds})
+
+
+@pytest.mark.parametrize(("hits", "count"), [(0, 7), (4, 36), (180, 360), (50, 50)])
+def test_without_noise_a_rate_has_wilsons_interval(hits, count):
+    wanted = binomtest(hits, count).proportion_ci(method="wilson")
+    for found in (estimate_rate(hits, count - hits), estimate_mean(hits / count, count, (0, 1))):
+        assert (found.low, found.high) == pytest.approx(wanted, abs=6e-4)
+
+
+@pytest.mark.parametrize("shift", [0.0, 1.19])
+def test_intervals_cover_the_truth(shift):
+    rng, deviation = np.random.default_rng(0), 2 * compute_count_noise(ROBUST.evaluation, 2, NOISY)
+    counts = [rng.normal(BINARY.compute(*draw(rng, 360, shift)).count(NOISY), deviation) for _ in range(300)]
+    found = [Performance(NOISY, one, deviation, 360) for one in counts]
+    truths = {"auc": norm.cdf(shift / 2**0.5), "recall": norm.cdf(shift / 2 - np.log(9) / (shift or 1))}
+    for name, true in truths.items():
+        intervals = [one.estimate(name) for one in found]
+        assert np.mean([one.low <= true <= one.high for one in intervals]) > 0.92
+    approved = np.mean([assess_skill(one).margin > 1 for one in found])
+    assert approved > 0.85 if shift else approved < 0.05
+
+
+def test_exact_counts_agree_with_scikit_learn():
+    scores, labels = draw(np.random.default_rng(0), 3000)
+    performance = evaluate(EXACT, [(scores[:500], labels[:500]), (scores[500:], labels[500:])]).pooled["performance"]
+    (row,) = performance["classes"]
+    assert row["auc"]["value"] == pytest.approx(roc_auc_score(labels, scores), abs=1e-3)
+    assert len(row["thresholds"]) > 10
+    for one in row["thresholds"]:
+        wanted = recall_score(labels, expit(scores) > one["threshold"], average=None)
+        assert [one["specificity"]["value"], one["sensitivity"]["value"]] == pytest.approx(wanted)
+
+
+def test_a_private_calibration_curve_shows_a_wrong_risk():
+    scores, labels = draw(np.random.default_rng(0), 20_000)
+    for offset, is_calibrated in ((0, True), (1, False)):
+        points = evaluate(ROBUST, [(scores + offset, labels)]).pooled["performance"]["calibration"]
+        covered = np.mean([one["observed"]["low"] <= one["predicted"] <= one["observed"]["high"] for one in points])
+        assert (covered > 0.6) == is_calibrated
+
+
+@pytest.mark.parametrize(
+    ("shift", "size", "status", "beats"),
+    [(1.19, 300, "improved", True), (0, 40, "inconclusive", None), (0, 3000, "not_improved", False)],
+)
+def test_a_lower_loss_is_not_enough(shift, size, status, beats):
+    rng = np.random.default_rng(0)
+    verdict = judge(ROBUST, evaluate(ROBUST, [draw(rng, size * n // 2, shift) for n in (1, 2, 2, 3)]))
+    assert (verdict.status, verdict.beats_constant) == (status, beats)
+    assert ("cannot tell" in verdict.result) == (beats is None)
+
+
+def test_a_missed_class_is_named_with_a_better_threshold():
+    verdict = judge(EXACT, evaluate(EXACT, [draw(np.random.default_rng(0), 4000)]), ["benign", "malignant"])
+    assert (verdict.usable, verdict.tone, verdict.missed_classes) == (True, "warn", ("malignant",))
+    assert "A threshold of 0.11 would give" in verdict.result
+
+
+def test_recognising_the_site_is_no_skill():
+    rng = np.random.default_rng(0)
+    outcome = evaluate(EXACT, [draw(rng, 2000, 0, prevalence) for prevalence in (0.05, 0.2, 0.4)])
+    assert outcome.metrics["auc"] > 0.62
+    assert not judge(EXACT, outcome).usable
+
+
+def test_sites_with_one_class_each_can_have_a_good_model():
+    scores, labels = draw(np.random.default_rng(0), 600, 2.0, 0.5)
+    assert judge(EXACT, evaluate(EXACT, [(scores[labels == c], labels[labels == c]) for c in (0, 1)])).usable
+
+
+@pytest.mark.parametrize(("honest", "claimed"), [(0, 4.0), (1.19, 0)])
+def test_one_site_cannot_decide_under_a_robust_rule(honest, claimed):
+    rng = np.random.default_rng(2)
+    scores, labels = draw(rng, 50_000, claimed)
+    outcome = evaluate(
+        ROBUST, [*(draw(rng, 1500, honest) for _ in range(3)), (scores - (not claimed) * labels, labels)]
+    )
+    verdict = judge(ROBUST, outcome)
+    assert (verdict.status, "site3" in verdict.result) == ("inconclusive", True)
+    assert outcome.metrics["auc"] == pytest.approx(norm.cdf(honest / 2**0.5), abs=0.1)
+
+
+def test_pixels_do_not_narrow_the_interval_of_dice():
+    rng, pooled = np.random.default_rng(0), PooledMetrics("segmentation", 2)
+    masks = rng.integers(2, size=(20, 32, 32))
+    dice = evaluate(EXACT, [(rng.normal(2 * masks - 1), masks)], pooled).pooled["performance"]["metrics"]["dice"]
+    assert dice["value"] == pytest.approx(norm.cdf(1), abs=0.01)
+    assert dice["high"] - dice["low"] > 0.2
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize(("kind", "number"), [("binary", 2), ("multiclass", 3), ("multilabel", 2)])
+def test_any_counts_give_finite_figures(kind, number):
+    rng, layout = np.random.default_rng(0), PooledMetrics(kind, number).layout.restrict(["auc"], noisy=True)
+    for choices in ([0], [-300], [0] * 30 + [900], [0, 0, MAX_COUNT - 1], [1 - MAX_COUNT, 5, MAX_COUNT - 1]):
+        texts = {site: Counts(layout, rng.choice(choices, layout.size)).to_text() for site in "abc"}
+        outcome = combine_reports(ROBUST, 2, [(site, 50, {"loss": 0.3}) for site in texts], texts)
+        assert judge(ROBUST, outcome).status in ("inconclusive", "not_improved", "improved")
+        assert all(0 <= value <= 1 for value in outcome.metrics.values())
