@@ -874,6 +874,7 @@ class Evaluation(Settings):
         metrics: For "masks" without ``privacy``: further metrics to pool.
         privacy: Differential privacy for the metrics. Can be combined with ``protection``.
         first: Also evaluate after round 1. With automatic DP-SGD settings, that measures the untrained model.
+        favour_last: Set at submission. Sites that add noise because of their budget spend most of it on the last model.
     """
 
     every: Annotated[int, Field(ge=0)] = 1
@@ -884,11 +885,12 @@ class Evaluation(Settings):
     metrics: Annotated[tuple[MetricName, ...], Field(max_length=62)] = ()
     privacy: EvaluationPrivacy | None = None
     first: bool = False
+    favour_last: bool = False
 
     @model_serializer(mode="wrap")
     def _omit_new_defaults(self, handler: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave out the unused key that earlier releases reject."""
-        return {key: value for key, value in handler(self).items() if (key, value) != ("first", False)}
+        """Leave out the unused keys that earlier releases reject."""
+        return {key: value for key, value in handler(self).items() if value or key not in ("first", "favour_last")}
 
     @property
     def is_pooled(self) -> bool:

@@ -22,6 +22,7 @@ from ..errors import FoedusError, NotFound, SiteVeto, StaleRound
 from ..models.layout import Layout
 from ..models.modelfile import Model, round_sha256
 from ..plan import Evaluation as EvaluationPlan
+from ..privacy.evaluation import allot_noise
 from ..protos.config_digest import evaluation_sha256
 from ..protos.messages import (
     Assignment,
@@ -381,7 +382,8 @@ class SiteWorker(BaseWorker):
             return None
         policy = load(Policy, self._home.policy)
         delta = policy.limits_of(policy.dataset_of(assignment.task)).delta
-        return add_default_privacy(assignment.evaluation_settings, assignment.evaluation_every, epsilon, delta)
+        default = add_default_privacy(assignment.evaluation_settings, assignment.evaluation_every, epsilon, delta)
+        return allot_noise(default, assignment.work.round, assignment.rounds, is_final=assignment.is_final)
 
     async def _compute_metrics(
         self, job: Job, task: SiteTask, default: EvaluationPlan | None, own: Model | None
@@ -403,7 +405,8 @@ class SiteWorker(BaseWorker):
         if own is not None:
             charged = await asyncio.to_thread(self._budgets.list_evaluations, job.work.run)
             settings = default or assignment.evaluation_settings
-            if not has_evaluation_left(settings, job.work.round, assignment.rounds, len(charged)):
+            repeated = await asyncio.to_thread(self._budgets.list_evaluations, job.work.run, job.work.round)
+            if not has_evaluation_left(settings, job.work.round, assignment.rounds, len(charged), bool(repeated)):
                 raise SiteVeto("the site has made all the private evaluations that the plan allows so far")
         use = await executor.plan_use()
         model = own or await self._get_protection(assignment).fetch_model(executor)

@@ -34,6 +34,7 @@ def plan_assignment(plan: Plan, work: Work) -> Assignment:
         metric=plan.evaluation.metric,
         evaluation_every=plan.evaluation.every,
         evaluation_first=plan.evaluation.first,
+        favoured_round=plan.last_round if plan.evaluation.favour_last else 0,
         algorithm=plan.algorithm,
         split=plan.split,
         compression=plan.upload_compression if work.phase.trains else None,

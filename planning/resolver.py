@@ -22,7 +22,7 @@ from .notices.robustness import check_discarded_updates
 from .notices.sources import list_plan_notices
 from .outline import NOMINAL_LAYOUT, RoundOutline, count_sites_needed, make_flat_layout, outline_round
 from .privacy_statement import describe_planned_privacy
-from .schedule import fit_schedule_to_model
+from .schedule import choose_evaluation_shares, fit_schedule_to_model, has_stored_equal_shares
 from .tuning import check_hand_tuning, choose_steps
 from .validation import check_counts, find_conflicts, validate_layout
 
@@ -118,6 +118,8 @@ def resolve(
         conflicts += check_protective_keys(fitting.plan, stated)
     raise_conflicts(conflicts)
     fitted = record_stated_defaults(add_global_metrics(fitting.plan), stated)
+    if not running and not has_stored_equal_shares(plan):
+        fitted = choose_evaluation_shares(fitted, compatible=bool(outdated or without_short_rounds))
     if layout is not None:
         size_only = layout == make_flat_layout(layout.num_trainable)
         validate_layout(fitted, layout, size_only=size_only)

@@ -43,6 +43,25 @@ def _add_mixing_rule(plan: Plan) -> Plan:
     return plan.model_copy(update={"algorithm": algorithm})
 
 
+def choose_evaluation_shares(plan: Plan, *, compatible: bool) -> Plan:
+    """Set ``evaluation.favour_last`` if sites with a budget can take part and will choose the metrics' noise.
+
+    A run with a target needs all of its evaluations. With ``compatible``, a party knows only equal shares.
+    """
+    evaluation = plan.evaluation
+    suits_budgets = plan.example_privacy is not None or plan.secure.noise != "none" or not plan.trains
+    is_default = evaluation.every > 0 and evaluation.privacy is None and evaluation.target is None
+    favour_last = suits_budgets and is_default and not compatible
+    if favour_last == evaluation.favour_last:
+        return plan
+    return plan.model_copy(update={"evaluation": evaluation.model_copy(update={"favour_last": favour_last})})
+
+
+def has_stored_equal_shares(plan: Plan) -> bool:
+    """Return whether a tuned plan was resolved before, without ``favour_last``. Such a plan keeps its schedule."""
+    return plan.algorithm is not None and plan.algorithm.name == "auto-tune" and not plan.evaluation.favour_last
+
+
 def use_earlier_schedule(plan: Plan) -> Plan:
     """Return a plan that sites without short rounds can run."""
     privacy = plan.example_privacy

@@ -50,6 +50,9 @@ _SCALE = 1 << 40  # fixed-point steps per unit of a metric's total
 _WORD = 1 << 48  # a total takes two words of this size, and 10,000 sites' words fit 64 bits
 _COUNTERS_PER_METRIC = 3  # example count, and the high and low word of the total
 _COUNTS_SHARE = 0.75  # of the squared sensitivity; a ratio of counts is noisier than a mean
+# Shares of a run's 1 / noise_multiplier² under ``evaluation.favour_last``: the first, all between, and the last.
+_SHARES = (0.1, 0.1, 0.8)
+_SHARES_OF_FEW = {1: (0.1, 0.1, 1.0), 2: (0.15, 0.1, 0.85)}  # by number of evaluations; an extension adds some between
 
 OMISSION_REASONS = {
     NOT_A_MEAN: "it is not known to be a mean over examples, and the task has no counts for it",
@@ -94,6 +97,28 @@ def calibrate(evaluation: Evaluation, rounds: int) -> Gaussian:
         privacy.target_epsilon or 0.0, privacy.delta, 1.0, releases
     )
     return Gaussian(noise_multiplier=multiplier)
+
+
+def compute_share(evaluation: Evaluation, round: int, rounds: int, *, is_final: bool) -> float:
+    """Return an evaluation's share under ``favour_last``. The shares of a run of ``rounds`` rounds add up to 1."""
+    count = count_releases(evaluation, rounds)
+    first, between, last = _SHARES_OF_FEW.get(count, _SHARES)
+    if is_final:
+        return last
+    if round < rounds and evaluation.count(round) == 1:
+        return first
+    return between / max(1, count - 2)
+
+
+def allot_noise(evaluation: Evaluation, round: int, rounds: int, *, is_final: bool) -> Evaluation:
+    """Return the settings of one round's evaluation. Under ``favour_last``, its noise replaces the run's target ε."""
+    privacy = evaluation.privacy
+    if privacy is None or not evaluation.favour_last:
+        return evaluation
+    share = compute_share(evaluation, round, rounds, is_final=is_final)
+    multiplier = calibrate(evaluation, 1).noise_multiplier / math.sqrt(share)
+    privacy = privacy.model_copy(update={"noise_multiplier": multiplier, "target_epsilon": None})
+    return evaluation.model_copy(update={"privacy": privacy})
 
 
 def list_mean_bounds(privacy: EvaluationPrivacy, layout: CountLayout | None) -> dict[str, tuple[float, float]]:
@@ -201,12 +226,14 @@ def release_metrics(
     event: Gaussian,
     layout: CountLayout | None = None,
     non_means: Collection[str] = (),
+    min_score: float = 0.0,
 ) -> NoisyEvaluation:
     """Release the metrics, and the counts of ``layout``, at the cost of ``event``.
 
     The means may lie outside their bounds, and the counts may be negative. Clamping them before they are pooled would
     bias the pooled value. A metric is omitted if it is in ``non_means`` and has no counts, if too many examples
-    lack it, or if most of its values are clipped. Every such decision uses noisy values only.
+    lack it, or if most of its values are clipped. Every such decision uses noisy values only, and needs at least
+    ``min_score`` standard deviations of evidence.
 
     Raises:
         TaskFailed: the noisy counts show that too many examples lack all metrics.
@@ -224,10 +251,12 @@ def release_metrics(
     count, means, omitted = max(1, round(counted)), {}, {}
     has_examples = counted > _LIKELY_MISSING * deviation  # otherwise any share of the count is only noise
     rows = means_3M.reshape(3, -1).T.tolist()
+    least_missing = max(_LIKELY_MISSING, min_score) * deviation
+    least_clipped = max(_SIGNIFICANT_CLIPPED, min_score) * deviation / _CLIPPED_COUNT
     for (name, (low, high)), (total, missing, marks) in zip(bounds.items(), rows, strict=True):
         clipped = marks / _CLIPPED_COUNT
-        is_mostly_missing = has_examples and missing > max(count / 2, _LIKELY_MISSING * deviation)
-        is_mostly_clipped = abs(clipped) > max(_MAX_CLIPPED * count, _SIGNIFICANT_CLIPPED * deviation / _CLIPPED_COUNT)
+        is_mostly_missing = has_examples and missing > max(count / 2, least_missing)
+        is_mostly_clipped = abs(clipped) > max(_MAX_CLIPPED * count, least_clipped)
         if missing <= _SIGNIFICANT_MISSING * deviation and not is_mostly_missing:
             missing = 0  # subtracting it would add noise to every complete metric
         if name in non_means:

@@ -41,6 +41,7 @@ def _fields(assignment: Assignment) -> dict[str, Any]:
     fields = asdict(replace(assignment, **uncopied)) | plans
     del fields["evaluation"], fields["metric"]  # they do not affect training, and older sites do not know them
     del fields["evaluation_every"], fields["evaluation_first"], fields["code_sha256"]  # likewise
+    del fields["favoured_round"]  # likewise
     del fields["peers"]  # it does not affect training, and is unset under secure aggregation
     del fields["committee"]  # it contains these digests, and changes between the stages of a round
     if assignment.algorithm is None:  # keeps the digests of release 0.1.0

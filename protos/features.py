@@ -60,7 +60,7 @@ def needs_short_rounds(plan: Plan) -> bool:
         return True
     if privacy is not None and privacy.tunes("proximal_scale"):
         return True
-    return plan.evaluation.first
+    return plan.evaluation.first or plan.evaluation.favour_last
 
 
 def mixes_by_agreement(plan: Plan) -> bool:

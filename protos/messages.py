@@ -402,11 +402,19 @@ class Assignment:
     evaluation_every: int = 0
     code_sha256: str = ""  # the code that ``cohort.same_code`` requires
     evaluation_first: bool = False  # the plan's ``evaluation.first``
+    favoured_round: int = 0  # under ``evaluation.favour_last``, the last round, which an extension moves
 
     @property
     def evaluation_settings(self) -> EvaluationPlan:
         """The part of the plan's ``[evaluation]`` table that a site needs, whether or not metrics are protected."""
-        return self.evaluation or EvaluationPlan(metric=self.metric, first=self.evaluation_first)
+        if self.evaluation is not None:
+            return self.evaluation
+        return EvaluationPlan(metric=self.metric, first=self.evaluation_first, favour_last=self.favoured_round > 0)
+
+    @property
+    def is_final(self) -> bool:
+        """Whether this is the last round, for ``evaluation.favour_last``."""
+        return self.work.round >= max(self.rounds, self.favoured_round)
 
     @property
     def shares_noise(self) -> bool:

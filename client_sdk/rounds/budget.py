@@ -194,9 +194,10 @@ class PrivacyBudgets:
             statements.append(state_run(one, limits, terms, per_example=per_example))
         return statements
 
-    def list_evaluations(self, run: str) -> tuple[Event, ...]:
-        """Return the events of a run's charged evaluations."""
+    def list_evaluations(self, run: str, round: int | None = None) -> tuple[Event, ...]:
+        """Return the events of the charged evaluations of a run, or of one of its rounds."""
         uses = (entry.use for entry in self.ledger.chain.entries() if isinstance(entry, Charge))
+        uses = (use for use in uses if round in (None, use.round))
         return list_events(use for use in uses if (use.purpose, *use.work[:2]) == ("evaluation", self.federation, run))
 
     def forecast_run_epsilon(

@@ -47,13 +47,14 @@ from ..task import (
     unpadded_evaluation,
 )
 from ..tasks.personal.evaluation import EvaluatedModels
-from .private_metrics import choose_bounds, list_default_metrics
+from .private_metrics import FINAL_RANGE_SHARE, RANGE_SHARE, choose_bounds, list_default_metrics
 from .validation import validate_measurement
 
 log = logging.getLogger(__name__)
 
 _NOTABLE_SHARE = 0.05  # warn if a larger fraction of a metric's values is clipped or missing
 _MIN_COUNT = 2.0  # noise standard deviations; with a smaller count, default private metrics are only noise
+_MIN_INTERIM_SCORE = 4.0  # the same for omitting a metric before the last evaluation, where false alarms would add up
 
 
 @runtime_checkable
@@ -183,6 +184,7 @@ def evaluate_task(
     history: SplitHistory | None = None,
     origin: JobOrigin | None = None,
     is_default: bool = False,
+    is_final: bool = False,
 ) -> Measurement:
     """Evaluate ``model``. Under ``evaluation.privacy`` every call draws new noise and must be charged.
 
@@ -197,6 +199,7 @@ def evaluate_task(
             only logs an overlap, because that depends on the records and has no noise.
         origin: the run, round and site, which a task can read with ``current_evaluation``.
         is_default: whether ``evaluation`` comes from ``add_default_privacy``, so that its bounds are still open.
+        is_final: whether the model is the run's last, for ``evaluation.favour_last``.
 
     Raises:
         ConfigError, TaskFailed: the task cannot provide the metrics.
@@ -217,13 +220,13 @@ def evaluate_task(
                 models.evaluate(lambda one: evaluate_model(task, one, check)), declared, evaluation
             )
         elif is_default:
-            outline, event, has_global = (
-                outline_evaluation(task),
-                calibrate(evaluation, rounds),
-                models.beside is not None,
+            outline, event = outline_evaluation(task), calibrate(evaluation, rounds)
+            is_final = is_final and evaluation.favour_last
+            names = list_default_metrics(
+                evaluation, declared, outline.metrics, event, has_global=models.beside is not None, is_final=is_final
             )
-            names = list_default_metrics(evaluation, declared, outline.metrics, event, has_global=has_global)
-            measured = _release_default(list(models.evaluate_units(units)), evaluation, names, event, declared, outline)
+            evaluated = list(models.evaluate_units(units))
+            measured = _release_default(evaluated, evaluation, names, event, declared, outline, is_final)
         else:
             outline, event = outline_evaluation(task), calibrate(evaluation, rounds)
             measured = _release(models.evaluate_units(units), evaluation, event, declared, outline)
@@ -239,12 +242,13 @@ def _release(
     declared: CountLayout | None,
     outline: EvaluationOutline,
     bias_level: int = logging.WARNING,
+    min_score: float = 0.0,
 ) -> Measurement:
     assert evaluation.privacy is not None  # noqa: S101  (exact metrics take another path)
     layout = declared and select_layout(declared, evaluation)
     watched = _log_bias(units, list_mean_bounds(evaluation.privacy, layout), bias_level)
     non_means = list(filter(outline.is_non_mean, evaluation.privacy.bounds))
-    noisy = release_metrics(watched, evaluation.privacy, event, layout, non_means)
+    noisy = release_metrics(watched, evaluation.privacy, event, layout, non_means, min_score)
     counts = noisy.counts.to_text() if noisy.counts else ""
     return Measurement(num_examples=noisy.num_examples, metrics=noisy.metrics, counts=counts, omitted=noisy.omitted)
 
@@ -256,17 +260,22 @@ def _release_default(
     event: Gaussian,
     declared: CountLayout | None,
     outline: EvaluationOutline,
+    is_final: bool,
 ) -> Measurement:
     """Choose the bounds and release the metrics, together at the cost of ``event``."""
     assert evaluation.privacy is not None  # noqa: S101  (it holds the metrics that the plan names)
-    privacy = choose_bounds(evaluation, names, declared, units, event, list(filter(outline.is_non_mean, names)))
+    is_interim = evaluation.favour_last and not is_final
+    share = FINAL_RANGE_SHARE if is_final else RANGE_SHARE
+    privacy = choose_bounds(evaluation, names, declared, units, event, list(filter(outline.is_non_mean, names)), share)
     chosen = evaluation.model_copy(update={"privacy": privacy})
     remaining = calibrate(chosen, 1)
     # These bounds clip the tail by design, and the site has no setting to change.
-    result = _release(units, chosen, remaining, declared, outline, logging.INFO)
+    result = _release(
+        units, chosen, remaining, declared, outline, logging.INFO, _MIN_INTERIM_SCORE if is_interim else 0.0
+    )
     omitted = dict.fromkeys(set(names).difference(privacy.bounds), NOT_A_MEAN) | dict(result.omitted)
     deviation = remaining.noise_multiplier * sensitivity(privacy, declared and select_layout(declared, chosen))
-    if result.num_examples < _MIN_COUNT * deviation:
+    if result.num_examples < _MIN_COUNT * deviation and not is_interim:  # the curve is noisy by design
         result = replace(result, num_examples=0, metrics={})
         omitted = dict.fromkeys(names, TOO_FEW)
     # A task need not have a metric that only the site has added.

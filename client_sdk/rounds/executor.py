@@ -130,6 +130,7 @@ class JobExecutor:
             history=self.accounts.home.splits / hashlib.sha256(assignment.work.run.encode()).hexdigest(),
             origin=JobOrigin(assignment.work.run, assignment.work.round, self.training.site),
             is_default=self.default_evaluation is not None,
+            is_final=assignment.is_final,
         )
         with self.job.timer.measure(ActivityKind.EVALUATE):
             result = await self._call(call, call.model, self._control_pass())

@@ -20,6 +20,7 @@ MAX_BINARY_LOSS = 3.0  # the same for two classes; 5%
 MAX_F1_CLASSES = 10  # with more, the noise of each class's counts outweighs them
 MAX_COUNTED_NOISE = 5.0  # noise multiplier above which counts, which double the noise of the means, are not worth it
 RANGE_SHARE = 0.15  # of 1 / noise_multiplier², which adds up when Gaussian mechanisms are composed
+FINAL_RANGE_SHARE = 0.05  # the same in the last evaluation under ``favour_last``, which has far more to share
 
 
 def find_default_obstacle(plan: Plan) -> str:
@@ -43,6 +44,7 @@ def list_default_metrics(
     event: Gaussian,
     *,
     has_global: bool,
+    is_final: bool = False,
 ) -> list[str]:
     """Return the metrics to release. They are few, because each one adds to the noise of all.
 
@@ -52,14 +54,17 @@ def list_default_metrics(
         reported: The names of all the task's metrics, if they are known without running it.
         event: The cost of one evaluation.
         has_global: Whether a personalised run also evaluates the global model.
+        is_final: Whether this is the last evaluation under ``favour_last``, the only one that adds counts.
     """
     assert evaluation.privacy is not None  # noqa: S101  (see above)
     names = set(evaluation.privacy.bounds)
-    if evaluation.is_pooled:  # all sites of a masked sum have the same metrics
+    if is_final and declared is not None:
+        names.update(_list_final(declared))
+    if evaluation.is_pooled:  # all sites of a masked sum have the same means
         return sorted(names)
     if reported is None or "accuracy" in reported:
         names.add("accuracy")
-    if declared is not None and event.noise_multiplier <= MAX_COUNTED_NOISE:
+    if declared is not None and not evaluation.favour_last and event.noise_multiplier <= MAX_COUNTED_NOISE:
         names.update(_list_counted(declared))
     if has_global:
         names.update([GLOBAL_PREFIX + name.removeprefix(GLOBAL_PREFIX) for name in names])
@@ -73,6 +78,7 @@ def choose_bounds(
     units: Sequence[Sequence[Mapping[str, float]]],
     event: Gaussian,
     non_means: Collection[str] = (),
+    range_share: float = RANGE_SHARE,
 ) -> EvaluationPrivacy:
     """Return the bounds and the noise of one evaluation. Together with the release, choosing them costs ``event``.
 
@@ -86,11 +92,19 @@ def choose_bounds(
     bounds = {name: one for name, one in named.items() if name in counted or name not in non_means}
     scaled = [name for name in bounds if name not in counted and not _is_fraction(name, evaluation, declared)]
     highs = {name: _guess_high(name, declared) for name in scaled}
-    bounds |= estimate_ranges(units, highs, event.noise_multiplier / math.sqrt(RANGE_SHARE))
-    multiplier = event.noise_multiplier / math.sqrt(1 - RANGE_SHARE)
+    bounds |= estimate_ranges(units, highs, event.noise_multiplier / math.sqrt(range_share))
+    multiplier = event.noise_multiplier / math.sqrt(1 - range_share)
     return evaluation.privacy.model_copy(
         update={"bounds": bounds, "noise_multiplier": multiplier, "target_epsilon": None}
     )
+
+
+def _list_final(declared: CountLayout) -> list[str]:
+    """Return metrics that need all useful counts. The scores of a binary prediction also give its calibration."""
+    names = ["dice", "f1", "auc"]
+    if declared.kind == "multiclass":
+        names.append("ece")
+    return [name for name in names if name in declared.metrics]
 
 
 def _list_counted(declared: CountLayout) -> list[str]:

@@ -182,6 +182,7 @@ class Evaluate(Call[Summary]):
     history: Path | None = None
     origin: JobOrigin | None = None
     is_default: bool = False
+    is_final: bool = False
 
     def perform(self, task: Task, control: Control) -> Summary:
         parameters, state = self.training.parameters, self.state.open()
@@ -199,6 +200,7 @@ class Evaluate(Call[Summary]):
                 history=history,
                 origin=self.origin,
                 is_default=self.is_default,
+                is_final=self.is_final,
             )
         return Summary(
             result.num_examples,

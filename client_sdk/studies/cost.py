@@ -13,7 +13,7 @@ from ...errors import BudgetExhausted, Objection
 from ...plan import Evaluation, EvaluationPrivacy, Plan
 from ...privacy.accounting.accountant import epsilon
 from ...privacy.accounting.calibration import find_noise_multiplier
-from ...privacy.evaluation import calibrate
+from ...privacy.evaluation import allot_noise, calibrate, compute_share
 from ...privacy.events import Event, Gaussian, NoiselessRelease, self_compose
 from ..ledger.balance import is_disjoint
 from ..ledger.entries import Use
@@ -73,12 +73,25 @@ class Cost:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """An ε that is spread over ``num_calibrated`` releases. An extension adds ``num_extra`` with the same noise."""
+    """An ε that is spread over ``num_calibrated`` releases. An extension adds ``num_extra`` with the same noise.
+
+    ``extra_share`` is the cost of further releases with other noise, as a share of all the calibrated ones.
+    """
 
     epsilon: float | None
     delta: float
     num_calibrated: int = 1
     num_extra: int = 0
+    extra_share: float = 0.0
+
+    def list_events(self) -> list[Event]:
+        """Return all releases."""
+        release = self.calibrate()
+        events = [self_compose(release, self.num_calibrated + self.num_extra)]
+        if self.extra_share:
+            scale = math.sqrt(self.extra_share * self.num_calibrated)
+            events.append(Gaussian(noise_multiplier=release.noise_multiplier / scale))
+        return events
 
     def calibrate(self) -> Gaussian:
         """Return one release as a Gaussian mechanism, since the sampling rate depends on the number of records."""
@@ -86,9 +99,17 @@ class Target:
 
 
 def list_targets(
-    plan: Plan, first_rounds: int, default_metrics: Target | None, extra_updates: int, extra_evaluations: int
+    plan: Plan,
+    first_rounds: int,
+    default_metrics: Target | None,
+    extra_updates: int,
+    extra_evaluations: int,
+    num_ends: int = 0,
 ) -> dict[str, Target]:
-    """Return the targets of a run that began with ``first_rounds`` rounds, by the records that they apply to."""
+    """Return the targets of a run that began with ``first_rounds`` rounds, by the records that they apply to.
+
+    ``num_ends`` is the number of last models that are evaluated beyond the first one.
+    """
     targets = {}
     privacy = plan.example_privacy
     if plan.trains and privacy is not None:
@@ -103,6 +124,12 @@ def list_targets(
         count = plan.evaluation.count(max(1, first_rounds))
         num_extra = max(0, plan.num_evaluations + extra_evaluations - count)
         targets["held-out"] = replace(metrics, num_calibrated=count, num_extra=num_extra)
+        if plan.evaluation.favour_last and not stated:
+            final = compute_share(plan.evaluation, first_rounds, first_rounds, is_final=True)
+            between = compute_share(plan.evaluation, first_rounds + 1, first_rounds, is_final=False)
+            targets["held-out"] = replace(
+                metrics, extra_share=num_ends * final + max(0, num_extra - num_ends) * between
+            )
     total = plan.training.parameters.get(TOTAL_EPSILON)
     if privacy is not None and isinstance(total, float) and total > 0:  # it covers a tabular plan's statistics too
         return cover_all(targets, total, privacy.delta)
@@ -124,10 +151,10 @@ def compose_targets(targets: Collection[Target], delta: float, *, disjoint: bool
         return None
     if disjoint:
         return max(compose_targets([one], delta) or 0.0 for one in targets)
-    is_extended = any(one.num_extra for one in targets)
+    is_extended = any(one.num_extra or one.extra_share for one in targets)
     if len(known) == 1 and not is_extended:
         return known[0]
-    events = [self_compose(one.calibrate(), one.num_calibrated + one.num_extra) for one in targets]
+    events = [event for one in targets for event in one.list_events()]
     margin = _GROWTH_MARGIN if is_extended else _CALIBRATION_MARGIN
     return max(*known, margin * epsilon(events, delta))
 
@@ -194,7 +221,7 @@ def _check_training(work: RunWork, budget: BudgetState, training: Sequence[Plann
 def _plan_evaluation(work: RunWork, budget: BudgetState, private_obstacle: str) -> Cost:
     evaluation = work.plan.evaluation
     if evaluation.privacy is None and not budget.limits.forbids_exact_metrics:
-        return Cost(_plan_releases(work, NoiselessRelease()), (), "exact")
+        return Cost(_plan_releases(work, evaluation), (), "exact")
     if budget.limits.forbids_exact_metrics and _keeps_exact_buffers(work.plan):
         return Cost((), (Objection("evaluation/not-private", EXACT_BUFFERS, code=BudgetExhausted.__name__),))
     if private_obstacle and evaluation.privacy is not None:
@@ -224,7 +251,7 @@ def _keeps_exact_buffers(plan: Plan) -> bool:
 def _try_private(work: RunWork, budget: BudgetState, evaluation: Evaluation, setting: str = "") -> Cost:
     if not budget.is_limited and budget.limits.unit == "example":
         return Cost((), (), "private")  # nothing can refuse it, so its noise need not be calibrated yet
-    planned = _plan_releases(work, calibrate(evaluation, work.calibrated_rounds))
+    planned = _plan_releases(work, evaluation)
     objections = list_round_objections(budget, planned, is_exact=True)
     objections += filter(None, [find_overrun(budget, planned, setting)])
     return Cost((), tuple(objections)) if objections else Cost(planned, (), "private")
@@ -240,13 +267,22 @@ def _explain_no_room(work: RunWork, objection: Objection) -> Objection:
     return replace(objection, reason=reason, fix=fix)
 
 
-def _plan_releases(work: RunWork, event: Event) -> tuple[PlannedUse, ...]:
+def _plan_releases(work: RunWork, evaluation: Evaluation) -> tuple[PlannedUse, ...]:
     """Return the evaluations that are still to come."""
-    evaluation = work.plan.evaluation
-    last = work.plan.last_round
-    use = replace(work.use, purpose="evaluation", events=(event,))
-    start = (work.evaluated // evaluation.every + 1) * evaluation.every
-    planned = [PlannedUse(use, start, last - 1, evaluation.every), PlannedUse(use, last, last)]
+    last, every = work.plan.last_round, evaluation.every
+    start = (work.evaluated // every + 1) * every
+    spans = [(start, last - 1, every), (last, last, 1)]
     if evaluation.first and min(start, last) > 1:
-        planned.insert(0, PlannedUse(use, 1, 1))
+        spans.insert(0, (1, 1, 1))
+    elif evaluation.favour_last and start == every < last:  # the first evaluation has its own noise
+        spans[:1] = [(start, start, 1), (start + every, last - 1, every)]
+    planned = [PlannedUse(_plan_release(work, evaluation, span[0]), *span) for span in spans]
     return tuple(one for one in planned if one.list_rounds(work.evaluated))
+
+
+def _plan_release(work: RunWork, evaluation: Evaluation, round: int) -> Use:
+    rounds = work.calibrated_rounds
+    if work.plan.evaluation.privacy is None:
+        evaluation = allot_noise(evaluation, round, rounds, is_final=round >= max(rounds, work.plan.last_round))
+    event = calibrate(evaluation, rounds) if evaluation.privacy else NoiselessRelease()
+    return replace(work.use, purpose="evaluation", events=(event,))

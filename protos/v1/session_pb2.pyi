@@ -541,7 +541,7 @@ class Welcome(_message.Message):
     def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., accepts_inline_updates: bool = ..., accepts_privacy_units: bool = ..., keeps_ledger_states: bool = ..., ledger_state: _Optional[bytes] = ..., accepts_code_reports: bool = ...) -> None: ...
 
 class Assignment(_message.Message):
-    __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "chosen_compression_json", "patches", "model_content", "evaluation_every", "code_sha256", "evaluation_first")
+    __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "chosen_compression_json", "patches", "model_content", "evaluation_every", "code_sha256", "evaluation_first", "favoured_round")
     WORK_FIELD_NUMBER: _ClassVar[int]
     RUN_NAME_FIELD_NUMBER: _ClassVar[int]
     TASK_FIELD_NUMBER: _ClassVar[int]
@@ -576,6 +576,7 @@ class Assignment(_message.Message):
     EVALUATION_EVERY_FIELD_NUMBER: _ClassVar[int]
     CODE_SHA256_FIELD_NUMBER: _ClassVar[int]
     EVALUATION_FIRST_FIELD_NUMBER: _ClassVar[int]
+    FAVOURED_ROUND_FIELD_NUMBER: _ClassVar[int]
     work: _common_pb2.Work
     run_name: str
     task: str
@@ -610,7 +611,8 @@ class Assignment(_message.Message):
     evaluation_every: int
     code_sha256: str
     evaluation_first: bool
-    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., run_name: _Optional[str] = ..., task: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., layout_sha256: _Optional[str] = ..., training: _Optional[_Union[LocalTraining, _Mapping]] = ..., cohort_size: _Optional[int] = ..., rounds: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., seed: _Optional[int] = ..., local_buffers: bool = ..., protection: _Optional[str] = ..., examples_per_weight: _Optional[int] = ..., privacy: _Optional[_Union[ExamplePrivacy, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., staleness: _Optional[_Iterable[int]] = ..., evaluation_json: _Optional[str] = ..., protected_task: _Optional[str] = ..., metric: _Optional[str] = ..., committee_task: _Optional[str] = ..., committee: _Optional[_Union[CommitteeOffer, _Mapping]] = ..., counted: _Optional[_Union[CountedUpdate, _Mapping]] = ..., algorithm_json: _Optional[str] = ..., broadcast_sha256: _Optional[str] = ..., broadcast_bytes: _Optional[int] = ..., split_json: _Optional[str] = ..., compression_json: _Optional[str] = ..., chosen_compression_json: _Optional[str] = ..., patches: _Optional[_Iterable[_Union[ModelPatch, _Mapping]]] = ..., model_content: _Optional[bytes] = ..., evaluation_every: _Optional[int] = ..., code_sha256: _Optional[str] = ..., evaluation_first: bool = ...) -> None: ...
+    favoured_round: int
+    def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., run_name: _Optional[str] = ..., task: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., layout_sha256: _Optional[str] = ..., training: _Optional[_Union[LocalTraining, _Mapping]] = ..., cohort_size: _Optional[int] = ..., rounds: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., seed: _Optional[int] = ..., local_buffers: bool = ..., protection: _Optional[str] = ..., examples_per_weight: _Optional[int] = ..., privacy: _Optional[_Union[ExamplePrivacy, _Mapping]] = ..., peers: _Optional[_Union[Peers, _Mapping]] = ..., staleness: _Optional[_Iterable[int]] = ..., evaluation_json: _Optional[str] = ..., protected_task: _Optional[str] = ..., metric: _Optional[str] = ..., committee_task: _Optional[str] = ..., committee: _Optional[_Union[CommitteeOffer, _Mapping]] = ..., counted: _Optional[_Union[CountedUpdate, _Mapping]] = ..., algorithm_json: _Optional[str] = ..., broadcast_sha256: _Optional[str] = ..., broadcast_bytes: _Optional[int] = ..., split_json: _Optional[str] = ..., compression_json: _Optional[str] = ..., chosen_compression_json: _Optional[str] = ..., patches: _Optional[_Iterable[_Union[ModelPatch, _Mapping]]] = ..., model_content: _Optional[bytes] = ..., evaluation_every: _Optional[int] = ..., code_sha256: _Optional[str] = ..., evaluation_first: bool = ..., favoured_round: _Optional[int] = ...) -> None: ...
 
 class ModelPatch(_message.Message):
     __slots__ = ("base_sha256", "sha256", "num_bytes")

@@ -17,6 +17,7 @@ from ..monitoring.notice_sources.metrics import Report
 from .sampling import aggregate_metrics, median_metrics, uses_median
 
 SIGNIFICANT_ERRORS = 2.5  # the best score so far is the luckiest of several
+SIGNIFICANT_INTERIM_ERRORS = 4.0  # under ``evaluation.favour_last``, where the errors themselves rest on noisy counts
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +32,7 @@ class Score:
         num_lacking: Under masks, the number of examples at sites that sent other metrics but not this one.
         from_counts: Whether ``value`` is a pooled metric rather than an average. ``reports`` may then lack some sites.
         error: The standard error of ``value``, if the sites have added noise that the plan does not ask for.
+        may_be_clipped: Whether ``value`` is so near its upper bound that the true one may be far worse.
     """
 
     round: int
@@ -40,6 +42,7 @@ class Score:
     num_lacking: int = 0
     from_counts: bool = False
     error: float = 0.0
+    may_be_clipped: bool = False
 
 
 class Comparison(Enum):
@@ -110,11 +113,14 @@ def compare_scores(plan: Plan, score: Score, best: Score, f: int) -> Comparison:
     return Comparison.BETTER if better else Comparison.NOT_BETTER
 
 
-def is_within_noise(score: Score, best: Score) -> bool:
+def is_within_noise(score: Score, best: Score, *, favour_last: bool = False) -> bool:
     """Return whether noise alone can explain the difference between two scores."""
     if score.value is None or best.value is None or not score.error:
         return False
-    return abs(score.value - best.value) <= SIGNIFICANT_ERRORS * math.hypot(score.error, best.error)
+    if favour_last and best.may_be_clipped:  # a noisier evaluation is less likely to find that its range is too narrow
+        return True
+    num_errors = SIGNIFICANT_INTERIM_ERRORS if favour_last else SIGNIFICANT_ERRORS
+    return abs(score.value - best.value) <= num_errors * math.hypot(score.error, best.error)
 
 
 def bound_median(plan: Plan, score: Score, missing: Collection[str], f: int) -> float | None:

@@ -104,7 +104,8 @@ def update_selection(
     comparison = Comparison.NOT_BETTER
     if contends:
         comparison = Comparison.BETTER if best is None else compare_scores(plan, score, best, f)
-    if comparison is Comparison.NOT_BETTER and contends and best is not None and is_within_noise(score, best):
+    is_tie = best is not None and is_within_noise(score, best, favour_last=plan.evaluation.favour_last)
+    if comparison is Comparison.NOT_BETTER and contends and is_tie:
         comparison = Comparison.BETTER  # of two models that the metric cannot tell apart, the later has trained longer
     restarts = comparison is Comparison.UNKNOWN and outvotes
     is_best = restarts or comparison is Comparison.BETTER
