@@ -1117,6 +1117,12 @@ class Plan(_AdaptiveSettings):
         return max(1, self.rounds)
 
     @property
+    def leaves_metric_noise_open(self) -> bool:
+        """True if sites with a privacy budget can take part, and then choose the noise of the metrics."""
+        suits_budgets = self.example_privacy is not None or self.secure.noise != "none" or not self.trains
+        return suits_budgets and self.evaluation.every > 0 and self.evaluation.privacy is None
+
+    @property
     def num_evaluations(self) -> int:
         """Number of planned evaluations."""
         return self.evaluation.count(self.last_round)

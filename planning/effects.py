@@ -197,6 +197,7 @@ CONDITIONS = {
     "privacy.clip_learning_rate": _ADAPTS_CLIPPING,
     "privacy.clipper": Condition(lambda _: False, "a site of release 0.1.0"),
     "evaluation.first": _EVALUATES,
+    "evaluation.favour_last": _EVALUATES,
     "evaluation.metric": _EVALUATES,
     "evaluation.goal": _EVALUATES,
     "evaluation.protection": _EVALUATES,

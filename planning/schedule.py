@@ -49,9 +49,7 @@ def choose_evaluation_shares(plan: Plan, *, compatible: bool) -> Plan:
     A run with a target needs all of its evaluations. With ``compatible``, a party knows only equal shares.
     """
     evaluation = plan.evaluation
-    suits_budgets = plan.example_privacy is not None or plan.secure.noise != "none" or not plan.trains
-    is_default = evaluation.every > 0 and evaluation.privacy is None and evaluation.target is None
-    favour_last = suits_budgets and is_default and not compatible
+    favour_last = plan.leaves_metric_noise_open and evaluation.target is None and not compatible
     if favour_last == evaluation.favour_last:
         return plan
     return plan.model_copy(update={"evaluation": evaluation.model_copy(update={"favour_last": favour_last})})

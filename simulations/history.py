@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from ..core.notice import Notice
     from ..planning.resolver import RunSpec
     from ..server.api.privacy import PrivacyLoss
+    from ..server.api.verdict import RunVerdict
+    from .reporting import Reporter
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,6 +83,21 @@ class History:
     privacy: str = ""
     spec: RunSpec | None = field(default=None, repr=False)
     privacy_loss: PrivacyLoss | None = field(default=None, repr=False)
+    _reporter: Reporter | None = field(default=None, repr=False, compare=False)
+
+    @property
+    def reported(self) -> History:
+        """The history with the noisy metrics and the privacy statement of sites that have a privacy budget.
+
+        The first access evaluates each held-out example, so read it before you pickle the history. It is the history
+        itself without DP-SGD or distributed DP, and with ``[evaluation.privacy]``.
+        """
+        return self._reporter.report(self) if self._reporter else self
+
+    @property
+    def verdict(self) -> RunVerdict | None:
+        """The verdict that a real run would give on ``reported``. None if no simulation has made this history."""
+        return self._reporter.decide(self) if self._reporter else None
 
     def curve(self, metric: str, over: Literal["round", "seconds"] = "round") -> list[tuple[float, float]]:
         """Return a (round or seconds, value) pair for each round that reports the metric."""

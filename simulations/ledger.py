@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from copy import copy
 from dataclasses import replace
 
 from ..client_sdk.algorithm.runner import dp_sgd_parameters
@@ -16,22 +17,35 @@ from ..client_sdk.rounds.task_calls import FingerprintSplit
 from ..client_sdk.task import Task, TrainingJob, get_privacy_unit
 from ..core.logs import log_event
 from ..core.parameters import use_parameters
+from ..models.modelfile import Model
+from ..models.site_state import SiteState
 from ..plan import Evaluation, Plan
 from ..privacy.evaluation import calibrate
 from ..privacy.events import Event, NoiselessRelease
-from ..privacy.guarantee import Coverage
+from ..privacy.guarantee import Coverage, Guarantee
 from ..server.api.privacy import PrivacyLoss, describe_privacy, find_privacy_loss, read_site_level
 
 log = logging.getLogger(__name__)
 
+MAX_KEPT_BYTES = 16 << 20  # of a site's evaluated models; the first and the last are kept in any case
+
 
 class SimulatedLedger:
-    """The releases of one site in one run. It has no budget, so it refuses none."""
+    """The releases of one site in one run. It has no budget, so it refuses none.
+
+    Attributes:
+        num_examples: The reported size of the held-out set, by evaluated round.
+        models: The evaluated models that are kept for ``History.reported``, each with the site's state.
+        guarantee: For a real site of a local federation, its own statement, which covers the training.
+    """
 
     def __init__(self, task: Task) -> None:
-        self._task = task
+        self.task = task
         self._releases: Counter[tuple[Purpose, Event]] = Counter()
         self._training_unit: Coverage = "example"
+        self.num_examples: dict[int, int] = {}
+        self.models: dict[int, tuple[Model, SiteState]] = {}
+        self.guarantee: Guarantee | None = None
 
     @property
     def is_charged(self) -> bool:
@@ -45,7 +59,7 @@ class SimulatedLedger:
 
     def charge_training(self, job: TrainingJob) -> None:
         """Record a training job, whether or not its update will count."""
-        parameters = dp_sgd_parameters(self._task, job)
+        parameters = dp_sgd_parameters(self.task, job)
         self._training_unit = getattr(parameters, "unit", self._training_unit)
         self._releases.update(("training", one) for one in (parameters.events if parameters else [NoiselessRelease()]))
 
@@ -53,10 +67,25 @@ class SimulatedLedger:
         """Record an evaluation in a run of ``rounds`` rounds."""
         self._releases["evaluation", calibrate(evaluation, rounds) if evaluation.privacy else NoiselessRelease()] += 1
 
+    def keep_model(self, round: int, model: Model, state: SiteState) -> None:
+        """Keep a model that was just evaluated, and a copy of the state if the evaluation has read it."""
+        if len(self.models) >= max(2, MAX_KEPT_BYTES // max(1, model.trainable_D.nbytes)):
+            self.models.popitem()
+        kept = SiteState()
+        for group in state.list_groups() if state.used else ():
+            kept.put(group, state.get(group, exact=False))
+        self.models[round] = model, kept.advance()
+
+    def copy_training(self) -> SimulatedLedger:
+        """Return a ledger without the charges for evaluation."""
+        ledger = copy(self)
+        ledger._releases = Counter({key: count for key, count in self._releases.items() if key[0] == "training"})
+        return ledger
+
     def list_uses(self, plan: Plan) -> tuple[Use, ...]:
         """Return the releases as a ledger lists them, or nothing if none had noise."""
         with use_parameters(plan.training.parameters):
-            units = {"training": self._training_unit, "evaluation": get_privacy_unit(self._task)}
+            units = {"training": self._training_unit, "evaluation": get_privacy_unit(self.task)}
         uses = [
             Use(
                 dataset="",
@@ -76,9 +105,9 @@ class SimulatedLedger:
 
     def _holds_out_other_records(self, plan: Plan) -> bool:
         try:
-            return bool(plan.evaluation.every and FingerprintSplit(plan.training).perform(self._task, NO_CONTROL))
+            return bool(plan.evaluation.every and FingerprintSplit(plan.training).perform(self.task, NO_CONTROL))
         except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
-            log_event(log, "split_not_checked", logging.WARNING, error, dataset=self._task.name)
+            log_event(log, "split_not_checked", logging.WARNING, error, dataset=self.task.name)
             return False
 
 
@@ -96,6 +125,9 @@ def describe_spent_privacy(
     # The accountant is slow, and many sites have the same releases. A site without noise reports nothing.
     composed = {one: compute_guarantee(one, DatasetSettings()) for one in set(uses.values()) if one}
     guarantees = {site: composed.get(one) for site, one in uses.items()}
+    for site, own in guarantees.items():
+        if own and (stated := ledgers[site].guarantee):
+            guarantees[site] = replace(stated, held_out_epsilon=own.held_out_epsilon)
     values, accounts = plan.model_dump(mode="json"), list(accounts)
     site_level = read_site_level(accounts)
     loss = find_privacy_loss(values, site_level and site_level[0], guarantees)

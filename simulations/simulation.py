@@ -49,6 +49,7 @@ from .inprocess.loop import run_rounds
 from .ledger import describe_spent_privacy
 from .notices import attach_notices, describe_early_end, log_warnings
 from .partitions.partitioners import Indices
+from .reporting import Reporter
 from .resolution import resolve_for_tasks, select_sites
 from .site_tasks import assign_tasks, require_sites
 from .virtual.fleet import INSTANT_FLEET, Fleet
@@ -284,6 +285,7 @@ def run_executor(executor: SynchronousExecutor | GossipExecutor) -> History:
         personal_models=personalise_all(plan, executor.model, executor.states),
         privacy=privacy,
         privacy_loss=loss,
+        _reporter=Reporter(plan, executor.ledgers),
     )
 
 
@@ -317,6 +319,7 @@ def _run_in_virtual_time(plan: Plan, tasks: Mapping[str, Task], initial: Model, 
         personal_models=result.personal_models,
         privacy=result.privacy,
         privacy_loss=result.privacy_loss,
+        _reporter=result.reporter,
     )
 
 

@@ -20,8 +20,8 @@ from ...core.counts.layout import Counts
 from ...core.parameters import use_parameters
 from ...models.modelfile import Model
 from ...models.site_state import NoSiteState, SiteState
-from ...plan import AGREEMENT, Plan
-from ...privacy.evaluation import encode_metrics
+from ...plan import AGREEMENT, Evaluation, EvaluationPrivacy, Plan
+from ...privacy.evaluation import decode_counts, encode_metrics, split_sum
 from ...server.model_update.optimizers import build_optimizer
 from ...server.monitoring.notice_sources.exclusion import check_exclusions
 from ...server.monitoring.notice_sources.overlap import warn_of_overlap
@@ -33,6 +33,7 @@ from ...server.rounds.model_selection import Attendance, Selection, has_reached_
 from ...server.rounds.pausing import describe_pause, find_cause
 from ...server.rounds.pooling.counts import choose_layout
 from ...server.rounds.pooling.outcome import combine_reports, combine_sum
+from ...server.rounds.pooling.private import apply_choices, combine_private, estimate_sum_errors, label_private
 from ...server.storage.records import Notice
 from ..ledger import SimulatedLedger
 from .cohort import make_job, sample_cohort
@@ -41,13 +42,20 @@ from .step import ModelUpdater
 
 
 def evaluate_site(
-    plan: Plan, task: Task, model: Model, site: str, number: int, state: SiteState, history: SplitHistory
+    plan: Plan,
+    task: Task,
+    model: Model,
+    site: str,
+    number: int,
+    state: SiteState,
+    history: SplitHistory | None,
+    default: Evaluation | None = None,
 ) -> Measurement:
-    """Evaluate a model after a round, as a site with the default policy does."""
+    """Evaluate a model after a round, as a site with the default policy does, or with ``default`` privacy."""
     return evaluate_task(
         task,
         model,
-        plan.evaluation,
+        default or plan.evaluation,
         plan.rounds,
         parameters=plan.training.parameters,
         algorithm=plan.algorithm,
@@ -55,6 +63,8 @@ def evaluate_site(
         dp_sgd=plan.example_privacy is not None,
         history=history,
         origin=JobOrigin(plan.name, number, site),
+        is_default=default is not None,
+        is_final=number >= plan.rounds,
     )
 
 
@@ -130,11 +140,22 @@ class TaskExecutor:
 
     def _evaluate_sites(self, number: int) -> tuple[dict[str, float], Score]:
         plan, models = self.plan, self.get_site_models()
-        reports, counts, overlapping = [], {}, []
-        omissions: dict[str, Notice] = {}
         for site in models:
             self.ledgers[site].charge_evaluation(plan.evaluation, plan.rounds)
-        for site, result in self._run_evaluations(models, number).items():
+        results = self._run_evaluations(models, number)
+        for site, result in results.items():
+            self.ledgers[site].num_examples[number] = result.num_examples
+            if plan.leaves_metric_noise_open:
+                self.ledgers[site].keep_model(number, models[site], self.states[site])
+        return self._combine(number, results)
+
+    def _combine(self, number: int, results: Mapping[str, Measurement]) -> tuple[dict[str, float], Score]:
+        plan = self.plan
+        reports, counts, overlapping, choices = [], {}, [], {}
+        omissions: dict[str, Notice] = {}
+        for site, result in results.items():
+            if result.privacy_json:
+                choices[site] = EvaluationPrivacy.model_validate_json(result.privacy_json)
             reports.append((site, result.num_examples, result.metrics))
             counts[site] = result.counts
             omissions = {one.code: one for one in warn_of_omitted(site, result.omitted)} | omissions
@@ -143,18 +164,25 @@ class TaskExecutor:
         if overlapping:
             self._record(warn_of_overlap(plan, overlapping[0]), number)
         if names := plan.evaluation.pooled_metrics:  # masks cancel exactly, so only the encoding is simulated
-            layout, lacking = choose_layout(plan.evaluation, counts)
+            applied = apply_choices(plan, choices)
+            layout, lacking = choose_layout(applied.evaluation, counts)
             layout = None if lacking else layout
             sum_K = np.zeros(1, np.int64)
             for site, count, values in reports:
                 own = None if layout is None else Counts.from_text(counts[site])
                 sum_K = sum_K + encode_metrics(count, values, names, own)
-            outcome = combine_sum(plan, number, sum_K, models, layout, lacking)
+            outcome = combine_sum(applied, number, sum_K, results, layout, lacking, names)
+            if choices:
+                errors = estimate_sum_errors(choices, decode_counts(split_sum(sum_K, names, layout)[0], names))
+                outcome = label_private(applied, number, outcome, choices, errors)
             readings = read_sum(outcome.metrics, outcome.pooled)
         else:
-            outcome = combine_reports(plan, number, reports, counts)
+            if choices:
+                outcome = combine_private(plan, number, choices, reports, counts)
+            else:
+                outcome = combine_reports(plan, number, reports, counts)
             self.site_metrics[number] = {site: values for site, _, values in reports if values}
-            readings = read_reports(plan, reports, {})
+            readings = read_reports(plan, reports, choices)
         if readings and plan.example_privacy is not None:
             self._readings.append(readings)
             if notice := check_divergence(plan, self._readings[0], self._readings[-NUM_RECENT:]):

@@ -378,6 +378,9 @@ class VirtualTrainer:
             result = await run_task_code(
                 evaluate, site.task, model, settings, assignment.rounds, no_check, parameters, *personal
             )
+            ledger.num_examples[assignment.work.round] = result.num_examples
+            if assignment.privacy is not None and settings.privacy is None:
+                ledger.keep_model(assignment.work.round, model, personal[1])
             await site.spend(assignment, "evaluate", site.machine.step_seconds)
         return result
 

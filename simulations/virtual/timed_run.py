@@ -10,6 +10,7 @@ from ...models.modelfile import Model
 from ...planning.resolver import RunSpec
 from ...server.api.privacy import PrivacyLoss
 from ...server.storage.records import Notice, Round, Run
+from ..reporting import Reporter
 
 ActivityKind = Literal["download", "train", "upload", "evaluate"]
 
@@ -51,6 +52,7 @@ class TimedRun:
         privacy: the privacy statement with the ε that was spent, or "" without differential privacy.
         privacy_loss: that ε as a number.
         spec: the resolver's result at submission, with all notices about the plan.
+        reporter: the source of ``History.reported``.
     """
 
     run: Run
@@ -65,6 +67,7 @@ class TimedRun:
     privacy: str = ""
     privacy_loss: PrivacyLoss | None = None
     spec: RunSpec | None = field(default=None, repr=False)
+    reporter: Reporter | None = field(default=None, repr=False)
 
     def reached(self, value: float) -> TimeToTarget | None:
         """Return when the plan's metric first reached ``value``, or None if it never did."""

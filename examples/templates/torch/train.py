@@ -24,7 +24,8 @@ def print_round(number, metrics):
 
 
 def simulate(plan):
-    history = foedus.simulate(make_site_tasks(), plan)
+    history = foedus.simulate(make_site_tasks(), plan).reported  # with the noise that a budget requires
+    print(f"{history.verdict.label}: {history.verdict.result}")
     for result in history.rounds:
         print_round(result.number, result.metrics)
     if history.privacy:

@@ -134,15 +134,23 @@ def test_a_tuned_run_reserves_exactly_what_its_rounds_are_charged(site):
 
 
 @pytest.mark.parametrize(
-    ("rounds", "every", "expected"), [(31, 11, [1, 11, 22, 31]), (3, 1, [1, 2, 3]), (4, 9, [1, 4]), (1, 5, [1])]
+    ("rounds", "every", "expected"),
+    [
+        (31, 11, {1: 0.1, 11: 0.05, 22: 0.05, 31: 0.8}),
+        (3, 1, {1: 0.1, 2: 0.1, 3: 0.8}),
+        (7, 2, {2: 0.1, 4: 0.05, 6: 0.05, 7: 0.8}),
+        (4, 9, {1: 0.15, 4: 0.85}),
+        (1, 5, {1: 1}),
+    ],
 )
-def test_the_evaluation_of_round_1_shares_the_target(site, rounds, every, expected):
-    assert site.review(make_plan(rounds=rounds, evaluation={"every": every, "first": True})).accepts
+def test_the_last_evaluation_takes_most_of_the_target(site, rounds, every, expected):
+    assert site.review(make_plan(rounds=rounds, evaluation={"every": every, "first": 1 in expected})).accepts
     held = site.budgets.ledger.find_reservation("f", "r1")
     planned = [one for one in held.planned if one.use.purpose == "evaluation"]
-    assert [number for one in planned for number in one.list_rounds()] == expected
-    (event,) = {event for one in planned for event in one.use.events}
-    assert 5.98 < gaussian_epsilon(math.sqrt(len(expected)) / event.noise_multiplier) <= 6
+    assert [number for one in planned for number in one.list_rounds()] == list(expected)
+    costs = [one.use.events[0].noise_multiplier ** -2 for one in planned for _ in one.list_rounds()]
+    assert 5.98 < gaussian_epsilon(math.sqrt(sum(costs))) <= 6
+    assert [cost / sum(costs) for cost in costs] == pytest.approx(list(expected.values()))
 
 
 def test_a_round_that_is_charged_during_the_review_counts_once(site, monkeypatch):

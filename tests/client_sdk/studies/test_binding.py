@@ -337,8 +337,9 @@ def test_groups_are_derived_like_masks():
 
 def test_run_that_only_evaluates_never_trains():
     plan = make_plan(rounds=0, protection="none")
-    evaluation = replace(assign(plan), work=Work("r1", 1, Phase.EVALUATE), rounds=0)
+    evaluation = replace(assign(plan), work=Work("r1", 1, Phase.EVALUATE), rounds=0, favoured_round=1)
     assert find_excess(plan, evaluation) == ""
+    assert find_excess(plan, replace(evaluation, favoured_round=0))
     assert find_excess(plan, replace(evaluation, work=Work("r1", 2, Phase.EVALUATE)))
     assert find_excess(plan, replace(evaluation, work=Work("r1", 1, Phase.TRAIN))) == "training"
     assert find_session_excess(plan, open_session(make_plan())) == "training"

@@ -1,0 +1,92 @@
+"""A private simulation reports what sites with a budget would send."""
+
+import itertools
+import pickle
+
+import pytest
+import torch
+from foedus import PooledMetrics, TorchTask, simulate
+from foedus.client_sdk.losses import ClassificationLoss
+from foedus.errors import ConfigError
+from foedus.privacy.mechanisms import gaussian
+from foedus.simulations import ledger
+from torch.utils.data import TensorDataset
+
+PRIVACY = {"unit": "example", "noise_multiplier": 2.0}
+SLOW = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def seeded_noise(monkeypatch):
+    numbers = itertools.count()
+    monkeypatch.setattr(gaussian, "fresh_secret", lambda: next(numbers).to_bytes(32, "little"))
+
+
+def make_data(seed):
+    inputs = torch.randn(120, 2, generator=torch.Generator().manual_seed(seed))
+    return TensorDataset(inputs, (inputs[:, 0] > 0).long())
+
+
+def make_task(seed):
+    loss = ClassificationLoss()
+    return TorchTask(
+        name="toy",
+        model=lambda: torch.nn.Linear(2, 2),
+        loss=loss,
+        example_losses=loss.per_example,
+        metrics=PooledMetrics("binary"),
+        train_data=lambda: make_data(seed),
+        test_data=lambda: make_data(seed + 10),
+    )
+
+
+def run(**keys):
+    tasks = {f"s{seed}": make_task(seed) for seed in range(4)}
+    model = tasks["s0"].initial(0).with_labels(("well", "ill"))
+    keys = {"rounds": 3, "training": {"steps": 2, "batch_size": 120, "learning_rate": 0.5}} | keys
+    return simulate(tasks, model=model, **keys)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {},
+        pytest.param({"evaluation": {"protection": "masks"}, "cohort": {"minimum": 4}}, marks=SLOW),
+        pytest.param({"coordinator": "asynchronous"}, marks=SLOW),
+        pytest.param({"coordinator": "gossip"}, marks=SLOW),
+        pytest.param({"algorithm": "ditto"}, marks=SLOW),
+        pytest.param({"protection": "masks", "secure": {"clip_norm": 50.0}}, marks=SLOW),  # a local federation
+    ],
+    ids=str,
+)
+def test_reported_metrics_are_the_exact_ones_with_noise(keys):
+    history = run(privacy=PRIVACY, **keys)
+    exact, noisy = history.rounds[-1], history.reported.rounds[-1]
+    assert 0 < abs(noisy.metrics["loss"] - exact.metrics["loss"]) < 4 * noisy.pooled["standard_errors"]["loss"]
+    assert [number for number, _ in history.reported.curve("auc")] == [3]
+    assert noisy.pooled["labels"] == ["well", "ill"]
+    assert "exact evaluation" in history.privacy_loss.note
+    assert "exact evaluation" not in history.reported.privacy_loss.note
+    assert history.reported.privacy_loss.epsilon == history.privacy_loss.epsilon
+    assert history.verdict.metrics["loss"] == noisy.metrics["loss"]
+    assert pickle.loads(pickle.dumps(history)).verdict == history.verdict  # noqa: S301
+
+
+def test_a_large_model_is_kept_twice_and_evaluated_on_request(monkeypatch):
+    monkeypatch.setattr(ledger, "MAX_KEPT_BYTES", 1)
+    with monkeypatch.context() as patch:
+        patch.setattr("foedus.client_sdk.rounds.evaluation.evaluate_units", None)
+        history = run(privacy=PRIVACY)
+        stored = pickle.loads(pickle.dumps(history))  # noqa: S301
+    assert stored.rounds == history.rounds
+    with pytest.raises(ConfigError, match="pickled"):
+        _ = stored.reported
+    assert [number for number, _ in history.reported.curve("loss")] == [1, 3]
+
+
+def test_without_privacy_the_verdict_is_on_the_exact_metrics():
+    history = run()
+    assert history.reported is history
+    assert history.verdict.status == "improved"
+    assert history.verdict.metrics["loss"] == history.rounds[-1].metrics["loss"]
+    assert history.verdict.epsilon is None
