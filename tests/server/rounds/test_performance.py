@@ -20,8 +20,10 @@ from sklearn.metrics import recall_score, roc_auc_score
 BINARY = PooledMetrics("binary")
 NOISY = BINARY.layout.restrict(["auc"], noisy=True)
 PRIVATE = {"privacy": {"bounds": {"loss": [0, 3], "auc": [0, 1]}, "noise_multiplier": 0.69}}
-EXACT = Plan(name="toy", task="toy", rounds=2)
-ROBUST = Plan(name="toy", task="toy", rounds=2, aggregator={"name": "median"}, evaluation=PRIVATE)
+EXACT = Plan(name="toy", task="toy", rounds=2, training={"steps": 1})
+ROBUST = Plan(
+    name="toy", task="toy", rounds=2, training={"steps": 1}, aggregator={"name": "median"}, evaluation=PRIVATE
+)
 
 
 def draw(rng, size, shift=1.19, prevalence=0.1):
