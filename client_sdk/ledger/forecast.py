@@ -6,19 +6,18 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from ...errors import BudgetExhausted, ConfigError, Objection, PolicyRefused
+from ...errors import BudgetExhausted, Objection, PolicyRefused
 from ...plan import ExamplePrivacy
 from ...privacy.accounting.accountant import epsilon
-from ...privacy.accounting.calibration import find_noise_multiplier
-from ...privacy.events import Event, Gaussian, NoiselessRelease
+from ...privacy.accounting.remainder import MIN_EPSILON as MIN_EPSILON
+from ...privacy.accounting.remainder import find_remainder
+from ...privacy.events import NoiselessRelease
 from .balance import Share, compose_use, compute_share_spent, find_budget_unit, list_uses, name_holders
 from .entries import Entry, Use
 from .reservations import PlannedUse, Reservation, list_reserved, merge_planned
 from .settings import DatasetSettings
 
 DEFAULT_METRICS_EPSILON = 2.0  # for a plan that states no ε of its own
-MIN_EPSILON = 0.25  # a smaller remainder of a budget is not offered, since its results would be noise
-_MARGIN = 0.97  # of a suggested ε, because subsampled steps do not compose exactly like one Gaussian release
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +114,7 @@ def find_overrun(budget: BudgetState, planned: Sequence[PlannedUse], setting: st
         f"{epsilon(events, limits.delta):.2f} (at δ = {limits.delta:g})"
     )
     fixes = [f"stop {holders}"] * bool(holders) + ["the site raises max_epsilon in its policy.toml"]
-    room = _find_room(before, limits) if setting else 0.0
+    room = find_remainder(before, limits.max_epsilon, limits.delta) if setting else 0.0
     if room >= MIN_EPSILON:
         fixes.insert(0, f"set {setting} = {room:g} or less in the plan")
     key = f"datasets.{use.dataset}.max_epsilon"
@@ -129,20 +128,6 @@ def object_to_share(error: BudgetExhausted, share: Share, dataset: str) -> Objec
         return Objection("budget/share", str(error), key, "lower the plan's ε", code=error.code)
     fix = "lower the plan's ε, or the site approves the study again with a larger --epsilon"
     return Objection("budget/share", str(error), fix=fix, remedy="approval", code=error.code)
-
-
-def _find_room(before: Sequence[Event], limits: DatasetSettings) -> float:
-    """Return about the largest ε of a further run that fits the budget, rounded down."""
-    assert limits.max_epsilon is not None  # noqa: S101  (it has been exceeded)
-    if not before:
-        return limits.max_epsilon
-    if epsilon(before, limits.delta) >= limits.max_epsilon:
-        return 0.0
-    try:
-        multiplier = find_noise_multiplier(limits.max_epsilon, limits.delta, 1.0, 1, before)
-    except ConfigError:
-        return 0.0
-    return math.floor(10 * _MARGIN * epsilon([Gaussian(noise_multiplier=multiplier)], limits.delta)) / 10
 
 
 def _convert(error: PolicyRefused, rule: str, key: str) -> Objection:

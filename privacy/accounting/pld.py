@@ -39,6 +39,15 @@ def gaussian_epsilon(shift: float, delta: float) -> float:
     return high
 
 
+def gaussian_shift(epsilon: float, delta: float) -> float:
+    """Return the μ of the Gaussian mechanism with this ε. It is the inverse of ``gaussian_epsilon``."""
+    low, high = 0.0, math.sqrt(2) * math.sqrt(epsilon) + 20  # where δ is 1
+    for _ in range(BISECTION_STEPS):
+        middle = (low + high) / 2
+        low, high = (middle, high) if _delta(epsilon, middle) <= delta else (low, middle)
+    return high
+
+
 def _delta(epsilon: float, shift: float) -> float:
     tail = _normal_cdf(-shift / 2 - epsilon / shift)
     return _normal_cdf(shift / 2 - epsilon / shift) - (math.exp(epsilon + math.log(tail)) if tail else 0.0)
