@@ -22,14 +22,18 @@ from ...errors import ConfigError
 from ...privacy.analytics.policy import METHODS, NOISY_METHODS, PERMISSIONS
 from ..config import SiteConfig, format_toml_value
 from ..home import SiteHome
+from ..ledger.balance import list_uses
+from ..ledger.ledger import open_ledger
 from ..ledger.settings import DatasetSettings
 from ..policy import ANY_CODE, Policy
 from ..policy.profiles import apply_profile, find_profile
-from ..source.pin import rewrite_policy
+from ..policy.schema import DECLARES_SPLIT
+from ..source.pin import rewrite_policy, set_pin
 from ..source.store import FOLDER
-from ..tables.registered import TABULAR_TASK, TableEntry
+from ..tables.registered import TABULAR_TASK, DataSettings, TableEntry
 
 DEFAULT_MAX_EPSILON = 8.0
+SITE_DATASET = "site"  # of a site that joins with a budget and no task
 _LOOSEN = "add --loosen if that is intended"
 
 Document = MutableMapping[str, Any]
@@ -46,6 +50,7 @@ class Consent:
             again denies them.
         loosen: Whether a present limit may be weakened.
         profile: A named profile for the whole site.
+        dataset: The dataset of all tables. It can be chosen only with the first.
     """
 
     max_epsilon: float | None = None
@@ -54,6 +59,7 @@ class Consent:
     allow_exact: bool | None = None
     loosen: bool = False
     profile: str | None = None
+    dataset: str | None = None
 
 
 def register_table(
@@ -78,6 +84,7 @@ def register_table(
                     f"the table {old!r} is protected per person, but this one would be protected per row",
                     hint=f"add --person {shlex.quote(person)}, or {_LOOSEN}",
                 )
+        policy = _select_dataset(home, policy, consent.dataset)
         _set_limits(document, policy, consent)
         _set_exact(document, policy, consent)
         if consent.profile is not None:
@@ -108,14 +115,19 @@ def declare_equal_rows(home: SiteHome, task: str, answer: str) -> Policy:
 
 
 def set_budget(home: SiteHome, max_epsilon: float) -> dict[str, DatasetSettings]:
-    """Limit the dataset of each allowed task, and return the limits by dataset.
+    """Limit the dataset of each allowed task, and return the limits by dataset. Later tasks share the first.
 
     Raises:
         ConfigError: a lower budget is set.
     """
 
     def edit(document: Document, policy: Policy) -> None:
-        for dataset in map(policy.dataset_of, policy.tasks):
+        datasets = [policy.dataset_of(task) for task in policy.tasks]
+        default = policy.default_dataset or next(iter(datasets), SITE_DATASET)
+        document["default_dataset"] = default
+        if "data" in policy.model_fields_set:  # registered tables keep their dataset
+            document["data"]["dataset"] = policy.data.dataset
+        for dataset in (default, *datasets):
             present = policy.limits_of(dataset).max_epsilon or math.inf
             if max_epsilon > present:
                 raise ConfigError(
@@ -125,7 +137,46 @@ def set_budget(home: SiteHome, max_epsilon: float) -> dict[str, DatasetSettings]
             _get_table(document, "datasets", dataset)["max_epsilon"] = max_epsilon
 
     edited = _edit_policy(home, edit)
-    return {dataset: edited.limits_of(dataset) for dataset in map(edited.dataset_of, edited.tasks)}
+    limited = {edited.default_dataset, *map(edited.dataset_of, edited.tasks)}
+    return {dataset: limits for dataset, limits in edited.datasets.items() if dataset in limited}
+
+
+def list_limited(policy: Policy) -> list[str]:
+    """Return the datasets that have a privacy budget."""
+    return [dataset for dataset, limits in policy.datasets.items() if limits.limited]
+
+
+def find_shared_dataset(home: SiteHome, policy: Policy, name: str) -> str:
+    """Return the dataset whose budget a new task shares. Raise ``ConfigError`` if the administrator has to choose."""
+    limited = list_limited(policy)
+    if len(limited) > 1:
+        reason = f"the site has several privacy budgets ({', '.join(limited)})"
+    elif policy.limits_of(limited[0]).split == "disjoint":
+        reason = f"{limited[0]} {DECLARES_SPLIT}"
+    elif name not in limited and list_uses(
+        open_ledger(home, load(SiteConfig, home.config).ledger).chain.entries(), name
+    ):
+        reason = f"the ledger has earlier charges to the dataset {name}, which {limited[0]} would not count"
+    else:
+        return limited[0]
+    raise ConfigError(f"choose a dataset for {name}: {reason}", hint="name the one with the same people with --dataset")
+
+
+def allow_task(home: SiteHome, task: str, code_sha256: str, dataset: str) -> Policy:
+    """Add a task together with its dataset. A new dataset gets the limits of the site's lowest budget."""
+
+    def edit(document: Document, policy: Policy) -> None:
+        _get_table(document, "tasks", task).update(code_sha256=code_sha256, dataset=dataset)
+        budgets = [policy.limits_of(name) for name in list_limited(policy)]
+        known = {*policy.datasets, *map(policy.dataset_of, policy.tasks), policy.analytics.dataset}
+        if policy.data.tables:
+            known.add(policy.data.dataset)
+        if budgets and dataset not in known:
+            lowest = min(budgets, key=lambda limits: limits.max_epsilon or math.inf)
+            copied = lowest.model_dump(exclude_defaults=True, exclude={"split", "metrics"})
+            _get_table(document, "datasets", dataset).update(copied)
+
+    return _edit_policy(home, edit, pin=(task, code_sha256))
 
 
 def allow_exact(
@@ -227,6 +278,8 @@ def describe_consent(policy: Policy, entry: TableEntry) -> list[str]:
         lines.append(
             f"a total of ε = {budget.max_epsilon:g} per {unit} at δ = {budget.delta:g}, for all tables together"
         )
+        if policy.data.dataset == policy.default_dataset:
+            lines[-1] += f", shared with the tasks of dataset {policy.default_dataset}"
     if others := _list_owner_limits(policy):
         lines.append(f"only within your other limits: {'; '.join(others)}")
     return lines
@@ -271,11 +324,31 @@ def _set_profile(document: Document, policy: Policy, profile: str) -> None:
         )
 
 
+def _select_dataset(home: SiteHome, policy: Policy, dataset: str | None) -> Policy:
+    """Return the policy with the dataset that its tables will have."""
+    if "data" in policy.model_fields_set:
+        if dataset not in (None, policy.data.dataset):
+            raise ConfigError(f"all tables use the dataset {policy.data.dataset}; another one would renew their budget")
+        return policy
+    if dataset is None and policy.default_dataset in list_limited(policy):
+        dataset = find_shared_dataset(home, policy, DataSettings().dataset)
+    chosen = policy.model_copy(
+        update={"data": policy.data.model_copy(update={"dataset": dataset or policy.data.dataset})}
+    )
+    chosen.model_fields_set.remove("data")  # this is still the first table
+    return chosen
+
+
 def _set_limits(document: Document, policy: Policy, consent: Consent) -> None:
     is_first, dataset = "data" not in policy.model_fields_set, policy.data.dataset
     present, wanted = policy.limits_of(dataset).max_epsilon, consent.max_epsilon
     if wanted is None and present is None and is_first:
         wanted = DEFAULT_MAX_EPSILON
+    if dataset == policy.default_dataset and wanted not in (None, present or math.inf):
+        raise ConfigError(
+            f"the tables share the privacy budget of dataset {dataset} with the site's tasks, so it cannot be set here",
+            hint="edit max_epsilon in policy.toml, or add the first table with --dataset NAME if it holds other people",
+        )
     if wanted is not None and present is not None and wanted > present and not consent.loosen:
         raise ConfigError(f"this would raise the privacy budget of ε = {present:g} that is set", hint=_LOOSEN)
     if consent.min_sites is not None and consent.min_sites < policy.data.min_sites and not consent.loosen:
@@ -326,14 +399,17 @@ def _set_training(document: Document, policy: Policy, training: bool | None) -> 
 
 
 def _get_table(document: Document, *keys: str) -> Document:
-    for key in keys:
-        if key not in document:
-            document[key] = {}
-        document = document[key]
-    return document
+    if not keys:
+        return document
+    if keys[-1] not in (parent := _get_table(document, *keys[:-1])):
+        parent[keys[-1]] = {}
+    table: Document = _get_table(document, *keys[:-1])[keys[-1]]  # tomlkit's view of a scattered table is now stale
+    return table
 
 
-def _edit_policy(home: SiteHome, edit: Callable[[Document, Policy], None]) -> Policy:
+def _edit_policy(
+    home: SiteHome, edit: Callable[[Document, Policy], None], pin: tuple[str, str] | None = None
+) -> Policy:
     """Apply an edit, keeping the owner's comments. The new text is parsed to verify that nothing else has changed."""
     lock = lock_folder(
         private_folder(home.path / FOLDER), hint="run the command again"
@@ -344,7 +420,9 @@ def _edit_policy(home: SiteHome, edit: Callable[[Document, Policy], None]) -> Po
         before = validate(Policy, expected, source)
         edit(expected, before)
         after = validate(Policy, expected, source)
-        with suppress(TOMLKitError, tomllib.TOMLDecodeError, ValueError):
+        if pin is not None:  # tomlkit cannot add a task's table among dotted keys
+            text = set_pin(text, *pin, source)
+        with suppress(ConfigError, TOMLKitError, tomllib.TOMLDecodeError, ValueError):
             document = tomlkit.parse(text)
             edit(document, before)
             if validate(Policy, tomllib.loads(edited := tomlkit.dumps(document)), source) == after:

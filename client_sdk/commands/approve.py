@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -28,15 +29,24 @@ if TYPE_CHECKING:
     type=click.Choice(["copies", "patients"]),
     help="Declare whether equal rows of TASK are copies of one record or different patients.",
 )
+@click.option("--dataset", help="The dataset whose privacy budget a new TASK spends. A new name gets its own budget.")
 @home_option
 @json_option
 def approve(
-    task: str | None, yes: bool, dry_run: bool, home: Path, as_json: bool, equal_rows: str | None = None
+    task: str | None,
+    yes: bool,
+    dry_run: bool,
+    home: Path,
+    as_json: bool,
+    equal_rows: str | None = None,
+    dataset: str | None = None,
 ) -> None:
     """Review and allow changed task code.
 
     Shows how the code of TASK differs from the approved version, without running it, and pins it in policy.toml once
     you confirm. A running site needs no restart. Without TASK, reviews every task that the policy lists.
+
+    A new task shares the site's privacy budget, unless you name another dataset.
 
     A site with a privacy budget or study approval then reads the allowed task's data, tries its loss on single
     examples, and prints any question.
@@ -46,6 +56,7 @@ def approve(
     from ..approval import approve_review, list_changed_tasks, review_tasks
     from ..config import SiteConfig
     from ..home import SiteHome
+    from ..policy import Policy
     from ..surveys import SurveyStore
 
     if equal_rows and (task is None or dry_run):
@@ -55,6 +66,10 @@ def approve(
     if task is not None and task not in entries:
         raise ConfigError(f"{site_home.config} has no task {task!r}", hint=f"its tasks: {', '.join(entries) or 'none'}")
     reviews = review_tasks(site_home, entries, task)
+    if dataset is not None and task is None:
+        raise click.UsageError("--dataset needs a TASK")
+    if task and reviews[0].pin and dataset not in (None, load(Policy, site_home.policy).dataset_of(task)):
+        raise ConfigError(f"task {task} already has another dataset, and a change would renew its privacy budget")
     results, lines = [], []
     for review in reviews:
         if not review.allowed and not (as_json and (yes or dry_run)):
@@ -63,6 +78,8 @@ def approve(
         approved = approved and (yes or click.confirm(f"Allow this code for task {review.task}?", err=True))
         if approved:
             SurveyStore(site_home).create()
+            if review.pin is None:
+                _add_task(site_home, review, dataset, asks=not yes and sys.stdin.isatty())
             approve_review(site_home, review)
         results.append(_summarise(review, approved))
         outcome = "approved" if approved else "already allowed" if review.allowed else "not approved"
@@ -84,6 +101,32 @@ def approve(
         echo("\n".join(lines), err=True)
         raise click.Abort
     emit({"tasks": results}, "\n".join(lines) or "no task is installed", as_json=as_json)
+
+
+def _add_task(home: SiteHome, review: Review, dataset: str | None, *, asks: bool) -> None:
+    """Allow a new task under a privacy budget, if the site has one, and say which."""
+    from ...core.configuration import load
+    from ..analytics.consent import allow_task, find_shared_dataset, list_limited
+    from ..policy import Policy
+
+    policy = load(Policy, home.policy)
+    if dataset is None and list_limited(policy):
+        try:
+            dataset = find_shared_dataset(home, policy, review.task)
+        except ConfigError as error:
+            if not asks:
+                raise
+            echo(str(error), err=True)
+        if asks:
+            echo("Tasks that read the same people must share a dataset. A new name gets its own budget.", err=True)
+            dataset = click.prompt(f"Dataset of task {review.task}", default=dataset, err=True)
+    if dataset is not None:
+        is_shared = dataset in policy.datasets
+        if allow_task(home, review.task, review.code.sha256, dataset).limits_of(dataset).limited:
+            verb = "shares the" if is_shared else "has the new"
+            echo(f"{review.task} {verb} privacy budget of dataset {dataset}, as set in {home.policy}", err=True)
+            return
+    echo(f"{review.task} has no privacy budget", err=True)
 
 
 def read_data_notes(home: SiteHome, task: str) -> DataNotes:

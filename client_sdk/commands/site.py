@@ -59,7 +59,7 @@ site.add_command(studies)
 @click.option("--task", "entries", multiple=True, help="A task to install and allow: FILE.py:NAME or MODULE:NAME.")
 @click.option("--with", "parameters", multiple=True, help="KEY=VALUE argument for the task's factory function.")
 @click.option("--split-worker", is_flag=True, help="Run the upper layers of each --task for other sites, without data.")
-@click.option("--max-epsilon", type=float, help="The privacy budget of each task's data over all studies.")
+@click.option("--max-epsilon", type=float, help="The privacy budget over all studies. Later tasks and tables share it.")
 @click.option("--approve-studies", is_flag=True, help="Make each run and query wait for 'foedus site studies approve'.")
 @profile_option
 @home_option
@@ -96,8 +96,6 @@ def join(
         raise click.UsageError("a split worker needs the --task whose layers it runs")
     if max_epsilon is not None and not 0 < max_epsilon < math.inf:
         raise click.BadParameter("expected a positive number, such as 8", param_hint="--max-epsilon")
-    if max_epsilon is not None and not entries:
-        raise click.UsageError("--max-epsilon needs a --task; for a table, pass it to 'foedus site data add'")
     invited = read_invitation(invitation)
     values = dict(map(parse_parameter, parameters))
     tasks: dict[str, TaskEntry] = {}
@@ -140,6 +138,10 @@ def join(
         mark_split_worker(site_home)
         lines.append(f'it serves plans with worker = "{identity.name}" in their [split] table')
     policy = load(Policy, site_home.policy)
+    if policy.default_dataset:
+        lines.append(
+            f"later tasks, tables and queries share the budget of {policy.default_dataset}, which never renews"
+        )
     if tasks or profile:
         lines += describe_profile(policy)
     lines.append(_describe_keys(site_home))

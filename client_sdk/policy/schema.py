@@ -134,6 +134,7 @@ class QuerySettings(Settings):
 ANY_CODE = "any"
 ANY_KEY = "any"
 ANY_SITE = "*"
+DECLARES_SPLIT = 'has split = "disjoint", which holds only if no task trains on the held-out records of another'
 _KEY_ID = re.compile(r"[0-9a-f]{32}")
 _HOURS = re.compile(r"([01]\d|2[0-3]):([0-5]\d)-(?:([01]\d|2[0-3]):([0-5]\d)|24:00)")
 
@@ -187,8 +188,8 @@ class TaskPolicy(Settings):
 
     Attributes:
         code_sha256: The digest of the reviewed code, or "any". ``foedus site approve`` sets it.
-        dataset: The dataset to charge; defaults to the task's name. Tasks that use the same records, or data derived
-            from them, must name the same dataset.
+        dataset: The dataset to charge. If unset, it is the task's name if ``datasets`` lists that or there is no
+            ``default_dataset``. Tasks that use the same records, or data derived from them, must share a dataset.
         parameters: The names that a plan's ``[training.parameters]`` may set, each with its limits, or ``{}`` for any
             value. If unset, all parameters are allowed; an empty table allows none.
         protections: The secure aggregation modes for this task, among those that the policy allows; all if unset.
@@ -392,6 +393,8 @@ class Policy(Settings):
             studies whose signatures the site cannot verify are refused.
         small_sums: Accept masked sums of three or four updates if the site's own DP-SGD noise is within
             ``dp_sgd_epsilon``. Limits that are set in ``[secure]`` still apply. The profile "secure" sets this.
+        default_dataset: The entry of ``datasets`` that is charged for tasks, tables and queries without a dataset of
+            their own. ``foedus site join --max-epsilon`` sets it.
     """
 
     _cached: ClassVar[bool] = True  # the file is read several times per job
@@ -413,6 +416,7 @@ class Policy(Settings):
     peers: dict[PeerName, PeerKey] = Field(default_factory=dict)
     submitters: tuple[PeerName, ...] | None = None
     small_sums: bool = False
+    default_dataset: Name | None = None
 
     _relies_on_budget: bool = PrivateAttr(False)  # see ``for_task``
     _accepted: frozenset[str] = PrivateAttr(frozenset())  # see ``for_study``
@@ -664,15 +668,41 @@ class Policy(Settings):
     def dataset_of(self, task: str) -> str:
         """Return the name of the dataset that a task uses."""
         allowed = self.tasks.get(task)
-        return (allowed and allowed.dataset) or (self.data.dataset if self.trains_on_tables(task) else task)
+        if allowed and allowed.dataset:
+            return allowed.dataset
+        if self.trains_on_tables(task):
+            return self.data.dataset
+        if allowed is None or task in self.datasets:
+            return task
+        return self.default_dataset or task
+
+    @property
+    def records_dataset(self) -> str | None:
+        """The dataset that is charged for queries on the ``[records]`` of ``site.toml``, if there is one."""
+        return self.analytics.dataset or self.default_dataset
 
     def limits_of(self, dataset: str) -> DatasetSettings:
         """Return a dataset's privacy budget."""
         return self.datasets.get(dataset, DatasetSettings())
 
     @model_validator(mode="after")
+    def _apply_default_dataset(self) -> Policy:
+        default = self.default_dataset
+        if default is None:
+            return self
+        if default not in self.datasets:
+            raise ValueError(f"default_dataset is {quote_toml(default)}, but [datasets] has no such entry")
+        if "dataset" not in self.data.model_fields_set and self.data.dataset not in self.datasets:
+            object.__setattr__(self, "data", self.data.model_copy(update={"dataset": default}))
+        sharing = [name for name in self.tasks if self.dataset_of(name) == default]
+        undeclared = [name for name in sharing if name != default and self.tasks[name].dataset is None]
+        if undeclared and len(sharing) > 1 and self.datasets[default].split == "disjoint":
+            raise ValueError(f"tasks.{undeclared[0]} must name its dataset, because {default} {DECLARES_SPLIT}")
+        return self
+
+    @model_validator(mode="after")
     def _require_datasets_used(self) -> Policy:
-        used = {self.analytics.dataset, *map(self.dataset_of, self.tasks)}
+        used = {self.default_dataset, self.analytics.dataset, *map(self.dataset_of, self.tasks)}
         used |= {self.data.dataset} if "data" in self.model_fields_set else set()
         if unused := sorted(set(self.datasets) - used):
             raise ValueError(

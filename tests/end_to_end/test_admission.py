@@ -139,7 +139,6 @@ async def test_join_writes_the_limits_and_never_raises_a_budget(local, tmp_path)
     await run("new study")
     await run("server invite a b --approved")
     command = f"site join {read_invitation(local, 'a').encode()} --home a --task study/task.py:make_task --max-epsilon"
-    assert "site data add" in await run("site join a.invitation --max-epsilon 3", succeeds=False)
     for bad in ("0", "-1", "nan", "inf", "8,0"):
         await run(f"{command} {bad}", succeeds=False)
     assert (await list_states(local))["a"] == "invited"
@@ -147,5 +146,7 @@ async def test_join_writes_the_limits_and_never_raises_a_budget(local, tmp_path)
     assert "would raise" in await run(f"{command} 4", succeeds=False)
     policy = tomllib.loads((tmp_path / "a" / "policy.toml").read_text())
     assert (tmp_path / "a" / ".gitignore").read_text() == "*\n"
-    assert policy["datasets"] == {"study": {"max_epsilon": 3}}
+    assert (policy["default_dataset"], policy["datasets"]) == ("study", {"study": {"max_epsilon": 3}})
+    without_task = f"site join {read_invitation(local, 'b').encode()} --home b --max-epsilon 2"
+    assert "privacy budget of site: ε = 2" in await run(without_task)
     assert (policy["approve_studies"], policy["protections"]) == (True, ["masks", "committee"])
