@@ -83,7 +83,7 @@ def show(study: str, with_all: bool, with_plan: bool, home: Path, as_json: bool)
 @click.argument("study")
 @click.option("--epsilon", type=float, help="The ε that the whole study may spend; by default, what it asks for.")
 @click.option("--digest", help="Skip the confirmation prompt, if the study still has this digest from 'show'.")
-@click.option("--accept-exposure", is_flag=True, help="With --digest, accept the exposure that 'show' states first.")
+@click.option("--accept-exposure", is_flag=True, help="With --digest, accept the exposure that 'show' states.")
 @home_option
 @json_option
 def approve(

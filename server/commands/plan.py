@@ -13,7 +13,7 @@ import click
 from ...core.output import emit, escape, json_option, print_warning
 from ...errors import EXIT_FAILED
 from .run_format import describe_notices, format_notice
-from .run_summary import format_rows
+from .run_summary import format_rows, summarise_budget
 
 if TYPE_CHECKING:
     from ...models.layout import Layout
@@ -92,7 +92,8 @@ def check(
         emit(data, _format_blocked(data), as_json=as_json)
         sys.exit(EXIT_FAILED)
     data |= _describe_runnable(result, sized=layout is not None)
-    data["summary"] = summarise_plan(result.outline.plan.model_dump(mode="json"))
+    fitted = result.outline.plan.model_dump(mode="json")
+    data["summary"] = summarise_budget(fitted) | summarise_plan(fitted)
     data["link"] = {"mbit": mbit, "rtt_ms": rtt_ms}
     data["rule"] = result.outline.plan.aggregator.name  # "robust" is resolved
     algorithm = algorithm_for(result.outline.plan.algorithm)

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import Any
 
 from ...core.output import escape
+from ...core.parameters import TOTAL_EPSILON
 from ..api.results import Run, RunReview, RunSummary
 
 _LABEL_WIDTH, _WIDTH = 12, 110
+_TYPICAL_BUDGET = 8.0  # as in the quickstart, and the default for tables
 
 
 def format_summary(run: RunSummary | RunReview) -> str:
@@ -23,7 +27,38 @@ def format_summary(run: RunSummary | RunReview) -> str:
     if isinstance(run, Run):
         calibrated_rounds = run.calibrated_rounds
     summary = summarise_plan(run.plan, private_metrics=private_metrics, calibrated_rounds=calibrated_rounds)
+    if isinstance(run, RunReview):
+        may_spend = any(site.has_budget or site.absence for site in run.sites)
+    else:
+        may_spend = run.state in ("queued", "running", "paused")
+    if may_spend:
+        summary = summarise_budget(run.plan) | summary
     return "\n".join(format_rows(summary.items()))
+
+
+def summarise_budget(plan: Mapping[str, Any]) -> dict[str, str]:
+    """Say what DP-SGD leaves of a typical budget. This uses the plan alone, because sites do not report theirs."""
+    from ...privacy.accounting.remainder import as_gaussian, find_remainder
+
+    privacy = plan["privacy"] or {}
+    total = (plan["training"].get("parameters") or {}).get(TOTAL_EPSILON)
+    is_tabular = isinstance(total, float) and total > 0
+    cost = total if is_tabular else privacy.get("target_epsilon")
+    if privacy.get("unit") != "example" or not cost or not plan["rounds"]:
+        return {}
+    if plan["evaluation"]["every"] and plan["evaluation"].get("privacy"):
+        cost = max(cost, plan["evaluation"]["privacy"].get("target_epsilon") or 0)
+    budget, delta = max(cost, _TYPICAL_BUDGET), privacy["delta"]
+    find = partial(find_remainder, budget=budget, delta=delta, accountant="rdp" if is_tabular else "pld")
+    text = f"After this study, a site with an unused privacy budget of ε = {budget:g} has "
+    if left := find([as_gaussian(cost, delta)]):
+        text += f"about ε = {left:g} left. A budget never renews."
+    else:
+        text += "nothing left. A budget never renews."
+        text += f" With target_epsilon = {find((), count=3):g}, two more studies would fit."
+    if plan["evaluation"]["every"] and not is_tabular:
+        text += " This assumes that held-out records are not trained on."
+    return {"budget": f"{text} ε protects one record, or one person if the site's data names people."}
 
 
 def format_rows(rows: Iterable[tuple[str, str]]) -> list[str]:

@@ -27,6 +27,15 @@ def check(tmp_path, values, num_sites):
     return " ".join(result.output.split())
 
 
+@pytest.mark.parametrize(
+    ("epsilon", "expected"),
+    [(8, "nothing left. A budget never renews. With target_epsilon = 4, two more"), (4, "about ε = 6.2 left")],
+)
+def test_the_summary_begins_with_the_budget(tmp_path, epsilon, expected):
+    output = check(tmp_path, REFERENCE | {"privacy": {"target_epsilon": epsilon}}, 4)
+    assert output.index(expected) < output.index("ε protects one record") < output.index("rounds of task")
+
+
 @pytest.mark.parametrize("num_sites", [4, 5, 10])
 def test_the_reference_study_has_a_short_summary_and_no_warning(tmp_path, num_sites):
     output = check(tmp_path, REFERENCE, num_sites)

@@ -141,7 +141,7 @@ async def test_sites_ask_for_consent_although_the_server_does_not_announce_its_s
     await run_printed_command(world, run)
     for site in world.running:
         study = await await_request(world, run, site)
-        assert "it and any one other member can together read" in list_facts(study)[0][1]
+        assert "it and any one other member can together read" in dict(list_facts(study))["exposure"]
         with pytest.raises(ConfigError, match="explicit consent"):
             approve_study(world.homes[site], run, study.sha256)
     assert not world.fed.committee.list_contributions(run, 1)
@@ -186,6 +186,6 @@ async def test_one_approval_covers_a_seat_that_the_server_has_from_the_start(wor
     run = await world.submit(make_plan())
     for site, home in world.homes.items():
         study = await await_request(world, run, site)
-        assert "The server is on the committee" in list_facts(study)[0][1]
+        assert "The server is on the committee" in dict(list_facts(study))["exposure"]
         approve_study(home, run, study.sha256)
     assert_close((await world.finished(run)).trainable_D, follow(trimmed_mean, 1, range(3), (1,)))
