@@ -28,7 +28,7 @@ from .core.protections import MODES, ProtectionMode
 Name = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9._-]{0,62}$")]
 Purpose = Annotated[str, Field(max_length=2000)]
 ApprovalReference = Annotated[str, Field(max_length=200)]
-_ROUNDS = TypeAdapter(int)
+_INTEGER = TypeAdapter(int)
 Positive = Annotated[float, Field(gt=0)]
 NonNegative = Annotated[float, Field(ge=0)]
 Decay = Annotated[float, Field(ge=0, lt=1)]
@@ -993,6 +993,14 @@ def selects_tuning(privacy: object, training: object) -> bool:
     return {"epochs", "steps", "max_seconds"}.isdisjoint(_list_given(training) or {})
 
 
+def _read_integer(value: object) -> int | None:
+    """Return the integer that validation will make of a value such as "6", or None if validation will refuse it."""
+    try:
+        return _INTEGER.validate_python(value)
+    except ValidationError:
+        return None
+
+
 def _add_tuned_length(values: dict[str, Any]) -> dict[str, Any]:
     """Fill in the rounds, steps and evaluations of a tuned plan, in copies of its tables before validation."""
     privacy, training = values["privacy"], values["training"]
@@ -1007,15 +1015,14 @@ def _add_tuned_length(values: dict[str, Any]) -> dict[str, Any]:
             values["evaluation"] = {"every": spread_evaluations(AUTO_ROUNDS), "first": True} | evaluation
             tuned.append("evaluation")
     privacy["tuned"] = tuned
-    try:
-        rounds = _ROUNDS.validate_python(values["rounds"])
-    except ValidationError:  # validation of the field reports it
+    rounds = _read_integer(values["rounds"])
+    if rounds is None:
         rounds = AUTO_ROUNDS
     steps = 1 if privacy.get("noise") == "shared" else spread_steps(TUNED_STEPS, rounds)
     if not training.keys() & {"steps", "epochs"}:
         training["steps"] = steps
     # If the rounds were stated after the plan was serialised, its steps are still those of the automatic rounds.
-    has_open_steps = "steps" in tuned and training.get("steps") == spread_steps(TUNED_STEPS, AUTO_ROUNDS)
+    has_open_steps = "steps" in tuned and _read_integer(training.get("steps")) == spread_steps(TUNED_STEPS, AUTO_ROUNDS)
     if "rounds" in tuned and has_open_steps:
         training["steps"] = steps
     return values
@@ -1131,7 +1138,7 @@ class Plan(_AdaptiveSettings):
     @classmethod
     def _add_unused_training(cls, values: Any) -> Any:
         """With ``rounds = 0``, give ``training`` the length that assignments must state."""
-        if not isinstance(values, dict) or values.get("rounds") != 0:
+        if not isinstance(values, dict) or _read_integer(values.get("rounds")) != 0:
             return values
         training = values.get("training", {})
         if not isinstance(training, dict) or training.keys() & {"epochs", "steps", "max_seconds"}:

@@ -13,7 +13,7 @@ _EXPOSED = "DP-SGD still protects the records. An approval accepts this for this
 _UNITS = {
     "person": "person: ε covers all of a person's records at this site together",
     "example": "example: ε covers one record, so a person with several records is protected less",
-    "unknown": "unknown: the site has not established whether the study's task or table names a person",
+    "unknown": "unknown: ε covers one record unless the task or table names a person, which is not yet established",
     None: "",
 }
 
@@ -22,6 +22,8 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
     """Return the label and text of everything that a decision about a study rests on."""
     code = f"task {study.task or 'unknown'}, SHA-256 {study.code_sha256}" if study.code_sha256 else ""
     facts = [
+        ("budget", study.remainder),
+        ("privacy unit", _UNITS[study.privacy_unit]),
         ("exposure", study.server_seat),
         *(("exposure", f"{text} {_EXPOSED}") for name, text in study.exposures.items() if name != SERVER_SEAT),
         ("state", format_state(study)),
@@ -48,7 +50,6 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
         *(("leaves the site", output) for output in study.outputs),
         *(("who learns what", f"{party}: {text}") for party, text in study.learns.items()),
         ("asks for", format_request(study) if study.sha256 else ""),
-        ("privacy unit", _UNITS[study.privacy_unit]),
         *(("privacy cost", cost) for cost in study.costs),
         ("spent", format_epsilon(study.spent_epsilon, study.max_epsilon)),
         *(("decision", format_decision(decision)) for decision in study.decisions),

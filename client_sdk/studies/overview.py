@@ -44,6 +44,7 @@ from .intake import check_proposal
 from .messages import SentMessages, summarise_messages
 from .privacy_unit import StudyUnit, find_charged_unit, find_study_unit
 from .record import StudyRecord
+from .remainder import describe_remainder
 from .review_notes import read_notes
 from .server_seat import SERVER_SEAT, describe_seat
 from .terms import Terms, find_first_rounds, outline_tabular, read_terms
@@ -96,6 +97,7 @@ class Study:
         max_epsilon: The dataset's whole budget, if it has one.
         unix_seconds: When the site first heard of it.
         messages: What has left besides the results in ``disclosures``.
+        remainder: What an open study would leave of the budget, in words.
     """
 
     id: str
@@ -147,6 +149,7 @@ class Study:
     decisions: tuple[Decision, ...] = ()
     disclosures: tuple[Disclosure, ...]
     messages: tuple[SentMessages, ...] = ()
+    remainder: str = ""
 
     @property
     def requester(self) -> str:
@@ -351,6 +354,15 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     server_seat = describe_seat(latest, terms.plan)
     if server_seat and latest.server_seat == "added":
         exposures = {SERVER_SEAT: server_seat, **exposures}
+    if state in ("waiting", "running"):
+        cost = noisy
+        if state == "running" and history.approval:
+            cost = history.approval.epsilon or noisy
+        plan = None if terms.tabular else terms.plan
+        remainder = describe_remainder(
+            files, study.dataset, study.runs, cost, plan=plan, per_person=unit == "person", disjoint=outlook.disjoint
+        )
+        study = replace(study, remainder=remainder)
     return replace(
         study,
         name=latest.name,

@@ -123,6 +123,66 @@ def test_all_rounds_are_counted(site, slack, expected):
     assert not list_charges(site.home)
 
 
+def read_remainder(site):
+    label, text = list_facts(list_studies(site.home)[-1])[0]
+    assert label == "budget"
+    return text
+
+
+def spend(site, plan, run):
+    """Charge every round and evaluation that the review has reserved."""
+    assert not site.review(plan, run).objections
+    held = site.budgets.ledger.find_reservation("f", run)
+    assert held.metrics_epsilon == (plan.privacy.target_epsilon if plan.trains else 2)
+    for one in held.planned:
+        for number in one.list_rounds():
+            site.budgets.charge(replace(one.use, round=number))
+
+
+@pytest.mark.parametrize(
+    ("keys", "split", "advice"),
+    [
+        ({}, "check", 4),
+        ({}, "shared", 2.7),
+        pytest.param({"rounds": 6, "training": {"batch_size": 8}}, "check", 4, marks=pytest.mark.slow),
+        pytest.param({"rounds": "auto", "training": {}}, "check", 4, marks=pytest.mark.slow),
+    ],
+)
+def test_three_studies_fit_at_the_suggested_epsilon(site, keys, split, advice):
+    site.configure(approves=True, max_epsilon=8.0, split=split)
+    site.review(make_plan(8.0, **keys), "whole")
+    assert "nothing will be left of the privacy budget (ε = 8), which never renews" in read_remainder(site)
+    assert read_remainder(site).endswith(f"target ε of {advice}.")
+    site.configure(max_epsilon=8.0, split=split)
+    plan = make_plan(advice, **keys)
+    for run in ("r1", "r2", "r3"):
+        spend(site, plan, run)
+    assert "budget/total" in rules(site.review(plan, "r4"))
+    assert "asks for more" in read_remainder(site)
+
+
+def test_the_remainder_counts_reservations_and_the_study_once(site):
+    mu = {epsilon: brentq(lambda mu, at=epsilon: gaussian_epsilon(mu) - at, 0.1, 5) for epsilon in (4, 8)}
+    plan = make_plan(4.0)
+    site.review(plan, "reserved")
+    site.review(plan)
+    text = read_remainder(site)
+    left = float(text.removeprefix("After this study, about ε = ").split()[0])
+    assert 0.94 < left / gaussian_epsilon(math.sqrt(mu[8] ** 2 - 2 * mu[4] ** 2)) < 1
+    site.train(plan, [1, 2])
+    assert read_remainder(site) == text
+
+
+@pytest.mark.parametrize(("person", "sensitivity"), [(2, 1), (None, 2)])
+def test_a_second_task_may_train_on_the_held_out_records_of_the_first(site, person, sensitivity):
+    spend(site, make_plan(2.0, rounds=0, privacy=None, training={}), "first")
+    rows = [row[: 3 if person else 2] for row in make_rows(0, 60)]
+    site.configure(make_task(person=person, train_data=lambda: rows[80:], test_data=lambda: rows[:80]))
+    site.train(with_noise(4.0), [1, 2, 3, 4], "second")
+    first = sensitivity * brentq(lambda mu: gaussian_epsilon(mu) - 2, 0.1, 5)
+    assert list_charges(site.home)[-1].epsilon == pytest.approx(gaussian_epsilon(math.hypot(first, 2 / 4)), rel=0.01)
+
+
 def test_a_tuned_run_reserves_exactly_what_its_rounds_are_charged(site):
     plan = make_plan(rounds=7, training={}, privacy={"tune": "auto", "target_epsilon": 8.0}, evaluation={"every": 0})
     assert site.review(plan).accepts
