@@ -21,6 +21,7 @@ from ....models.layout import Role
 from ....models.modelfile import Model, ModelFile
 from ....planning.tabular.model import PREPROCESSING, TabularModel
 from ...task import Task
+from .folder_card import write_folder_card
 from .library_files import write_lightning_checkpoint, write_transformers_config
 from .modules import find_torch_task, is_instance
 
@@ -49,6 +50,7 @@ def export_model(
     ``model.ckpt`` for ``load_from_checkpoint``. These rules apply to a Flower client if its ``initial`` is a module.
 
     The model's class names become ``id2label`` in ``config.json``. Without that file, they go to ``labels.json``.
+    ``README.md`` is a model card, which includes the card that was fetched with the model's file.
 
     With ``onnx``, the folder instead gets a ``model.onnx``, whose outputs in onnxruntime have been compared with the
     model's on synthetic inputs of several shapes, and an ``onnx.json`` that describes it. The graph uses opset
@@ -97,6 +99,8 @@ def export_model(
                 _write(trained, task, scratch, target, merge, warn)
             if trained.layout.labels and not (scratch / "config.json").exists():
                 (scratch / LABELS).write_text(json.dumps(trained.layout.labels) + "\n")
+            source = None if isinstance(model, Model) else Path(model)
+            write_folder_card(scratch, source, target.name, trained.layout.labels, warn)
             scratch.replace(target)
     except SafetensorError as error:
         raise StoreError(f"writing {folder} failed: {error}") from None
