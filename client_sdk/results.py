@@ -12,14 +12,18 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from .. import __version__
 from ..algorithms.personalised import find_personal
 from ..core.blocking import run_blocking
 from ..core.configuration import load
 from ..core.files import atomic_write, private_folder, storage_errors
 from ..core.lookup import resolve_name
-from ..errors import AccessDenied, ConfigError, ConnectionFailed, Corrupt, NotFound, RunStateError
+from ..errors import AccessDenied, ConfigError, ConnectionFailed, Corrupt, FoedusError, NotFound, RunStateError
+from ..models.card import ModelCard, Table, tabulate_classes, write_card
 from ..models.frozen_base import FrozenBase, hash_tensor
 from ..models.modelfile import Model, ModelFile, read_base_name, write_model
+from ..planning.summary import summarise_plan
+from ..planning.tabular.model import PREPROCESSING, read_class_names
 from ..privacy.homomorphic.files import read_encrypted_header
 from ..privacy.homomorphic.key_holder import decrypt_model
 from ..protos.bounds import require_digest
@@ -29,10 +33,14 @@ from .config import SiteConfig
 from .frozen import build_frozen
 from .gossip.model_store import GossipStore
 from .home import SiteHome
+from .ledger.ledger import open_ledger
+from .rounds.budget import PrivacyBudgets
 from .rounds.download import CALL_SECONDS, UNPACED_CALLS
 from .run_keys import has_run_key, require_run_key
 from .storage.run_labels import LabelStore
 from .storage.state_store import StateStore
+from .studies.record import StudyRecord
+from .studies.terms import read_terms
 from .task_source import load_task
 from .tasks.personal.store import PersonalStore
 from .transport.rpc import translate_rpc_errors
@@ -82,7 +90,7 @@ def fetch_site_model(
     Args:
         home: The site's home folder.
         run: The run's name, its ID or a prefix of its ID. By default, the site's latest finished run.
-        path: The file to write.
+        path: The file to write. Its model card gets the same name with ``.md`` appended.
         best: Fetch the model with the best evaluation instead of the last one.
         personal: Write the site's personal model, by default of its latest personalised run. If the run has not
             finished or the server cannot be reached, it is based on the last global model that the site received.
@@ -93,7 +101,62 @@ def fetch_site_model(
         AccessDenied: The site is suspended or revoked.
         CorruptTransfer: The download does not match its digest.
     """
-    site, path = SiteHome(Path(home)), Path(path)
+    site = SiteHome(Path(home))
+    fetched = _write_site_model(site, run, Path(path), best=best, personal=personal)
+    try:
+        warning = write_card(fetched.path, _build_card(site, fetched, best=best, personal=personal))
+    except FoedusError as error:  # a damaged ledger or policy must not withhold the model
+        warning = f"no model card was written: {error}"
+    if warning:
+        return replace(fetched, warnings=(*fetched.warnings, warning))
+    return fetched
+
+
+def _build_card(home: SiteHome, fetched: SiteModel, *, best: bool, personal: bool) -> ModelCard:
+    """Describe a model from the site's own record and ledger."""
+    with StudyRecord(home).read() as histories:
+        history = histories.by_run.get(fetched.run)
+    proposal = history.find_latest(fetched.run) if history else None
+    plan = read_terms(proposal).plan if proposal else None
+    subject = f"copy of the {'best' if best else 'last'} model"
+    privacy = [_describe_privacy(home, fetched.run)]
+    if personal:
+        subject = "personal model"
+        privacy.append("The ledger covers only what left the site. Treat personal weights like the site's records.")
+    name, methods = fetched.name or fetched.run, ""
+    if plan is not None:
+        summary = summarise_plan(plan.model_dump(mode="json"))
+        name, methods = plan.name, f"The plan was {summary['trains']} {summary['reveals']}"
+    digests = {"Model file": fetched.sha256, "Task code": proposal.code_sha256 if proposal else ""}
+    return ModelCard(
+        name=name,
+        sha256=fetched.sha256,
+        sections={
+            "Model": [f"This card describes one site's {subject} of run {fetched.run}."],
+            "Purpose": [proposal.purpose if proposal else ""],
+            "Classes": [tabulate_classes(read_class_names(fetched.path))],
+            "Evaluation": ["Sites do not receive the run's metrics or verdict. The operator's report has them."],
+            "Privacy": privacy,
+            "Warnings": fetched.warnings,
+            "Methods": [methods],
+            "Versions and digests": [
+                f"This card was written by foedus {__version__}.",
+                Table(("Item", "SHA-256"), [row for row in digests.items() if row[1]]),
+            ],
+        },
+    )
+
+
+def _describe_privacy(home: SiteHome, run: str) -> str:
+    """State the guarantee as the site reports it to the server, because its exact ε can reveal the site's size."""
+    config = load(SiteConfig, home.config)
+    statements = PrivacyBudgets(home, config.federation, open_ledger(home, config.ledger)).summarise_runs(run, 1)
+    if not statements:
+        return "This site's ledger records no differential privacy for this run."
+    return f"Differential privacy, for this site and this run alone: {statements[0].guarantee}."
+
+
+def _write_site_model(site: SiteHome, run: str, path: Path, *, best: bool, personal: bool) -> SiteModel:
     if personal:
         if best:
             raise ConfigError(
@@ -127,7 +190,6 @@ def export_site_model(
     Raises:
         ConfigError: The site has no such task. See also ``export_model``.
     """
-    from ..planning.tabular.model import PREPROCESSING
     from .tasks.interchange.export import export_model
 
     site, layout = SiteHome(Path(home)), ModelFile.open(fetched.path).layout

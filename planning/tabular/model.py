@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Annotated, Any
 
 import numpy as np
@@ -17,7 +18,7 @@ from pydantic import ConfigDict, Field
 from ...core.configuration import Settings, validate, validate_json
 from ...errors import ConfigError
 from ...models.layout import Layout, Role, TensorSpec
-from ...models.modelfile import Model
+from ...models.modelfile import Model, ModelFile
 from . import network
 from .network import Floats, Inputs
 from .preprocessing import Classes, Columns, Preprocessing
@@ -117,3 +118,15 @@ class TabularModel:
         """Return the logits, or the scaled predictions of a numeric target, for encoded rows."""
         starts = range(0, max(1, len(inputs_RI)), BLOCK_ROWS)
         return np.vstack([network.forward(self.layers, inputs_RI[at : at + BLOCK_ROWS])[-1] for at in starts])
+
+
+def read_class_names(source: Model | Path) -> Sequence[str]:
+    """Return the class names of any model. A tabular model has them in its preprocessing."""
+    model = source if isinstance(source, Model) else ModelFile.open(source)
+    if all(tensor.name != PREPROCESSING for tensor in model.layout.tensors):
+        return model.layout.labels
+    try:
+        target = TabularModel.from_model(model if isinstance(model, Model) else model.view()).preprocessing.target
+    except ConfigError:  # another model's tensor has that name
+        return model.layout.labels
+    return target.labels if isinstance(target, Classes) else ()

@@ -48,6 +48,7 @@ from .results import (
     Event,
     FetchedModel,
     Member,
+    Notice,
     QueryResult,
     QuerySummary,
     Run,
@@ -490,14 +491,19 @@ class Client:
         which: Literal["last", "best", "initial"] = "last",
         path: str | os.PathLike[str] = "model.safetensors",
     ) -> FetchedModel:
-        """Download a run's last, best or initial model to ``path``, and verify its digest."""
+        """Download a run's last, best or initial model to ``path``, and verify its digest.
+
+        Its model card gets the same name with ``.md`` appended. A file there that you wrote or edited is kept.
+        """
         found, target = self.status(run), Path(path).expanduser()
-        sha256 = self.call(lambda stub: operator.fetch(stub, found.id, which, target))
+        sha256, warning = self.call(lambda stub: operator.fetch_with_card(stub, found.id, which, target))
         notices = tuple(
             notice
             for notice in found.notices
             if notice.code == "global_model_incomplete" or (which == "best" and notice.code.startswith("metric_"))
         )
+        if warning:
+            notices += (Notice(code="card_kept", level="warning", text=warning, round=0, num_rounds=0),)
         return FetchedModel(path=target, sha256=sha256, notices=notices)
 
     def members(self) -> list[Member]:

@@ -11,6 +11,7 @@ from collections.abc import Container, Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, cast
 
+from ...core.class_names import parse_names
 from ...core.counts.labels import list_site_averages
 from ...privacy.lineage import read_lineage
 from .privacy import combine_guarantees, describe_privacy, read_guarantees
@@ -72,6 +73,7 @@ def read_run(message: operations_pb2.Run) -> Run:
         rounds=rounds,
         sites=_count_shares(rounds, message.site_statuses),
         code=tuple(SiteCode(**entry) for entry in json.loads(message.code_json or "[]")),
+        labels=parse_names(message.labels_json),
     )
 
 

@@ -37,6 +37,7 @@ from ...errors import (
     error_classes,
 )
 from ...models.base_state import BaseState
+from ...models.card import write_card
 from ...models.modelfile import ModelFile, write_with_labels
 from ...plan import Plan
 from ...privacy.analytics.analyses.results import Results
@@ -54,7 +55,7 @@ from ...protos.status import from_rpc_error
 from ...protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
 from .credentials import OperatorHome
 from .initial_model import CONNECT_SECONDS, prepare_initial_model
-from .messages import parse_results
+from .messages import parse_results, read_run
 from .run_keys import has_run_key, require_run_key, write_decrypted
 from .submission_upload import ChannelStub, find_signer, upload_submission
 
@@ -486,7 +487,26 @@ async def fetch(stub: operations_pb2_grpc.OperationsStub, run: str, which: str, 
         NotFound: The run has no such model, or this operator lacks its key.
         Corrupt: An encrypted model is not the sum of the sites' uploads.
     """
+    return await _fetch_file(stub, await stub.ShowRun(operations_pb2.RunRequest(run=run)), which, path)
+
+
+async def fetch_with_card(
+    stub: operations_pb2_grpc.OperationsStub, run: str, which: str, path: Path
+) -> tuple[str, str]:
+    """Like ``fetch``, but also write the model's card. Return the file's SHA-256, and a warning or ""."""
+    from ...planning.tabular.model import read_class_names
+    from .card import build_card
+
     status = await stub.ShowRun(operations_pb2.RunRequest(run=run))
+    sha256 = await _fetch_file(stub, status, which, path)
+    record = read_run(await show(stub, status.id)).to_json() | {"labels": read_class_names(path)}
+    # The run may have advanced during the download, so the model's digest comes from the earlier status.
+    return sha256, write_card(path, build_card(record, getattr(status, f"{which}_sha256"), sha256))
+
+
+async def _fetch_file(
+    stub: operations_pb2_grpc.OperationsStub, status: operations_pb2.Run, which: str, path: Path
+) -> str:
     sha256 = await _fetch_tensors(stub, status, which, path)
     labels, base_state = parse_names(status.labels_json), BaseState.from_json(status.base_state).to_json()
     if not labels and not base_state:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from ...core.frames import add_metrics, make_frame
 from ...errors import Objection
-from .verdict import RunVerdict, decide_verdict
+from .verdict import RunVerdict, decide_verdict, has_model_metrics
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -121,7 +121,7 @@ class Round:
         site_averages: The evaluation metrics that are means or medians of the sites' values.
         pooled: The names of the other "metrics", which are computed over all sites' examples together. Where they
             apply, it also has "standard_errors", the "confusion_matrix", "per_class" metrics, their class
-            names as "labels", and a "calibration" curve.
+            names as "labels", a "calibration" curve, and the "performance" (see ``Run.performance``).
         account: The cumulative site-level privacy account, if the model has noise.
         participations: Each site's part in each phase.
     """
@@ -237,6 +237,7 @@ class Run(RunSummary):
         earlier_runs: The IDs of the runs on this server that produced the initial model, oldest first.
         combined_privacy_by_site: Like ``privacy_by_site``, for this run and ``earlier_runs`` together.
         code: The code and the library versions that the sites have reported, by first round.
+        labels: The model's class names, if the sites or the initial model have declared them.
     """
 
     calibrated_rounds: int | None = field(repr=False)
@@ -247,12 +248,23 @@ class Run(RunSummary):
     earlier_runs: tuple[str, ...] = field(default=(), repr=False)
     combined_privacy_by_site: Mapping[str, Guarantee | None] = field(default_factory=dict, repr=False)
     code: tuple[SiteCode, ...] = field(default=(), repr=False)
+    labels: tuple[str, ...] = field(default=(), repr=False)
 
     @property
     def metrics(self) -> Mapping[str, float]:
         """The metrics of the latest evaluation. Empty if there is none."""
         evaluated = [round for round in self.rounds if round.evaluation_metrics]
         return evaluated[-1].evaluation_metrics if evaluated else {}
+
+    @property
+    def performance(self) -> Mapping[str, Any]:
+        """The latest evaluation with 95% intervals, each a "value", "low" and "high". Empty if it has none.
+
+        Where they apply, it has "metrics", the "skill" beside that of a constant predictor, the "calibration", and the
+        rates and "thresholds" of the "classes", whose "index" refers to ``labels``.
+        """
+        evaluated = [round.pooled or {} for round in self.rounds if has_model_metrics(round.evaluation_metrics)]
+        return evaluated[-1].get("performance", {}) if evaluated else {}
 
     @property
     def verdict(self) -> RunVerdict | None:
@@ -319,6 +331,7 @@ class Run(RunSummary):
             "notices": describe_notices(self.notices),
             "sites": [dict(vars(site)) for site in self.sites],
             "code": [dict(vars(one)) for one in self.code],
+            "labels": list(self.labels),
             "rounds": [vars(r) | {"participations": [dict(vars(p)) for p in r.participations]} for r in self.rounds],
         }
 
@@ -426,7 +439,7 @@ class FetchedModel:
     Attributes:
         path: The safetensors file.
         sha256: Its digest.
-        notices: Warnings about the metric that selected a "best" model.
+        notices: Warnings about the metric that selected a "best" model, or that an edited model card was kept.
     """
 
     path: Path

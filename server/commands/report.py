@@ -12,9 +12,11 @@ from ...core.counts.labels import describe_pooling
 from ...core.output import format_metrics, format_parameters, rank_metrics
 from ...web.axes import fit_axis
 from ...web.templates import make_environment
+from ..api.card import build_card
 from ..api.verdict import decide_verdict
 from ..dashboard import pages
 from ..dashboard.pages.budgets import find_largest, list_spending
+from ..dashboard.pages.performance import lay_out_performance
 from ..dashboard.pages.personal import compare_latest
 from ..dashboard.pages.scores import FAINTEST, FULL_SHADE, Cell, Row, is_unselected, plot_weights, score_map
 from ..dashboard.pages.settings import hide_internals, list_settings
@@ -60,6 +62,7 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
     plan, rounds, environment = run["plan"], run["rounds"], make_environment(__package__, also=pages.__name__)
     metric = plan["evaluation"]["metric"]
     environment.filters["format_metrics"] = lambda metrics: format_metrics(metrics, metric)
+    environment.filters["performance"] = lay_out_performance
     evaluation = _collect_series(rounds, "evaluation_metrics", metric)
     series = {"Evaluation": evaluation, "Training": _collect_series(rounds, "training_metrics", metric)}
     spending, uncounted = list_spending(plan, run.get("privacy_by_site", {})), _group_uncounted(rounds)
@@ -70,6 +73,7 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
         run=run,
         preface=preface,
         verdict=decide_verdict(run),
+        card=build_card(run, run["last_sha256"]),
         settings=list_settings(plan),
         written_plan=hide_internals(plan),
         outcome=_describe_outcome(run, evaluation.get(metric, ())),

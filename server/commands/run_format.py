@@ -11,6 +11,7 @@ from ...core.counts.labels import describe_pooling
 from ...core.output import escape, format_metrics, format_parameters, format_share, format_time, rank_metrics, table
 from ...core.site_names import format_sites
 from ...plan import AGREEMENT
+from ..api import performance as tables
 from ..api.messages import read_event, read_run, read_summary
 from ..api.privacy import describe_privacy as describe_privacy
 from ..api.privacy import read_guarantees as read_guarantees
@@ -76,7 +77,7 @@ def format_run(run: Run | operations_pb2.Run) -> str:
         ),
     ]
     if last := next((r for r in reversed(found.rounds) if r.evaluation_metrics), None):
-        lines += ["", *_format_pooling(last)]
+        lines += ["", *_format_pooling(last), *_format_performance(found)]
     if found.sites:
         lines += ["", _format_shares(found)]
     if found.code:
@@ -150,7 +151,7 @@ def format_evaluation(run: Run) -> list[str]:
     if not run.metrics:
         return [sites]
     values = [(name, f"{run.metrics[name]:.4g}") for name in rank_metrics(run.metrics, metric)]
-    return [sites, "", table(("METRIC", "VALUE"), values), "", *_format_pooling(round)]
+    return [sites, "", table(("METRIC", "VALUE"), values), "", *_format_pooling(round), *_format_performance(run)]
 
 
 def format_notice(notice: Mapping[str, Any]) -> str:
@@ -171,6 +172,19 @@ def _format_pooling(round: Round) -> list[str]:
         rows = [(f"{index} {names[index]:.20}".strip(), *row) for index, row in enumerate(matrix)]
         lines += ["", f"Confusion matrix in round {round.number}:", table(headings, rows)]
     return lines
+
+
+def _format_performance(run: Run) -> list[str]:
+    """Show the latest metrics with their intervals, by class and, for a binary outcome, at a few thresholds."""
+    performance = run.performance
+    if not performance:
+        return []
+    shown = [tables.tabulate_metrics(tables.list_estimates(performance)), *tables.list_details(performance, run.labels)]
+    lines = []
+    for headings, rows in shown:
+        if rows:
+            lines += ["", table([heading.upper() for heading in headings], rows)]
+    return [*lines, tables.describe_intervals(performance)]
 
 
 def _format_shares(run: Run) -> str:

@@ -21,6 +21,7 @@ from ..api.credentials import OperatorHome
 from ..api.operator import operations
 from . import pages
 from .federation_views import build_audit, build_runs, build_sites
+from .pages.performance import lay_out_performance
 from .parameters import Parameters
 from .run_views import TABS, build_run
 from .source import Cache, Source
@@ -35,7 +36,9 @@ Build = Callable[[Source, Parameters], Awaitable[dict[str, Any]]]
 
 def load_templates() -> Environment:
     """Return the dashboard's templates."""
-    return make_environment(__package__, "templates", also=pages.__name__)
+    environment = make_environment(__package__, "templates", also=pages.__name__)
+    environment.filters["performance"] = lay_out_performance
+    return environment
 
 
 def assemble_app(environment: Environment, views: Sequence[Route], token: str, sections: Mapping[str, str]) -> ASGIApp:

@@ -19,7 +19,7 @@ from ....core.files import storage_errors
 from ....errors import ConfigError, StoreError
 from ....models.layout import Role
 from ....models.modelfile import Model, ModelFile
-from ....planning.tabular.model import PREPROCESSING, TabularModel
+from ....planning.tabular.model import PREPROCESSING, TabularModel, read_class_names
 from ...task import Task
 from .folder_card import write_folder_card
 from .library_files import write_lightning_checkpoint, write_transformers_config
@@ -100,7 +100,7 @@ def export_model(
             if trained.layout.labels and not (scratch / "config.json").exists():
                 (scratch / LABELS).write_text(json.dumps(trained.layout.labels) + "\n")
             source = None if isinstance(model, Model) else Path(model)
-            write_folder_card(scratch, source, target.name, trained.layout.labels, warn)
+            write_folder_card(scratch, source, target.name, read_class_names(trained), warn)
             scratch.replace(target)
     except SafetensorError as error:
         raise StoreError(f"writing {folder} failed: {error}") from None

@@ -170,7 +170,7 @@ def test_export_keeps_the_weights_if_the_checkpoint_fails(tmp_path, caplog):
 
     task = foedus.from_lightning(Saving, make_loaders())
     folder = foedus.export_model(task.initial(0), tmp_path / "result", task)
-    assert [file.name for file in folder.iterdir()] == ["model.safetensors"]
+    assert sorted(file.name for file in folder.iterdir()) == ["README.md", "model.safetensors"]
     assert "model.ckpt is not written" in caplog.text
 
 

@@ -1,0 +1,108 @@
+"""The tables of ``Round.pooled["performance"]``, for the terminal, the report and the model card."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from ...models.card import Table
+
+Json = Mapping[str, Any]
+
+MAX_THRESHOLDS = 9
+SELF_REPORTED = "The metrics are self-reported by the sites, and have not been verified independently."
+_RATES = {
+    "sensitivity": "Sensitivity",
+    "specificity": "Specificity",
+    "precision": "Precision",
+    "dice": "Dice",
+    "auc": "AUC",
+}
+
+
+def format_estimate(estimate: Json | None) -> str:
+    """Format a value with its interval, if it has one."""
+    if not estimate:
+        return "-"
+    if "low" not in estimate:
+        return f"{estimate['value']:.4g}"
+    style = ".4g"
+    if 0.01 <= estimate["high"] <= 1:
+        style = ".3f"
+    return f"{estimate['value']:{style}} ({estimate['low']:{style}} to {estimate['high']:{style}})"
+
+
+def describe_intervals(performance: Json) -> str:
+    """Say what the intervals cover."""
+    text = "Parentheses give 95% confidence intervals for sampling error"
+    if performance.get("noisy"):
+        return f"{text} and privacy noise together. Counts are noisy too."
+    return f"{text}."
+
+
+def list_estimates(performance: Json) -> dict[str, Json]:
+    """Return the metrics by name, starting with the one that is compared with a constant predictor."""
+    estimates = dict(performance.get("metrics", {}))
+    skill = performance.get("skill")
+    if not skill:
+        return estimates
+    estimates.pop(skill["metric"], None)
+    return {skill["metric"]: skill} | estimates
+
+
+def tabulate_metrics(estimates: Mapping[str, Json]) -> Table:
+    """Return a row for each metric, with the value of a constant predictor where it is known."""
+    constants = {name: f"{one['constant']:.3g}" for name, one in estimates.items() if "constant" in one}
+    rows = [(name, format_estimate(one), constants.get(name, "")) for name, one in estimates.items()]
+    if not constants:
+        return Table(("Metric", "Value"), [row[:2] for row in rows])
+    return Table(("Metric", "Value", "Constant predictor"), rows)
+
+
+def name_class(row: Json, labels: Sequence[str]) -> str:
+    """Return the name of a row of "classes"."""
+    index: int = row["index"]
+    return labels[index] if index < len(labels) else f"class {index}"
+
+
+def tabulate_rates(performance: Json, labels: Sequence[str]) -> Table:
+    """Return a row for each class, with the rates that any class has."""
+    classes = performance.get("classes", ())
+    keys = [key for key in _RATES if any(one.get(key) for one in classes)]
+    rows = []
+    for one in classes:
+        count = f"{max(0, one['count']):,.0f}" if "count" in one else "-"
+        rows.append((name_class(one, labels), count, *(format_estimate(one.get(key)) for key in keys)))
+    return Table(("Class", "Count", *(_RATES[key] for key in keys)), rows)
+
+
+def list_roc_points(row: Json) -> list[Json]:
+    """Return the thresholds of a class at which both rates are defined."""
+    return [one for one in row.get("thresholds", ()) if one.get("sensitivity") and one.get("specificity")]
+
+
+def tabulate_thresholds(row: Json, heading: str = "Threshold") -> Table:
+    """Return a few thresholds of a class, spread evenly along its ROC curve."""
+    points = list_roc_points(row)
+    if len(points) > MAX_THRESHOLDS:
+        places = [(1 - one["sensitivity"]["value"] + one["specificity"]["value"]) / 2 for one in points]
+        chosen = set()
+        for step in range(MAX_THRESHOLDS):
+            distances = [abs(place - (step + 1) / (MAX_THRESHOLDS + 1)) for place in places]
+            chosen.add(distances.index(min(distances)))
+        points = [points[index] for index in sorted(chosen)]
+    rows = [
+        (f"{one['threshold']:g}", format_estimate(one["sensitivity"]), format_estimate(one["specificity"]))
+        for one in points
+    ]
+    return Table((heading, "Sensitivity", "Specificity"), rows)
+
+
+def list_details(performance: Json, labels: Sequence[str]) -> list[Table]:
+    """Return the table of the classes and, for two classes, that of the positive one's thresholds."""
+    tables, classes = [tabulate_rates(performance, labels)], performance.get("classes", ())
+    if performance.get("kind") == "binary":
+        tables += map(tabulate_thresholds, classes)
+    elif performance.get("kind") == "multiclass" and len(classes) == 2:
+        tables.append(tabulate_thresholds(classes[1], f"Threshold for {name_class(classes[1], labels)}"))
+    return tables
