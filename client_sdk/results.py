@@ -19,7 +19,7 @@ from ..core.configuration import load
 from ..core.files import atomic_write, private_folder, storage_errors
 from ..core.lookup import resolve_name
 from ..errors import AccessDenied, ConfigError, ConnectionFailed, Corrupt, FoedusError, NotFound, RunStateError
-from ..models.card import ModelCard, Table, tabulate_classes, write_card
+from ..models.card import ModelCard, Table, format_digest, tabulate_classes, write_card
 from ..models.frozen_base import FrozenBase, hash_tensor
 from ..models.modelfile import Model, ModelFile, read_base_name, write_model
 from ..planning.summary import summarise_plan
@@ -127,7 +127,7 @@ def _build_card(home: SiteHome, fetched: SiteModel, *, best: bool, personal: boo
     if plan is not None:
         summary = summarise_plan(plan.model_dump(mode="json"))
         name, methods = plan.name, f"The plan was {summary['trains']} {summary['reveals']}"
-    digests = {"Model file": fetched.sha256, "Task code": proposal.code_sha256 if proposal else ""}
+    digests = {"Model file": fetched.sha256, "Task code": format_digest(proposal.code_sha256 if proposal else "")}
     return ModelCard(
         name=name,
         sha256=fetched.sha256,
@@ -141,7 +141,7 @@ def _build_card(home: SiteHome, fetched: SiteModel, *, best: bool, personal: boo
             "Methods": [methods],
             "Versions and digests": [
                 f"This card was written by foedus {__version__}.",
-                Table(("Item", "SHA-256"), [row for row in digests.items() if row[1]]),
+                Table(("Item", "SHA-256"), list(digests.items())),
             ],
         },
     )

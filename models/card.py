@@ -69,6 +69,11 @@ def tabulate_classes(labels: Sequence[str]) -> Table:
     return Table(("Index", "Name"), [(str(index), name) for index, name in enumerate(labels)])
 
 
+def format_digest(sha256: str) -> str:
+    """Return a digest of task code, or "unknown". A task that exists only in memory reports zeros."""
+    return sha256 if sha256.strip("0") else "unknown"
+
+
 def locate_card(model: Path) -> Path:
     """Return the path of a model file's card."""
     return model.with_name(f"{model.name}.md")

@@ -8,7 +8,7 @@ from ... import __version__
 from ...core.counts.labels import list_private_sites, list_site_averages
 from ...core.metric_direction import GLOBAL_PREFIX, POOLED_PREFIX
 from ...core.output import format_time, rank_metrics
-from ...models.card import ModelCard, Table, tabulate_classes
+from ...models.card import ModelCard, Table, format_digest, tabulate_classes
 from ...planning.summary import summarise_plan
 from .gain import Json, map_evaluators
 from .performance import SELF_REPORTED, describe_intervals, list_details, list_estimates, tabulate_metrics
@@ -81,7 +81,8 @@ def _describe_evaluation(run: Json, evaluated: list[Json]) -> tuple[dict[str, Js
     metrics = list_estimates(performance)
     plain = [name for name in rank_metrics(values) if name.removeprefix(POOLED_PREFIX) not in metrics]
     metrics |= {name: {"value": values[name]} for name in plain}
-    if run["plan"]["evaluation"].get("privacy") or list_private_sites(pooled):
+    is_noisy = run["plan"]["evaluation"].get("privacy") or list_private_sites(pooled)
+    if is_noisy and not performance:
         notes.append("They include noise for differential privacy.")
     if round["model_sha256"] == run["best_sha256"] and run["best_sha256"] != run["last_sha256"]:
         notes.append("The same records selected this model as the best, so the metrics may be optimistic.")
@@ -122,4 +123,4 @@ def _describe_methods(run: Json) -> Iterator[str]:
 def _list_code(run: Json) -> Iterator[tuple[str, ...]]:
     for one in run.get("code", ()):
         libraries = ", ".join(f"{name} {version}" for name, version in one["libraries"].items())
-        yield ", ".join(one["sites"]), str(one["first_round"]), one["code_sha256"], libraries
+        yield ", ".join(one["sites"]), str(one["first_round"]), format_digest(one["code_sha256"]), libraries

@@ -35,6 +35,8 @@ def format_estimate(estimate: Json | None) -> str:
 def describe_intervals(performance: Json) -> str:
     """Say what the intervals cover."""
     text = "Parentheses give 95% confidence intervals for sampling error"
+    if "num_examples" in performance:
+        text = f"The estimates pool {performance['num_examples']:,.0f} examples. {text}"
     if performance.get("noisy"):
         return f"{text} and privacy noise together. Counts are noisy too."
     return f"{text}."
@@ -73,7 +75,10 @@ def tabulate_rates(performance: Json, labels: Sequence[str]) -> Table:
     for one in classes:
         count = f"{max(0, one['count']):,.0f}" if "count" in one else "-"
         rows.append((name_class(one, labels), count, *(format_estimate(one.get(key)) for key in keys)))
-    return Table(("Class", "Count", *(_RATES[key] for key in keys)), rows)
+    heading = "Class"
+    if len(rows) < len(labels) - 1:  # the negative class and the background have no row
+        heading = f"Class ({len(rows)} of {len(labels)})"
+    return Table((heading, "Count", *(_RATES[key] for key in keys)), rows)
 
 
 def list_roc_points(row: Json) -> list[Json]:
@@ -91,10 +96,10 @@ def tabulate_thresholds(row: Json, heading: str = "Threshold") -> Table:
             distances = [abs(place - (step + 1) / (MAX_THRESHOLDS + 1)) for place in places]
             chosen.add(distances.index(min(distances)))
         points = [points[index] for index in sorted(chosen)]
-    rows = [
-        (f"{one['threshold']:g}", format_estimate(one["sensitivity"]), format_estimate(one["specificity"]))
-        for one in points
-    ]
+    rows = []
+    for one in points:
+        threshold = format(one["threshold"], ".3g" if one["threshold"] < 0.99 else ".8g")
+        rows.append((threshold, format_estimate(one["sensitivity"]), format_estimate(one["specificity"])))
     return Table((heading, "Sensitivity", "Specificity"), rows)
 
 

@@ -16,7 +16,7 @@ from ..api.card import build_card
 from ..api.verdict import decide_verdict
 from ..dashboard import pages
 from ..dashboard.pages.budgets import find_largest, list_spending
-from ..dashboard.pages.performance import lay_out_performance
+from ..dashboard.pages.performance import lay_out_performance, select_curves
 from ..dashboard.pages.personal import compare_latest
 from ..dashboard.pages.scores import FAINTEST, FULL_SHADE, Cell, Row, is_unselected, plot_weights, score_map
 from ..dashboard.pages.settings import hide_internals, list_settings
@@ -62,13 +62,14 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
     plan, rounds, environment = run["plan"], run["rounds"], make_environment(__package__, also=pages.__name__)
     metric = plan["evaluation"]["metric"]
     environment.filters["format_metrics"] = lambda metrics: format_metrics(metrics, metric)
-    environment.filters["performance"] = lay_out_performance
+    environment.filters["performance"] = lambda pooled: lay_out_performance(pooled, run.get("labels", ()))
     evaluation = _collect_series(rounds, "evaluation_metrics", metric)
     series = {"Evaluation": evaluation, "Training": _collect_series(rounds, "training_metrics", metric)}
     spending, uncounted = list_spending(plan, run.get("privacy_by_site", {})), _group_uncounted(rounds)
     finished = [round["finished"] for round in rounds if round["finished"]]
     evaluated = [round for round in rounds if round["evaluation_metrics"]]
     last = evaluated[-1] if evaluated else {"evaluation_metrics": {}, "participations": []}
+    plotted = select_curves({name: len(points) for name, points in evaluation.items()}, last.get("pooled"))
     return environment.get_template("report.html").render(
         run=run,
         preface=preface,
@@ -82,7 +83,7 @@ def render(run: Mapping[str, Any], *, preface: str = "") -> str:
         spending=spending,
         largest=find_largest(spending),
         parameters=format_parameters(plan["training"].get("parameters", {})),
-        curves=[_plot_curve(name, points) for name, points in list(evaluation.items())[:MAX_CURVES]],
+        curves=[_plot_curve(name, evaluation[name]) for name in plotted[:MAX_CURVES]],
         series={phase: found for phase, found in series.items() if found},
         comparison=compare_latest(run),
         pooled=last.get("pooled"),

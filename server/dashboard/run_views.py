@@ -19,6 +19,7 @@ from ..storage.records import EXCLUDED
 from . import charts
 from .pages import personal
 from .pages.budgets import find_largest, list_spending
+from .pages.performance import select_curves
 from .pages.scores import is_unselected, plot_weights, score_map
 from .pages.settings import list_settings
 from .parameters import Parameters
@@ -73,9 +74,13 @@ async def _build_overview(source: Source, progress: pb.RunProgress, plan: Values
 
 async def _build_learning(source: Source, progress: pb.RunProgress, plan: Values, parameters: Parameters) -> Values:
     curves = await source.read_curves(progress, parameters.get_text("metric"), with_range=True)
-    drawn = [(name, charts.specify_metric(curves, name)) for name in curves.metrics[:MAX_CURVES]]
     comparison = await _compare_models(source, progress, plan, curves)
     pooled = json.loads(curves.pooled_json or "null")
+    num_points = {
+        name: sum(name in one.evaluation_metrics or name in one.training_metrics for one in curves.points)
+        for name in curves.metrics[:MAX_CURVES]
+    }
+    drawn = [(name, charts.specify_metric(curves, name)) for name in select_curves(num_points, pooled)]
     latest = next((list(point.evaluation_metrics) for point in reversed(curves.points) if point.evaluation_metrics), [])
     values = {"charts": drawn, "metrics": curves.metrics, "stride": curves.stride, "comparison": comparison}
     return values | {"pooled": pooled, "pooling": describe_pooling(latest, pooled)}

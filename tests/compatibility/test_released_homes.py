@@ -31,6 +31,7 @@ def test_interrupted_masked_run_finishes(tmp_path):
             federation.start(index)
         federation.finish(run["id"])
         model_D = federation.last_model(run["id"])
+        assert "the model of round 3" in (tmp_path / f"{run['id']}.safetensors.md").read_text()
         federation.json("server", "audit", tmp_path / "server")
 
     with closing(sqlite3.connect(tmp_path / "server/state/foedus.db")) as database:

@@ -62,6 +62,7 @@ def test_a_private_model_gives_the_same_outputs_in_onnxruntime(tmp_path):
     by_operator = run(*export, "--input", "input=float32[batch,13]")
     assert (by_operator.returncode, by_operator.stderr) == (0, "")
     assert json.loads(by_operator.stdout)["data"]["files"] == ["README.md", "model.onnx", "onnx.json"]
+    assert "this run alone: training records: ε = " in (tmp_path / "site/README.md").read_text()
     assert (tmp_path / "site/model.onnx").read_bytes() == (tmp_path / "operator/model.onnx").read_bytes()
 
     weights, x = safetensors.numpy.load_file(tmp_path / "last.safetensors"), rng.standard_normal((500, 13), np.float32)

@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 
 import huggingface as hf
+import huggingface_hub
 import numpy as np
 import peft
 import pytest
@@ -151,6 +152,8 @@ def test_an_exported_adapter_loads_although_the_server_had_no_base(name, frozen_
     assert_equal_logits(loaded, load(task, model), name)
     assert not warned
     assert not (folder / "base").exists()
+    card = huggingface_hub.ModelCard.load(folder / "README.md").data
+    assert (card.library_name, card.tags, card.base_model) == ("peft", ["foedus"], None)
     merged = kind.from_pretrained(export_model(fetched, tmp_path / "merged", task, merge=True))
     tolerance = 2e-2 if "bf16" in name else 1e-5
     torch.testing.assert_close(logits(merged, name), logits(loaded, name), rtol=tolerance, atol=tolerance)

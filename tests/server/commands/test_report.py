@@ -206,3 +206,16 @@ def test_foreign_text_is_never_markup():
     assert "<script" not in page.lower()
     assert set(read(page).tags) <= set(harmless)
     assert EVIL in "".join(read(page).text)
+
+
+def test_a_metric_of_the_last_round_alone_has_an_interval_instead_of_a_curve():
+    values = run(labels=["well", EVIL])
+    interval = {"value": 0.7, "low": 0.6, "high": 0.8}
+    performance = {"metrics": {"f1": interval}, "classes": [{"index": 1, "sensitivity": interval}]}
+    values["rounds"][-1]["evaluation_metrics"]["f1"] = 0.7
+    values["rounds"][-1]["pooled"] = {"metrics": ["f1"], "performance": performance}
+    page, reader = render(values), Reader()
+    reader.feed(page)
+    assert re.findall(r'aria-label="(\w+) by round', page) == ["auc"]
+    assert reader.text.count("(0.600 to 0.800)") == 2
+    assert EVIL in reader.text

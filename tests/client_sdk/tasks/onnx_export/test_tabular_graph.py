@@ -10,7 +10,7 @@ from foedus.cli import root
 from foedus.errors import ConfigError
 from foedus.models.modelfile import write_model
 from foedus.planning.tabular.model import TabularModel
-from foedus.planning.tabular.preprocessing import NUM_BUCKETS, Categorical, Numeric, Preprocessing
+from foedus.planning.tabular.preprocessing import NUM_BUCKETS, Categorical, Classes, Numeric, Preprocessing
 from foedus.privacy.analytics.profile import find_buckets
 
 onnxruntime = pytest.importorskip("onnxruntime")
@@ -32,6 +32,13 @@ def test_missing_values_count_as_usual_and_unlisted_categories_give_nan(tmp_path
     folder = foedus.export_model(make_model(), tmp_path / "out", onnx=True, categories={"ward": ["ICU", "surgery"]})
     ages, wards = np.array([70, np.nan, 1e9, 60, 60]), np.array(["ICU", "surgery", "surgery", "", "icu"])
     np.testing.assert_allclose(run(folder, age=ages, ward=wards), [13, 9, 49, 9, np.nan])
+
+
+def test_the_card_names_the_classes(tmp_path):
+    target = Classes(column="outcome", labels=("home", "readmitted"))
+    preprocessing = Preprocessing(features=(Numeric(column="age", centre=60, scale=10),), target=target)
+    model = TabularModel(preprocessing, [np.ones((2, preprocessing.num_outputs))]).to_model()
+    assert "| 1 | readmitted |" in (foedus.export_model(model, tmp_path / "out", onnx=True) / "README.md").read_text()
 
 
 def test_the_command_needs_no_task(tmp_path):
