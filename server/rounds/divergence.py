@@ -27,10 +27,14 @@ _ALL_SITES = ""  # stands for the sites of a masked sum
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """A noisy mean, and the standard deviation of its noise."""
+    """A noisy mean, and the standard deviation of its noise.
+
+    ``bound`` is its upper clipping bound under ``evaluation.favour_last``, where noise can hide that it is too low.
+    """
 
     value: float
     error: float
+    bound: float = math.inf
 
 
 Readings = Mapping[str, Mapping[str, Reading]]  # of one evaluation, by metric and site
@@ -45,7 +49,8 @@ def read_reports(plan: Plan, reports: Iterable[Report], choices: Mapping[str, Ev
             continue
         for name, deviation in compute_total_noise(privacy).items():
             if name in values and deviation > 0:
-                readings.setdefault(name, {})[site] = Reading(values[name], deviation / count)
+                bound = privacy.bounds[name][1] if plan.evaluation.favour_last and name == "loss" else math.inf
+                readings.setdefault(name, {})[site] = Reading(values[name], deviation / count, bound)
         # A site omits a loss that is mostly above its bound, or not a number. It decides that on noisy counts.
         if "loss" not in values and privacy.bounds.get("loss", (1.0,))[0] <= 0:
             readings.setdefault("loss", {})[site] = Reading(math.inf, 1.0)
@@ -112,11 +117,16 @@ def _score_rises(first: Readings, later: Readings, name: str, factor: float) -> 
         before = first.get(name, {}).get(site)
         if before is None or math.isinf(before.value):
             continue
+        if before.value + SIGNIFICANT * before.error > before.bound:  # the true value may be far higher
+            continue
         if math.isinf(after.value):
             scores_N.append(OMITTED_SCORE)
             continue
         limit = before.value + (factor - 1) * abs(before.value)  # a loss can be negative
         score = (after.value - limit) / math.hypot(after.error, factor * before.error)
+        halfway = (before.value + after.bound) / 2
+        if halfway < limit:  # a clipped loss could hardly exceed the limit
+            score = (after.value - halfway) / math.hypot(after.error, before.error / 2)
         if not math.isnan(score):
             scores_N.append(score)
     return scores_N

@@ -105,9 +105,12 @@ def test_the_noisy_curve_of_small_sites_raises_no_warning():
         assert {notice.level for notice in combine_private(plan, round, choices, reports, {}).notices} == {"info"}
 
 
-@pytest.mark.parametrize(("loss", "diverges"), [(0.7, False), (4.0, True), (300.0, True), (math.nan, True)])
-def test_divergence_shows_in_the_noisy_curve(loss, diverges):
-    plan, rounds = fit(), enumerate([0.7, loss, loss], 1)
+@pytest.mark.parametrize(
+    ("start", "loss", "diverges"),
+    [(0.7, 0.7, False), (0.7, 4, True), (2.3, 5, True), (2.3, math.nan, True), (5, 300, False)],
+)
+def test_divergence_shows_in_the_noisy_curve(start, loss, diverges):
+    plan, rounds = fit(), enumerate([start, loss, loss], 1)
     first, *recent = (read_reports(plan, *collect(plan, *one, (40, 80, 120))) for one in rounds)
     assert bool(check_divergence(plan, first, recent)) == diverges
 
