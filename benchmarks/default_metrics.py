@@ -4,7 +4,7 @@
 
 Four sites hold out 100, 200, 400 and 600 people with one example each, 30% of them positive. The scores are synthetic
 and calibrated, with an AUC of about 0.85. The sites' and the server's own code compute both the private and the exact
-metrics of one evaluation. The table shows the mean and the standard deviation of the difference.
+metrics of the last evaluation. The table shows the mean and the standard deviation of the difference.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.private_metrics import add_default_privacy
 from foedus.client_sdk.task import Measurement
 from foedus.plan import Evaluation, EvaluationPrivacy, Plan
+from foedus.privacy.evaluation import allot_noise
 from foedus.server.rounds.pooling.outcome import combine_reports
 from foedus.server.rounds.pooling.private import combine_private
 from support.report import make_parser, make_row, print_json, publish, table
 from support.timing import machine
 
 SIZES = (100, 200, 400, 600)
-SETTINGS = ((6, 1, 8.0), (30, 1, 2.0), (30, 10, 2.0))  # rounds, evaluation.every and ε
+SETTINGS = ((6, 1, 8.0), (30, 1, 2.0))  # rounds, evaluation.every and ε
 RULES = {"median": {"name": "median"}, "mean": {"name": "mean"}}
 NAMES = ("loss", "accuracy", "auc")
 POOLED = PooledMetrics("binary")
@@ -71,9 +72,10 @@ def measure_errors(num_draws: int) -> list[list[str]]:
     exact = {rule: combine(rule, [evaluate_task(task, model, None, 1) for task in tasks]) for rule in RULES}
     lines = [["exact", "", rule, *(f"{exact[rule][name]:.3f}" for name in NAMES)] for rule in RULES]
     for rounds, every, epsilon in SETTINGS:
-        evaluation = add_default_privacy(Evaluation(), every, epsilon, 1e-5)
+        default = add_default_privacy(Evaluation(favour_last=True), every, epsilon, 1e-5)
+        evaluation = allot_noise(default, rounds, rounds, is_final=True)
         draws = [
-            [evaluate_task(task, model, evaluation, rounds, is_default=True) for task in tasks]
+            [evaluate_task(task, model, evaluation, rounds, is_default=True, is_final=True) for task in tasks]
             for _ in range(num_draws)
         ]
         for rule in RULES:

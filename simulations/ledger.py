@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from copy import copy
 from dataclasses import replace
 
 from ..client_sdk.algorithm.runner import dp_sgd_parameters
@@ -47,6 +46,9 @@ class SimulatedLedger:
         self.models: dict[int, tuple[Model, SiteState]] = {}
         self.guarantee: Guarantee | None = None
 
+    def __getstate__(self) -> dict[str, object]:
+        return vars(self) | {"task": None, "models": {}}  # tasks often cannot be pickled
+
     @property
     def is_charged(self) -> bool:
         """Whether the site has trained or evaluated."""
@@ -78,7 +80,8 @@ class SimulatedLedger:
 
     def copy_training(self) -> SimulatedLedger:
         """Return a ledger without the charges for evaluation."""
-        ledger = copy(self)
+        ledger = SimulatedLedger(self.task)
+        ledger.guarantee, ledger._training_unit = self.guarantee, self._training_unit
         ledger._releases = Counter({key: count for key, count in self._releases.items() if key[0] == "training"})
         return ledger
 

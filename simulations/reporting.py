@@ -41,7 +41,7 @@ class Reporter:
         self._reported: History | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_ledgers": {}}  # tasks often cannot be pickled
+        return vars(self) | {"_ledgers": {}}  # they would lose their tasks
 
     def report(self, history: History) -> History:
         """Return ``history.reported``."""

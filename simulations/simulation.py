@@ -319,7 +319,7 @@ def _run_in_virtual_time(plan: Plan, tasks: Mapping[str, Task], initial: Model, 
         personal_models=result.personal_models,
         privacy=result.privacy,
         privacy_loss=result.privacy_loss,
-        _reporter=result.reporter,
+        _reporter=Reporter(plan, result.ledgers, [round.account for round in result.rounds]),
     )
 
 

@@ -138,7 +138,8 @@ def simulate(
     figures = [figure for _, group in by_scenario for figure in compute_figures(group)]
     figures += [figure for outcome in results if by_site for figure in compute_site_figures(outcome)]
     rows = [(figure.scenario, *figure.row) for figure in figures]
-    lines = [table(("SCENARIO", "CASE", "MEASURE", "PUBLISHED", "MEASURED"), rows)]
+    lines = [line for outcome in results if not as_json for line in _describe_private_results(outcome)]
+    lines.append(table(("SCENARIO", "CASE", "MEASURE", "PUBLISHED", "MEASURED"), rows))
     for outcome in results:
         statements = dict.fromkeys(history.privacy for history in outcome.histories if history.privacy)
         lines += [escape(f"{_label(outcome.scenario, outcome.name)}: privacy: {text}") for text in statements]
@@ -201,11 +202,20 @@ def _simulate_tables(
     scores = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
     num_sites = len(resolve_files(files))
     lines = [f"{len(history.rounds)} rounds at {num_sites} sites; on held-out rows: {scores or 'no metrics'}"]
-    lines += [history.privacy] if history.privacy else []
+    if history.privacy and (verdict := history.verdict):
+        lines = [f"{verdict.label}: {verdict.result}", *lines, history.privacy]
     lines += [f"wrote {escape(str(out))}"] if out else []
     _print_notes(notice for notice in history.notices if notice.code != "tabular_privacy")
     emit({"metrics": dict(metrics), "notices": notices, "privacy": history.privacy}, "\n".join(lines), as_json=as_json)
     return history
+
+
+def _describe_private_results(outcome: CaseResult) -> list[str]:
+    """Return the verdicts that sites with a budget would lead to. A published result is compared without noise."""
+    if outcome.case.published is not None or not outcome.case.plan.leaves_metric_noise_open:
+        return []
+    label, verdicts = _label(outcome.scenario, outcome.name), (history.verdict for history in outcome.histories)
+    return [escape(f"{label}: with a privacy budget: {one.label}: {one.result}") for one in verdicts if one]
 
 
 def _label(scenario: Scenario, case: str) -> str:

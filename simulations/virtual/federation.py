@@ -40,7 +40,6 @@ from ...server.storage.bases import scratch_files, split_model
 from ...server.storage.blobs import WrittenFile
 from ...server.storage.records import Run, RunState
 from ..ledger import describe_spent_privacy
-from ..reporting import Reporter
 from ..resolution import resolve_for_tasks, select_sites
 from .fleet import INSTANT_FLEET, Fleet
 from .loop import LoopClock, VirtualLoop, run_virtually
@@ -296,7 +295,7 @@ class VirtualFederation:
             privacy=privacy,
             privacy_loss=loss,
             spec=self._specs.get(run.id),
-            reporter=Reporter(run.plan, ledgers, [round.account for round in rounds]),
+            ledgers=ledgers,
         )
 
     def _open_state(self, server: VirtualServer, run: Run, name: str) -> SiteState:

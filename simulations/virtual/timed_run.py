@@ -10,7 +10,7 @@ from ...models.modelfile import Model
 from ...planning.resolver import RunSpec
 from ...server.api.privacy import PrivacyLoss
 from ...server.storage.records import Notice, Round, Run
-from ..reporting import Reporter
+from ..ledger import SimulatedLedger
 
 ActivityKind = Literal["download", "train", "upload", "evaluate"]
 
@@ -52,7 +52,7 @@ class TimedRun:
         privacy: the privacy statement with the ε that was spent, or "" without differential privacy.
         privacy_loss: that ε as a number.
         spec: the resolver's result at submission, with all notices about the plan.
-        reporter: the source of ``History.reported``.
+        ledgers: each site's releases.
     """
 
     run: Run
@@ -67,7 +67,7 @@ class TimedRun:
     privacy: str = ""
     privacy_loss: PrivacyLoss | None = None
     spec: RunSpec | None = field(default=None, repr=False)
-    reporter: Reporter | None = field(default=None, repr=False)
+    ledgers: Mapping[str, SimulatedLedger] = field(default_factory=dict, repr=False)
 
     def reached(self, value: float) -> TimeToTarget | None:
         """Return when the plan's metric first reached ``value``, or None if it never did."""

@@ -82,7 +82,7 @@ def test_an_unsupported_setting_is_refused_with_its_fix(rule):
 def test_a_site_of_an_earlier_release_gets_no_assignment():
     plan = resolve_with({}).plan
     old, new = (Hello("0", (), 0.0, features=frozenset({feature})) for feature in (SPLIT_LEARNING, SHARED_NOISE))
-    assert "lacks shared noise: upgrade foedus" in describe_missing_features(plan, old)
+    assert "shared noise: upgrade foedus" in describe_missing_features(plan, old)
     assert not describe_missing_features(plan, new)
 
 

@@ -527,7 +527,7 @@ def test_run_that_only_evaluates_covers_one_model(tmp_path):
         make_plan(rounds=0, protection="none", privacy=None, evaluation={}),
     )
     site.approve(plan)
-    evaluation = assign(plan, work=Work("r1", 1, Phase.EVALUATE))
+    evaluation = assign(plan, work=Work("r1", 1, Phase.EVALUATE), favoured_round=1)
     for _ in ("first", "repeated"):
         site.gate.admit(evaluation)
         site.gate.disclose("r1", 1, "metrics", 8, CODE, model_sha256=MODEL)
