@@ -39,7 +39,7 @@ from ..privacy.submitters.members import Role
 from ..protos.v1 import operations_pb2, operations_pb2_grpc
 from ..server.api.client import Client
 from ..server.api.credentials import OperatorHome
-from ..server.api.operator import ask, ask_query, fetch, invite, show, submit
+from ..server.api.operator import ask, ask_query, fetch_with_card, invite, show, submit
 from ..server.commands.init import initialise
 from ..server.commands.roster_signing import (
     Draft,
@@ -344,8 +344,8 @@ class LocalFederation:
         return ask(self.operator, lambda stub: ask_query(stub, query))
 
     def fetch(self, run: str, which: str, path: Path) -> str:
-        """Download a model of a run, such as "last", and return its SHA-256."""
-        return ask(self.operator, lambda stub: fetch(stub, run, which, path))
+        """Download a model of a run, such as "last", with its card, and return its SHA-256."""
+        return ask(self.operator, lambda stub: fetch_with_card(stub, run, which, path))[0]
 
     def own_model(self, site: str, run: str) -> Model:
         """Return a site's local model in a gossip run, or raise ``NotFound``."""
