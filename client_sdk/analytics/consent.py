@@ -30,7 +30,7 @@ from ..policy.profiles import apply_profile, find_profile
 from ..policy.schema import DECLARES_SPLIT
 from ..source.pin import rewrite_policy, set_pin
 from ..source.store import FOLDER
-from ..tables.registered import TABULAR_TASK, DataSettings, TableEntry
+from ..tables.registered import TABULAR_TASK, TableEntry
 
 DEFAULT_MAX_EPSILON = 8.0
 SITE_DATASET = "site"  # of a site that joins with a budget and no task
@@ -50,7 +50,6 @@ class Consent:
             again denies them.
         loosen: Whether a present limit may be weakened.
         profile: A named profile for the whole site.
-        dataset: The dataset of all tables. It can be chosen only with the first.
     """
 
     max_epsilon: float | None = None
@@ -59,7 +58,6 @@ class Consent:
     allow_exact: bool | None = None
     loosen: bool = False
     profile: str | None = None
-    dataset: str | None = None
 
 
 def register_table(
@@ -84,7 +82,6 @@ def register_table(
                     f"the table {old!r} is protected per person, but this one would be protected per row",
                     hint=f"add --person {shlex.quote(person)}, or {_LOOSEN}",
                 )
-        policy = _select_dataset(home, policy, consent.dataset)
         _set_limits(document, policy, consent)
         _set_exact(document, policy, consent)
         if consent.profile is not None:
@@ -125,8 +122,6 @@ def set_budget(home: SiteHome, max_epsilon: float) -> dict[str, DatasetSettings]
         datasets = [policy.dataset_of(task) for task in policy.tasks]
         default = policy.default_dataset or next(iter(datasets), SITE_DATASET)
         document["default_dataset"] = default
-        if "data" in policy.model_fields_set:  # registered tables keep their dataset
-            document["data"]["dataset"] = policy.data.dataset
         for dataset in (default, *datasets):
             present = policy.limits_of(dataset).max_epsilon or math.inf
             if max_epsilon > present:
@@ -149,6 +144,8 @@ def list_limited(policy: Policy) -> list[str]:
 def find_shared_dataset(home: SiteHome, policy: Policy, name: str) -> str:
     """Return the dataset whose budget a new task shares. Raise ``ConfigError`` if the administrator has to choose."""
     limited = list_limited(policy)
+    if policy.default_dataset in limited:
+        limited = [policy.default_dataset]
     if len(limited) > 1:
         reason = f"the site has several privacy budgets ({', '.join(limited)})"
     elif policy.limits_of(limited[0]).split == "disjoint":
@@ -278,8 +275,6 @@ def describe_consent(policy: Policy, entry: TableEntry) -> list[str]:
         lines.append(
             f"a total of ε = {budget.max_epsilon:g} per {unit} at δ = {budget.delta:g}, for all tables together"
         )
-        if policy.data.dataset == policy.default_dataset:
-            lines[-1] += f", shared with the tasks of dataset {policy.default_dataset}"
     if others := _list_owner_limits(policy):
         lines.append(f"only within your other limits: {'; '.join(others)}")
     return lines
@@ -324,31 +319,11 @@ def _set_profile(document: Document, policy: Policy, profile: str) -> None:
         )
 
 
-def _select_dataset(home: SiteHome, policy: Policy, dataset: str | None) -> Policy:
-    """Return the policy with the dataset that its tables will have."""
-    if "data" in policy.model_fields_set:
-        if dataset not in (None, policy.data.dataset):
-            raise ConfigError(f"all tables use the dataset {policy.data.dataset}; another one would renew their budget")
-        return policy
-    if dataset is None and policy.default_dataset in list_limited(policy):
-        dataset = find_shared_dataset(home, policy, DataSettings().dataset)
-    chosen = policy.model_copy(
-        update={"data": policy.data.model_copy(update={"dataset": dataset or policy.data.dataset})}
-    )
-    chosen.model_fields_set.remove("data")  # this is still the first table
-    return chosen
-
-
 def _set_limits(document: Document, policy: Policy, consent: Consent) -> None:
     is_first, dataset = "data" not in policy.model_fields_set, policy.data.dataset
     present, wanted = policy.limits_of(dataset).max_epsilon, consent.max_epsilon
     if wanted is None and present is None and is_first:
         wanted = DEFAULT_MAX_EPSILON
-    if dataset == policy.default_dataset and wanted not in (None, present or math.inf):
-        raise ConfigError(
-            f"the tables share the privacy budget of dataset {dataset} with the site's tasks, so it cannot be set here",
-            hint="edit max_epsilon in policy.toml, or add the first table with --dataset NAME if it holds other people",
-        )
     if wanted is not None and present is not None and wanted > present and not consent.loosen:
         raise ConfigError(f"this would raise the privacy budget of ε = {present:g} that is set", hint=_LOOSEN)
     if consent.min_sites is not None and consent.min_sites < policy.data.min_sites and not consent.loosen:

@@ -250,9 +250,7 @@ class QueryResponder:
         use = replace(use, round=session.round, session=session.sid.hex(), unit=unit)
         if from_table:  # the ledger ignores a second charge of one session to the same dataset
             self.accounts.charge(use)
-        elif policy.records_dataset is not None:
-            self.accounts.charge(replace(use, dataset=policy.records_dataset))
-        elif policy.analytics.max_epsilon is not None:
+        elif policy.analytics.max_epsilon is not None and policy.analytics.dataset is None:
             self.accounts.charge(replace(use, dataset=QUERY_DATASET))  # so that a restored site can recover it
         elif query.noise is not None:  # the ledger may have no entry that states the unit
             save_unit(self.home, session.run, unit)
@@ -325,10 +323,9 @@ def require_exact_allowed(budgets: PrivacyBudgets, policy: Policy, query: Query,
     if query.noise is not None:
         return
     policy.analytics.require_budget(query, [NoiselessRelease()])
-    dataset = policy.analytics.dataset if policy.uses_table(query.columns) else policy.records_dataset
-    if dataset is not None:
+    if policy.analytics.dataset is not None:
         use = _build_use(budgets, policy, "answer", run, NoiselessRelease())
-        budgets.require(replace(use, dataset=dataset))
+        budgets.require(replace(use, dataset=policy.analytics.dataset))
 
 
 def prepares_exact_release(policy: Policy, query: Query) -> bool:

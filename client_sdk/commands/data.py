@@ -56,7 +56,6 @@ def _parse_epsilon(_context: click.Context, _parameter: click.Parameter, text: s
 @click.option(
     "--max-epsilon", callback=_parse_epsilon, help="The privacy budget of all tables together, or 'none'. At first 8."
 )
-@click.option("--dataset", help="The dataset of all tables. At first the one whose budget 'site join' has set, if any.")
 @click.option("--min-sites", type=click.IntRange(min=3), help="The fewest sites in a result. At first 3.")
 @click.option("--training/--no-training", default=None, help="Allow the built-in tabular task. At first allowed.")
 @click.option(

@@ -59,7 +59,7 @@ site.add_command(studies)
 @click.option("--task", "entries", multiple=True, help="A task to install and allow: FILE.py:NAME or MODULE:NAME.")
 @click.option("--with", "parameters", multiple=True, help="KEY=VALUE argument for the task's factory function.")
 @click.option("--split-worker", is_flag=True, help="Run the upper layers of each --task for other sites, without data.")
-@click.option("--max-epsilon", type=float, help="The privacy budget over all studies. Later tasks and tables share it.")
+@click.option("--max-epsilon", type=float, help="The privacy budget over all studies. Later tasks share it.")
 @click.option("--approve-studies", is_flag=True, help="Make each run and query wait for 'foedus site studies approve'.")
 @profile_option
 @home_option
@@ -140,7 +140,7 @@ def join(
     policy = load(Policy, site_home.policy)
     if policy.default_dataset:
         lines.append(
-            f"later tasks, tables and queries share the budget of {policy.default_dataset}, which never renews"
+            f"later tasks share the budget of {policy.default_dataset}, which never renews; tables have their own"
         )
     if tasks or profile:
         lines += describe_profile(policy)

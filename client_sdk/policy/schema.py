@@ -393,7 +393,7 @@ class Policy(Settings):
             studies whose signatures the site cannot verify are refused.
         small_sums: Accept masked sums of three or four updates if the site's own DP-SGD noise is within
             ``dp_sgd_epsilon``. Limits that are set in ``[secure]`` still apply. The profile "secure" sets this.
-        default_dataset: The entry of ``datasets`` that is charged for tasks, tables and queries without a dataset of
+        default_dataset: The entry of ``datasets`` that is charged for tasks without a dataset of
             their own. ``foedus site join --max-epsilon`` sets it.
     """
 
@@ -676,24 +676,17 @@ class Policy(Settings):
             return task
         return self.default_dataset or task
 
-    @property
-    def records_dataset(self) -> str | None:
-        """The dataset that is charged for queries on the ``[records]`` of ``site.toml``, if there is one."""
-        return self.analytics.dataset or self.default_dataset
-
     def limits_of(self, dataset: str) -> DatasetSettings:
         """Return a dataset's privacy budget."""
         return self.datasets.get(dataset, DatasetSettings())
 
     @model_validator(mode="after")
-    def _apply_default_dataset(self) -> Policy:
+    def _check_default_dataset(self) -> Policy:
         default = self.default_dataset
         if default is None:
             return self
         if default not in self.datasets:
             raise ValueError(f"default_dataset is {quote_toml(default)}, but [datasets] has no such entry")
-        if "dataset" not in self.data.model_fields_set and self.data.dataset not in self.datasets:
-            object.__setattr__(self, "data", self.data.model_copy(update={"dataset": default}))
         sharing = [name for name in self.tasks if self.dataset_of(name) == default]
         undeclared = [name for name in sharing if name != default and self.tasks[name].dataset is None]
         if undeclared and len(sharing) > 1 and self.datasets[default].split == "disjoint":

@@ -256,4 +256,4 @@ def describe_question(question: Question, policy: Policy, now: float) -> Proposa
 
 
 def _find_dataset(query: Query, policy: Policy) -> str:
-    return policy.data.dataset if policy.uses_table(query.columns) else policy.records_dataset or ""
+    return policy.data.dataset if policy.uses_table(query.columns) else policy.analytics.dataset or ""

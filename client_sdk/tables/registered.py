@@ -67,8 +67,7 @@ class DataSettings(Settings):
 
     Attributes:
         dataset: The dataset to which all use of the tables is charged. It is the same for all of them, because one
-            person may be in several, and so that registering a file again does not renew its budget. The
-            policy's ``default_dataset`` replaces the default, unless ``datasets`` lists "tables".
+            person may be in several, and so that registering a file again does not renew its budget.
         min_sites: The minimum number of sites in a result. Limits that are set elsewhere in the policy also apply.
         tables: The tables, by a name that is known only at the site.
         max_definitions: How many different definitions of one column, from data dictionaries, the site ever accepts.

@@ -24,7 +24,7 @@ def get_performance(round: Json) -> Json:
 
 def format_interval(interval: Json) -> str:
     """Return an estimate with its confidence limits."""
-    if 0.1 <= interval["high"] <= 1:
+    if 0.1 <= interval["high"] < 10:
         return "{value:.2f} ({low:.2f} to {high:.2f})".format(**interval)
     return "{value:.3g} ({low:.3g} to {high:.3g})".format(**interval)
 
@@ -77,13 +77,14 @@ def describe_missed(round: Json) -> tuple[tuple[str, ...], list[str]]:
     low = {labels.get(index, f"class {index}"): rate for index, rate in rates.items() if rate["value"] < MOSTLY}
     missed = sorted((name for name in low if low[name]["high"] < _MAX_MISSED_HIGH), key=lambda name: low[name]["high"])
     sentences = []
+    if certain := [name for name in missed if low[name]["high"] < MOSTLY]:
+        sentences.append(f"It mostly misses {_join(certain)}.")
+    if doubtful := [name for name in low if name not in certain]:
+        sentences.append(f"It may miss most examples of {_join(doubtful)}.")
     if missed:
-        worst = f"Its sensitivity for {missed[0]} is {format_interval(low[missed[0]])}."
-        sentences += [f"It mostly misses {_join(missed)}.", worst]
+        sentences.append(f"Its sensitivity for {missed[0]} is {format_interval(low[missed[0]])}.")
     if missed and is_binary:
         sentences += _suggest_threshold(rows[0])
-    if doubtful := [name for name in low if name not in missed]:
-        sentences.append(f"There are too few examples to tell whether it finds {_join(doubtful)}.")
     return tuple(missed), sentences
 
 

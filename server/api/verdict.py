@@ -186,7 +186,7 @@ def _confirm(run: Json, first: Json, later: Json, status: str, claim: str) -> Ru
     if finding == "unknown" and _has_final_skill(run):
         return _build(run, first, later, "inconclusive", claim)
     if finding in ("no_better", "unclear"):
-        return _build(run, first, later, "inconclusive", f"From {_name_baseline(run, first)} to this one")
+        return _build(run, first, later, "inconclusive", f"Compared with {_name_baseline(run, first)}")
     check = "accuracy"
     if "auc" in later["evaluation_metrics"]:  # class weights lower the accuracy on purpose
         check = "auc"
@@ -258,6 +258,8 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
         text = _format_metric(run, later, name)
         if name in compared:
             text = f"{_format_metric(run, first, name)} → {text}"
+        elif values and name == get_performance(later).get("skill", {}).get("metric"):
+            continue  # the comparison with a constant gives it
         values.append(f"{name} {text}")
     sentences = [f"{claim}: {', '.join(values)}."]
     finding, comparison = compare_with_constant(later)
@@ -292,10 +294,10 @@ def _format_metric(run: Json, round: Json, name: str) -> str:
     interval = get_performance(round).get("metrics", {}).get(name)
     if interval is None:
         return str(estimate)
-    tolerance = MAIN_THRESHOLD.num_errors * estimate.error
+    tolerance = interval["high"] - interval["low"]
     if interval["low"] - tolerance <= estimate.value <= interval["high"] + tolerance:
         return format_interval(interval)
-    return f"{estimate} at the median site and {format_interval(interval)} overall"
+    return f"{estimate.value:.2g} at the median site and {format_interval(interval)} overall"
 
 
 def _choose_metric(run: Json, round: Json) -> str:

@@ -55,8 +55,7 @@ def test_the_budget_covers_what_is_added_to_the_file(site, tasks, dataset):
     site.home.policy.write_text(format_policy_toml(tasks))
     set_budget(site.home, 5)
     append(site, LUNG + TABLE)
-    assert find_budget(site, "lung") == find_budget(site, "tabular") == (dataset, 5)
-    assert load(Policy, site.home.policy).records_dataset == dataset
+    assert find_budget(site, "lung") == (dataset, 5)
 
 
 def test_stored_tasks_and_tables_keep_their_datasets(site):
@@ -119,17 +118,8 @@ def test_other_layouts_of_the_policy_are_edited_too(site, policy):
     assert find_budget(site, "new") == ("heart", 8)
 
 
-def test_a_table_shares_the_budget_and_cannot_change_it(site):
+def test_a_table_has_its_own_budget(site):
     set_budget(site.home, 5)
-    assert "shared with the tasks" in add_table(site)
-    for words in (["--max-epsilon", "none", "--loosen"], ["--max-epsilon", "2"], ["--dataset", "other"]):
-        with pytest.raises(ConfigError):
-            add_table(site, *words)
-    assert find_budget(site, "tabular") == ("heart", 5)
-
-
-def test_a_table_of_other_people_has_its_own_budget(site):
-    set_budget(site.home, 5)
-    add_table(site, "--dataset", "registry", "--max-epsilon", "12")
-    assert (find_budget(site, "tabular"), find_budget(site, "heart")) == (("registry", 12), ("heart", 5))
+    add_table(site, "--max-epsilon", "12")
+    assert (find_budget(site, "tabular"), find_budget(site, "heart")) == (("tables", 12), ("heart", 5))
     assert "tabular" in load(Policy, site.home.policy).tasks

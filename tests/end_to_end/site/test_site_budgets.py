@@ -195,14 +195,10 @@ async def test_a_budget_refuses_metrics_from_buffers_that_distributed_dp_leaves_
     assert uses(homes[0]) == [("training", "toy"), ("sum", "toy")]
 
 
-@pytest.mark.parametrize("is_default", [False, True])
-async def test_answers_about_records_count_in_the_budget_of_the_dataset_that_they_are_of(tmp_path, is_default):
+async def test_answers_about_records_count_in_the_budget_of_the_dataset_that_they_are_of(tmp_path):
     budget = f'{POLICY}dataset = "patients"\n[datasets.patients]\nmax_epsilon = 1.3\n'
     noisy = {"multiplier": 4.0}  # ε = 1.05, or 1.54 for two
     async with query_trial(tmp_path, 6, policies=[budget]) as trial, serving(trial.local, *trial.homes):
-        if is_default:
-            path = trial.homes[0].policy
-            path.write_text('default_dataset = "patients"\n' + path.read_text().replace('dataset = "patients"', ""))
         count = {"kind": "count", "column": "age"}
         shown = [await trial.ask(asked(count, **outer)) for outer in ({"noise": noisy}, {"noise": noisy}, {})]
     first, second, exact = ((one.sites[0].code, one.sites[0].reason) for one in shown)
