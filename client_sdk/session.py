@@ -19,6 +19,7 @@ from .. import __version__
 from ..core.clock import SystemClock
 from ..core.configuration import load
 from ..core.logs import log_event
+from ..core.review_rules import POSTPONED
 from ..errors import (
     AccessDenied,
     AttestationFailed,
@@ -479,6 +480,9 @@ class ServerConnection:
         self._send(refusal)
 
     async def _handle_study(self, message: StudyProposal | StudyEnd) -> None:
+        if isinstance(message, StudyEnd) and message.outcome == POSTPONED:
+            self.reviewer.postpone(message.run)
+            return
         failure = await self.studies.handle(message, self._find_code)
         if isinstance(message, StudyEnd):
             self.reviewer.end(message.run)

@@ -214,10 +214,17 @@ class Ledger:
             if set(after) != set(before):  # a change of the file makes the site review its refused runs again
                 write_reservations(self.reservations, after)
 
-    def unreserve(self, federation: str, run: str) -> None:
+    def unreserve(self, federation: str, run: str, *, unless_charged: bool = False) -> None:
         """Free what is left of a run's reservation."""
+
+        def decide(entries: Sequence[Entry]) -> Reservation | None:
+            charged = ((use.federation, use.run) for use in filter(None, map(_get_use, entries)))
+            if unless_charged and (federation, run) in charged:
+                return self.find_reservation(federation, run)
+            return None
+
         if self.find_reservation(federation, run) is not None:
-            self.reserve(federation, run, lambda _entries: None)
+            self.reserve(federation, run, decide)
 
     @property
     def reservations(self) -> Path:

@@ -15,6 +15,7 @@ from functools import partial
 from ...core.class_names import parse_names
 from ...core.configuration import validate_json
 from ...core.logs import log_event
+from ...core.review_rules import TASK_CRASHED
 from ...errors import ConfigError, NotFound, Objection
 from ...plan import Plan
 from ...planning.outline import count_sites_needed
@@ -168,7 +169,17 @@ class Assessor:
             traits = self._probe_metrics(task, plan, traits, control)
         work = outline_work(policy, request, budget, traits)
         if budget.is_limited or not request.rounds_trained:
-            work = self._read_work(task, request, work, budget, control)
+            try:
+                work = self._read_work(task, request, work, budget, control)
+            except (Interrupted, ConfigError):
+                raise
+            except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+                failure = redact_error(error)
+                log_event(log, "review_estimated", logging.WARNING, run=request.run, reason=str(failure))
+                # Otherwise the job reports the crash before this site is charged, and the server retries that.
+                if policy.approve_studies and budget.limits.limited and not request.rounds_done:
+                    crash = Objection(TASK_CRASHED, str(failure), remedy="time", code=failure.code)
+                    return self._estimate(policy, request, [*objections, crash], traits)
         if work.training and plan.example_privacy is not None and not _states_epsilon(policy, plan):
             total = epsilon(work.training[-1].use.events * plan.rounds, budget.limits.delta)
             objections = check_policy(policy, request, total)
@@ -208,19 +219,13 @@ class Assessor:
         """
         plan = request.plan
         is_private = plan.example_privacy is not None or plan.evaluation.privacy is not None
-        try:
-            if budget.is_limited and (is_private or budget.limits.forbids_exact_metrics):
-                use = self.budgets.attach_split(replace(work.use, split=""), task, control, plan.training)
-                work = replace(work, use=use)
-            if plan.example_privacy is not None:
-                return plan_training(task, work, self.site, control)
-            if budget.is_limited and plan.trains:
-                return plan_noised_sums(task, work, request.num_sites, control)
-        except (Interrupted, ConfigError):
-            raise
-        except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
-            # A crash may not recur. The job reports it before any charge, and the server retries that.
-            log_event(log, "review_estimated", logging.WARNING, run=request.run, reason=str(redact_error(error)))
+        if budget.is_limited and (is_private or budget.limits.forbids_exact_metrics):
+            use = self.budgets.attach_split(replace(work.use, split=""), task, control, plan.training)
+            work = replace(work, use=use)
+        if plan.example_privacy is not None:
+            return plan_training(task, work, self.site, control)
+        if budget.is_limited and plan.trains:
+            return plan_noised_sums(task, work, request.num_sites, control)
         return work
 
     def _read_traits(self, task: SiteTask, policy: Policy, plan: Plan, control: Control) -> TaskTraits:

@@ -109,6 +109,10 @@ class Reviewer:
         """Free what a run has reserved."""
         self._replace(run, lambda _stop: self._free(run))
 
+    def postpone(self, run: str) -> None:
+        """Free what a run has reserved until it is proposed again, unless it has been charged."""
+        self._replace(run, lambda _stop: self._free(run, unless_charged=True))
+
     def review_draft(self, request: ReviewRequest) -> None:
         """Answer a dry run."""
         if len(self._dry_runs) < MAX_DRY_RUNS:
@@ -201,10 +205,10 @@ class Reviewer:
                 stamps.append((path, path.stat().st_ctime_ns))
         return (*stamps,)
 
-    async def _free(self, run: str) -> None:
+    async def _free(self, run: str, *, unless_charged: bool = False) -> None:
         budgets = self.assessor.budgets
         try:
-            await asyncio.to_thread(budgets.ledger.unreserve, budgets.federation, run)
+            await asyncio.to_thread(budgets.ledger.unreserve, budgets.federation, run, unless_charged=unless_charged)
             remove_notes(budgets.home, run)
         except FoedusError as error:
             log_event(log, "budget_not_freed", logging.ERROR, error, run=run)

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from ...core.parameters import list_statistics
+from ...core.review_rules import BUDGET_EXCEEDED, BUDGET_RESERVED
 from ...errors import BudgetExhausted, Objection
 from ...plan import Plan
 from ...planning.outline import count_sites_needed
@@ -134,7 +135,19 @@ def review_run(
     if any(one.scope == "evaluation" for one in objections):
         evaluates = False
     cost = review_cost(work, budget, evaluates=evaluates, private_obstacle=traits.private_obstacle)
+    if budget.reserved and _exceeds_budget(plan, cost):
+        unreserved = replace(budget, reserved=())
+        alone = review_cost(work, unreserved, evaluates=evaluates, private_obstacle=traits.private_obstacle)
+        if not _exceeds_budget(plan, alone):
+            marked = (
+                replace(one, rule=BUDGET_RESERVED) if one.rule == BUDGET_EXCEEDED else one for one in cost.objections
+            )
+            cost = replace(cost, objections=tuple(marked))
     return conclude(plan, [*objections, *_check_noise_floor(policy, work, budget)], cost)
+
+
+def _exceeds_budget(plan: Plan, cost: Cost) -> bool:
+    return any(one.rule == BUDGET_EXCEEDED and one.scope == "study" for one in conclude(plan, (), cost).objections)
 
 
 def conclude(plan: Plan, objections: Sequence[Objection], cost: Cost) -> Review:

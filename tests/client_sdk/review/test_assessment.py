@@ -20,6 +20,7 @@ from foedus.client_sdk.ledger.settings import DatasetSettings
 from foedus.client_sdk.ledger.witness import Link
 from foedus.client_sdk.loading import InstalledTask
 from foedus.client_sdk.review.assessment import Assessor
+from foedus.client_sdk.review.reviewer import Reviewer
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.storage.outbox import Outbox
 from foedus.client_sdk.studies.decisions import approve_study
@@ -244,6 +245,26 @@ def test_a_reservation_keeps_other_studies_from_starving_a_run(site):
             site.charge(purpose, Gaussian(noise_multiplier=1.0))
     site.train(plan, [2, 3, 4])
     assert list_charges(site.home)[-1].epsilon == pytest.approx(7, abs=0.02)
+
+
+def test_a_reserved_budget_is_told_from_a_spent_one(site):
+    site.configure(max_epsilon=gaussian_epsilon(math.sqrt(5.5) / 2.0))  # enough for five rounds
+    plan, found = with_noise(2.0, evaluation={"every": 0}), []
+    site.review(plan)
+    for number in (1, 2):
+        site.train(plan, [number])
+        found += rules(site.review(plan, "r2"))
+    assert found == ["budget/reserved", "budget/total"]
+
+
+@pytest.mark.parametrize(("rounds", "expected"), [([], []), ([1], ["r1"])])
+async def test_only_a_run_without_charges_can_be_postponed(site, rounds, expected):
+    plan, reviewer = with_noise(2.0, evaluation={"every": 0}), Reviewer(site.assessor, print)
+    assert site.review(plan).accepts
+    site.train(plan, rounds)
+    reviewer.postpone("r1")
+    await reviewer._runs["r1"].task
+    assert list_reserving(site.home) == expected
 
 
 def test_the_suggested_epsilon_fits_and_wastes_little(site):

@@ -1,0 +1,7 @@
+"""Names that a site and the server share for the wait before a run's first round."""
+
+TASK_CRASHED = "review/crashed"  # the rule of a task that has raised an exception while it read its data
+BUDGET_EXCEEDED = "budget/total"
+BUDGET_RESERVED = "budget/reserved"  # the run would fit if other runs gave up their reservations
+POSTPONED = "postponed"  # the outcome of a ``StudyEnd`` that only frees the reservation of a run that has not started
+NOTHING_SPENT = "No privacy budget has been spent on this run"  # in the reason of a run that waits for a blocked site
