@@ -26,6 +26,8 @@ class AskedReview:
     review: StudyReview | None = None
     is_pending: bool = True
     is_dry_run: bool = False
+    postponed_for: str = ""  # the earlier run that the site must review first
+    has_had_turn: bool = False  # later runs were postponed for this request, and repeating that would not help
 
 
 @dataclass(slots=True, eq=False)

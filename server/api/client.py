@@ -15,6 +15,7 @@ from typing import Any, Literal, Protocol, TypeVar, overload, runtime_checkable
 
 from ...core.blocking import iterate_blocking, run_blocking
 from ...core.lookup import resolve_name
+from ...core.review_rules import NOTHING_SPENT
 from ...errors import ConfigError, ConnectionFailed, FoedusError, NotFound, PeerUntrusted, RoundFailed, VersionMismatch
 from ...models.modelfile import Model, write_model
 from ...plan import Plan
@@ -353,7 +354,8 @@ class Client:
             timeout: Longest wait for the run in seconds. By default there is no limit.
             trackers: Trackers to keep up to date in the background. They receive the earlier rounds too.
             reconnect_seconds: How long to keep trying after the connection is lost.
-            warn: Receives a line if a tracker fails, or if the run finished with a ``reason``, such as missing sites.
+            warn: Receives a line if a tracker fails, if the run waits for a site that has approved it, or if it
+                finished with a ``reason``, such as missing sites.
 
         Raises:
             RoundFailed: The run failed or was stopped. ``show`` still returns its history.
@@ -361,13 +363,17 @@ class Client:
             ConnectionFailed: The server did not come back in time.
         """
         id = self.resolve(run)
+        shown: set[str] = set()
 
         async def follow(notify: Callable[[], None]) -> None:
             with suppress(TimeoutError):
                 events = self._follow(id, reconnect_seconds, notify)
                 async with asyncio.timeout(timeout), aclosing(events):
-                    async for _ in events:
-                        pass
+                    async for event in events:
+                        reason = event.run.reason
+                        if NOTHING_SPENT in reason and reason not in shown and not event.run.ended:
+                            shown.add(reason)
+                            warn(f"run {event.run.id} is {reason}")
 
         with _show_hints():
             with feed_trackers(trackers, lambda: self.show(id), warn) as notify:

@@ -28,6 +28,8 @@ from ..storage.retries import load_retry_state
 from ..storage.run_sites import SiteStatus
 from ..studies.code import record_opening_code
 from ..studies.consent import EVENTS as DECISION_EVENTS
+from ..studies.reservations import restore_run
+from ..studies.review import REVIEWED
 from .asynchronous import cancel_outdated
 from .cohort import Pool, describe_shortage, explain_ineligible, find_pool, sample_cohort
 
@@ -39,7 +41,8 @@ _SITE_EVENTS = (
     "attestation_refused",
     "roster_published",
 )
-_RUN_EVENTS = ("run_amended", "retry_requested", "site_queued", "site_left_queue", *DECISION_EVENTS)
+_SHARED_EVENTS = (*_SITE_EVENTS, REVIEWED, "run_amended", "run_stopped", "run_failed")  # runs compete for budgets
+_RUN_EVENTS = ("retry_requested", "site_queued", "site_left_queue", *DECISION_EVENTS)
 
 
 async def open_round(fed: Federation, run: Run, previous: Round | None) -> Round:
@@ -112,6 +115,8 @@ async def _wait_for_cohort(
     reviews = ReviewWait()
     while True:
         run, now = with_protection(fed.runs.find(run_id), protection), fed.clock.monotonic()
+        if is_starting(fed, run):
+            restore_run(fed, run_id)
         if text := describe_awaited_approvals(fed, run):
             announce_wait(fed, run, attempt.number, text)
             await _wait_for_change(fed, run_id, float("inf"), 0)
@@ -121,7 +126,8 @@ async def _wait_for_cohort(
             text, seconds = review
             if text:
                 announce_wait(fed, run, attempt.number, text)
-            await _wait_skippably(fed, run_id, seconds, 0)  # as for a retry, 'run resume' is no error
+            if await _wait_skippably(fed, run_id, seconds, 0):
+                reviews.blocked.retry_at = now
             began += fed.clock.monotonic() - now
             continue
         pool, cohort = find_pool(fed, run, attempt), run.plan.cohort
@@ -217,7 +223,7 @@ async def _wait_for_change(fed: Federation, run_id: str, seconds: float, num_mis
         async with asyncio.timeout(None if seconds == float("inf") else seconds):
             async with aclosing(fed.feed.watch()) as events:
                 async for event in events:
-                    if event.name in _SITE_EVENTS or (event.name in _RUN_EVENTS and event.run == run_id):
+                    if event.name in _SHARED_EVENTS or (event.name in _RUN_EVENTS and event.run == run_id):
                         name = event.name
                         break
             await fed.sessions.wait_for_arrivals(num_before, num_missing)

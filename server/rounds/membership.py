@@ -45,8 +45,7 @@ def require_named_sites(fed: Federation, cohort: Cohort) -> None:
 
 def is_starting(fed: Federation, run: Run) -> bool:
     """Return whether a run has yet to record the sites that it starts with."""
-    statuses = (record.status for record in fed.run_sites.all(run.id).values())
-    return not any(status in (SiteStatus.MEMBER, SiteStatus.OPTIONAL) for status in statuses)
+    return not fed.run_sites.has_started(run.id)
 
 
 def list_sites(fed: Federation, run: Run) -> dict[str, RunSite]:

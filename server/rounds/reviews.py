@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from ...core.notice import Notice
 from ...errors import PolicyRefused, TooFewSites
@@ -16,8 +16,16 @@ from ..notices import record_notice
 from ..storage.records import Run
 from ..studies.consent import list_unapproved
 from ..studies.proposals import update_review_sizes
-from ..studies.review import describe_exposure, list_not_evaluating, list_reviewing, list_reviews, list_training_notices
+from ..studies.review import (
+    awaits_blocked_sites,
+    describe_exposure,
+    list_not_evaluating,
+    list_reviewing,
+    list_reviews,
+    list_training_notices,
+)
 from ..studies.verdict import expects_all, format_objections, judge_reviews
+from .blocked_sites import BlockedWait
 from .membership import is_starting, list_sites
 from .queued_sites import select_queued
 from .retries import FIRST_DELAY_SECONDS
@@ -41,6 +49,7 @@ class ReviewWait:
     objected_since: float | None = None
     queued_at: float | None = None
     queued_seconds: float = 0.0
+    blocked: BlockedWait = field(default_factory=BlockedWait)
 
     def find(self, fed: Federation, run: Run) -> tuple[str, float] | None:
         """Return what the run waits for and for how many seconds, or None if it need not. The text may be empty.
@@ -51,6 +60,8 @@ class ReviewWait:
         """
         starting, now = is_starting(fed, run), fed.clock.monotonic()
         update_review_sizes(fed, run, is_starting=starting)
+        if (blocked := self.blocked.find(fed, run)) is not None:
+            return blocked
         unapproved, reviews = list_unapproved(fed, run.id), list_reviews(fed, run.id)
         sites = list_sites(fed, run).keys() - fed.registry.barred_sites().keys()
         pending = list_reviewing(fed, run.id)
@@ -65,6 +76,8 @@ class ReviewWait:
         if pending:
             self.asked_since = self.asked_since or now
             patience = _choose_review_seconds(run, starting=starting, is_latecomer=pending.isdisjoint(sites))
+            if patience and awaits_blocked_sites(fed, run):  # also if a quorum was fitted to the plan
+                patience = float("inf")
             if now - self.asked_since < QUIET_SECONDS:
                 return "", self.asked_since + QUIET_SECONDS - now
             if now - self.asked_since < patience:

@@ -50,6 +50,7 @@ from ..storage.blobs import WrittenFile
 from ..storage.records import Notice, Run
 from ..studies.proposals import validate_tabular
 from ..studies.review import list_outdated_parties
+from ..studies.verdict import states_no_size
 from .signatures import claim_id, read_signature, record_signature
 
 MAX_PLAN_BYTES = 256 << 10
@@ -111,7 +112,13 @@ async def receive_submission(
             stored = lineage.to_json() if lineage.runs else ""
             base = await split.add(pins)
             run = fed.runs.create(
-                plan, split.model.sha256, id=claim_id(fed, signed), base_blobs=base, lineage=stored, submitter=submitter
+                plan,
+                split.model.sha256,
+                id=claim_id(fed, signed),
+                base_blobs=base,
+                lineage=stored,
+                submitter=submitter,
+                waits_for_all=states_no_size(submitted.cohort),
             )
             fed.studies.save_tabular(run.id, header.tabular_json)
             fed.studies.save_labels(run.id, labels or layout.labels)  # an older client leaves them in the file

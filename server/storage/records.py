@@ -80,6 +80,7 @@ class Run:
         selection: State of best-model selection and early stopping as JSON, or empty before the first evaluation.
         submitter: Name of the operator who submitted it, or empty if an earlier release stored it.
         guesses_structure: Whether an earlier release stored it, so that it never gets an observed model structure.
+        waits_for_all: Whether its author stated no cohort size. ``plan`` cannot tell, since fitting may set one.
     """
 
     id: str
@@ -96,6 +97,7 @@ class Run:
     selection: str = field(default="", repr=False)
     submitter: str = ""
     guesses_structure: bool = False
+    waits_for_all: bool = False
 
     @property
     def stated_plan(self) -> Plan:
@@ -270,6 +272,7 @@ def run_from(row: Row) -> Run:
         selection=row["selection"],
         submitter=row["submitter"],
         guesses_structure=row["structure"] is None,
+        waits_for_all=bool(row["waits_for_all"]),
     )
 
 

@@ -63,6 +63,10 @@ class RunSiteRecords:
 
         return self.store.cache.get("run_sites", run, load)
 
+    def has_started(self, run: str) -> bool:
+        """Return whether a run has recorded the sites that it starts with."""
+        return any(record.status in (SiteStatus.MEMBER, SiteStatus.OPTIONAL) for record in self.all(run).values())
+
     def list_members(self, run: str) -> set[str]:
         """Return the sites that a run relies on, whether or not they are connected."""
         return {site for site, record in self.all(run).items() if record.status is SiteStatus.MEMBER}

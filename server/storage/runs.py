@@ -35,6 +35,8 @@ class RunRecords:
         base_blobs: Iterable[str] = (),
         lineage: str = "",
         submitter: str = "",
+        *,
+        waits_for_all: bool = False,
     ) -> Run:
         """Store a new run in the queued state, with a random id unless one is given. It keeps ``base_blobs`` in use."""
         id = id or secrets.token_hex(6)
@@ -44,6 +46,8 @@ class RunRecords:
                 "structure) VALUES (?, ?, 'queued', '', ?, ?, ?, ?, ?, '')",
                 (id, plan.name, plan.model_dump_json(), self.clock.now(), initial_sha256, lineage, submitter),
             )
+            if waits_for_all:
+                db.execute("UPDATE runs SET waits_for_all = 1 WHERE id = ?", (id,))
             db.executemany("INSERT INTO base_blobs VALUES (?, ?)", [(id, sha256) for sha256 in base_blobs])
             append_event(db, self.clock.now(), "run_created", {"run": id, "plan": plan.name})
         return self.find(id)

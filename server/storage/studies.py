@@ -32,13 +32,26 @@ class StudyRecords:
         """Replace a site's decision, and add it to the audit log."""
         with self.store.transaction(f"recording the decision of {site}") as db:
             db.execute(
-                "INSERT INTO study_decisions VALUES (?1, ?2, ?3, ?4, ?5) "
+                "INSERT INTO study_decisions (study, site, sha256, state, reason) VALUES (?1, ?2, ?3, ?4, ?5) "
                 "ON CONFLICT (study, site) DO UPDATE SET sha256 = ?3, state = ?4, reason = ?5",
                 (decision.run, site, decision.sha256, decision.state, decision.reason),
             )
             fields = {"run": decision.run, "site": site, "reason": decision.reason}
             append_event(db, self.clock.now(), f"study_{decision.state}", fields)
         self._decisions.pop(decision.run, None)
+
+    def list_readiness(self, run: str) -> dict[str, str]:
+        """Return "ready", "blocked" or "" for each site, as of its last review before the run's start."""
+        rows = self.store.query("SELECT site, readiness FROM study_decisions WHERE study = ?", run)
+        return {row["site"]: row["readiness"] for row in rows}
+
+    def save_readiness(self, run: str, site: str, readiness: str) -> None:
+        """Record the result of a review by a site that has sent its decision."""
+        rows = self.store.query("SELECT readiness FROM study_decisions WHERE study = ? AND site = ?", run, site)
+        if not rows or rows[0][0] == readiness:  # most reviews need no transaction
+            return
+        with self.store.transaction(f"recording the review of {site}") as db:
+            db.execute("UPDATE study_decisions SET readiness = ? WHERE study = ? AND site = ?", (readiness, run, site))
 
     def save_tabular(self, id: str, tabular_json: str) -> None:
         """Record the tabular plan of a new run or query, if it has one."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import cache, partial
 
@@ -18,8 +18,8 @@ from ..sessions import AskedReview, LiveSession
 from ..storage.queries import StoredQuery
 from ..storage.records import ALIVE, RoundState, Run
 from .cohorts import compare_cohorts
-from .review import list_invited, list_reviews
-from .verdict import list_possible, needs_new_review
+from .review import awaits_blocked_sites, list_invited, list_reviews
+from .verdict import is_blocked, list_possible, needs_new_review
 
 RECENT_STUDIES = 20  # of the runs, and of the queries, whose end a reconnecting site is told
 
@@ -87,10 +87,16 @@ def update_review_sizes(fed: Federation, run: Run, *, is_starting: bool) -> None
         last, size = session.reviews[run.id], len(possible) + (session.site not in possible)
         is_behind = last.review is not None and last.review.accepts and is_outranked(last.review.numbering, best)
         if is_behind or needs_new_review(last.review, last.num_sites, size):
-            outdated.append(session)
-    for session in outdated:
-        session.proposals[run.id] = ""
-    _propose_run(fed, stored, outdated)
+            outdated.append(session.site)
+    repeat_review(fed, run.id, outdated)
+
+
+def repeat_review(fed: Federation, id: str, sites: Iterable[str]) -> None:
+    """Ask these sites to review a run again."""
+    sessions = list(filter(None, map(fed.sessions.get, sites)))
+    for session in sessions:
+        session.proposals[id] = ""
+    _propose_run(fed, fed.runs.find(id), sessions)
 
 
 def propose_query(fed: Federation, stored: StoredQuery) -> None:
@@ -175,7 +181,10 @@ def _find_best_numbering(fed: Federation, run: Run) -> str:
 
 def _list_possible(fed: Federation, run: Run) -> set[str]:
     sites = list_invited(fed, run.plan, fed.run_sites.list_removed(run.id))
-    return list_possible(sites, list_reviews(fed, run.id))
+    reviews = list_reviews(fed, run.id)
+    if awaits_blocked_sites(fed, run):
+        reviews = {site: review for site, review in reviews.items() if not is_blocked(review)}
+    return list_possible(sites, reviews)
 
 
 def _find_progress(fed: Federation, run: Run) -> tuple[int, str]:

@@ -1,23 +1,27 @@
-"""The sites' reviews of whole runs, as the server collects them. The sites keep theirs, so none is stored here."""
+"""The sites' reviews of whole runs, as the server collects them. The sites repeat them after a restart."""
 
 from __future__ import annotations
 
 import asyncio
 import secrets
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 
 from ...core.notice import Notice
+from ...core.review_rules import BUDGET_EXCEEDED, BUDGET_RESERVED, TASK_CRASHED
+from ...errors import Objection
 from ...plan import Plan
 from ...planning.ported_training import TrainingChanges, build_notices
 from ...planning.rule_choice import is_party_to
-from ...protos.features import describe_missing_features
-from ...protos.messages import STUDY_REVIEW, ReviewRequest, StudyReview
+from ...protos.features import SHORT_ROUNDS, describe_missing_features
+from ...protos.messages import STUDY_APPROVAL, STUDY_REVIEW, ReviewRequest, StudyReview
 from ...protos.objections import hash_review
 from ..federation import Federation
 from ..monitoring.refusals import group_sites
 from ..sessions import AskedReview, LiveSession
+from ..storage.records import Run
 from .code import record_reviewed_code
-from .verdict import describe_objections, find_exposure, list_possible, needs_new_review, refuses
+from .verdict import describe_objections, find_exposure, is_blocked, list_possible, needs_new_review, refuses
 from .verdict import format_objections as format_objections
 from .verdict import judge_reviews as judge_reviews
 
@@ -87,6 +91,8 @@ def record_review(fed: Federation, session: LiveSession, review: StudyReview) ->
     asked = session.reviews.get(review.run)
     if asked is None or asked.sha256 != review.sha256:
         return
+    if not asked.is_dry_run:
+        review = _record_readiness(fed, session, review)
     asked.review, asked.is_pending = review, False
     fed.sessions.announce_change()
     if not asked.is_dry_run:
@@ -94,6 +100,38 @@ def record_review(fed: Federation, session: LiveSession, review: StudyReview) ->
             record_reviewed_code(fed, session.site, review)
         detail = describe_objections(review.objections)
         fed.feed.publish(REVIEWED, run=review.run, site=session.site, detail=detail)
+
+
+def _record_readiness(fed: Federation, session: LiveSession, review: StudyReview) -> StudyReview:
+    """Store whether the run must wait for the site while it is offline, and return the review as the run counts it."""
+    if not fed.runs.find(review.run).waits_for_all or fed.run_sites.has_started(review.run):
+        # The site refuses its jobs instead, and the plan's quorum decides.
+        return replace(review, objections=tuple(one for one in review.objections if one.rule != TASK_CRASHED))
+    if SHORT_ROUNDS not in session.hello.features:
+        review = replace(review, objections=tuple(map(_upgrade_objection, review.objections)))
+    readiness = ""
+    if is_blocked(review):
+        readiness = "blocked"
+    elif review.has_budget and STUDY_APPROVAL in session.hello.features and not refuses(review):
+        readiness = "ready"
+    fed.studies.save_readiness(review.run, session.site, readiness)
+    return review
+
+
+def _upgrade_objection(objection: Objection) -> Objection:
+    """A site of release 0.4.0 has one rule for a spent and a reserved budget. Assume the latter if it names a run."""
+    if objection.rule == BUDGET_EXCEEDED and " or reserved for " in objection.reason:
+        return replace(objection, rule=BUDGET_RESERVED)
+    return objection
+
+
+def awaits_blocked_sites(fed: Federation, run: Run) -> bool:
+    """Return whether a run is about to spend privacy budgets, and its plan was written for all sites."""
+    if not run.waits_for_all or fed.run_sites.has_started(run.id):
+        return False
+    if any(review.has_budget for review in list_reviews(fed, run.id).values()):
+        return True
+    return "ready" in fed.studies.list_readiness(run.id).values()
 
 
 async def ask_sites(fed: Federation, plan: Plan, model_sha256: str) -> dict[str, StudyReview | str]:

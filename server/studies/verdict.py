@@ -6,15 +6,17 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
+from ...core.review_rules import BUDGET_RESERVED
 from ...core.site_names import MAX_NAMED
 from ...errors import Objection
 from ...plan import Cohort, Plan
 from ...planning.sampling import count_sites_to_answer
 from ...protos.messages import StudyReview
-from ...protos.objections import LABELS_CONFLICT, list_lasting
+from ...protos.objections import LABELS_CONFLICT, list_lasting, list_refusing
 from ..monitoring.refusals import group_sites
 
 _REUSED = "policy/model-reused"
+_REPAIRABLE = ("review/", "labels/", "base/", BUDGET_RESERVED)  # prefixes of rules
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,9 +67,28 @@ def refuses(review: StudyReview) -> bool:
     return bool(list_lasting(review.objections))
 
 
+def is_blocked(review: StudyReview) -> bool:
+    """Return whether a site that has approved a run lacks only a repair, or the budget that others reserve."""
+    if all(one.rule == "policy/hours" for one in list_refusing(review.objections)):
+        return False
+    return all(one.rule.startswith(_REPAIRABLE) for one in list_lasting(review.objections))
+
+
+def select_holders(reviews: Iterable[StudyReview], runs: Iterable[str]) -> frozenset[str]:
+    """Return those of ``runs`` whose reservations these reviews name as an obstacle."""
+    objections = (one for review in reviews for one in list_refusing(review.objections))
+    text = " ".join(one.reason for one in objections if one.rule == BUDGET_RESERVED)
+    return frozenset(run for run in runs if run in text)
+
+
 def expects_all(cohort: Cohort) -> bool:
     """Return whether a plan leaves it at the default that every site is in every round."""
     return cohort.quorum is None and cohort.count is None and cohort.fraction == 1 and not cohort.over_selection
+
+
+def states_no_size(cohort: Cohort) -> bool:
+    """Return whether a plan does not say with how few sites it may run."""
+    return expects_all(cohort) and cohort.minimum == 1
 
 
 def count_needed(plan: Plan) -> int:
@@ -130,8 +151,7 @@ def _find_obstacle(
     # A budget is spent for good. A plan that states no size was not written for half of its sites.
     # Nor should it lose a site to a question about class numbers, which one line answers.
     has_question = any(one.rule == LABELS_CONFLICT for site in refusing for one in reviews[site].objections)
-    states_no_size = expects_all(plan.cohort) and plan.cohort.minimum == 1
-    if spends_budget and states_no_size and (has_question or len(refusing) >= len(willing)):
+    if spends_budget and states_no_size(plan.cohort) and (has_question or len(refusing) >= len(willing)):
         return (
             f"{len(refusing)} of {total} sites refused the run, which would spend the others' privacy budgets; to go "
             "on without them, remove them from the run"

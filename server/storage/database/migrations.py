@@ -444,4 +444,8 @@ MIGRATIONS: tuple[str, ...] = (
     """
     ALTER TABLE runs ADD COLUMN structure TEXT;
     """,
+    """
+    ALTER TABLE runs ADD COLUMN waits_for_all INTEGER NOT NULL DEFAULT 0;
+    ALTER TABLE study_decisions ADD COLUMN readiness TEXT NOT NULL DEFAULT '';
+    """,
 )

@@ -1,0 +1,103 @@
+"""The wait for sites that have approved a run but cannot take part yet, before the others spend their budgets."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from ...core.review_rules import NOTHING_SPENT
+from ...errors import PolicyRefused
+from ...planning.byzantine import count_outvoting
+from ...planning.outline import count_sites_needed
+from ...protos.features import mixes_by_agreement
+from ...protos.messages import STUDY_APPROVAL, StudyReview
+from ..federation import Federation
+from ..storage.records import ALIVE, Run
+from ..studies.consent import list_unapproved
+from ..studies.proposals import RECENT_STUDIES, repeat_review
+from ..studies.reservations import postpone_runs
+from ..studies.review import awaits_blocked_sites, list_reviewing, list_reviews
+from ..studies.verdict import describe_objections, is_blocked, judge_reviews, refuses, select_holders
+from .membership import list_sites
+from .shortfall import format_reasons
+
+FIRST_RETRY_SECONDS = 10.0
+MAX_RETRY_SECONDS = 300.0  # a review may read all records
+UNATTENDED_SECONDS = 600.0  # where no administrator approves studies, a script may be all that watches the run
+
+
+@dataclass(slots=True)
+class BlockedWait:
+    """One attempt's wait for blocked sites. They review the run again at growing intervals, to notice a repair."""
+
+    since: float | None = None
+    retry_at: float = math.inf
+
+    def find(self, fed: Federation, run: Run) -> tuple[str, float] | None:
+        """Return the explanation and the seconds to wait, or None. Raise PolicyRefused if the run gives up."""
+        if not awaits_blocked_sites(fed, run):
+            return None
+        sites = list_sites(fed, run).keys() - fed.registry.barred_sites().keys() - list_unapproved(fed, run.id).keys()
+        reviews = {site: review for site, review in list_reviews(fed, run.id).items() if site in sites}
+        blocked = {site: review for site, review in reviews.items() if is_blocked(review)}
+        reasons = {site: describe_objections(review.objections) for site, review in blocked.items()}
+        reasons |= dict.fromkeys(_list_offline(fed, run) & sites, "not connected")
+        others = {site: review for site, review in reviews.items() if site not in blocked}
+        if not reasons or judge_reviews(run.plan, others, sites).state == "refused":
+            self.since = None
+            return None
+        later = [one for one in fed.runs.recent(RECENT_STUDIES) if (one.created, one.id) > (run.created, run.id)]
+        postponable = [one.id for one in later if one.waits_for_all and not fed.run_sites.has_started(one.id)]
+        postpone_runs(fed, run.id, postponable)
+        patience = math.inf
+        if not _is_attended(fed, run, sites):
+            is_next = bool(select_holders(blocked.values(), postponable))
+            if not is_next and judge_reviews(run.plan, reviews, sites).state != "accepted":
+                return None  # the run fails, or waits anyway
+            patience = UNATTENDED_SECONDS
+        text, now = _explain(fed, run, reasons, reviews, sites), fed.clock.monotonic()
+        if self.since is None:
+            self.since, self.retry_at = now, now + FIRST_RETRY_SECONDS
+        until = self.since + (run.plan.cohort.patience_seconds or patience)
+        if now >= until:
+            raise PolicyRefused(f"the run has given up {text}. Then use 'foedus run resume {run.id}'")
+        if now >= self.retry_at:
+            self.retry_at = now + min(FIRST_RETRY_SECONDS + now - self.since, MAX_RETRY_SECONDS)
+            repeat_review(fed, run.id, blocked.keys() - list_reviewing(fed, run.id))
+        return text, min(until, self.retry_at) - now
+
+
+def _list_offline(fed: Federation, run: Run) -> set[str]:
+    """Return the offline sites to wait for. A repair may need a restart, and sites reconnect one by one."""
+    awaited = ("blocked", "ready") if run.plan.cohort.reconnect_seconds is None else ("blocked",)
+    states = fed.studies.list_readiness(run.id)
+    return {site for site, state in states.items() if state in awaited} - {*fed.available(run.plan.task)}
+
+
+def _is_attended(fed: Federation, run: Run, sites: Collection[str]) -> bool:
+    """Return whether an administrator approves the run at any of its sites, so that it waits for people anyway."""
+    if "ready" in fed.studies.list_readiness(run.id).values():
+        return True
+    return any(STUDY_APPROVAL in session.hello.features for session in fed.sessions if session.site in sites)
+
+
+def _explain(
+    fed: Federation, run: Run, reasons: Mapping[str, str], reviews: Mapping[str, StudyReview], sites: set[str]
+) -> str:
+    sentences = [f"waiting for {format_reasons(reasons)}", NOTHING_SPENT]
+    for holder in sorted(select_holders(reviews.values(), (one.id for one in fed.runs.all(ALIVE)))):
+        if fed.run_sites.has_started(holder):
+            sentences.append(f"Run {holder} has started, and keeps its reservation")
+        else:
+            sentences.append(f"Run {holder} has not started, so 'foedus run stop {holder}' frees all that it reserves")
+    remaining = sites - reasons.keys() - {site for site, review in reviews.items() if refuses(review)}
+    needed = max([count_sites_needed(run.plan), *(reviews[site].sites_needed for site in remaining & reviews.keys())])
+    if mixes_by_agreement(run.plan):
+        needed = max(needed, count_outvoting(run.plan))
+    if len(remaining) < needed:
+        sentences.append(f"Only {len(remaining)} of the {needed} sites that the run needs can take part now")
+    else:
+        options = " ".join(f"--remove-site {site}" for site in sorted(reasons))
+        sentences.append(f"To go on with the other sites, use 'foedus run amend {run.id} {options}'")
+    return ". ".join(sentences)

@@ -1,0 +1,112 @@
+"""For which reviews a run waits before its first round. The sites' messages are scripted."""
+
+import asyncio
+import time
+
+import pytest
+from committee_federation import SkippingClock
+from foedus import __version__
+from foedus.errors import Objection
+from foedus.plan import Cohort
+from foedus.protos.features import SHORT_ROUNDS
+from foedus.protos.messages import (
+    STUDIES,
+    STUDY_APPROVAL,
+    STUDY_REVIEW,
+    Hello,
+    StudyDecision,
+    StudyProposal,
+    StudyReview,
+    TaskOffer,
+)
+from foedus.protos.objections import hash_review
+from foedus.protos.wire import site_message_to_pb
+from loopback import CODE, TASK, loopback, plan, until
+
+FEATURES = frozenset({STUDIES, STUDY_REVIEW, STUDY_APPROVAL, SHORT_ROUNDS})
+
+
+class Sites:
+    """Three sites that approve every run. Only cleo has ``objections``."""
+
+    def __init__(self, local):
+        self.local, self.tasks, self.objections = local, [], ()
+
+    async def answer(self, site, has_budget):
+        while asked := await site.hear("study_proposal"):
+            site.say(site_message_to_pb(StudyDecision(asked.run, StudyProposal.hash(asked.request_json), "approved")))
+            objections = self.objections if site.name == "cleo" else ()
+            sha256 = hash_review(asked.request_json, asked.num_sites)
+            site.say(site_message_to_pb(StudyReview(asked.run, sha256, objections, "private", has_budget)))
+
+    async def submit(self, rule, *, lacks="", has_budget=True, aggregator="mean", **cohort):
+        """Return a run once it has started, has failed or waits for cleo."""
+        self.objections = (Objection(rule, "ε is spent or reserved for a run of another federation"),)
+        for site in map(self.local.site, ("anna", "bert", "cleo")):
+            site.dial()
+            hello = Hello(__version__, (TaskOffer(TASK, CODE),), time.time(), features=FEATURES - {lacks})
+            site.say(site_message_to_pb(hello))
+            await site.hear("welcome")
+            self.tasks.append(asyncio.create_task(self.answer(site, has_budget)))
+        fed, run = (
+            self.local.fed,
+            await self.local.submit(plan(cohort=Cohort(**cohort), aggregator={"name": aggregator})),
+        )
+        await until(lambda: fed.rounds.last(run) or "No privacy budget" in fed.runs.find(run).reason)
+        return run
+
+
+@pytest.fixture
+async def sites(tmp_path):
+    async with loopback(tmp_path, SkippingClock(), drain_seconds=0.01) as local:
+        found = Sites(local)
+        yield found
+        for task in found.tasks:
+            task.cancel()
+        await asyncio.gather(*found.tasks, return_exceptions=True)
+
+
+@pytest.mark.parametrize(
+    ("rule", "options"),
+    [
+        ("policy/protection", {}),
+        ("budget/total", {}),
+        ("review/failed", {"minimum": 2}),
+        ("budget/reserved", {"quorum": 2}),
+        ("review/failed", {"has_budget": False}),
+    ],
+)
+async def test_the_run_starts_without_the_site(sites, rule, options):
+    run = await sites.submit(rule, **options)
+    assert sorted(sites.local.fed.rounds.last(run).available) == ["anna", "bert"]
+
+
+@pytest.mark.parametrize(
+    ("rule", "lacks"),
+    [
+        ("review/failed", ""),
+        ("labels/conflict", ""),
+        ("budget/reserved", STUDY_APPROVAL),
+        ("budget/total", SHORT_ROUNDS),
+    ],
+)
+async def test_the_run_waits_and_asks_again(sites, rule, lacks):
+    fed, run = sites.local.fed, await sites.submit(rule, lacks=lacks)
+    assert f"'foedus run amend {run} --remove-site cleo'" in fed.runs.find(run).reason
+    sites.objections = ()
+    fed.clock.skipped += 11
+    fed.feed.publish("roster_published")  # wakes the run
+    assert sorted((await until(lambda: fed.rounds.last(run))).available) == ["anna", "bert", "cleo"]
+
+
+async def test_a_run_that_no_administrator_approves_gives_up(sites):
+    fed, run = sites.local.fed, await sites.submit("review/failed", lacks=STUDY_APPROVAL)
+    fed.clock.skipped += 601
+    fed.feed.publish("roster_published")
+    assert (await sites.local.ended(run)).state == "failed"
+    assert fed.rounds.last(run) is None
+
+
+async def test_no_command_is_offered_if_the_rule_needs_the_site(sites):
+    run = await sites.submit("review/failed", aggregator="median")
+    assert sites.local.fed.runs.find(run).reason.endswith("Only 2 of the 3 sites that the run needs can take part now")
