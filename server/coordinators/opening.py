@@ -223,7 +223,8 @@ async def _wait_for_change(fed: Federation, run_id: str, seconds: float, num_mis
         async with asyncio.timeout(None if seconds == float("inf") else seconds):
             async with aclosing(fed.feed.watch()) as events:
                 async for event in events:
-                    if event.name in _SHARED_EVENTS or (event.name in _RUN_EVENTS and event.run == run_id):
+                    is_start = (event.name, event.round) == ("round_opened", 1)  # it outdates the advice to stop a run
+                    if is_start or event.name in _SHARED_EVENTS or (event.name in _RUN_EVENTS and event.run == run_id):
                         name = event.name
                         break
             await fed.sessions.wait_for_arrivals(num_before, num_missing)

@@ -12,6 +12,7 @@ from ...planning.byzantine import count_outvoting
 from ...planning.outline import count_sites_needed
 from ...protos.features import mixes_by_agreement
 from ...protos.messages import STUDY_APPROVAL, StudyReview
+from ...protos.objections import list_refusing
 from ..federation import Federation
 from ..storage.records import ALIVE, Run
 from ..studies.consent import list_unapproved
@@ -41,7 +42,7 @@ class BlockedWait:
         sites = list_sites(fed, run).keys() - fed.registry.barred_sites().keys() - list_unapproved(fed, run.id).keys()
         reviews = {site: review for site, review in list_reviews(fed, run.id).items() if site in sites}
         blocked = {site: review for site, review in reviews.items() if is_blocked(review)}
-        reasons = {site: describe_objections(review.objections) for site, review in blocked.items()}
+        reasons = {site: describe_objections(list_refusing(review.objections)) for site, review in blocked.items()}
         reasons |= dict.fromkeys(_list_offline(fed, run) & sites, "not connected")
         others = {site: review for site, review in reviews.items() if site not in blocked}
         if not reasons or judge_reviews(run.plan, others, sites).state == "refused":
@@ -88,7 +89,7 @@ def _explain(
     sentences = [f"waiting for {format_reasons(reasons)}", NOTHING_SPENT]
     for holder in sorted(select_holders(reviews.values(), (one.id for one in fed.runs.all(ALIVE)))):
         if fed.run_sites.has_started(holder):
-            sentences.append(f"Run {holder} has started, and keeps its reservation")
+            sentences.append(f"Run {holder} has started, so stopping it frees only what it has not spent")
         else:
             sentences.append(f"Run {holder} has not started, so 'foedus run stop {holder}' frees all that it reserves")
     remaining = sites - reasons.keys() - {site for site, review in reviews.items() if refuses(review)}

@@ -98,6 +98,7 @@ async def test_the_earliest_of_three_studies_gets_all_sites(tmp_path):
         for run in reversed(runs):
             await approve(world, run, [site for site in SITES if first_choices[site] != run])
         await assert_starts(world, runs[0], SITES)
+        assert f"foedus run stop {runs[0]}" not in world.fed.runs.find(runs[1]).reason
         assert {one.use.run for home in world.homes.values() for one in list_charges(home)} == {runs[0]}
 
 
