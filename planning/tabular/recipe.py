@@ -157,7 +157,9 @@ def _plan_evaluation(plan: TabularPlan, statistics: Statistics) -> dict[str, Any
             evaluation["metrics"] = ["f1", "auc", "ece"] if num_classes <= MAX_CURVES else ["f1"]
         return evaluation | {"every": math.ceil(plan.rounds / 5)}
     multiplier = find_multiplier(plan.privacy, statistics.events, lambda z: Gaussian(noise_multiplier=z))
-    bounds = {metric: (0.0, high)} | ({"auc": (0.0, 1.0)} if num_classes == 2 else {})  # more curves need more noise
+    bounds = {metric: (0.0, high)}
+    if num_classes:
+        bounds["auc" if num_classes <= MAX_CURVES else "f1"] = (0.0, 1.0)
     privacy = {"bounds": bounds, "noise_multiplier": multiplier, "delta": plan.privacy.delta}
     return evaluation | {"every": plan.rounds, "privacy": privacy}
 

@@ -73,8 +73,13 @@ def read_run(message: operations_pb2.Run) -> Run:
         rounds=rounds,
         sites=_count_shares(rounds, message.site_statuses),
         code=tuple(SiteCode(**entry) for entry in json.loads(message.code_json or "[]")),
-        labels=parse_names(message.labels_json),
+        labels=parse_names(message.labels_json) or _read_evaluated_labels(rounds),
     )
+
+
+def _read_evaluated_labels(rounds: Sequence[Round]) -> tuple[str, ...]:
+    """Return the class names of a tabular run, which only its evaluations have."""
+    return next((tuple(one.pooled.get("labels", ())) for one in reversed(rounds) if one.pooled), ())
 
 
 def read_amended(message: operations_pb2.AmendRunReply) -> AmendedRun:

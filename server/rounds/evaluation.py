@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
 
 from ...core.counts.labels import label_averages, name_classes
 from ...errors import FoedusError
 from ...planning.notices.evaluation import check_bounds
+from ...planning.tabular import TASK_NAME as TABULAR_TASK
+from ...planning.tabular.model import read_class_names
 from ...protos.messages import Outcome, Phase, Release, Work
 from ..collection import Collection
 from ..federation import Federation
@@ -132,7 +134,7 @@ def _finish(
         if step.is_best and round.model_sha256:  # without a value only if the metrics do not steer the run
             best = round.model_sha256, score.value
     absent = {p.site: late for p in parts if p.verdict is Verdict.ASKED}
-    tables = name_classes(outcome.pooled, fed.studies.find_labels(run.id))
+    tables = name_classes(outcome.pooled, _find_class_names(fed, run))
     round = fed.rounds.finish_evaluation(
         run.id, round.number, metrics=metrics, pooled=tables, absent=absent, best=best, selection=selection
     )
@@ -147,6 +149,13 @@ def _finish(
         detail=label_averages(metrics, outcome.pooled),
     )
     return round
+
+
+def _find_class_names(fed: Federation, run: Run) -> Sequence[str]:
+    if run.plan.task == TABULAR_TASK:  # its names are in the model
+        with suppress(FoedusError):
+            return read_class_names(fed.blobs.path(run.initial_sha256)) or fed.studies.find_labels(run.id)
+    return fed.studies.find_labels(run.id)
 
 
 def _list_evaluators(fed: Federation, run: Run, round: Round) -> set[str]:
