@@ -24,12 +24,14 @@ def print_round(number, metrics):
 
 
 def simulate(plan):
-    history = foedus.simulate(make_site_tasks(), plan).reported  # with the noise that a budget requires
+    history = foedus.simulate(make_site_tasks(), plan)
     print(f"{history.verdict.label}: {history.verdict.result}")
-    for result in history.rounds:
+    for result in history.reported.rounds:  # with the noise that a privacy budget requires
         print_round(result.number, result.metrics)
     if history.privacy:
-        print(history.privacy)
+        print(history.reported.privacy)
+    if history.reported is not history:
+        print("exact loss (only in a simulation):", *(f"{loss:.3f}" for _, loss in history.curve("loss")))
 
 
 def train(client, plan):

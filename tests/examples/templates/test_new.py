@@ -102,7 +102,8 @@ def test_readme_trains_with_all_defences_in_a_simulation_and_a_local_federation(
         assert len(losses) == 4
         if template == "torch":
             assert float(re.findall(r"^round 31: accuracy ([\d.]+)", output, re.MULTILINE)[0]) > 0.85
-    assert float(re.findall(r"loss ([\d.]+)", simulated)[-1]) < float(re.findall(r"loss ([\d.]+)", simulated)[0])
+    exact = re.search(r"^exact loss.*: (.*)", simulated, re.MULTILINE)[1].split()
+    assert float(exact[-1]) < float(exact[0])
     assert list((folder / "exported").glob("*.safetensors"))
 
 
