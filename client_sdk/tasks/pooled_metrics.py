@@ -1,4 +1,4 @@
-"""``PooledMetrics``, the built-in metrics of classification and segmentation tasks.
+"""``PooledMetrics``, the built-in metrics of classification, segmentation and regression tasks.
 
 Shape suffixes: N predictions, C classes.
 """
@@ -13,7 +13,15 @@ from typing import Any, Literal, get_args
 import numpy as np
 import numpy.typing as npt
 
-from ...core.counts.layout import MAX_CLASSES, MAX_CURVES, CountLayout, Kind, join_sections
+from ...core.counts.layout import (
+    MAX_CLASSES,
+    MAX_CURVES,
+    REGRESSION,
+    REGRESSION_METRICS,
+    CountLayout,
+    Kind,
+    join_sections,
+)
 from ...core.counts.predictions import CountedMetrics, Predictions
 from ...core.counts.ranks import Booleans, Floats, Integers, compute_exact_auc
 from ...core.counts.summary import average_defined, summarise
@@ -36,7 +44,7 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
         task = TorchTask(..., metrics=PooledMetrics("multiclass", 10))
 
     Classification reports "accuracy", "precision", "recall", "specificity", "f1", "auc" and "ece". Segmentation reports
-    "dice", "iou", "precision" and "recall". See docs/guides/evaluation.md.
+    "dice", "iou", "precision" and "recall". Regression reports "mae" and "mse". See docs/guides/evaluation.md.
 
     The definitions are scikit-learn's, with ``zero_division=0`` and a threshold of 0.5. Several classes give macro
     averages, which omit the background in segmentation. Multi-label "accuracy" needs every label to be right. "auc" is
@@ -44,13 +52,13 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
     top class if there are several. A NaN score counts as the worst prediction.
 
     Attributes:
-        kind: "binary", "multiclass", "multilabel", "segmentation" (one class per pixel; 0 is the background) or
-            "multilabel-segmentation" (one mask per channel). Classes lie along dimension 1 of the scores. With two
-            classes, one score for class 1 is enough.
+        kind: "binary", "multiclass", "multilabel", "segmentation" (one class per pixel; 0 is the background),
+            "multilabel-segmentation" (one mask per channel) or "regression" (one target per example). Classes lie
+            along dimension 1 of the scores. With two classes, one score for class 1 is enough.
         num_classes: The number of classes, labels or masks, or a function that returns it. It must be the same at every
-            site. "binary" needs none.
+            site. "binary" and "regression" need none.
         predict: ``predict(model, batch)`` returns the scores and the labels. By default a batch is (*inputs, labels),
-            or a mapping with the key "labels". A label of -100 or NaN is ignored.
+            or a mapping with the key "labels". A label of NaN, or a class of -100, is ignored.
         scores: "logits", "probabilities", or "margins" for decision values that give no probability, and so no "ece".
         extra: ``extra(model, batches)`` returns further metrics, which are averaged over sites.
     """
@@ -72,6 +80,8 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
     @cached_property
     def layout(self) -> CountLayout:
         """The layout of the counts. Raises ConfigError if ``num_classes`` does not suit the kind."""
+        if self.kind == "regression":
+            return REGRESSION
         given = self.num_classes() if callable(self.num_classes) else self.num_classes
         number = 2 if given is None and self.kind == "binary" else given
         least, most = 1 if self.kind.startswith("multilabel") else 2, 2 if self.kind == "binary" else MAX_CLASSES
@@ -87,6 +97,8 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
 
     def list_means(self) -> Sequence[str] | None:
         """Return the built-in metrics that need no counts."""
+        if self.kind == "regression":
+            return REGRESSION_METRICS
         return () if self.layout.is_segmentation else ("accuracy",)
 
     def measure_batch(self, model: Any, batch: Any) -> Predictions:
@@ -117,6 +129,10 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
         return self._summarise(self.reduce(scores, labels, predicted))
 
     def _summarise(self, predictions: Predictions) -> CountedMetrics:
+        if self.kind == "regression":
+            errors_N = np.abs(np.subtract(*predictions.scores_NV.T))
+            means = {"mae": float(errors_N.mean()), "mse": float(np.square(errors_N).mean())} if len(errors_N) else {}
+            return CountedMetrics(means, self.layout, [predictions])
         unranked = replace(self.layout, ranks=False)
         metrics = summarise(unranked, join_sections([*predictions.count(unranked).values()]).astype(np.float64)).metrics
         if self.layout.ranks:
@@ -126,6 +142,8 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
 
     def reduce(self, scores: Any, labels: Any, predicted: Any = None) -> Predictions:
         """Return only the predictions that ``compute`` attaches to its result."""
+        if self.kind == "regression":
+            return _pair_values(_to_array(scores), _to_array(labels))
         scores_NC, labels_NC = self._align(_to_array(scores), _to_array(labels))
         if self.scores == "probabilities" and ((scores_NC < 0) | (scores_NC > 1 + 1e-6)).any():
             raise ConfigError("PooledMetrics got probabilities outside [0, 1]", hint='set scores="logits"')
@@ -220,6 +238,16 @@ class PooledMetrics(BatchwiseMetrics[Predictions, CountedMetrics]):
 
     def _to_log_odds(self, scores: Floats) -> Floats:
         return np.log(scores) - np.log1p(-np.minimum(scores, 1)) if self.scores == "probabilities" else scores
+
+
+def _pair_values(outputs: Floats, targets: Floats) -> Predictions:
+    if not outputs.size == targets.size == len(targets):
+        raise ConfigError(
+            "PooledMetrics('regression') needs one prediction and one target per example",
+            hint="give a predict function that selects them",
+        )
+    pairs_N2 = np.column_stack([outputs.ravel(), targets.ravel()])[~np.isnan(targets.ravel())]
+    return replace(_without_scores(np.array([len(pairs_N2), 0, 0]), np.zeros(0, np.int64)), scores_NV=pairs_N2)
 
 
 def _compare_to_rest(logits_NC: Floats) -> Floats:

@@ -288,6 +288,8 @@ class TorchTask:
         declared = replace(self._structure[1], renumber_targets=self.renumber_targets)
         if declared.names or not isinstance(self.metrics, PooledMetrics) or callable(self.metrics.num_classes):
             return declared
+        if self.metrics.kind == "regression":
+            return declared
         return replace(declared, num_classes=self.metrics.layout.num_classes)  # the last layer may not be the head
 
     def describe_classes(self, *, probe: bool = False) -> TaskClasses | None:

@@ -20,10 +20,11 @@ from ...errors import ProtocolError
 from ..metric_direction import GLOBAL_PREFIX
 from .ranks import NUM_COARSE_BINS, NUM_SKETCH_ROWS, Floats, Integers
 
-Kind = Literal["binary", "multiclass", "multilabel", "segmentation", "multilabel-segmentation"]
+Kind = Literal["binary", "multiclass", "multilabel", "segmentation", "multilabel-segmentation", "regression"]
 
 CLASSIFICATION_METRICS = ("accuracy", "precision", "recall", "specificity", "f1", "auc", "ece")
 SEGMENTATION_METRICS = ("dice", "iou", "precision", "recall")
+REGRESSION_METRICS = ("mae", "mse")  # means over examples, which need no counts
 # Accuracy is a mean over examples, so a protected evaluation releases it without counts.
 COUNTED_METRICS = frozenset({*CLASSIFICATION_METRICS, *SEGMENTATION_METRICS} - {"accuracy"})
 
@@ -91,6 +92,8 @@ class CountLayout:
         """The names of the metrics that follow from the counts."""
         lacking = {"auc": not self.ranks, "ece": not self.calibration, "accuracy": self.noisy}
         names = SEGMENTATION_METRICS if self.is_segmentation else CLASSIFICATION_METRICS
+        if self.kind == "regression":
+            return [prefix + name for prefix in self.prefixes for name in REGRESSION_METRICS]
         return [prefix + name for prefix in self.prefixes for name in names if not lacking.get(name)]
 
     @property
@@ -159,11 +162,13 @@ class CountLayout:
             not (1 if layout.is_multilabel else 2) <= num_classes <= (2 if layout.kind == "binary" else MAX_CLASSES)
             or (ranks and num_classes > MAX_CURVES)
             or (layout.is_segmentation and (ranks or calibration))
+            or layout.kind == "regression"
         ):
             raise ProtocolError("the counts have an invalid layout")
         return layout
 
 
+REGRESSION = CountLayout("regression", 1)  # it has no counters; see core/counts/regression.py
 COUNTED_NAMES = frozenset(prefix + name for prefix in ("", GLOBAL_PREFIX) for name in COUNTED_METRICS)
 
 

@@ -26,6 +26,7 @@ class Predictions:
         totals_3: The numbers of predictions, of entirely correct ones and of those with a NaN score.
         table: The table of the exact layout.
         scores_NV: The log-odds of each curve's class, or NaN where its label is unknown. Empty without an AUC.
+            In a regression, the two columns hold the predictions and the targets.
         positive_NV: Whether that class is the true one.
         confidence_N: The predicted probabilities that calibration checks. Empty without calibration.
         occurred_N: Whether the predicted event occurred.
@@ -97,6 +98,8 @@ class CountedMetrics(dict[str, float]):
     def can_fill(self, layout: CountLayout) -> bool:
         """Return whether the predictions are of the layout's kind, and have what its sections need."""
         own = self.layout
+        if own.kind == "regression":
+            return False
         alike = (own.kind, own.num_classes, len(self.source)) == (layout.kind, layout.num_classes, layout.num_models)
         return alike and own.ranks >= layout.ranks and own.calibration >= layout.calibration
 
