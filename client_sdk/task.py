@@ -174,6 +174,14 @@ class Measurement:
     omitted: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
 
 
+@dataclass(frozen=True, slots=True)
+class ObservedPredictions:
+    """The layout of the predictions in a task's loss, if any, and whether the loss takes the targets first."""
+
+    layout: CountLayout | None = None
+    is_swapped: bool = False
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvaluationOutline:
     """Properties of a task's evaluation that depend on no record. The defaults apply if a task declares none.
@@ -188,6 +196,7 @@ class EvaluationOutline:
             defined each metric per example, so it is a mean whatever its name.
         unit: The privacy unit, for a task whose ``privacy_unit`` reads records.
         find_means: Returns which of the split metrics are means. Calling it may read the shapes of a record.
+        find_predictions: Returns what the loss of a task without ``PooledMetrics`` shows, likewise.
     """
 
     has_held_out: bool = True
@@ -198,6 +207,7 @@ class EvaluationOutline:
     splits_metrics: bool = False
     unit: Coverage | None = None
     find_means: Callable[[], MetricFindings] | None = None
+    find_predictions: Callable[[], ObservedPredictions] = ObservedPredictions
 
     def is_non_mean(self, metric: str) -> bool:
         """Return whether the average of a metric's per-example values may be wrong."""

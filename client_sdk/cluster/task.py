@@ -49,7 +49,7 @@ from ..task import (
     no_check,
     no_report,
 )
-from ..tasks.means.torch_means import find_means
+from ..tasks.means.torch_means import find_means, find_predictions
 from ..tasks.recipe import apply_settings, require_separate_records
 from ..tasks.torch_task import TorchTask
 from ..training.datasets import Data
@@ -217,7 +217,8 @@ class ClusterTask:
 
     def outline_evaluation(self) -> EvaluationOutline:
         """Delegate to ``TorchTask.outline_evaluation``. Metrics are tested on the CPU, as the ranks hold the GPUs."""
-        return replace(self.task.outline_evaluation(), find_means=partial(find_means, self.task, CPU))
+        outline = replace(self.task.outline_evaluation(), find_means=partial(find_means, self.task, CPU))
+        return replace(outline, find_predictions=partial(find_predictions, self.task, CPU))
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield the metrics of each example, in the order of ``evaluate_units``."""

@@ -140,25 +140,21 @@ class TabularTask:
         """Return the metrics of the held-out rows that have a target."""
         scores, outputs_RO, targets_R = self._score(model)
         means = {name: float(one.mean()) for name, one in scores.items() if len(targets_R)}
-        if means and (pooled := _find_pooled_metrics(model)):
+        pooled = _find_pooled_metrics(model)
+        if means and pooled.kind != "regression":
             means = means | pooled.compute(outputs_RO, targets_R)
         return Measurement(num_examples=len(targets_R), metrics=means)
 
     def describe_counts(self, model: Model) -> CountLayout | None:
-        """Return the layout of a classifier's pooled metrics."""
-        pooled = _find_pooled_metrics(model)
-        return pooled.layout if pooled else None
+        """Return the layout of the pooled metrics."""
+        return _find_pooled_metrics(model).layout
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield the metrics of each held-out row that has a target."""
         (scores, outputs_RO, targets_R), pooled = self._score(model), _find_pooled_metrics(model)
         for row, values in enumerate(zip(*(one.tolist() for one in scores.values()), strict=True)):
             means, alone = dict(zip(scores, values, strict=True)), slice(row, row + 1)
-            yield (
-                CountedMetrics(means, pooled.layout, [pooled.reduce(outputs_RO[alone], targets_R[alone])])
-                if pooled
-                else means
-            )
+            yield CountedMetrics(means, pooled.layout, [pooled.reduce(outputs_RO[alone], targets_R[alone])])
 
     def fingerprint_split(self, _check: Callable[[], None]) -> str:
         """Return a digest of the held-out rows."""
@@ -168,9 +164,11 @@ class TabularTask:
         """Return the metrics, outputs and targets of each held-out row that has a target."""
         model, inputs_RI, targets_R = self._prepare(received, held_out=True)
         known_R = ~np.isnan(targets_R)
+        target = model.preprocessing.target
+        scale = 1.0 if isinstance(target, Classes) else target.scale
         with np.errstate(all="ignore"):
             outputs_RO = model.compute_outputs(inputs_RI[known_R])
-            return model.score_rows(outputs_RO, targets_R[known_R]), outputs_RO, targets_R[known_R]
+            return model.score_rows(outputs_RO, targets_R[known_R]), scale * outputs_RO, scale * targets_R[known_R]
 
     def _prepare(self, received: Model, *, held_out: bool, strict: bool = False) -> tuple[TabularModel, Inputs, Floats]:
         """Unpack the model, and encode the training or held-out rows. Unless ``strict``, no cell can cause an error."""
@@ -197,9 +195,11 @@ def build_task(home: str) -> TabularTask:
     return TabularTask(rows.read, names_people=rows.names_people)
 
 
-def _find_pooled_metrics(model: Model) -> PooledMetrics | None:
+def _find_pooled_metrics(model: Model) -> PooledMetrics:
     target = TabularModel.from_model(model).preprocessing.target
-    return PooledMetrics("multiclass", len(target.labels)) if isinstance(target, Classes) else None
+    if isinstance(target, Classes):
+        return PooledMetrics("multiclass", len(target.labels))
+    return PooledMetrics("regression")
 
 
 def _list_columns(parameters: Mapping[str, Any]) -> list[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import product
@@ -20,6 +20,7 @@ from torch.nn import functional as F  # noqa: N812
 from torch.overrides import TorchFunctionMode
 
 from ...core.counts.layout import MAX_CURVES
+from ...core.counts.predictions import CountedMetrics
 from ...errors import CannotLearn
 from ..cluster_settings import Precision
 from ..dpsgd.checks.index_bounds import check_indices
@@ -79,6 +80,14 @@ class LossObserver(TorchFunctionMode):
         if function in _BINARY:
             labels = labels.masked_fill(labels < 0, math.nan)
         return scores.detach().cpu().double(), labels
+
+    def attach(self, metrics: Mapping[str, float], copies: int) -> Mapping[str, float]:
+        """Return an example's metrics with its prediction, if the call on its ``copies`` has shown one."""
+        with suppress(Exception):  # the metrics stand without it
+            if pooled := self.describe(copies):
+                scores, labels = (one.reshape(copies, -1)[:1] for one in self.read())
+                return CountedMetrics(metrics, pooled.layout, [pooled.reduce(scores, labels)])
+        return metrics
 
     def describe(self, size: int) -> PooledMetrics | None:
         """Return the kind of prediction, if there was one call, with one row for each of ``size`` examples."""
@@ -232,4 +241,5 @@ def _perturb_weights(module: nn.Module) -> Iterator[None]:
 
 
 def _are_equal(first: Tensor, second: Tensor) -> bool:
-    return torch.allclose(first, second, rtol=1e-5, atol=0, equal_nan=True)
+    rounding = 1e-6 * float(first.nan_to_num().abs().max())
+    return first.shape == second.shape and torch.allclose(first, second, rtol=0, atol=rounding, equal_nan=True)

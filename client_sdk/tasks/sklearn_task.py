@@ -19,6 +19,7 @@ with explain_imports():
     from sklearn.pipeline import Pipeline
 
 from ...algorithms.interface.correction import Term
+from ...core.counts.layout import REGRESSION
 from ...core.parameters import current_parameters
 from ...errors import ConfigError
 from ...models.modelfile import Model
@@ -29,7 +30,7 @@ from ..people.contents import shorten
 from ..people.disjoint import fingerprint_held_out
 from ..people.evaluation import order_by_person
 from ..people.identifiers import People, group_by_person
-from ..task import EvaluationOutline, LocalResult, TrainingJob
+from ..task import EvaluationOutline, LocalResult, ObservedPredictions, TrainingJob
 from ..training.schedule import batches, must_stop, planned_steps
 from .array_task import ArrayTask
 from .pooled_metrics import PooledMetrics, Scores
@@ -127,7 +128,7 @@ class _EstimatorTask(ArrayTask):
         """Describe the evaluation without running it."""
         outline = replace(super().outline_evaluation(), has_held_out=self._evaluate is not None)
         if outline.counts is None:
-            return replace(outline, metrics=("loss",))
+            return replace(outline, metrics=("loss",), find_predictions=lambda: ObservedPredictions(REGRESSION))
         return replace(outline, metrics=("loss", *outline.counts.metrics))
 
     def train(self, received: Model, job: TrainingJob) -> LocalResult:
@@ -282,7 +283,7 @@ class _LinearAdapter:
     def compute_metrics(self, fitted: Any, x: npt.NDArray[Any], y: npt.NDArray[Any]) -> dict[str, float]:
         loss = {"loss": _compute_loss(fitted, x, y)}
         if (pooled := self.build_pooled_metrics(fitted)) is None:
-            return loss
+            return PooledMetrics("regression").compute(fitted.predict(x), y).with_values(loss)
         if not np.isin(y, fitted.classes_).all():
             raise ValueError("a held-out label is not among the task's classes")
         margins = fitted.decision_function(x)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -53,7 +53,11 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
     num_equal = find_equal_rows(torch_task, check)
     notes = describe_legacy_splits()
     if not hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
-        for describe in (torch_task.describe_class_weights, partial(describe_metrics, task)):
+        for describe in (
+            torch_task.describe_class_weights,
+            partial(describe_metrics, task),
+            partial(describe_predictions, task),
+        ):
             check()
             with suppress(Exception):  # the task need not support DP; if it must, its review reports the error
                 notes += describe()
@@ -66,6 +70,25 @@ def describe_metrics(task: Task) -> DataNotes:
     if outline.find_means is None or not outline.has_held_out:
         return DataNotes()
     return outline.find_means().describe()
+
+
+def describe_predictions(task: Task) -> DataNotes:
+    """Say what the last private evaluation sends for a task without ``PooledMetrics``, or what it lacks."""
+    outline = outline_evaluation(task)
+    if outline.may_count or not outline.has_held_out:
+        return DataNotes()
+    layout = outline.find_predictions().layout
+    if layout is None:
+        fact = (
+            "The loss does not show one prediction and its label for each example, so a study cannot compare the model "
+            "with a constant predictor. If the task has labels, give it metrics=PooledMetrics(kind, predict=...)."
+        )
+    else:
+        fact = (
+            f"The loss shows {layout.kind} predictions. If the policy allows counts, the last evaluation under a "
+            f"budget sends {replace(layout, noisy=True).describe()}."
+        )
+    return DataNotes(facts=(fact,))
 
 
 def _probe_classes(task: Task) -> TaskClasses | None:

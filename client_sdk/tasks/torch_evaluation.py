@@ -28,6 +28,8 @@ from ..training.datasets import distinct_examples
 from ..training.precision import autocast
 from ..training.rng import isolated_randomness
 from ..training.trainer import Batches, Loss, module_mode, sum_losses
+from .batchwise_metrics import BatchwiseMetrics
+from .observed_predictions import LossObserver
 from .torch_pass import SEED, DivisionFailed, EvaluationPass, Metrics, PassResult, Replicas
 
 log = logging.getLogger(__name__)
@@ -150,15 +152,20 @@ class Evaluator:
 
     def _measure_separately(self, module: nn.Module, batches: Batches) -> Measurement:
         """Measure one example. Watching the model for reuse would cost as much as the second forward pass."""
+        loss = self.loss or (lambda _model, _batch: torch.zeros(()))
+        observer = LossObserver(loss)
+        if not isinstance(self.metrics, BatchwiseMetrics):
+            loss = observer
         with (
             isolated_randomness(SEED, batches.device),
             autocast(self.precision, batches.device),
             _separate_evaluation(),
         ):
-            total, count = sum_losses(module, batches, self.loss or (lambda _model, _batch: torch.zeros(())))
+            total, count = sum_losses(module, batches, loss)
             if self.loss is not None and math.isnan(total):
                 total, count = sum_losses(module, batches, partial(skip_empty_means, self.loss))
-            return self._summarise(PassResult(total, count, self.metrics(module, batches) if self.metrics else {}))
+            result = self._summarise(PassResult(total, count, self.metrics(module, batches) if self.metrics else {}))
+        return replace(result, metrics=observer.attach(result.metrics, count))
 
     def _summarise(self, result: PassResult) -> Measurement:
         total, count = result.loss_sum, result.num_examples

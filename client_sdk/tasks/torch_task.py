@@ -95,7 +95,7 @@ from ..training.trainer import (
 from ..training.update import Updater
 from ..training.workers import WorkerOptions
 from .continual.torch_set import TorchSet
-from .means.torch_means import find_means
+from .means.torch_means import find_means, find_predictions
 from .pooled_metrics import PooledMetrics
 from .recipe import Recipe, apply_schedule, apply_settings, require_separate_records
 from .target_probe import TargetProbe
@@ -605,6 +605,7 @@ class TorchTask:
             may_count=False,
             splits_metrics=True,
             find_means=partial(find_means, self),
+            find_predictions=partial(find_predictions, self),
             obstacle="; ".join((self.recipe and self.recipe.private_obstacle) or ()),
         )
         if self.metrics is None:

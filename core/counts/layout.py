@@ -137,6 +137,8 @@ class CountLayout:
 
     def describe(self) -> str:
         """Say what the counts reveal, for the site's data steward."""
+        if self.kind == "regression":
+            return "noisy counts: a histogram of the errors, and sums of the clipped targets and errors"
         parts = ["a confusion matrix" if self.has_matrix else "the correct and wrong predictions of each class"]
         parts += ["outcomes by predicted probability"] if self.calibration else []
         if self.ranks:

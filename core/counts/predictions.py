@@ -98,10 +98,15 @@ class CountedMetrics(dict[str, float]):
     def can_fill(self, layout: CountLayout) -> bool:
         """Return whether the predictions are of the layout's kind, and have what its sections need."""
         own = self.layout
-        if own.kind == "regression":
-            return False
         alike = (own.kind, own.num_classes, len(self.source)) == (layout.kind, layout.num_classes, layout.num_models)
         return alike and own.ranks >= layout.ranks and own.calibration >= layout.calibration
+
+    def list_pairs(self) -> list[Floats]:
+        """Return each prediction of the first model with its target, if this is a regression."""
+        first = self.source[0]
+        if self.layout.kind != "regression" or isinstance(first, Counts):
+            return []
+        return list(first.scores_NV)
 
     def count(self, layout: CountLayout) -> Integers:
         """Return the counters of a layout, without noise or its fixed-point scale."""
@@ -115,6 +120,8 @@ class CountedMetrics(dict[str, float]):
 
     def encode(self, layout: CountLayout) -> str:
         """Return the encoded exact counts. They are cached, since simulated sites may share one test set."""
+        if layout.kind == "regression":
+            return ""
         if layout not in self._encoded:
             self._encoded[layout] = Counts(layout, self.count(layout)).to_text()
         return self._encoded[layout]

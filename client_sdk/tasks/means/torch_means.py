@@ -1,4 +1,4 @@
-"""Find a torch task's means: from a declaration, or else from one test."""
+"""Find a torch task's means and predictions: from a declaration, or else from one test."""
 
 from __future__ import annotations
 
@@ -9,8 +9,11 @@ import torch
 
 from ....core.parameters import current_parameters, to_json
 from ...mean_metrics import MetricFindings
+from ...task import ObservedPredictions
+from ...training.loading import Batches
 from ...training.order import length_of
 from ..batchwise_metrics import BatchwiseMetrics
+from ..observed_predictions import LossArguments, find_pooled_metrics
 from ..pooled_metrics import PooledMetrics
 from ..torch_evaluation import Evaluator
 from .probe import probe_metrics
@@ -29,14 +32,34 @@ def find_means(task: Any, device: torch.device | None = None) -> MetricFindings:
         return declared
     key = to_json(current_parameters())
     if key not in task.probed_metrics:
-        task.layout()  # the model function is the first that may draw a split and cache it
-        examples = task.test_data()
-        if examples is None or length_of(examples) == 0:  # such a site must agree with the others
-            examples = task.train_data()
-            if not length_of(examples):  # a training stream may be endless
-                return replace(declared, others="untested")
-        data = task.test_batches(examples, device or task.checked_device)
+        data = _open_templates(task, device)
+        if data is None:
+            return replace(declared, others="untested")
         evaluator = replace(Evaluator.for_task(task), metrics=metrics)
         task.probed_metrics[key] = probe_metrics(evaluator, task.fresh(), data)
     found: MetricFindings = task.probed_metrics[key]
     return replace(found, by_name={**found.by_name, **declared.by_name})
+
+
+def find_predictions(task: Any, device: torch.device | None = None) -> ObservedPredictions:
+    """Return the predictions that a ``TorchTask``'s loss shows. Built-in metrics need no test."""
+    if isinstance(task.metrics, BatchwiseMetrics):
+        return ObservedPredictions()
+    data = _open_templates(task, device)
+    if data is None:
+        return ObservedPredictions()
+    pooled = find_pooled_metrics(task, task.fresh(), data)
+    if pooled is None or not isinstance(pooled.predict, LossArguments):
+        return ObservedPredictions()
+    return ObservedPredictions(pooled.layout, pooled.predict.is_swapped)
+
+
+def _open_templates(task: Any, device: torch.device | None) -> Batches | None:
+    task.layout()  # the model function is the first that may draw a split and cache it
+    examples = task.test_data()
+    if examples is None or length_of(examples) == 0:  # such a site must agree with the others
+        examples = task.train_data()
+        if not length_of(examples):  # a training stream may be endless
+            return None
+    data: Batches = task.test_batches(examples, device or task.checked_device)
+    return data

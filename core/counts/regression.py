@@ -1,0 +1,124 @@
+"""The noisy statistics of a regression, and the pooled metrics that follow from them.
+
+Shape suffixes: B bins, S sites, G candidate values.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from ...errors import ProtocolError
+from .intervals import CANDIDATES_G, Interval, Z, invert_test
+from .layout import MAX_COUNT
+from .ranks import Floats
+
+PREFIX = "regression 1:"
+MAGNITUDES_B: Floats = np.append(0.0, 2.0 ** np.arange(-30, 41))
+# Shares of 1 / noise_multiplier², which adds up when Gaussian mechanisms are composed.
+ERRORS_SHARE, CENTRE_SHARE, WIDTH_SHARE, MOMENTS_SHARE = 0.25, 0.15, 0.1, 0.5
+MOMENT_WEIGHTS_5: Floats = np.sqrt([0.27, 0.04, 0.1, 0.55, 0.04])  # a unit vector
+
+_SIGNIFICANT = 4.0  # noise standard deviations of three adjacent bins
+_FILLED = 2.0  # the same for one bin next to them
+_SQUARE_EXCESS = 1.08  # dividing a value between two bins adds 0 to 12.5% to its square
+_SQUARE_ERROR = 0.02  # the relative error that remains
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RegressionSums:
+    """One site's noisy statistics.
+
+    Attributes:
+        noise_multiplier: The cost of all of them together.
+        errors_B: A histogram of the absolute errors over ``MAGNITUDES_B``.
+        moments_5: The sums of 1, y, y², (1 + gain) / 2 and min(gain², 1), where gain = y² - (y - prediction)². Targets
+            and predictions are clipped to one range and mapped to [-1, 1]. All are 0 if the noise hides that range.
+    """
+
+    noise_multiplier: float
+    errors_B: Floats
+    moments_5: Floats
+
+    def to_text(self) -> str:
+        """Encode the statistics, which take the place of a site's counts."""
+        return PREFIX + " ".join(f"{value:.8g}" for value in (self.noise_multiplier, *self.errors_B, *self.moments_5))
+
+    @staticmethod
+    def from_text(text: str) -> RegressionSums:
+        """Decode ``to_text``. Raise ProtocolError if the text is malformed."""
+        try:
+            values = np.array(text.removeprefix(PREFIX).split(), np.float64).reshape(1 + len(MAGNITUDES_B) + 5)
+        except ValueError:
+            raise ProtocolError("the regression's statistics have an unknown format") from None
+        if not (np.abs(values) < MAX_COUNT).all():
+            raise ProtocolError("a regression's statistic exceeds 2⁴⁸")
+        return RegressionSums(float(values[0]), values[1:-5], values[-5:])
+
+
+def count_filled_bins(counts_B: Floats, deviation: float) -> int:
+    """Return the number of bins up to the last one that stands out from the noise."""
+    significant = np.flatnonzero(np.convolve(counts_B, np.ones(3), "valid") > _SIGNIFICANT * math.sqrt(3) * deviation)
+    if not len(significant):
+        return 0
+    end = int(significant[-1]) + 1
+    while end < len(counts_B) and counts_B[end] > _FILLED * deviation:
+        end += 1
+    return end
+
+
+def assess_regression(sites: Sequence[RegressionSums], count: float) -> dict[str, Any]:
+    """Return "metrics" and "skill" for ``Round.pooled["performance"]``, without those that the noise hides."""
+    errors_B = np.sum([site.errors_B for site in sites], axis=0)
+    deviation = math.hypot(*(site.noise_multiplier for site in sites)) / math.sqrt(ERRORS_SHARE)
+    result: dict[str, Any] = {"kind": "regression", "metrics": {}}
+    if end := count_filled_bins(errors_B, deviation):
+        for name, power in (("mae", 1), ("rmse", 2)):
+            value, low, high = _estimate_error(errors_B[:end], count, deviation, power)
+            with_tail = _estimate_error(errors_B[: end + 1], count, deviation, power)  # the noise may hide a few more
+            result["metrics"][name] = Interval(value, low, max(high, with_tail[2])).to_json()
+    if skill := _estimate_r2([site for site in sites if site.moments_5[0] >= 1]):
+        result["metrics"]["clipped_r2"] = skill.to_json()
+        result["skill"] = {**skill.to_json(), "metric": "clipped_r2", "constant": 0.0}
+    return result
+
+
+def _estimate_error(counts_B: Floats, count: float, deviation: float, power: int) -> list[float]:
+    """Return the mean or the root mean square of a histogram, and the ends of its interval."""
+    values_B = MAGNITUDES_B[: len(counts_B)] ** power
+    counts_B = counts_B.clip(min=0)
+    mean = counts_B @ values_B / count
+    sampling = max(0.0, counts_B @ values_B**2 - count * mean**2)
+    noise = deviation**2 * (values_B @ values_B + 3 * mean**2)  # the second term is the noise of the count
+    error = math.sqrt(sampling + noise) / count
+    if power == 2:
+        mean /= _SQUARE_EXCESS
+        error = math.hypot(error, _SQUARE_ERROR * mean)
+    return [max(0.0, mean + side * Z * error) ** (1 / power) for side in (0, -1, 1)]
+
+
+def _estimate_r2(sites: Sequence[RegressionSums]) -> Interval | None:
+    """Return R² against each site's mean, but at least -1.
+
+    Predictions that are independent of the targets remain so after clipping. No range can therefore lift them above 0.
+    """
+    if not sites:
+        return None
+    counts_S, targets_S, squares_S, shifted_S, gain_squares_S = np.array([site.moments_5 for site in sites]).T
+    multipliers_S = np.array([site.noise_multiplier for site in sites]) / math.sqrt(MOMENTS_SHARE)
+    noise_5S = np.outer(1 / MOMENT_WEIGHTS_5, multipliers_S) ** 2
+    means_S = (targets_S / counts_S).clip(-1, 1)
+    offset = counts_S @ means_S**2  # what the mean gains over the centre of the range
+    offset = max(0.0, offset - (noise_5S[1] / counts_S).sum())  # without the bias of squared noise
+    gain = (2 * shifted_S - counts_S).sum() - offset
+    total = max(squares_S.sum() - offset, 1e-9)
+    r2_G = 2 * CANDIDATES_G - 1
+    variance_G = (noise_5S[0] + 4 * noise_5S[3]).sum() + r2_G**2 * noise_5S[2].sum()
+    variance_G += (1 - r2_G) ** 2 * (4 * means_S**2 @ (noise_5S[1] + squares_S.clip(min=0)))
+    variance_G += max(0.0, gain_squares_S.sum()) + r2_G.clip(max=0) ** 2 * total
+    found = invert_test((1 + gain / total) / 2, gain - r2_G * total, variance_G)
+    return Interval(2 * found.value - 1, 2 * found.low - 1, 2 * found.high - 1)
