@@ -143,12 +143,12 @@ def find_pooled_metrics(task: Any, module: nn.Module, data: Batches) -> PooledMe
         template = next(read_templates(replace(data, examples=distinct_examples(data))))
         for fill, source in product(_FILLS, template.list_sources()):
             with suppress(Exception):  # the task may reject these values
-                return _Probe(loss, module, source, fill, data.device, task.precision).run()
+                return _LossProbe(loss, module, source, fill, data.device, task.precision).run()
     return None
 
 
 @dataclass(frozen=True, slots=True)
-class _Probe:
+class _LossProbe:
     """Changes the weights and each field of synthetic examples, to see what the loss's arguments depend on."""
 
     loss: Loss

@@ -6,9 +6,8 @@ Shape suffixes: B bins, S sites, G candidate values.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
@@ -16,6 +15,7 @@ from ...errors import ProtocolError
 from .intervals import CANDIDATES_G, Interval, Z, invert_test
 from .layout import MAX_COUNT
 from .ranks import Floats
+from .skill import Skill
 
 PREFIX = "regression 1:"
 MAGNITUDES_B: Floats = np.append(0.0, 2.0 ** np.arange(-30, 41))
@@ -71,19 +71,16 @@ def count_filled_bins(counts_B: Floats, deviation: float) -> int:
     return end
 
 
-def assess_regression(sites: Sequence[RegressionSums], count: float) -> dict[str, Any]:
-    """Return "metrics" and "skill" for ``Round.pooled["performance"]``, without those that the noise hides."""
+def estimate_regression_errors(sites: Collection[RegressionSums], count: float) -> dict[str, Interval]:
+    """Return the "mae" and "rmse" of ``count`` examples, unless the noise hides them."""
     errors_B = np.sum([site.errors_B for site in sites], axis=0)
     deviation = math.hypot(*(site.noise_multiplier for site in sites)) / math.sqrt(ERRORS_SHARE)
-    result: dict[str, Any] = {"kind": "regression", "metrics": {}}
+    result = {}
     if end := count_filled_bins(errors_B, deviation):
         for name, power in (("mae", 1), ("rmse", 2)):
             value, low, high = _estimate_error(errors_B[:end], count, deviation, power)
             with_tail = _estimate_error(errors_B[: end + 1], count, deviation, power)  # the noise may hide a few more
-            result["metrics"][name] = Interval(value, low, max(high, with_tail[2])).to_json()
-    if skill := _estimate_r2([site for site in sites if site.moments_5[0] >= 1]):
-        result["metrics"]["clipped_r2"] = skill.to_json()
-        result["skill"] = {**skill.to_json(), "metric": "clipped_r2", "constant": 0.0}
+            result[name] = Interval(value, low, max(high, with_tail[2]))
     return result
 
 
@@ -101,11 +98,12 @@ def _estimate_error(counts_B: Floats, count: float, deviation: float, power: int
     return [max(0.0, mean + side * Z * error) ** (1 / power) for side in (0, -1, 1)]
 
 
-def _estimate_r2(sites: Sequence[RegressionSums]) -> Interval | None:
+def assess_r2(sites: Collection[RegressionSums]) -> Skill | None:
     """Return R² against each site's mean, but at least -1.
 
     Predictions that are independent of the targets remain so after clipping. No range can therefore lift them above 0.
     """
+    sites = [site for site in sites if site.moments_5[0] >= 1]
     if not sites:
         return None
     counts_S, targets_S, squares_S, shifted_S, gain_squares_S = np.array([site.moments_5 for site in sites]).T
@@ -121,4 +119,4 @@ def _estimate_r2(sites: Sequence[RegressionSums]) -> Interval | None:
     variance_G += (1 - r2_G) ** 2 * (4 * means_S**2 @ (noise_5S[1] + squares_S.clip(min=0)))
     variance_G += max(0.0, gain_squares_S.sum()) + r2_G.clip(max=0) ** 2 * total
     found = invert_test((1 + gain / total) / 2, gain - r2_G * total, variance_G)
-    return Interval(2 * found.value - 1, 2 * found.low - 1, 2 * found.high - 1)
+    return Skill("clipped_r2", Interval(2 * found.value - 1, 2 * found.low - 1, 2 * found.high - 1), 0.0)
