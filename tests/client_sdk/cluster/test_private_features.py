@@ -171,3 +171,13 @@ def test_padding_rows_and_spectral_norms_are_those_of_one_process(on_cluster, la
     np.testing.assert_allclose(found.trainable_D, expected.trainable_D, atol=1e-4)
     np.testing.assert_allclose(found.buffers_B, expected.buffers_B, atol=1e-4)
     assert task.evaluate(initial).metrics == pytest.approx(task.task.evaluate(initial).metrics, rel=1e-4)
+
+
+@pytest.mark.parametrize("layout", ["shard", "tp"])
+def test_ranks_read_the_predictions_from_the_loss(on_cluster, layout):
+    task = on_cluster(cluster_padded_task.task, layout)
+    model, noisy = task.initial(0), replace(task.outline_evaluation().find_predictions().layout, noisy=True)
+    found, expected = ([one.count(noisy) for one in each.evaluate_examples(model)] for each in (task, task.task))
+    assert task.ranks.last.job.kind == "evaluate-units"
+    assert np.sum(found) > 0
+    np.testing.assert_array_equal(found, expected)
