@@ -32,12 +32,14 @@ from ...privacy.evaluation import (
     select_layout,
     sensitivity,
 )
+from ...privacy.evaluation_regression import release_regression
 from ...privacy.events import Gaussian
 from ..held_out.overlap import SplitHistory, check_overlap
 from ..task import (
     EvaluationOutline,
     JobOrigin,
     Measurement,
+    ObservedPredictions,
     Task,
     evaluate_model,
     evaluation_scope,
@@ -53,6 +55,7 @@ from .validation import validate_measurement
 log = logging.getLogger(__name__)
 
 _NOTABLE_SHARE = 0.05  # warn if a larger fraction of a metric's values is clipped or missing
+_REGRESSION_SHARE = 0.8  # of the last evaluation's 1 / noise_multiplier²; the means get the rest
 _MIN_COUNT = 2.0  # noise standard deviations; with a smaller count, default private metrics are only noise
 _MIN_INTERIM_SCORE = 4.0  # the same for omitting a metric before the last evaluation, where false alarms would add up
 
@@ -214,7 +217,8 @@ def evaluate_task(
     origin = origin and replace(origin, rounds=rounds)
     with use_parameters(parameters or {}), unpadded_evaluation(enabled=dp_sgd), evaluation_scope(origin, state):
         declared = find_count_layout(task, model)
-        declared = declared and replace(declared, num_models=1 if models.beside is None else 2)
+        num_models = 1 if models.beside is None else 2
+        declared = declared and replace(declared, num_models=num_models)
         if evaluation.privacy is None:
             measured = _attach_counts(
                 models.evaluate(lambda one: evaluate_model(task, one, check)), declared, evaluation
@@ -222,11 +226,18 @@ def evaluate_task(
         elif is_default:
             outline, event = outline_evaluation(task), calibrate(evaluation, rounds)
             is_final = is_final and evaluation.favour_last
+            observed = _observe_predictions(outline, evaluation) if is_final else ObservedPredictions()
+            if observed.layout is not None:
+                declared = replace(observed.layout, num_models=num_models)
             names = list_default_metrics(
                 evaluation, declared, outline.metrics, event, has_global=models.beside is not None, is_final=is_final
             )
             evaluated = list(models.evaluate_units(units))
-            measured = _release_default(evaluated, evaluation, names, event, declared, outline, is_final)
+            is_regression = declared is not None and declared.kind == "regression"
+            if is_final and is_regression and not evaluation.is_pooled:  # each site has its own range
+                measured = _release_regression(evaluated, evaluation, names, event, outline, observed)
+            else:
+                measured = _release_default(evaluated, evaluation, names, event, declared, outline, is_final)
         else:
             outline, event = outline_evaluation(task), calibrate(evaluation, rounds)
             measured = _release(models.evaluate_units(units), evaluation, event, declared, outline)
@@ -261,12 +272,14 @@ def _release_default(
     declared: CountLayout | None,
     outline: EvaluationOutline,
     is_final: bool,
+    final_share: float = FINAL_RANGE_SHARE,
 ) -> Measurement:
     """Choose the bounds and release the metrics, together at the cost of ``event``."""
     assert evaluation.privacy is not None  # noqa: S101  (it holds the metrics that the plan names)
     is_interim = evaluation.favour_last and not is_final
-    share = FINAL_RANGE_SHARE if is_final else RANGE_SHARE
-    privacy = choose_bounds(evaluation, names, declared, units, event, list(filter(outline.is_non_mean, names)), share)
+    share = final_share if is_final else RANGE_SHARE
+    non_means = list(filter(outline.is_non_mean, names))
+    privacy = choose_bounds(evaluation, names, declared, units, event, non_means, share, is_own=not outline.may_count)
     chosen = evaluation.model_copy(update={"privacy": privacy})
     remaining = calibrate(chosen, 1)
     # These bounds clip the tail by design, and the site has no setting to change.
@@ -281,6 +294,32 @@ def _release_default(
     # A task need not have a metric that only the site has added.
     omitted = {name: code for name, code in omitted.items() if name in evaluation.privacy.bounds}
     return replace(result, privacy_json=privacy.model_dump_json(exclude_none=True), omitted=omitted)
+
+
+def _observe_predictions(outline: EvaluationOutline, evaluation: Evaluation) -> ObservedPredictions:
+    """Return what the task's loss shows, unless its counts would replace one of the task's own metrics."""
+    if evaluation.privacy is None or not COUNTED_NAMES.isdisjoint(evaluation.privacy.bounds):
+        return ObservedPredictions()
+    return outline.find_predictions()
+
+
+def _release_regression(
+    units: Sequence[Sequence[Mapping[str, float]]],
+    evaluation: Evaluation,
+    names: Sequence[str],
+    event: Gaussian,
+    outline: EvaluationOutline,
+    observed: ObservedPredictions,
+) -> Measurement:
+    """Release the means and then the statistics of a regression, together at the cost of ``event``."""
+    first = Gaussian(noise_multiplier=event.noise_multiplier / math.sqrt(1 - _REGRESSION_SHARE))
+    range_share = FINAL_RANGE_SHARE / (1 - _REGRESSION_SHARE)
+    means = _release_default(units, evaluation, names, first, None, outline, is_final=True, final_share=range_share)
+    if not means.num_examples:
+        return means
+    multiplier = event.noise_multiplier / math.sqrt(_REGRESSION_SHARE)
+    sums = release_regression(units, means.num_examples, multiplier, is_swapped=observed.is_swapped)
+    return replace(means, counts=sums.to_text())
 
 
 def _attach_counts(measured: Measurement, declared: CountLayout | None, evaluation: Evaluation) -> Measurement:

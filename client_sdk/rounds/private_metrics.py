@@ -79,10 +79,13 @@ def choose_bounds(
     event: Gaussian,
     non_means: Collection[str] = (),
     range_share: float = RANGE_SHARE,
+    *,
+    is_own: bool = False,
 ) -> EvaluationPrivacy:
     """Return the bounds and the noise of one evaluation. Together with the release, choosing them costs ``event``.
 
     A loss, or a metric that the task does not declare, may have any scale. Its range is therefore estimated first.
+    ``is_own`` says that ``declared`` was only observed, so the means are the task's own and keep their bounds.
     """
     assert evaluation.privacy is not None  # noqa: S101  (the result of add_default_privacy)
     named = dict.fromkeys(names, (0.0, 1.0))
@@ -90,8 +93,9 @@ def choose_bounds(
     layout = declared and select_layout(declared, wanted)
     counted = layout.metrics if layout else []
     bounds = {name: one for name, one in named.items() if name in counted or name not in non_means}
-    scaled = [name for name in bounds if name not in counted and not _is_fraction(name, evaluation, declared)]
-    highs = {name: _guess_high(name, declared) for name in scaled}
+    built_in = None if is_own else declared
+    scaled = [name for name in bounds if name not in counted and not _is_fraction(name, evaluation, built_in)]
+    highs = {name: _guess_high(name, built_in) for name in scaled}
     bounds |= estimate_ranges(units, highs, event.noise_multiplier / math.sqrt(range_share))
     multiplier = event.noise_multiplier / math.sqrt(1 - range_share)
     return evaluation.privacy.model_copy(
@@ -113,7 +117,7 @@ def _list_counted(declared: CountLayout) -> list[str]:
         return ["dice"]
     if declared.kind == "binary":
         return ["auc", "f1"]
-    if declared.num_classes <= MAX_F1_CLASSES:
+    if declared.kind != "regression" and declared.num_classes <= MAX_F1_CLASSES:
         return ["f1"]
     return []
 

@@ -14,6 +14,7 @@ import numpy as np
 from ....core.counts.layout import CountLayout, Counts
 from ....core.counts.performance import Performance
 from ....core.counts.ranks import Floats
+from ....core.counts.regression import RegressionSums
 from ....core.counts.summary import estimate_errors, summarise
 from ....core.metric_direction import POOLED_PREFIX
 from ....core.notice import Notice
@@ -23,7 +24,7 @@ from ....privacy.evaluation import compute_count_noise, select_layout
 from ...monitoring.notice_sources import pooled as notices
 from ...monitoring.notice_sources.metrics import Report
 from ..sampling import uses_median
-from .performance import assess_counts, limit_auc
+from .performance import assess_counts, assess_sums, limit_auc
 
 _MAX_KEPT_COUNTERS = 5_000_000  # of all sites; beyond that, only their sum is held in memory
 
@@ -50,7 +51,7 @@ def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str]
     sizes = {site: num_examples for site, num_examples, _ in reports if num_examples}
     layout, lacking = choose_layout(plan.evaluation, {site: texts.get(site, "") for site in sizes})
     if layout is None:
-        return Pooling()
+        return _pool_regression(plan, sizes, texts)
     total_K, squares = np.zeros(layout.size), 0.0
     deviation_K, sites = _find_site_noise(plan, layout), {}
     for site in sorted(sizes.keys() - lacking):
@@ -97,6 +98,18 @@ def choose_layout(evaluation: Evaluation, texts: Mapping[str, str]) -> tuple[Cou
                 layouts[site] = layout
     chosen = next((layout for layout, _ in Counter(layouts.values()).most_common(1)), None)
     return chosen, {site for site in texts if chosen is not None and layouts.get(site) != chosen}
+
+
+def _pool_regression(plan: Plan, sizes: Mapping[str, int], texts: Mapping[str, str]) -> Pooling:
+    sites = {}
+    for site in sizes:
+        with suppress(ProtocolError):
+            sites[site] = RegressionSums.from_text(texts.get(site, ""))
+    if not sites or plan.evaluation.privacy is None:
+        return Pooling()
+    if lacking := sizes.keys() - sites.keys():
+        return Pooling(notices=(notices.warn_of_lacking(plan, lacking),))
+    return Pooling(details={"metrics": [], "performance": assess_sums(plan, sites, sum(sizes.values()))})
 
 
 def _find_site_noise(plan: Plan, layout: CountLayout) -> Floats:

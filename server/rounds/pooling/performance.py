@@ -11,6 +11,7 @@ import numpy as np
 
 from ....core.counts.intervals import Interval, estimate_mean
 from ....core.counts.performance import Performance
+from ....core.counts.regression import RegressionSums, assess_r2, estimate_regression_errors
 from ....core.counts.skill import Skill, assess_skill
 from ....plan import EvaluationPrivacy, Plan
 from ....privacy.evaluation import compute_total_noise
@@ -37,6 +38,20 @@ def assess_counts(
         result["skill"] = skill.to_json()
         if is_detailed and uses_median(plan):
             result["skill"]["deciding_site"] = _find_deciding_site(skill, pooled, sites)
+    return result
+
+
+def assess_sums(plan: Plan, sites: Mapping[str, RegressionSums], count: int) -> dict[str, Any]:
+    """Return the performance that follows from the statistics of a regression."""
+    metrics = {name: one.to_json() for name, one in estimate_regression_errors(sites.values(), count).items()}
+    result: dict[str, Any] = {"kind": "regression", "num_examples": count, "noisy": True, "metrics": metrics}
+    if skill := assess_r2(sites.values()):
+        metrics[skill.metric] = skill.estimate.to_json()
+        result["skill"] = skill.to_json()
+        if uses_median(plan) and len(sites) > 1:
+            for name in sorted(sites, key=lambda name: -np.abs(sites[name].moments_5).sum())[:MAX_SITES]:
+                if _ends_otherwise(skill, assess_r2([one for one in sites.values() if one is not sites[name]])):
+                    result["skill"].setdefault("deciding_site", name)
     return result
 
 
@@ -89,9 +104,13 @@ def _find_deciding_site(skill: Skill, pooled: Performance, sites: Mapping[str, P
         num_examples = pooled.num_examples - own.num_examples
         rest = Performance(pooled.layout, pooled.values_K - own.values_K, deviation_K, num_examples)
         other = assess_skill(rest, [one for one in sites.values() if one is not own])
-        margin = other.margin if other else 0.0
-        if skill.margin > 1 and margin < _CONFIRMING_MARGIN:
-            return name
-        if skill.margin <= 1 and margin > _CONTRADICTING_MARGIN:
+        if _ends_otherwise(skill, other):
             return name
     return ""
+
+
+def _ends_otherwise(skill: Skill, other: Skill | None) -> bool:
+    margin = other.margin if other else 0.0
+    if skill.margin > 1:
+        return margin < _CONFIRMING_MARGIN
+    return margin > _CONTRADICTING_MARGIN
