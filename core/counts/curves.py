@@ -153,7 +153,10 @@ def estimate_auc(fit: Fit, exact: float | None = None) -> Interval | None:
     variance_G += max(0.0, _compute_delong(counts_2B) - np.interp(value, auc_G, variance_G))
     inflations = fit.chance_inflation, fit.inflation
     variance_G *= np.interp((auc_G - 0.5) * np.sign(value - 0.5), (0, abs(value - 0.5)), inflations)
-    return invert_test(value, value - auc_G, variance_G + (unresolved / Z) ** 2)
+    found = invert_test(value, value - auc_G, variance_G + (unresolved / Z) ** 2)
+    if (counts_2B.sum(axis=1) ** 2 < Z**2 * counts_2B.shape[1] * fit.curve.noise_2).any():
+        return replace(found, high=1.0)  # noise could make up a whole class, and hide even a perfect ranking
+    return found
 
 
 def list_thresholds(fit: Fit) -> list[dict[str, Any]]:

@@ -102,6 +102,12 @@ class Performance:
             return Interval(mean.value, wider.low, mean.high)
         return Interval(mean.value, mean.low, wider.high)
 
+    def estimate_accuracy(self) -> Interval | None:
+        """Return the accuracy, if each example has one class."""
+        if self.layout.kind not in ("binary", "multiclass"):
+            return None
+        return estimate_rate(*self.table_C4[:, [TP, FN]].sum(axis=0), *self.noise_C4[:, [TP, FN]].sum(axis=0))
+
     def list_classes(self) -> list[dict[str, Any]]:
         """Return the row of each class, or of the most frequent ones if there are very many."""
         names = {"sensitivity": "recall"} | {name: name for name in ("specificity", "precision", "dice", "auc")}
@@ -136,6 +142,8 @@ class Performance:
     def to_json(self, metrics: Mapping[str, float], *, is_detailed: bool) -> dict[str, Any]:
         """Return the intervals of the pooled ``metrics`` and, if ``is_detailed``, the classes and the calibration."""
         intervals = {}
+        if accuracy := self.estimate_accuracy():
+            intervals["accuracy"] = accuracy.to_json()
         for name, value in metrics.items():
             if name in (*_RATES, "f1", "dice", "auc") and (found := self.estimate(name)):
                 # A macro average counts an undefined rate as 0, which the interval must allow for.

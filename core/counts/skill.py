@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from .curves import to_midranks
-from .intervals import Interval, average_intervals, estimate_rate
+from .intervals import Interval, average_intervals
 from .performance import FN, FP, TN, TP, Performance
 from .ranks import Floats
 
@@ -63,8 +63,7 @@ def _compare(pooled: Performance, sites: Collection[Performance]) -> Iterator[Sk
     if estimate:
         shuffled = np.mean([_shuffle_auc(pooled, sites, index) for index in pooled.indices])
         yield Skill(metric, estimate, CHANCE, float(shuffled))
-    if not pooled.layout.is_multilabel:
-        yield from _compare_accuracy(pooled, sites)
+    yield from _compare_accuracy(pooled, sites)
 
 
 def _balance(pooled: Performance, index: int) -> Interval | None:
@@ -75,16 +74,15 @@ def _balance(pooled: Performance, index: int) -> Interval | None:
 
 def _compare_accuracy(pooled: Performance, sites: Collection[Performance]) -> Iterator[Skill]:
     """Compare with the majority class. This serves where the noise hides the ROC curves of many small classes."""
-    hits, misses = pooled.table_C4[:, [TP, FN]].sum(axis=0)
-    accuracy = estimate_rate(hits, misses, *pooled.noise_C4[:, [TP, FN]].sum(axis=0))
-    if accuracy is None or hits + misses < 1:
+    accuracy, count = pooled.estimate_accuracy(), _count_true(pooled).sum()
+    if accuracy is None or count < 1:
         return
-    majority = min(1.0, _count_true(pooled).max() / (hits + misses))
+    majority = min(1.0, _count_true(pooled).max() / count)
     by_chance = 0.0
     for site in sites:
         true_C = np.maximum(_count_true(site), 0)
         by_chance += true_C @ site.table_C4[:, [TP, FP]].sum(axis=1) / max(1.0, true_C.sum())
-    yield Skill("accuracy", accuracy, float(majority), float(by_chance / (hits + misses)))
+    yield Skill("accuracy", accuracy, float(majority), float(by_chance / count))
 
 
 def _shuffle_auc(pooled: Performance, sites: Collection[Performance], index: int) -> float:

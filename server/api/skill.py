@@ -79,12 +79,14 @@ def describe_missed(round: Json) -> tuple[tuple[str, ...], list[str]]:
     sentences = []
     if certain := [name for name in missed if low[name]["high"] < MOSTLY]:
         sentences.append(f"It mostly misses {_join(certain)}.")
-    if doubtful := [name for name in low if name not in certain]:
+    if doubtful := [name for name in missed if name not in certain]:
         sentences.append(f"It may miss most examples of {_join(doubtful)}.")
     if missed:
         sentences.append(f"Its sensitivity for {missed[0]} is {format_interval(low[missed[0]])}.")
     if missed and is_binary:
         sentences += _suggest_threshold(rows[0])
+    if unknown := [name for name in low if name not in missed]:
+        sentences.append(f"There are too few examples to tell whether it finds {_join(unknown)}.")
     return tuple(missed), sentences
 
 

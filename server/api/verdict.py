@@ -230,7 +230,7 @@ def _explain_no_gain(run: Json, first: Json, last: Json) -> tuple[str, str]:
     if math.isinf(error):
         return "inconclusive", f"Noise of unknown size prevents a comparison with {baseline}"
     claim = f"The last model is not clearly better than {baseline}"
-    if error and allows_gain(run, first, last, metric, Threshold(MAIN_THRESHOLD.num_errors, FURTHER_SHARE)):
+    if error and _allows_gain(run, first, last, metric):
         return (
             "inconclusive",
             f"Given its noise, the evaluation cannot tell whether the last model is better than {baseline}",
@@ -240,6 +240,13 @@ def _explain_no_gain(run: Json, first: Json, last: Json) -> tuple[str, str]:
     if _classify_baseline(run, first) == "first_evaluated":  # it may have converged by then
         return "inconclusive", claim
     return "not_improved", claim
+
+
+def _allows_gain(run: Json, first: Json, last: Json, metric: str) -> bool:
+    """Return whether noisy evaluations leave a gain open. An overconfident model can rank well without a lower loss."""
+    if (metric, compare_with_constant(last)[0]) == ("loss", "better"):
+        return True
+    return allows_gain(run, first, last, metric, Threshold(MAIN_THRESHOLD.num_errors, FURTHER_SHARE))
 
 
 def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunVerdict:
@@ -261,6 +268,9 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
         elif values and name == get_performance(later).get("skill", {}).get("metric"):
             continue  # the comparison with a constant gives it
         values.append(f"{name} {text}")
+    intervals = get_performance(later).get("metrics", {})
+    for name in sorted({"accuracy", "mae"}.intersection(intervals).difference(metrics)):
+        values.append(f"{name} {format_interval(intervals[name])}")
     sentences = [f"{claim}: {', '.join(values)}."]
     finding, comparison = compare_with_constant(later)
     missed, remarks = describe_missed(later)

@@ -91,7 +91,10 @@ def add_means(
     intervals = {name: estimate_mean(means[name], sizes[name], bounds[name], errors[name]).to_json() for name in names}
     result = {"metrics": [], **(pooled or {})}
     known = {"kind": "", "num_examples": max(sizes.values()), "noisy": True, **result.get("performance", {})}
-    return result | {"performance": known | {"metrics": intervals | known.get("metrics", {})}}
+    metrics = intervals | known.get("metrics", {})
+    if "accuracy" in intervals:  # the mean has less noise than the table, and may be the task's own
+        metrics["accuracy"] = intervals["accuracy"]
+    return result | {"performance": known | {"metrics": metrics}}
 
 
 def _find_deciding_site(skill: Skill, pooled: Performance, sites: Mapping[str, Performance]) -> str:
