@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import chain, islice
 from typing import Any
 
 import torch
@@ -37,6 +38,9 @@ from .workers import WorkerOptions
 log = logging.getLogger(__name__)
 
 Data = Examples | Iterable[Any]
+
+MAX_LISTED_EXAMPLES = 20_000  # a stream may be endless
+LISTED_EPOCHS = 4  # one epoch of a sampler with replacement misses many examples
 
 
 def open_batches(data: Any, batch_size: int, collate: Collate, device: torch.device, workers: WorkerOptions) -> Batches:
@@ -128,6 +132,22 @@ def distinct_examples(batches: Batches) -> Examples:
         return drawn
     keys = dict.fromkeys(key.item() if isinstance(key, torch.Tensor) else key for key in drawn)
     return Subset(batches.examples, list(keys))  # type: ignore[arg-type]
+
+
+def list_draws(batches: Batches) -> Batches:
+    """Return batches of a map-style dataset that holds the start of a stream, or what a sampler draws, with repeats."""
+    order = batches.order
+    if order is None or visits_all(order.source, batches.examples):
+        return replace(batches, order=None)
+    if order.is_stream and order.batched:
+        return replace(batches, examples=distinct_examples(batches))  # raises
+    order = replace(order, drop_last=False)
+    if order.is_stream:
+        start = islice(chain.from_iterable(order.read_epoch(1, 0, 0)), MAX_LISTED_EXAMPLES)
+        return replace(batches, examples=list(start), order=None)
+    draws = chain.from_iterable(order.read_epoch(1, 0, epoch) for epoch in range(LISTED_EPOCHS))
+    keys = list(map(int, islice(chain.from_iterable(draws), LISTED_EPOCHS * len(batches.examples))))
+    return replace(batches, examples=Subset(batches.examples, keys), order=None)  # type: ignore[arg-type]
 
 
 def _unwrap(loader: DataLoader[Any]) -> tuple[Any, Order | None]:

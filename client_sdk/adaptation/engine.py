@@ -1,0 +1,201 @@
+"""Build the candidates for a site's own model, choose one and compare them. This module reads and writes no file.
+
+Call its functions within ``use_parameters`` if the run has parameters. Shape suffix: N examples.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from ...core.class_names import use_labels
+from ...errors import ConfigError
+from ...models.modelfile import Model
+from ..tabular.task import TabularTask
+from ..task import Task
+from ..tasks.placement import find_torch_task
+from .calibration import recalibrate
+from .choice import choose
+from .metrics import measure_decisions, resample, to_interval
+from .recipe import Fit, Progress, refit, search, split_people
+from .report import ALONE, FEDERATED, FINE_TUNED, RECALIBRATED, SiteComparison, SiteEvaluation
+from .scores import Learner, Scores, deal_groups
+from .tabular_learner import TabularLearner
+
+NUM_HELD_OUT_GROUPS = 100
+
+
+@dataclass(frozen=True, eq=False)
+class Adaptation:
+    """The model of each candidate, and their comparison. Only a classifier can have a recalibrated model."""
+
+    models: dict[str, Model]
+    comparison: SiteComparison
+
+    @property
+    def model(self) -> Model:
+        """The chosen model."""
+        return self.models[self.comparison.chosen]
+
+
+def no_progress(_share: float) -> None:
+    """Ignore a progress report."""
+
+
+def open_learner(task: Task, model: Model) -> Learner:
+    """Return the learner of a task; raise ConfigError if it has none."""
+    if isinstance(task, TabularTask):
+        return TabularLearner(task, model)
+    found = find_torch_task(task)
+    if found is None:
+        raise ConfigError(f"task {task.name!r} is a {type(task).__name__}, expected a TorchTask or the tabular task")
+    from .torch_learner import TorchLearner
+
+    return TorchLearner(found)
+
+
+def evaluate(task: Task, model: Model) -> SiteEvaluation:
+    """Score a model on the held-out set; raise ConfigError if there is none."""
+    with use_labels(model.layout.labels):
+        scores = _score_held_out(open_learner(task, model), {FEDERATED: model})
+        if not scores:
+            raise ConfigError(f"task {task.name!r} has no held-out records", hint="give the task a test_data")
+        return _summarise(task, model, scores[FEDERATED])
+
+
+def train_alone(task: Task, initial: Model, *, seed: int = 0) -> Model:
+    """Return a tuned model that is trained from ``initial`` on the task's training set, without noise."""
+    with use_labels(initial.layout.labels):
+        learner = open_learner(task, initial)
+        split = split_people(learner.list_people(held_out=False), seed)
+        return refit(learner, search(learner, initial, split, seed, no_progress), split, seed, no_progress)
+
+
+def adapt(
+    task: Task,
+    federated: Model,
+    *,
+    initial: Model | None = None,
+    sensitivity: float | None = None,
+    positive: str | None = None,
+    seed: int = 0,
+    progress: Progress = no_progress,
+) -> Adaptation:
+    """Adapt a model; see ``adapt_site_model``. Training alone starts from ``initial``, by default the task's own."""
+
+    def report(start: float, share: float) -> Progress:
+        return lambda done: progress(start + share * done)
+
+    with use_labels(federated.layout.labels):
+        learner = open_learner(task, federated)
+        initial = replace(initial or learner.build_initial(seed), layout=federated.layout, frozen=federated.frozen)
+        split = split_people(learner.list_people(held_out=False), seed)
+        fits = {FEDERATED: Fit(federated, learner.score(federated, split.validation))}
+        if sensitivity is not None:  # refuse before any training
+            _find_threshold(fits[FEDERATED], sensitivity, positive)
+        recalibrated = recalibrate(learner, federated, split.calibration)
+        if recalibrated is not None:
+            fits[RECALIBRATED] = Fit(recalibrated, learner.score(recalibrated, split.validation))
+        start = min(fits.values(), key=lambda fit: fit.scores.loss).model
+        fits[FINE_TUNED] = search(learner, start, split, seed, report(0, 0.44))
+        fits[ALONE] = search(learner, initial, split, seed, report(0.44, 0.44))
+        chosen = choose({name: fit.scores for name, fit in fits.items()})
+        models = {name: fit.model for name, fit in fits.items()}
+        thresholds = {}
+        if sensitivity is None:
+            models[FINE_TUNED] = refit(learner, fits[FINE_TUNED], split, seed, report(0.88, 0.05))
+            models[ALONE] = refit(learner, fits[ALONE], split, seed, report(0.93, 0.05))
+        else:  # a threshold holds only for a model that has not been trained on the records that set it
+            thresholds = {name: _find_threshold(fit, sensitivity, positive) for name, fit in fits.items()}
+        comparison = _compare(task, learner, models, chosen, thresholds)
+    progress(1)
+    return Adaptation(models, comparison)
+
+
+def _find_threshold(fit: Fit, sensitivity: float, positive: str | None) -> tuple[int, float]:
+    """Return the index of a class, and the highest threshold whose expected sensitivity is at least the wanted one."""
+    found = fit.scores.classified
+    if found is None or not 0 < sensitivity < 1:
+        raise ConfigError("a threshold needs a classifier, and a sensitivity above 0 and below 1")
+    names = [_name_class(fit.model, index) for index in range(found.targets_PC.shape[1])]
+    if positive is None and names in (["0"], ["0", "1"]):
+        positive = names[-1]
+    if positive is None or positive not in names:
+        raise ConfigError("a threshold needs the class to detect", hint=f"pass --positive, one of {', '.join(names)}")
+    index = names.index(positive)
+    cases = np.sort(found.probabilities_PC[found.targets_PC[:, index] == 1, index])
+    rank = math.floor(round((1 - sensitivity) * (len(cases) + 1), 9))
+    if rank < 1:
+        raise ConfigError(
+            f"the validation records hold {len(cases)} cases of class {positive}, too few for this sensitivity",
+            hint=f"they allow at most {math.floor(100 * len(cases) / (len(cases) + 1)) / 100}",
+        )
+    return index, float(cases[rank - 1])
+
+
+def _name_class(model: Model, index: int) -> str:
+    labels = model.layout.labels
+    return labels[index] if index < len(labels) else str(index)
+
+
+def _score_held_out(learner: Learner, models: Mapping[str, Model]) -> dict[str, Scores]:
+    person_N = learner.list_people(held_out=True)
+    if not len(person_N):
+        return {}
+    groups = deal_groups(person_N, np.arange(len(person_N)), NUM_HELD_OUT_GROUPS)
+    return {name: learner.score(model, groups, held_out=True) for name, model in models.items()}
+
+
+def _summarise(task: Task, model: Model, scores: Scores, threshold: tuple[int, float] | None = None) -> SiteEvaluation:
+    samples = resample(scores)
+    metrics = {name: to_interval(values) for name, values in samples.metrics.items()}
+    own = {}
+    if scores.classified is None:
+        measured = task.evaluate(model).metrics
+        own = {name: value for name, value in measured.items() if name not in metrics and math.isfinite(value)}
+    elif threshold is not None:
+        index, lowest = threshold
+        metrics |= measure_decisions(scores.classified, index, scores.classified.probabilities_PC[:, index] >= lowest)
+    classes = {_name_class(model, index): rates for index, (_, rates) in samples.classes.items()}
+    counts = {_name_class(model, index): count for index, (count, _) in samples.classes.items()}
+    return SiteEvaluation(int(scores.size_G.sum()), metrics, classes, counts, own)
+
+
+def _compare(
+    task: Task, learner: Learner, models: Mapping[str, Model], chosen: str, thresholds: Mapping[str, tuple[int, float]]
+) -> SiteComparison:
+    scores = _score_held_out(learner, models)
+    notes = []
+    threshold = None
+    if thresholds:
+        index, threshold = thresholds[chosen]
+        notes.append(f"Predict class {_name_class(models[chosen], index)} from a probability of {threshold:.6g}.")
+    if not scores:
+        return SiteComparison(chosen, {}, {}, [*notes, "There are no held-out records to compare on."], threshold)
+    results = {name: _summarise(task, models[name], one, thresholds.get(name)) for name, one in scores.items()}
+    others = {name: resample(one).metrics for name, one in scores.items()}
+    own = others.pop(chosen)
+    gains = {}
+    for name, other in others.items():
+        gains[name] = {metric: to_interval(own[metric] - other[metric]) for metric in own if metric in other}
+    if scores[chosen].classified is not None:
+        notes += _list_lost_classes(results[FEDERATED], results[chosen])
+        if RECALIBRATED not in models:
+            notes.append("The model has no trainable output layer with a bias, so it was not recalibrated.")
+    return SiteComparison(chosen, results, gains, notes, threshold)
+
+
+def _list_lost_classes(before: SiteEvaluation, after: SiteEvaluation) -> list[str]:
+    notes = []
+    for name, rates in after.classes.items():
+        old = before.classes[name].get("sensitivity")
+        new = rates.get("sensitivity")
+        if old and new and new.value < old.low:
+            notes.append(f"The recall of class {name} falls from {old.value:.0%} to {new.value:.0%}.")
+    absent = [name for name, count in after.counts.items() if not count]
+    if absent and after is not before:
+        notes.append(f"The model may have lost these classes, which no held-out record has: {', '.join(absent)}.")
+    return notes
