@@ -28,8 +28,10 @@ __all__ = [
     "TensorBoardTracker",
     "TorchTask",
     "TrainingJob",
+    "adapt_site_model",
     "connect",
     "current_parameters",
+    "evaluate_site_model",
     "export_model",
     "fetch_site_model",
     "format_results",
@@ -52,6 +54,7 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
+    from .client_sdk.adaptation.local import adapt_site_model, evaluate_site_model
     from .client_sdk.held_out.seed import split_seed
     from .client_sdk.people.split import split_records
     from .client_sdk.results import fetch_site_model
@@ -91,8 +94,10 @@ _HOMES = {
     "TensorBoardTracker": ".server.trackers",
     "TorchTask": ".client_sdk.tasks.torch_task",
     "TrainingJob": ".client_sdk.task",
+    "adapt_site_model": ".client_sdk.adaptation.local",
     "connect": ".server.api.client",
     "current_parameters": ".core.parameters",
+    "evaluate_site_model": ".client_sdk.adaptation.local",
     "export_model": ".client_sdk.interchange.export",
     "fetch_site_model": ".client_sdk.results",
     "format_results": ".server.api.reports",

@@ -318,7 +318,7 @@ def list_removable(folder: Path) -> list[Path]:
     downloads = sorted(home.models.glob(DOWNLOADS))
     models = downloads if set(home.models.glob("*")) - set(downloads) else [home.models]
     work = (home.decrypted, home.peers, home.gossip, home.checkpoints, home.cluster, home.status)
-    candidates = (*keys, home.outbox, *models, *work)
+    candidates = (*keys, home.outbox, *models, home.received, *work)
     return [path for path in candidates if path.exists()]
 
 

@@ -215,6 +215,11 @@ class SiteHome:
         return self.path / "gossip"
 
     @property
+    def received(self) -> Path:
+        """The first and the latest model of recent runs, and the results of adapting them."""
+        return self.path / "received-models"
+
+    @property
     def personal(self) -> Path:
         """The latest global model of each personalised run."""
         return self.path / "personal"

@@ -67,6 +67,7 @@ class Layout:
         labels: The class names in the order of the model's outputs, if known. Equality and the digest ignore them.
         base_state: The JSON of the model's ``BaseState``, if it has one. They ignore it too.
         structure: The run's encoded ``Structure``, if it has one. They ignore it too, and no model file stores it.
+        is_adapted: Whether a site has adapted the model, which is then not private. They ignore it too.
 
     Raises:
         ConfigError: a name is repeated, a dimension is negative, or a dtype is invalid for its role.
@@ -76,6 +77,7 @@ class Layout:
     labels: tuple[str, ...] = field(default=(), compare=False)
     base_state: str = field(default="", compare=False, repr=False)
     structure: str = field(default="", compare=False, repr=False)
+    is_adapted: bool = field(default=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "tensors", tuple(sorted(self.tensors, key=_role_order)))

@@ -45,6 +45,8 @@ MAX_HEADER_BYTES = 64 << 20
 LAYOUT_KEY = "foedus.layout"
 LABELS_KEY = "foedus.labels"
 BASE_STATE_KEY = "foedus.base_state"
+ADAPTED_KEY = "foedus.adapted"
+NOT_PRIVATE = "This model is not private: it was adapted to a site's records without noise. Protect it like them."
 DIGESTS_KEY = "foedus.frozen"  # in a partial file
 BASE_KEY, MANIFEST_BYTES_KEY = "foedus.base", "foedus.manifest_bytes"  # in a round file
 ENCRYPTED_KEY = "foedus.encrypted"  # in a model of a homomorphic run, which is not a model file
@@ -68,12 +70,13 @@ _CODES = {  # safetensors dtype codes
 
 def header(layout: Layout) -> bytes:
     """Build the safetensors header of a whole file, padded so that the data is aligned to 8 bytes."""
-    return _build_whole_header(layout, layout.labels, layout.base_state)
+    return _build_whole_header(layout, layout.labels, layout.base_state, layout.is_adapted)
 
 
 @lru_cache(maxsize=4)  # all models of a run share one layout
-def _build_whole_header(layout: Layout, labels: Names, base_state: str) -> bytes:
+def _build_whole_header(layout: Layout, labels: Names, base_state: str, is_adapted: bool = False) -> bytes:
     metadata = {LAYOUT_KEY: layout.to_json(), LABELS_KEY: format_names(labels), BASE_STATE_KEY: base_state}
+    metadata[ADAPTED_KEY] = NOT_PRIVATE if is_adapted else ""
     return _encode_header(metadata, layout.tensors)
 
 
@@ -82,6 +85,7 @@ def partial_header(manifest: Manifest, omitted: Collection[str]) -> bytes:
     metadata = {LAYOUT_KEY: manifest.layout.to_json(), DIGESTS_KEY: manifest.digests_json}
     metadata[LABELS_KEY] = format_names(manifest.layout.labels)
     metadata[BASE_STATE_KEY] = manifest.layout.base_state
+    metadata[ADAPTED_KEY] = NOT_PRIVATE if manifest.layout.is_adapted else ""
     return _encode_header(metadata, (tensor for tensor in manifest.layout.tensors if tensor.name not in omitted))
 
 
@@ -180,6 +184,12 @@ class Model:
         if base_state == self.layout.base_state:
             return self
         return replace(self, layout=replace(self.layout, base_state=base_state))
+
+    def with_adapted(self, is_adapted: bool) -> Model:
+        """Return the model with or without the mark of an adapted model, which foedus refuses to upload."""
+        if is_adapted == self.layout.is_adapted:
+            return self
+        return replace(self, layout=replace(self.layout, is_adapted=is_adapted))
 
     def arrays(self) -> dict[str, npt.NDArray[Any]]:
         """Return views of all tensors except the frozen ones, by name."""
@@ -371,6 +381,8 @@ def write_model(path: Path, model: Model, *, durable: bool = True, omit: Collect
     """
     head, omitted = _plan_file(model, omit)
     with atomic_write(path, durable=durable) as file:
+        if model.layout.is_adapted:
+            os.fchmod(file.fileno(), 0o600)
         file.writelines(_blocks(head, model, omitted))
     return ModelFile.open(path) if omitted else ModelFile(path, model.layout, len(head))
 
@@ -585,6 +597,8 @@ def _parse_base_name(metadata: object, path: Path) -> tuple[str, int] | None:
 def _parse_layout(table: dict[str, Any], metadata: object, path: Path) -> Layout:
     if isinstance(metadata, dict) and LAYOUT_KEY in metadata:
         layout = Layout.from_json(str(metadata[LAYOUT_KEY]))
+        if ADAPTED_KEY in metadata:
+            layout = replace(layout, is_adapted=True)
         if BASE_STATE_KEY in metadata:
             layout = replace(layout, base_state=BaseState.from_json(str(metadata[BASE_STATE_KEY])).to_json())
         if LABELS_KEY in metadata:

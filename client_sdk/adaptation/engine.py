@@ -14,6 +14,7 @@ import numpy as np
 from ...core.class_names import use_labels
 from ...errors import ConfigError
 from ...models.modelfile import Model
+from ...planning.tabular.model import read_class_names
 from ..tabular.task import TabularTask
 from ..task import Task
 from ..tasks.placement import find_torch_task
@@ -54,7 +55,7 @@ def open_learner(task: Task, model: Model) -> Learner:
         raise ConfigError(f"task {task.name!r} is a {type(task).__name__}, expected a TorchTask or the tabular task")
     from .torch_learner import TorchLearner
 
-    return TorchLearner(found)
+    return TorchLearner(found, task)
 
 
 def evaluate(task: Task, model: Model) -> SiteEvaluation:
@@ -91,6 +92,8 @@ def adapt(
 
     with use_labels(federated.layout.labels):
         learner = open_learner(task, federated)
+        if initial is not None:
+            federated.layout.require(initial.layout, "the initial model")
         initial = replace(initial or learner.build_initial(seed), layout=federated.layout, frozen=federated.frozen)
         split = split_people(learner.list_people(held_out=False), seed)
         fits = {FEDERATED: Fit(federated, learner.score(federated, split.validation))}
@@ -137,7 +140,7 @@ def _find_threshold(fit: Fit, sensitivity: float, positive: str | None) -> tuple
 
 
 def _name_class(model: Model, index: int) -> str:
-    labels = model.layout.labels
+    labels = read_class_names(model)
     return labels[index] if index < len(labels) else str(index)
 
 
@@ -172,7 +175,7 @@ def _compare(
     threshold = None
     if thresholds:
         index, threshold = thresholds[chosen]
-        notes.append(f"Predict class {_name_class(models[chosen], index)} from a probability of {threshold:.6g}.")
+        notes.append(f"Predict class {_name_class(models[chosen], index)} from a probability of {threshold}.")
     if not scores:
         return SiteComparison(chosen, {}, {}, [*notes, "There are no held-out records to compare on."], threshold)
     results = {name: _summarise(task, models[name], one, thresholds.get(name)) for name, one in scores.items()}

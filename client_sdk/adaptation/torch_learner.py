@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from ...core.counts.ranks import Integers
 from ...models.modelfile import Model
+from ..cluster.task import ClusterTask
 from ..dpsgd.checks.probe import Runner
 from ..dpsgd.checks.validation import ClippingPath
 from ..dpsgd.empty_means import skip_empty_means
@@ -24,8 +25,10 @@ from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.losses import Losses
 from ..dpsgd.model_state import frozen_statistics
 from ..losses import predict
+from ..people.copies import CopyFinder, choose_row_rule
 from ..people.split import _select
 from ..task import TrainingJob, no_check
+from ..tasks.observed_predictions import find_pooled_metrics
 from ..tasks.pooled_metrics import PooledMetrics
 from ..tasks.torch_pass import _copy_batch
 from ..tasks.torch_task import TorchTask
@@ -40,13 +43,15 @@ BatchFunction = Callable[[Any, Any], Any]
 
 
 class TorchLearner:
-    """Trains with the task's own loop, on the task's device."""
+    """Trains with the task's own loop, on its device or on the cluster of its ``wrapper``. Scoring uses one device."""
 
     optimizer: Optimizer = "adam"
 
-    def __init__(self, task: TorchTask) -> None:
+    def __init__(self, task: TorchTask, wrapper: object = None) -> None:
         task.layout()  # first, because the model function may draw a split and cache it
         self._task = task
+        self._cluster = wrapper if isinstance(wrapper, ClusterTask) and task.train_function is None else None
+        self._metrics: dict[bool, PooledMetrics | None] = {}
         self._outputs = OutputStore(task.encoder_cache_bytes)
         self._runners: dict[nn.Module, Runner | None] = {}
 
@@ -66,13 +71,18 @@ class TorchLearner:
 
     def list_people(self, *, held_out: bool) -> Integers:
         examples = (self._held_out if held_out else self._training).examples
-        people = self._task._group(examples, no_check) if len(examples) else None
+        people = self._task.find_people(examples)
+        if people is None and len(examples):  # keeping two equal patients together does no harm
+            people = CopyFinder()(examples, no_check, choose_row_rule(self._task.equal_rows) or "guess")
         return np.arange(len(examples)) if people is None else people.person_N
 
     def build_initial(self, seed: int) -> Model:
         return self._task.initial(seed)
 
     def train(self, start: Model, examples: Integers, job: TrainingJob) -> Model:
+        self._runners.clear()
+        if self._cluster is not None:
+            return replace(self._cluster, subset=tuple(examples.tolist())).train(start, job).model
         batches = self._training
         data = _select(batches.examples, examples)
         changes: dict[str, Any] = {"train_data": lambda: data, "person": None, "labels": (), "collate": batches.collate}
@@ -90,13 +100,17 @@ class TorchLearner:
             data = DataLoader(data, size, shuffle=True, collate_fn=batches.collate, **cast("Any", workers))
         task = copy.copy(self._task)  # unlike replace(), this keeps the cached layout
         vars(task).update(changes)
-        self._runners.clear()
-        return task.train(start, job).model
+        return replace(task.train(start, job).model, layout=start.layout)  # with the class names
 
     def score(self, model: Model, groups: Sequence[Integers], *, held_out: bool = False) -> Scores:
         self._runners.clear()
         task = self._task
         batches = self._held_out if held_out else self._training
+        if self._cluster is not None:
+            self._cluster._offload_base(model)
+        if held_out not in self._metrics:
+            observed = task if held_out else replace(task, evaluation_loss=None)
+            self._metrics[held_out] = find_pooled_metrics(observed, task.fresh(), batches)
         module = task.load_module(model)
         collector = ScoreCollector(groups)
         device = batches.device
@@ -113,8 +127,9 @@ class TorchLearner:
     def _measure(self, collector: ScoreCollector, group: int, module: Any, batch: Any, *, held_out: bool) -> float:
         """Collect the predictions of a batch, and return its loss."""
         task = self._task
-        if isinstance(task.metrics, PooledMetrics):
-            collector.add(group, task.metrics, *(task.metrics.predict or predict)(module, _copy_batch(batch)))
+        metrics = self._metrics[held_out]
+        if metrics is not None and metrics.kind != "regression":
+            collector.add(group, metrics, *(metrics.predict or predict)(module, _copy_batch(batch)))
         loss = task.evaluation_loss if held_out and task.evaluation_loss else task.loss
         try:
             return float(skip_empty_means(loss, module, batch))

@@ -16,6 +16,7 @@ from pathlib import Path
 import grpc
 
 from ...errors import ConfigError
+from ...models.interchange.adapted import is_adapted
 from ...models.interchange.assembly import assemble_model
 from ...models.interchange.checkpoint import Checkpoint, is_foedus_model, open_checkpoint
 from ...models.interchange.matching import match_checkpoint
@@ -52,6 +53,12 @@ async def prepare_initial_model(
         ConfigError: The checkpoint is invalid, or the sites do not describe the task or disagree about it.
         LayoutMismatch: The checkpoint does not match the task.
     """
+    if await asyncio.to_thread(is_adapted, source):
+        raise ConfigError(
+            "the model was adapted at a site and is not private, so foedus does not upload it",
+            hint="if the server and all sites may learn about that site's records, submit a copy from "
+            "'foedus task init TASK FILE --model SOURCE --allow-upload'",
+        )
     if is_foedus_model(source) and not skip:
         return source
     checkpoint = await asyncio.to_thread(open_checkpoint, source)

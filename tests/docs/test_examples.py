@@ -15,6 +15,7 @@ from manual import DOCS, EXAMPLES, FORMATS, PLAN_KEYS, TITLED, write_page_files
 FEDERATION_SIZES = (5, 10, 20, 100)
 # Guides whose first example needs a server, a model or files, with the test module that runs it.
 TESTED_ELSEWHERE = {
+    "adapting.md": "client_sdk/adaptation/test_site_adaptation.py",
     "dashboard.md": "docs/test_extras.py",
     "tracking.md": "docs/test_extras.py",
     "huggingface.md": "docs/test_huggingface_page.py",

@@ -112,11 +112,11 @@ def approve_in_dashboard(reader, site):
 
 
 def test_the_page_counts_its_commands():
-    assert len(commands()) == 16
-    assert "In 16 commands" in PAGE
+    assert len(commands()) == 17
+    assert "In 17 commands" in PAGE
     assert all(re.fullmatch(r"foedus [^;&|>]*", line) for line in commands())
     for site in SITES:
-        assert sum(f"--home {site}" in line for line in commands()) == 2
+        assert sum(f"--home {site}" in line for line in commands()[:-1]) == 2
 
 
 def test_the_page_shows_the_plan_of_a_new_project(tmp_path):
@@ -160,6 +160,11 @@ def test_the_page_works(reader, restarts):
             reader.crash_and_restart(words)
         reader.crash_and_restart("run submit", [reader.program, "run", "watch", "study", "--operator", "ada"])
     output = reader.finish("run submit") + reader.run("run fetch")
+    adapted = reader.run("site adapt")
+    printed = subprocess.check_output([sys.executable, "-c", *blocks("python")], cwd=reader.folder, text=True).strip()
+    chosen = re.search("Chosen on the training records: (.*)", adapted)[1]
+    assert re.search(f"^{chosen} +{printed} ", adapted, re.MULTILINE), adapted
+    assert "from round" not in adapted
     assert not reader.remaining
     assert restarts or "warning" not in output
     assert "The last model is better than" in output

@@ -1,0 +1,178 @@
+"""Evaluate and adapt a model with the task and the files in a site's home."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from ...core.configuration import load
+from ...core.lookup import resolve_name
+from ...core.parameters import DICTIONARY, use_parameters
+from ...errors import ConfigError, NotFound
+from ...models.card import ModelCard, tabulate_classes, write_card
+from ...models.interchange.checkpoint import is_foedus_model
+from ...models.modelfile import NOT_PRIVATE, Model, ModelFile, write_model
+from ...planning.tabular import TASK_NAME
+from ...planning.tabular.model import PREPROCESSING, TabularModel, read_class_names
+from ...privacy.analytics.dictionary import hash_dictionary
+from ..config import SiteConfig
+from ..data_rules import use_data_rules
+from ..frozen import with_own_base
+from ..gossip.model_store import GossipStore
+from ..home import SiteHome
+from ..loading import load_tasks, make_tabular_entry, use_site_splits
+from ..policy.schema import Policy
+from ..results import _add_labels
+from ..studies.record import StudyRecord
+from ..surveys import SurveyStore
+from ..task import Task
+from ..tasks.interchange.importing import import_model
+from ..tasks.personal.received import ReceivedStore
+from . import engine
+from .recipe import Progress
+from .report import SiteComparison, SiteEvaluation, describe_comparison, save_comparison
+
+FETCH = "fetch the final model with 'foedus site model', which the server records, and pass it as --model"
+
+
+@dataclass(frozen=True)
+class _Subject:
+    task: Task
+    model: Model
+    run: str
+    notes: list[str]
+
+
+def evaluate_site_model(
+    home: str | Path, run: str = "", *, model: str | Path | None = None, task: str = ""
+) -> SiteEvaluation:
+    """Score a model exactly on the site's held-out records. Nothing is sent or charged.
+
+    Args:
+        home: The site's home folder. The site and the server may be running or not.
+        run: The run's name, its ID or a prefix of its ID. By default, the site's latest run.
+        model: A model file or a checkpoint to use instead of the run's model.
+        task: Consider only this task and its runs.
+
+    Raises:
+        NotFound: The site keeps no model of such a run.
+        ConfigError: The task has no held-out records, or is neither a ``TorchTask`` nor the tabular task.
+    """
+    with _open_subject(SiteHome(Path(home)), run, model, task) as subject:
+        return replace(engine.evaluate(subject.task, subject.model), notes=subject.notes)
+
+
+def adapt_site_model(
+    home: str | Path,
+    run: str = "",
+    path: str | Path = "adapted.safetensors",
+    *,
+    model: str | Path | None = None,
+    task: str = "",
+    sensitivity: float | None = None,
+    positive: str | None = None,
+    progress: Progress = engine.no_progress,
+) -> SiteComparison:
+    """Adapt a run's model to the site's records, and write it with a model card. **The result is not private.**
+
+    Nothing is sent or charged. See docs/guides/adapting.md.
+
+    Args:
+        home, run, model, task: As in ``evaluate_site_model``.
+        path: The file to write.
+        sensitivity: Also find the threshold that detects this share of the cases of the class ``positive``.
+        positive: The name of that class, or its number if the classes have no names.
+        progress: Receives the completed share of the work.
+
+    Raises:
+        NotFound: The site keeps no model of such a run.
+        ConfigError: The task is unsupported, or has too few training records.
+    """
+    site = SiteHome(Path(home))
+    path = Path(path)
+    if not path.parent.is_dir():
+        raise ConfigError(f"there is no folder {path.parent}")
+    if model is not None and Path(model).resolve() == path.resolve():
+        raise ConfigError(f"{path} is the input and would be overwritten", hint="choose another file with --out")
+    with _open_subject(site, run, model, task) as subject:
+        if subject.model.layout.is_adapted:  # it has seen the validation records
+            raise ConfigError(f"{model} is already adapted", hint="adapt the federation's model")
+        initial = ReceivedStore(site).load(subject.run, "initial")
+        result = engine.adapt(
+            subject.task, subject.model, initial=initial, sensitivity=sensitivity, positive=positive, progress=progress
+        )
+        chosen = result.model.with_adapted(True)
+        digest = write_model(path, chosen).digest()
+    comparison = replace(result.comparison, notes=subject.notes + result.comparison.notes)
+    sections = {"Privacy": [NOT_PRIVATE], **describe_comparison(comparison)}
+    sections["Class names"] = [tabulate_classes(read_class_names(chosen))]
+    warning = write_card(path, ModelCard(name=path.stem, sections=sections, sha256=digest), mode=0o600)
+    if subject.run:
+        save_comparison(site, subject.run, comparison)
+    if warning:
+        comparison.notes.append(warning)
+    return comparison
+
+
+@contextmanager
+def _open_subject(home: SiteHome, key: str, file: str | Path | None, name: str) -> Iterator[_Subject]:
+    """Load a model and its task. Within the block, the task reads its data as it did in the run."""
+    config = load(SiteConfig, home.config)
+    store = ReceivedStore(home)
+    model = ModelFile.open(Path(file)).view() if file and is_foedus_model(Path(file)) else None
+    is_tabular = model is not None and PREPROCESSING in model.frozen
+    run = "" if is_tabular else _find_run(home, key, name)
+    record = store.read(run)
+    notes = [f"The model is from {file or f'run {run}'}."]
+    parameters: dict[str, Any] = {}
+    if model is not None and is_tabular:
+        name = TASK_NAME
+        preprocessing = TabularModel.from_model(model).preprocessing
+        parameters = {"target": preprocessing.target.column, "features": list(preprocessing.feature_names)}
+        parameters[DICTIONARY] = hash_dictionary(preprocessing.dictionary)
+    elif record is not None:
+        name = record.task
+        parameters = record.parameters
+    elif key or file is None:
+        raise NotFound(f"this site keeps no model of {f'run {key!r}' if key else 'any run'}", hint=f"{FETCH} alone")
+    elif not name and len(config.tasks) == 1:
+        [name] = config.tasks
+    entries = {TASK_NAME: make_tabular_entry(home.path), **config.tasks}
+    if name not in entries:
+        raise ConfigError("the model's task is unknown here", hint=f"pass --task, one of {', '.join(entries)}")
+    with ExitStack() as stack:
+        stack.enter_context(use_site_splits(home.path))
+        stack.enter_context(use_data_rules(SurveyStore(home).read_rules(load(Policy, home.policy), name)))
+        task = load_tasks({name: entries[name]}, home.path, config.cluster, config.devices)[name].task
+        if hasattr(task, "ranks"):
+            stack.callback(task.ranks.close)
+        if file is not None:
+            model = model or import_model(file, task)
+        elif (home.gossip / run).exists():
+            model = GossipStore(home.gossip).load_model(run)
+        elif record is not None:
+            model = store.load(run, "latest")
+            if record.round < record.rounds:
+                notes.append(f"It is from round {record.round} of {record.rounds}. If the run went on, {FETCH}.")
+        if model is None:
+            raise NotFound(f"the site's copy of the model of run {run} is missing", hint=FETCH)
+        if run and not (file and model.layout.labels):
+            model = _add_labels(home, run, model)
+        with use_parameters({key: value for key, value in parameters.items() if value is not None}):
+            yield _Subject(task, with_own_base(model, task), run, notes)
+
+
+def _find_run(home: SiteHome, key: str, task: str) -> str:
+    """Return the kept run that ``key`` names, by default the latest one, or else ""."""
+    store = ReceivedStore(home)
+    runs = [run for run in store.list_runs() if task in ("", getattr(store.read(run), "task", ""))]
+    with StudyRecord(home).read() as histories:
+        names = {run: one.subject.name for run, one in histories.by_run.items() if run in runs and one.subject}
+    prefix = resolve_name(key, names)
+    found = [run for run in runs if run.startswith(prefix)]
+    if key and len(found) > 1:
+        raise NotFound(f"{key!r} matches more than one run: {', '.join(found)}")
+    return found[-1] if found else ""

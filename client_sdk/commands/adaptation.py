@@ -1,0 +1,78 @@
+"""``foedus site evaluate`` and ``foedus site adapt``."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ...core.output import emit, escape, json_option, table
+from .options import home_option
+
+if TYPE_CHECKING:
+    from ..adaptation.report import Sections
+
+_model_option = click.option("--model", type=click.Path(path_type=Path), help="Use this file, not the run's model.")
+_task_option = click.option("--task", default="", help="The name of the task, if the site has several.")
+
+
+@click.command()
+@click.argument("run", default="", required=False)
+@_model_option
+@_task_option
+@home_option
+@json_option
+def evaluate(run: str, home: Path, as_json: bool, **options: Any) -> None:
+    """Score a model on this site's held-out records.
+
+    RUN is the run's name or ID; by default the site's latest run. The results are exact, and have 95% intervals.
+    Nothing is sent or charged.
+    """
+    from ..adaptation.local import evaluate_site_model
+    from ..adaptation.report import describe_evaluation
+
+    result = evaluate_site_model(home, run, **options)
+    emit(asdict(result), _format_sections(describe_evaluation(result)), as_json=as_json)
+
+
+@click.command()
+@click.argument("run", default="", required=False)
+@click.option(
+    "--out", type=click.Path(dir_okay=False), default="adapted.safetensors", show_default=True, help="File to write."
+)
+@click.option("--sensitivity", type=float, help="Find the threshold that detects this share of cases, such as 0.9.")
+@click.option("--positive", metavar="CLASS", help="With --sensitivity: the class to detect.")
+@_model_option
+@_task_option
+@home_option
+@json_option
+def adapt(run: str, out: str, home: Path, as_json: bool, **options: Any) -> None:
+    """Adapt a run's model to this site's own records.
+
+    RUN is the run's name or ID; by default the site's latest run. This compares the federation's model, that model
+    recalibrated, that model fine-tuned and a model trained alone, and writes the best. Nothing is sent or charged.
+    The adapted model is not private.
+    """
+    from ...models.modelfile import NOT_PRIVATE
+    from ..adaptation.local import adapt_site_model
+    from ..adaptation.report import describe_comparison
+
+    if options["positive"] is not None and options["sensitivity"] is None:
+        raise click.UsageError("--positive needs --sensitivity")
+    with click.progressbar(length=100, label="Adapting", file=sys.stderr) as bar:
+        result = adapt_site_model(
+            home, run, out, progress=lambda share: bar.update(max(0, int(100 * share) - bar.pos)), **options
+        )
+    sections = describe_comparison(result)
+    sections[f"Wrote {out}"] = [NOT_PRIVATE]
+    emit(asdict(result) | {"path": out}, _format_sections(sections), as_json=as_json)
+
+
+def _format_sections(sections: Sections) -> str:
+    parts = []
+    for heading, blocks in sections.items():
+        parts.append("\n".join(escape(one) if isinstance(one, str) else table(*one) for one in (heading, *blocks)))
+    return "\n\n".join(parts)

@@ -1,0 +1,87 @@
+"""The first and the latest model of recent runs, which a site can use without a request to the server."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Literal
+
+from ....core.configuration import Settings, validate_json
+from ....core.files import private_folder, storage_errors, write
+from ....core.logs import log_event
+from ....core.recency import mark_newest, sort_oldest_first
+from ....errors import FoedusError
+from ....models.modelfile import Model, ModelFile, read_base_name
+from ....protos.messages import Assignment, Phase
+from ...home import SiteHome
+from .store import _replace
+
+log = logging.getLogger(__name__)
+
+RUNS_KEPT = 5
+
+
+class ReceivedRun(Settings):
+    """A run whose latest kept model is the result of ``round``."""
+
+    task: str
+    parameters: dict[str, Any]
+    round: int
+    rounds: int
+
+
+@dataclass(frozen=True, slots=True)
+class ReceivedStore:
+    """The store in a site's home, with a folder for each run."""
+
+    home: SiteHome
+
+    def keep(self, assignment: Assignment, model: Path | bytes) -> None:
+        """Keep a job's model if it may be the run's first or last. A failure must not fail the job, and is logged."""
+        try:
+            with storage_errors(f"writing to {self.home.received}"):
+                self._keep(assignment, model)
+        except FoedusError as error:
+            log_event(log, "model_not_kept", logging.WARNING, error)
+
+    def _keep(self, assignment: Assignment, model: Path | bytes) -> None:
+        work = assignment.work
+        evaluates = work.phase is Phase.EVALUATE
+        round = work.round if evaluates else work.round - 1
+        kept = self.read(work.run)
+        may_be_last = evaluates or work.round >= assignment.rounds
+        if kept is not None and (round < kept.round or not may_be_last):
+            return
+        folder = private_folder(private_folder(self.home.received) / work.run)
+        _replace(folder / "latest", model)
+        if round == 0:
+            _replace(folder / "initial", folder / "latest")
+        base = read_base_name(folder / "latest")
+        if base is not None:
+            _replace(folder / base[0], self.home.bases / base[0])
+        parameters = assignment.training.parameters
+        record = ReceivedRun(task=assignment.task, parameters=parameters, round=round, rounds=assignment.rounds)
+        write(folder / "run.json", record.model_dump_json(), mode=0o600)
+        mark_newest(folder / "run.json", self.home.received.glob("*/run.json"))
+        for run in self.list_runs()[:-RUNS_KEPT]:
+            shutil.rmtree(self.home.received / run)
+
+    def list_runs(self) -> list[str]:
+        """Return the IDs of the runs, oldest first."""
+        return [path.parent.name for path in sort_oldest_first(self.home.received.glob("*/run.json"))]
+
+    def read(self, run: str) -> ReceivedRun | None:
+        """Return the record of a run, if it is kept."""
+        path = self.home.received / run / "run.json"
+        with storage_errors(f"reading {path}"):
+            return validate_json(ReceivedRun, path.read_text(errors="replace"), str(path)) if path.exists() else None
+
+    def load(self, run: str, which: Literal["initial", "latest"]) -> Model | None:
+        """Return a model of a run, if it is kept."""
+        path = self.home.received / run / which
+        model = ModelFile.open(path).read() if path.exists() else None
+        if model is None or model.base is None:
+            return model
+        return replace(model, frozen=replace(model.base, store=self.home.bases))
