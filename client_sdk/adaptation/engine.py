@@ -179,6 +179,8 @@ def _compare(
     if not scores:
         return SiteComparison(chosen, {}, {}, [*notes, "There are no held-out records to compare on."], threshold)
     results = {name: _summarise(task, models[name], one, thresholds.get(name)) for name, one in scores.items()}
+    if "sensitivity" in results[chosen].metrics:
+        notes.append(f"On the held-out records, that gives a sensitivity of {results[chosen].metrics['sensitivity']}.")
     others = {name: resample(one).metrics for name, one in scores.items()}
     own = others.pop(chosen)
     gains = {}

@@ -33,7 +33,7 @@ from ..tasks.interchange.importing import import_model
 from ..tasks.personal.received import ReceivedStore
 from . import engine
 from .recipe import Progress
-from .report import SiteComparison, SiteEvaluation, describe_comparison, save_comparison
+from .report import Sections, SiteComparison, SiteEvaluation, describe_comparison, save_comparison
 
 FETCH = "fetch the final model with 'foedus site model', which the server records, and pass it as --model"
 
@@ -107,7 +107,7 @@ def adapt_site_model(
         chosen = result.model.with_adapted(True)
         digest = write_model(path, chosen).digest()
     comparison = replace(result.comparison, notes=subject.notes + result.comparison.notes)
-    sections = {"Privacy": [NOT_PRIVATE], **describe_comparison(comparison)}
+    sections: Sections = {"Privacy": [NOT_PRIVATE], **describe_comparison(comparison)}
     sections["Class names"] = [tabulate_classes(read_class_names(chosen))]
     warning = write_card(path, ModelCard(name=path.stem, sections=sections, sha256=digest), mode=0o600)
     if subject.run:
@@ -137,7 +137,8 @@ def _open_subject(home: SiteHome, key: str, file: str | Path | None, name: str) 
         name = record.task
         parameters = record.parameters
     elif key or file is None:
-        raise NotFound(f"this site keeps no model of {f'run {key!r}' if key else 'any run'}", hint=f"{FETCH} alone")
+        which = f"run {key!r}" if key else "any run"
+        raise NotFound(f"this site keeps no model of {which}", hint=f"for an older run, {FETCH} without the run's name")
     elif not name and len(config.tasks) == 1:
         [name] = config.tasks
     entries = {TASK_NAME: make_tabular_entry(home.path), **config.tasks}

@@ -128,7 +128,7 @@ async def test_a_frozen_base_is_adapted_with_the_runs_parameters_and_names(tmp_p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("target", "model"), [("cost", "mlp"), ("outcome", "linear")])
+@pytest.mark.parametrize(("target", "model"), [("cost", "mlp"), ("outcome", "logistic")])
 async def test_a_tabular_model_is_adapted(tmp_path, target, model):
     frame = make_patients(600)
     frame["outcome"] = np.where(frame["cost"] > frame["cost"].median(), "high", "low")
@@ -138,6 +138,7 @@ async def test_a_tabular_model_is_adapted(tmp_path, target, model):
         homes = [await world.add_site(f"s{index}", tasks={}) for index in range(3)]
         for home in homes:
             enter("site", "data", "add", "patients.csv", "--columns", ",".join(frame), "--home", home.path)
+        world.sign()
         await train(world, homes, make_plan(target, model, 8.0, keys, rounds=2))
     result = foedus.adapt_site_model(home.path)
     chosen = result.candidates[result.chosen]
@@ -146,6 +147,21 @@ async def test_a_tabular_model_is_adapted(tmp_path, target, model):
     assert result.gains["federated"]["loss"].high < 0
     assert foedus.evaluate_site_model(home.path, model="adapted.safetensors").metrics == chosen.metrics
     assert len(foedus.predict("adapted.safetensors", "patients.csv")) == 600
+
+
+@pytest.mark.slow
+async def test_a_gossip_site_evaluates_its_own_model(tmp_path):
+    Path("frozen.py").write_text(FROZEN_TASK)
+    entry = TaskEntry(entry=f"{tmp_path}/frozen.py:task")
+    enter("task", "init", entry.entry)
+    gossip = PLAN | {"coordinator": "gossip", "cohort": {"minimum": 3}}
+    async with Consortium(tmp_path) as world:
+        homes = [await world.add_site(f"s{index}", tasks={"toy": entry}) for index in range(3)]
+        world.sign()
+        run, _ = await train(world, homes, gossip, "initial.safetensors")
+    home = homes[0].path
+    fetched = foedus.fetch_site_model(home, run).path
+    assert foedus.evaluate_site_model(home).metrics == foedus.evaluate_site_model(home, model=fetched).metrics
 
 
 async def test_an_adapted_model_is_refused_before_any_call():
