@@ -156,7 +156,8 @@ async def test_a_gossip_site_evaluates_its_own_model(tmp_path):
     enter("task", "init", entry.entry)
     gossip = PLAN | {"coordinator": "gossip", "cohort": {"minimum": 3}}
     async with Consortium(tmp_path) as world:
-        homes = [await world.add_site(f"s{index}", tasks={"toy": entry}) for index in range(3)]
+        peers = '[peers]\n"*" = "any"\n'
+        homes = [await world.add_site(f"s{index}", tasks={"toy": entry}, policy_tables=peers) for index in range(3)]
         world.sign()
         run, _ = await train(world, homes, gossip, "initial.safetensors")
     home = homes[0].path
