@@ -65,7 +65,9 @@ async def train(world, homes, *arguments):
     await world.start_sites(homes)
     client = await asyncio.to_thread(foedus.connect, world.local.home.operator)
     run = (await asyncio.to_thread(client.submit, *arguments)).id
-    return run, await world.finished(run)
+    ended = await world.local.ended(run)
+    assert ended.state == "finished", ended.reason
+    return run
 
 
 def read_files(home):
@@ -83,7 +85,8 @@ async def test_adapting_sends_and_charges_nothing(tmp_path, monkeypatch):
     private = PLAN | {"privacy": {"unit": "example", "noise_multiplier": 1.5, "clip_norm": 1.0}}
     async with Consortium(tmp_path) as world:
         home = await world.add_site("s0", tasks={"toy": entry}, policy_tables="[datasets.toy]\nmax_epsilon = 8.0\n")
-        run, final = await train(world, [home], private, mode_site.make(10))
+        run = await train(world, [home], private, mode_site.make(10))
+        final = await world.finished(run)
         [before] = list_studies(home)
         beside = await asyncio.to_thread(foedus.adapt_site_model, home.path, "study")
         [after] = list_studies(home)
@@ -159,7 +162,7 @@ async def test_a_gossip_site_evaluates_its_own_model(tmp_path):
         peers = '[peers]\n"*" = "any"\n'
         homes = [await world.add_site(f"s{index}", tasks={"toy": entry}, policy_tables=peers) for index in range(3)]
         world.sign()
-        run, _ = await train(world, homes, gossip, "initial.safetensors")
+        run = await train(world, homes, gossip, "initial.safetensors")
     home = homes[0].path
     fetched = foedus.fetch_site_model(home, run).path
     assert foedus.evaluate_site_model(home).metrics == foedus.evaluate_site_model(home, model=fetched).metrics
