@@ -83,6 +83,7 @@ class ClusterTask:
         parallel: Data-, tensor- and pipeline-parallel degrees, or "auto" to choose them by benchmarking the task.
         folder: Location of job folders, stack dumps and the checkpoint signing key.
         ranks: The task's ranks, which stay alive between jobs. ``ranks.close()`` ends them early.
+        subset: See ``ClusterJob``.
     """
 
     task: TorchTask
@@ -94,6 +95,7 @@ class ClusterTask:
     folder: Path
     ranks: RankPool = field(default_factory=RankPool, compare=False, repr=False)
     _ranks_evaluate: dict[str, bool] = field(default_factory=dict, init=False, compare=False, repr=False)
+    subset: tuple[int, ...] = field(default=(), repr=False)
 
     def __post_init__(self) -> None:
         if self.parallel != "auto" and self.task.train_function is not None and self.parallel.num_ranks > 1:
@@ -369,6 +371,7 @@ class ClusterTask:
             declared_names=self.task.declare_classes(),
             device=read_device_type(self.task),
             layout=parallel,
+            subset=self.subset,
             settings=settings,
             **fields,
         )

@@ -14,6 +14,7 @@ import click
 from ...core.clock import SystemClock
 from ...core.output import echo, emit, escape, format_time, json_option, print_warning
 from ...errors import EXIT_FAILED, ConfigError
+from .adaptation import adapt, evaluate
 from .approve import approve, format_data_notes, read_data_notes
 from .attestation import attestation
 from .cluster import cluster_agent, plan, profile
@@ -41,6 +42,8 @@ def site() -> None:
     """
 
 
+site.add_command(adapt)
+site.add_command(evaluate)
 site.add_command(approve)
 site.add_command(attestation)
 site.add_command(cluster_agent)

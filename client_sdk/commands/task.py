@@ -99,6 +99,7 @@ def check(
 @click.option("--seed", type=click.IntRange(min=0), default=0, show_default=True, help="Seed for the initial weights.")
 @click.option("--without-base", is_flag=True, help="Name pretrained frozen weights by digest; sites must have them.")
 @click.option("--label", "labels", multiple=True, metavar="NAME", help="Name a class; repeat in the order of outputs.")
+@click.option("--allow-upload", is_flag=True, help="Remove the mark of an adapted --model, which is not private.")
 @json_option
 def init(
     entry: str,
@@ -110,6 +111,7 @@ def init(
     without_base: bool,
     as_json: bool,
     labels: tuple[str, ...] = (),
+    allow_upload: bool = False,
 ) -> None:
     """Write a task's initial model for 'foedus run submit'.
 
@@ -127,6 +129,8 @@ def init(
     found = load_entry(entry, parameters)
     initial = import_model(source, found, seed=seed, skip=skip, warn=print_warning) if source else found.initial(seed)
     initial = initial.with_labels(labels or initial.layout.labels)
+    if allow_upload:
+        initial = initial.with_adapted(False)
     model = write_model(path, initial, omit=list_seed_independent(found, initial, seed) if without_base else ())
     data: dict[str, Any] = {
         "path": str(path),

@@ -20,6 +20,7 @@ from ...errors import ConfigError, FoedusError, NotFound
 from ...web.assets import route_assets
 from ...web.guard import Guard
 from ...web.serving import serve_app
+from ..adaptation.report import read_comparison
 from ..home import SiteHome
 from ..studies.decisions import approve_study, decline_study, withdraw_study
 from ..studies.display import format_decision
@@ -67,7 +68,9 @@ class _Views:
         if study is None:
             raise NotFound("this site has no such study")
         seen = request.query_params.get("seen", "")
-        return HTMLResponse(self.templates.get_template("study.html").render(site=site, study=study, seen=seen))
+        comparison = await asyncio.to_thread(read_comparison, self._home, study.runs)
+        template = self.templates.get_template("study.html")
+        return HTMLResponse(template.render(site=site, study=study, seen=seen, comparison=comparison))
 
     async def decide(self, request: Request) -> Response:
         form = validate_json(DecisionForm, (await request.body()).decode(errors="replace"), "the decision")

@@ -31,6 +31,7 @@ from ..algorithm.broadcast import require_broadcast_size
 from ..home import SiteHome
 from ..isolation.site_tasks import SiteTask, call_task, read_layout
 from ..storage.bases import BaseStore
+from ..tasks.personal.received import ReceivedStore
 from ..tasks.personal.store import PersonalRun, PersonalStore
 from ..transport.backoff import Backoff
 from ..transport.patches import rebuild_model, select_patches
@@ -106,9 +107,11 @@ async def fetch_model(
     if decrypt is not None:
         stored = await asyncio.to_thread(decrypt, stored)
     stored = replace(stored, broadcast=await fetch_broadcast(job, home, connect, moved, layout))
+    source = stored.path if stored.content is None else base64.b64decode(stored.content)
+    if assignment.split is None:
+        await asyncio.to_thread(ReceivedStore(home).keep, assignment, source)
     if assignment.algorithm is not None and find_personal(assignment.algorithm):
         record = PersonalRun(task=assignment.task, algorithm=assignment.algorithm)
-        source = stored.path if stored.content is None else base64.b64decode(stored.content)
         await asyncio.to_thread(PersonalStore(home).keep, job.work.run, record, source)
     # DP-SGD leaves buffers unchanged, so restoring them would leak statistics from non-private rounds.
     if assignment.local_buffers and assignment.privacy is None:

@@ -87,6 +87,7 @@ class ClusterJob(Settings):
         device: The device type that the client has chosen for a task that names none.
         labels, declared_names: The run's class names and the task's own, so that no rank builds the model to read them.
         data_rules: The site's rules for the task's data.
+        subset: Train only on these examples of ``list_draws``, if there are any.
         has_checked_split: See ``TrainingJob``.
         split_secret: The secret of the site that creates the job, in hex, with which every rank splits the data alike.
         training, seed, run, round, rounds, site: See ``TrainingJob``. Evaluation uses only ``training.parameters``.
@@ -117,6 +118,7 @@ class ClusterJob(Settings):
     rounds: int = 1
     site: str = ""
     device: Literal["cpu", "cuda"] = "cpu"
+    subset: tuple[int, ...] = Field(default=(), repr=False)
 
     @property
     def is_private(self) -> bool:

@@ -25,7 +25,7 @@ from ...tasks.recipe import apply_schedule
 from ...tasks.torch_task import TorchTask
 from ...training.checkpoint import Progress
 from ...training.conversion import module_to_layout
-from ...training.datasets import Data
+from ...training.datasets import Data, list_draws
 from ...training.loading import Batches
 from ..collective_errors import JobCancelled, run_on_rank_0
 from ..elastic.job_folder import JobResult
@@ -118,6 +118,9 @@ def open_cache(rank: RankContext, task: TorchTask) -> OutputStore:
 def _train(rank: RankContext, task: TorchTask, device: torch.device) -> None:
     job, settings, training_job = rank.local.job, rank.local.job.settings, read_training_job(rank)
     data = replace(task.training_batches(training_job, device, private=job.privacy is not None), check=no_check)
+    if job.subset:
+        data = list_draws(data)
+        data = replace(data, examples=Subset(data.examples, job.subset))  # type: ignore[arg-type]
     people = task.find_units(data.examples) if job.privacy else None
     plan = data.plan(training_job) if people is None else plan_people(training_job.training, people)
     if not plan.num_steps:

@@ -17,6 +17,7 @@ from safetensors import SafetensorError
 
 from ....core.files import storage_errors
 from ....errors import ConfigError, StoreError
+from ....models.interchange.adapted import mark_folder
 from ....models.layout import Role
 from ....models.modelfile import Model, ModelFile
 from ....planning.tabular.model import PREPROCESSING, TabularModel, read_class_names
@@ -99,8 +100,10 @@ def export_model(
                 _write(trained, task, scratch, target, merge, warn)
             if trained.layout.labels and not (scratch / "config.json").exists():
                 (scratch / LABELS).write_text(json.dumps(trained.layout.labels) + "\n")
+            if trained.layout.is_adapted:
+                mark_folder(scratch)
             source = None if isinstance(model, Model) else Path(model)
-            write_folder_card(scratch, source, target.name, read_class_names(trained), warn)
+            write_folder_card(scratch, source, target.name, read_class_names(trained), warn, trained.layout.is_adapted)
             scratch.replace(target)
     except SafetensorError as error:
         raise StoreError(f"writing {folder} failed: {error}") from None

@@ -10,13 +10,19 @@ from pathlib import Path
 from .... import __version__
 from ....core.files import sha256_file, write
 from ....models.card import ModelCard, Table, extend_card, locate_card, read_card, tabulate_classes
+from ....models.modelfile import NOT_PRIVATE
 
 README = "README.md"
 UNKNOWN = "This model was exported without a run's record, so this card states no sites, metrics or privacy guarantee."
 
 
 def write_folder_card(
-    folder: Path, source: Path | None, name: str, labels: Sequence[str], warn: Callable[[str], None]
+    folder: Path,
+    source: Path | None,
+    name: str,
+    labels: Sequence[str],
+    warn: Callable[[str], None],
+    is_adapted: bool = False,
 ) -> None:
     """Write a new folder's README: the card of the model file ``source``, if it has one, and the files' digests."""
     text = ""
@@ -25,7 +31,8 @@ def write_folder_card(
         if not text:
             warn(f"{locate_card(source)} does not name the digest of {source}, so it is not used for {README}")
     if not text:
-        text = ModelCard(name=name, sections={"Origin": [UNKNOWN], "Classes": [tabulate_classes(labels)]}).render()
+        origin = NOT_PRIVATE if is_adapted else UNKNOWN
+        text = ModelCard(name=name, sections={"Origin": [origin], "Classes": [tabulate_classes(labels)]}).render()
     (folder / README).unlink(missing_ok=True)  # peft's empty template
     files = sorted(path for path in folder.rglob("*") if path.is_file())
     digests = Table(("File", "SHA-256"), [(path.relative_to(folder).as_posix(), sha256_file(path)) for path in files])

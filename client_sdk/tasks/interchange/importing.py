@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from ....models.frozen_base import Manifest, TensorViews, hash_tensor
+from ....models.interchange.adapted import is_adapted
 from ....models.interchange.assembly import assemble_model
 from ....models.interchange.checkpoint import Checkpoint, is_foedus_model, open_checkpoint
 from ....models.interchange.matching import Match, match_checkpoint
@@ -62,7 +63,7 @@ def import_model(
         model = model.with_base_state(torch_task.base_state.to_json())
     for warning in match.warnings:
         warn(warning)
-    return model
+    return model.with_adapted(is_adapted(path))
 
 
 def _read_base(model: Model, match: Match, initial: Model | None) -> Mapping[str, bytes]:
