@@ -442,13 +442,16 @@ def _list_targets(
     targets: dict[str, Target] = {}
     if plan is not None:
         # A run is also evaluated at each end from which it was extended.
-        plans = (read_terms(one).plan for one in history.proposals if one.run == latest.run)
+        plans = [read_terms(one).plan for one in history.proposals if one.run == latest.run]
         ends = {one.last_round for one in plans if one and not plan.evaluation.due(one.last_round, plan.last_round)}
         default = Target(outlook.metrics_epsilon, delta) if outlook.metrics_epsilon else None
         if outlook.metrics == "exact" and not plan.trains:
             default = Target(math.inf, delta)
         first = find_first_rounds(history, latest.run) or plan.rounds
-        targets = list_targets(plan, first, default, latest.repeated_updates, latest.repeated_evaluations + len(ends))
+        num_ends = len({one.rounds for one in plans if one and first < one.rounds <= plan.rounds})
+        num_ends += latest.repeated_evaluations > 0  # a restore may repeat the last evaluation
+        num_extra = latest.repeated_evaluations + len(ends)
+        targets = list_targets(plan, first, default, latest.repeated_updates, num_extra, num_ends)
     if terms.tabular is None:
         return targets
     total = terms.tabular.privacy

@@ -183,7 +183,7 @@ async def fit_to_model(
     )
     if submission.plan.example_privacy is not None:  # it has no central DP, so it needs no calibration
         return spec
-    return replace(spec, plan=submission.plan)
+    return replace(spec, plan=submission.plan.model_copy(update={"evaluation": spec.plan.evaluation}))
 
 
 def list_submission_notices(fed: Federation, spec: RunSpec, lineage: Lineage) -> list[Notice]:

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from ....core.counts.layout import COUNTED_NAMES
+from ....core.metric_direction import POOLED_PREFIX
 from ....plan import EvaluationPrivacy, Plan
 from ....planning.notices.evaluation import check_bounds
 from ....privacy.evaluation import clamp_metrics, compute_total_noise
@@ -115,11 +116,13 @@ def label_private(
     pooled = {"metrics": [], **(outcome.pooled or {}), "private_sites": sorted(choices)}
     known = {name: error for name, error in errors.items() if name in outcome.metrics}
     pooled["standard_errors"] = known | pooled.get("standard_errors", {})
-    notices = (
-        *adapt_to_default(outcome.notices, is_last=round >= plan.last_round),
-        describe_default(choices),
-        *check_deciding_metric(plan, outcome.metrics, pooled["standard_errors"]),
-        *check_bounds(plan, outcome.metrics),
-    )
-    score = replace(outcome.score, error=pooled["standard_errors"].get(plan.evaluation.metric, 0.0))
-    return replace(outcome, score=score, pooled=pooled, notices=notices)
+    notices = [*adapt_to_default(outcome.notices, is_last=round >= plan.last_round), describe_default(choices)]
+    if round >= plan.last_round or not plan.evaluation.favour_last:  # otherwise it is noisy by design
+        notices += check_deciding_metric(plan, outcome.metrics, pooled["standard_errors"])
+        notices += check_bounds(plan, outcome.metrics)
+    metric, found = plan.evaluation.metric, pooled["standard_errors"]
+    score = replace(outcome.score, error=found.get(metric, 0.0))
+    if plan.evaluation.favour_last:
+        error = score.error or found.get(POOLED_PREFIX + metric, 0.0)
+        score = replace(score, error=error, may_be_clipped=any(check_bounds(plan, {metric: score.value or 0.0})))
+    return replace(outcome, score=score, pooled=pooled, notices=tuple(notices))
