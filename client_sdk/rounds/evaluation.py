@@ -14,7 +14,7 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 
 from ...core.counts.layout import COUNTED_NAMES, CountLayout, Counts
-from ...core.counts.predictions import CountedMetrics
+from ...core.counts.predictions import CountedMetrics, Predictions
 from ...core.metric_direction import GLOBAL_PREFIX
 from ...core.metrics import flatten_metrics
 from ...core.parameters import use_parameters
@@ -49,7 +49,7 @@ from ..task import (
     unpadded_evaluation,
 )
 from ..tasks.personal.evaluation import EvaluatedModels
-from .private_metrics import FINAL_RANGE_SHARE, RANGE_SHARE, choose_bounds, list_default_metrics
+from .private_metrics import FINAL_RANGE_SHARE, INTERIM_RANGE_SHARE, RANGE_SHARE, choose_bounds, list_default_metrics
 from .validation import validate_measurement
 
 log = logging.getLogger(__name__)
@@ -226,13 +226,17 @@ def evaluate_task(
         elif is_default:
             outline, event = outline_evaluation(task), calibrate(evaluation, rounds)
             is_final = is_final and evaluation.favour_last
-            observed = _observe_predictions(outline, evaluation) if is_final else ObservedPredictions()
+            observed = _observe_predictions(outline, evaluation)
             if observed.layout is not None:
                 declared = replace(observed.layout, num_models=num_models)
+            evaluated = list(models.evaluate_units(units))
+            if _lacks_accuracy(outline, observed):
+                evaluated = [list(map(_add_accuracy, examples)) for examples in evaluated]
+                if outline.metrics is not None:  # the task has no metrics of its own
+                    outline = replace(outline, metrics=("loss", "accuracy"), find_means=None)
             names = list_default_metrics(
                 evaluation, declared, outline.metrics, event, has_global=models.beside is not None, is_final=is_final
             )
-            evaluated = list(models.evaluate_units(units))
             is_regression = declared is not None and declared.kind == "regression"
             if is_final and is_regression and not evaluation.is_pooled:  # each site has its own range
                 measured = _release_regression(evaluated, evaluation, names, event, outline, observed)
@@ -278,6 +282,9 @@ def _release_default(
     assert evaluation.privacy is not None  # noqa: S101  (it holds the metrics that the plan names)
     is_interim = evaluation.favour_last and not is_final
     share = final_share if is_final else RANGE_SHARE
+    has_any_scale = declared is None or declared.kind == "regression"
+    if is_interim and has_any_scale:
+        share = INTERIM_RANGE_SHARE
     non_means = list(filter(outline.is_non_mean, names))
     privacy = choose_bounds(evaluation, names, declared, units, event, non_means, share, is_own=not outline.may_count)
     chosen = evaluation.model_copy(update={"privacy": privacy})
@@ -298,9 +305,28 @@ def _release_default(
 
 def _observe_predictions(outline: EvaluationOutline, evaluation: Evaluation) -> ObservedPredictions:
     """Return what the task's loss shows, unless its counts would replace one of the task's own metrics."""
+    if not evaluation.favour_last:
+        return ObservedPredictions()
     if evaluation.privacy is None or not COUNTED_NAMES.isdisjoint(evaluation.privacy.bounds):
         return ObservedPredictions()
     return outline.find_predictions()
+
+
+def _lacks_accuracy(outline: EvaluationOutline, observed: ObservedPredictions) -> bool:
+    """Return whether a classifier has no accuracy of its own. Its loss alone can rise while it learns."""
+    if observed.layout is None or outline.find_means is None:
+        return False
+    return observed.layout.kind in ("binary", "multiclass") and "accuracy" not in outline.find_means().by_name
+
+
+def _add_accuracy(example: Mapping[str, float]) -> Mapping[str, float]:
+    if not isinstance(example, CountedMetrics):
+        return example
+    added = {}
+    for prefix, one in zip(example.layout.prefixes, example.source, strict=False):
+        if isinstance(one, Predictions) and one.totals_3[0]:
+            added[prefix + "accuracy"] = float(one.totals_3[1] / one.totals_3[0])
+    return added | example
 
 
 def _release_regression(

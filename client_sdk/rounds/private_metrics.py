@@ -21,6 +21,7 @@ MAX_F1_CLASSES = 10  # with more, the noise of each class's counts outweighs the
 MAX_COUNTED_NOISE = 5.0  # noise multiplier above which counts, which double the noise of the means, are not worth it
 RANGE_SHARE = 0.15  # of 1 / noise_multiplier², which adds up when Gaussian mechanisms are composed
 FINAL_RANGE_SHARE = 0.05  # the same in the last evaluation under ``favour_last``, which has far more to share
+INTERIM_RANGE_SHARE = 0.5  # the same in the earlier ones, unless a cross-entropy suits the starting bound
 
 
 def find_default_obstacle(plan: Plan) -> str:

@@ -21,7 +21,7 @@ _FIXES = {
     NOT_A_MEAN: "If it is one, list it in the task's mean_metrics. For an AUC or F1, use metrics=PooledMetrics(...).",
     MOSTLY_CLIPPED: "Give it wider bounds under [evaluation.privacy].",
     MISSING: "Private evaluation sees each example alone; metrics of a whole dataset need PooledMetrics.",
-    TOO_FEW: "Raise evaluation.every, or hold out more examples.",
+    TOO_FEW: "Raise ε, or hold out more examples.",
 }
 
 
