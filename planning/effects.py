@@ -207,7 +207,7 @@ CONDITIONS = {
 
 
 def list_stated_keys(plan: Plan) -> frozenset[str]:
-    """Return the keys that the plan's author has set, of those that are conditional or that a task may also set.
+    """Return the keys that the plan's author has set, of those for which it matters whether they are set.
 
     Serialisation writes out all keys, so only values other than the defaults count in a table that has all of them.
     """
@@ -216,7 +216,8 @@ def list_stated_keys(plan: Plan) -> frozenset[str]:
         if (table := getattr(plan, name)) is not None:
             stated |= {f"{name}.{key}" for key in _list_stated(table)}
     training = {f"training.{key}" for key in get_args(RecipeKey) if plan.training.states(key)}
-    return frozenset(stated & CONDITIONS.keys() | training)
+    minimum = {"cohort.minimum"} if "minimum" in _list_stated(plan.cohort) else set()
+    return frozenset(stated & CONDITIONS.keys() | training | minimum)
 
 
 def record_stated_defaults(plan: Plan, stated: Collection[str]) -> Plan:

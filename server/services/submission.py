@@ -118,7 +118,7 @@ async def receive_submission(
                 base_blobs=base,
                 lineage=stored,
                 submitter=submitter,
-                waits_for_all=states_no_size(submitted.cohort),
+                waits_for_all=states_no_size(submitted.cohort) and "cohort.minimum" not in submission.stated,
             )
             fed.studies.save_tabular(run.id, header.tabular_json)
             fed.studies.save_labels(run.id, labels or layout.labels)  # an older client leaves them in the file

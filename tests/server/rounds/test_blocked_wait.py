@@ -8,6 +8,7 @@ from committee_federation import SkippingClock
 from foedus import __version__
 from foedus.errors import Objection
 from foedus.plan import Cohort
+from foedus.planning.effects import list_stated_keys
 from foedus.protos.features import SHORT_ROUNDS
 from foedus.protos.messages import (
     STUDIES,
@@ -71,6 +72,7 @@ async def sites(tmp_path):
     [
         ("policy/protection", {}),
         ("budget/total", {}),
+        ("review/failed", {"minimum": 1}),
         ("review/failed", {"minimum": 2}),
         ("budget/reserved", {"quorum": 2}),
         ("review/failed", {"has_budget": False}),
@@ -110,3 +112,8 @@ async def test_a_run_that_no_administrator_approves_gives_up(sites):
 async def test_no_command_is_offered_if_the_rule_needs_the_site(sites):
     run = await sites.submit("review/failed", aggregator="median")
     assert sites.local.fed.runs.find(run).reason.endswith("Only 2 of the 3 sites that the run needs can take part now")
+
+
+def test_a_saved_plan_does_not_state_the_default_minimum():
+    saved = Cohort.model_validate_json(Cohort().model_dump_json())
+    assert "cohort.minimum" not in list_stated_keys(plan(cohort=saved))
