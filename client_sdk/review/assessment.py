@@ -16,7 +16,7 @@ from ...core.class_names import parse_names
 from ...core.configuration import validate_json
 from ...core.logs import log_event
 from ...core.review_rules import TASK_CRASHED
-from ...errors import ConfigError, NotFound, Objection
+from ...errors import ConfigError, NotFound, Objection, TaskFailed
 from ...plan import Plan
 from ...planning.outline import count_sites_needed
 from ...planning.ported_training import TrainingChanges, list_changes
@@ -41,7 +41,7 @@ from ..studies.cost import Cost, RunWork
 from ..studies.intake import check_proposal
 from ..studies.privacy_unit import save_unit
 from ..studies.review import Review, RunRequest, TaskTraits, check_policy, conclude, outline_work, review_run
-from ..studies.review_notes import ReviewNotes, save_notes
+from ..studies.review_notes import ReviewNotes, read_notes, save_notes
 from ..surveys import SurveyStore, needs_survey
 from .base_state import review_base
 from .class_names import review_classes
@@ -103,9 +103,9 @@ class Assessor:
         changes = _read_changes(task, policy, plan, control)
         if policy.approve_studies:
             rounds = request.rounds_done, request.rounds_trained, request.calibrated_rounds
-            save_notes(
-                self.budgets.home, run, ReviewNotes(traits, message.model_sha256, *rounds, changes, message.labels_json)
-            )
+            failure = read_notes(self.budgets.home, run).failure  # until this review has ended
+            notes = ReviewNotes(traits, message.model_sha256, *rounds, changes, message.labels_json, failure)
+            save_notes(self.budgets.home, run, notes)
         if not any(one.scope == "study" for one in objections):
             objections += self._check_data(task, policy, request, control)
         numbering = ""
@@ -119,6 +119,8 @@ class Assessor:
             review = self._estimate(policy, request, objections, traits)
         else:
             review = self._accept(task, policy, request, objections, traits, control)
+        failure = "; ".join(one.reason for one in review.objections if one.rule == TASK_CRASHED)
+        save_notes(self.budgets.home, run, replace(read_notes(self.budgets.home, run), failure=failure))
         answer = _build_message(run, message.request_json, message.num_sites, review, policy, plan)
         answer = replace(answer, code=describe_code(task.code_sha256))
         if review.accepts:
@@ -174,11 +176,12 @@ class Assessor:
             except (Interrupted, ConfigError):
                 raise
             except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
-                failure = redact_error(error)
+                failure = error if isinstance(error, TaskFailed) else redact_error(error)  # a worker has redacted it
                 log_event(log, "review_estimated", logging.WARNING, run=request.run, reason=str(failure))
                 # Otherwise the job reports the crash before this site is charged, and the server retries that.
                 if policy.approve_studies and budget.limits.limited and not request.rounds_done:
-                    crash = Objection(TASK_CRASHED, str(failure), remedy="time", code=failure.code)
+                    reason = f"the task failed on the site's data: {failure}"
+                    crash = Objection(TASK_CRASHED, reason, remedy="time", code=failure.code)
                     return self._estimate(policy, request, [*objections, crash], traits)
         if work.training and plan.example_privacy is not None and not _states_epsilon(policy, plan):
             total = epsilon(work.training[-1].use.events * plan.rounds, budget.limits.delta)

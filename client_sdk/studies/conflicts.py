@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from ...core.review_rules import TASK_CRASHED
 from ...errors import Objection
 from ...plan import Plan
 from ..config import LedgerSettings
@@ -66,6 +67,8 @@ def review_open_run(files: SiteFiles, history: History, proposal: Proposal, plan
         earlier_uses=read_model_uses(files.home, notes.model_sha256, proposal.run) if notes.model_sha256 else (),
     )
     objections = check_policy(policy, request)
+    if notes.failure:
+        objections.append(Objection(TASK_CRASHED, notes.failure, remedy="time"))
     if proposal.kind == "query":  # the noise of a tabular plan's run follows from its statistics
         return Outlook(tuple(objections), "private" if plan.evaluation.privacy else "exact")
     use = request.name_use(policy)

@@ -24,6 +24,7 @@ class ReviewNotes:
     calibrated_rounds: int = 0
     changes: TrainingChanges = field(default_factory=TrainingChanges)
     labels_json: str = ""
+    failure: str = ""  # how the task crashed in the latest review
 
 
 def save_notes(home: SiteHome, run: str, notes: ReviewNotes) -> None:

@@ -86,7 +86,7 @@ def _is_attended(fed: Federation, run: Run, sites: Collection[str]) -> bool:
 def _explain(
     fed: Federation, run: Run, reasons: Mapping[str, str], reviews: Mapping[str, StudyReview], sites: set[str]
 ) -> str:
-    sentences = [f"waiting for {format_reasons(reasons)}", NOTHING_SPENT]
+    sentences = [f"waiting for {format_reasons(reasons)}", f"{NOTHING_SPENT}, and it starts once all sites are ready"]
     for holder in sorted(select_holders(reviews.values(), (one.id for one in fed.runs.all(ALIVE)))):
         if fed.run_sites.has_started(holder):
             sentences.append(f"Run {holder} has started, so stopping it frees only what it has not spent")

@@ -69,8 +69,12 @@ async def test_the_wait_survives_restarts_and_ends_with_the_repair(tmp_path, coo
         await world.start([3])
         await world.waits(run, "waiting for s3 (TaskFailed")
         assert not any(map(list_charges, world.homes.values()))
+        [conflict] = find_study(world.homes["s3"], run).conflicts
+        assert "FileNotFoundError" in conflict
+        assert "s3-train" not in world.fed.runs.find(run).reason
         moved.rename(tmp_path / "s3-train.npz")
         await assert_starts(world, run, SITES)
+        assert not find_study(world.homes["s3"], run).conflicts
 
 
 @pytest.mark.parametrize("coordinator", ["synchronous", "asynchronous", "gossip"])
