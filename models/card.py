@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from ..core.files import sha256_file, storage_errors, write
 from ..core.output import escape
+from ..errors import FoedusError
 
 _CHECKSUM = "\n<!-- foedus does not replace this card once it is edited. Checksum: "
 # Inline markup, emphasis by underscores, the start of a list or a rule, and the start of an automatic link.
@@ -80,13 +81,15 @@ def locate_card(model: Path) -> Path:
 
 
 def write_card(model: Path, card: ModelCard, *, mode: int = 0o644) -> str:
-    """Write a card beside a model file and return "". If a user wrote or edited that file, only return a warning."""
+    """Write a card beside a model file and return "". If that fails, or a user wrote that file, return a warning."""
     path = locate_card(model)
-    if path.exists():
+    try:
         text = _read_text(path)
-        if text != _add_checksum(text.partition(_CHECKSUM)[0]):
+        if path.exists() and text != _add_checksum(text.partition(_CHECKSUM)[0]):
             return f"{path} has your own text and was kept; it may describe another model. Move it to get a new card"
-    write(path, _add_checksum(card.render()), mode=mode)
+        write(path, _add_checksum(card.render()), mode=mode)
+    except (OSError, FoedusError) as error:
+        return f"no model card was written: {error}"
     return ""
 
 

@@ -10,6 +10,7 @@ from ...core.metric_direction import GLOBAL_PREFIX, POOLED_PREFIX
 from ...core.output import format_time, rank_metrics
 from ...models.card import ModelCard, Table, format_digest, tabulate_classes
 from ...planning.summary import summarise_plan
+from ..monitoring.notice_sources.private_metrics import are_all_private
 from .gain import Json, map_evaluators
 from .performance import SELF_REPORTED, describe_intervals, list_details, list_estimates, tabulate_metrics
 from .verdict import decide_verdict, has_model_metrics
@@ -80,6 +81,8 @@ def _describe_evaluation(run: Json, evaluated: list[Json]) -> tuple[dict[str, Js
         notes.append("Only the global model's are listed. The verdict is about the sites' personal models.")
     metrics = list_estimates(performance)
     plain = [name for name in rank_metrics(values) if name.removeprefix(POOLED_PREFIX) not in metrics]
+    if performance:  # the other rows are pooled too
+        plain = [name for name in plain if POOLED_PREFIX + name not in plain]
     metrics |= {name: {"value": values[name]} for name in plain}
     is_noisy = run["plan"]["evaluation"].get("privacy") or list_private_sites(pooled)
     if is_noisy and not performance:
@@ -98,7 +101,8 @@ def _describe_privacy(run: Json) -> Iterator[str]:
         yield "The statement does not cover any other data on which the initial model was trained."
     else:
         yield "No differential privacy. No formal guarantee bounds what the model and metrics reveal about one record."
-    yield summarise_plan(run["plan"])["reveals"]
+    is_private = are_all_private({one["code"] for one in run.get("notices", ())})
+    yield summarise_plan(run["plan"], private_metrics=is_private)["reveals"]
 
 
 def _describe_methods(run: Json) -> Iterator[str]:

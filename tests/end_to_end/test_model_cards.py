@@ -100,3 +100,11 @@ def test_printed_thresholds_give_the_printed_sensitivity(study):
     assert 3 <= len(rows) <= 9
     for threshold, printed in rows:
         assert float(printed) == pytest.approx(recall_score(study.y, study.scores > float(threshold)), abs=0.021)
+
+
+def test_a_card_of_private_metrics_says_so_and_lists_each_once(study):
+    run = deepcopy(study.run.to_json()) | {"notices": [{"code": "evaluation_private_default", "level": "info"}]}
+    run["rounds"][-1]["evaluation_metrics"] |= {"ece": 0.03, "pooled/ece": 0.04}
+    text = build_card(run, run["last_sha256"]).render()
+    assert "each site's noisy metrics" in text
+    assert [name for name in read_metrics(text) if "ece" in name] == ["pooled/ece"]

@@ -72,3 +72,7 @@ def test_an_export_has_the_edited_card_of_its_own_model_only(tmp_path):
     assert card.data.eval_results is None
     assert "| 1 | malignant |" in card.text
     assert "does not name the digest" in warnings[0]
+
+
+def test_a_card_that_cannot_be_written_is_only_a_warning(tmp_path):
+    assert "no model card" in write_card(tmp_path / ("a" * 254), ModelCard(name="long", sections={}))
