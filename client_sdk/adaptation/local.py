@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -11,7 +12,7 @@ from typing import Any
 from ...core.configuration import load
 from ...core.lookup import resolve_name
 from ...core.parameters import DICTIONARY, use_parameters
-from ...errors import ConfigError, NotFound
+from ...errors import BaseUnavailable, ConfigError, NotFound
 from ...models.card import ModelCard, tabulate_classes, write_card
 from ...models.interchange.checkpoint import is_foedus_model
 from ...models.modelfile import NOT_PRIVATE, Model, ModelFile, write_model
@@ -30,7 +31,8 @@ from ..studies.record import StudyRecord
 from ..surveys import SurveyStore
 from ..task import Task
 from ..tasks.interchange.importing import import_model
-from ..tasks.personal.received import ReceivedStore
+from ..tasks.personal.received import ReceivedRun, ReceivedStore
+from ..tasks.personal.store import PersonalStore
 from . import engine
 from .recipe import Progress
 from .report import Sections, SiteComparison, SiteEvaluation, describe_comparison, save_comparison
@@ -82,22 +84,19 @@ def adapt_site_model(
 
     Args:
         home, run, model, task: As in ``evaluate_site_model``.
-        path: The file to write.
+        path: The file to write. It may replace only an adapted model.
         sensitivity: Also find the threshold that detects this share of the cases of the class ``positive``.
         positive: The name of that class, or its number if the classes have no names.
         progress: Receives the completed share of the work.
 
     Raises:
-        NotFound: The site keeps no model of such a run.
-        ConfigError: The task is unsupported, or has too few training records.
+        NotFound: The site keeps no model of such a run, or only an early one.
+        ConfigError: The task is unsupported or has too few training records, or ``path`` is another file.
     """
     site = SiteHome(Path(home))
     path = Path(path)
-    if not path.parent.is_dir():
-        raise ConfigError(f"there is no folder {path.parent}")
-    if model is not None and Path(model).resolve() == path.resolve():
-        raise ConfigError(f"{path} is the input and would be overwritten", hint="choose another file with --out")
-    with _open_subject(site, run, model, task) as subject:
+    _check_output(path)
+    with _open_subject(site, run, model, task, needs_last=model is None) as subject:
         if subject.model.layout.is_adapted:  # it has seen the validation records
             raise ConfigError(f"{model} is already adapted", hint="adapt the federation's model")
         initial = ReceivedStore(site).load(subject.run, "initial")
@@ -117,11 +116,38 @@ def adapt_site_model(
     return comparison
 
 
+def _check_output(path: Path) -> None:
+    if not path.parent.is_dir() or not os.access(path.parent, os.W_OK):
+        raise ConfigError(f"there is no writable folder {path.parent}")
+    if not path.exists() or (path.is_file() and not path.stat().st_size):
+        return
+    if not (path.is_file() and is_foedus_model(path) and ModelFile.open(path).layout.is_adapted):
+        raise ConfigError(f"{path} exists and is not an adapted model", hint="choose another file with --out")
+
+
+def _describe_kept(home: SiteHome, run: str, record: ReceivedRun, *, needs_last: bool) -> Iterator[str]:
+    """Say what the site's copy of a run's model lacks. A site that only trains never receives the last round's."""
+    which = f"round {record.round} of {record.rounds}"
+    if record.round < record.rounds:
+        if needs_last and record.round < max(1, record.rounds - 1):
+            raise NotFound(
+                f"this site has only the model of {which} of run {run}",
+                hint=f"{FETCH}. To use the site's copy, pass --model {home.received / run / 'latest'}",
+            )
+        yield f"It is from {which}. If the run went on, {FETCH}."
+    if PersonalStore(home).read(run) is not None:
+        yield "It lacks this site's personal weights. Pass the file from 'foedus site model --personal' as --model."
+
+
 @contextmanager
-def _open_subject(home: SiteHome, key: str, file: str | Path | None, name: str) -> Iterator[_Subject]:
+def _open_subject(
+    home: SiteHome, key: str, file: str | Path | None, name: str, *, needs_last: bool = False
+) -> Iterator[_Subject]:
     """Load a model and its task. Within the block, the task reads its data as it did in the run."""
     config = load(SiteConfig, home.config)
     store = ReceivedStore(home)
+    if file and Path(file).resolve() in home.received.resolve().glob("*/latest"):  # it needs the site's frozen base
+        key, file = Path(file).resolve().parent.name, None
     model = ModelFile.open(Path(file)).view() if file and is_foedus_model(Path(file)) else None
     is_tabular = model is not None and PREPROCESSING in model.frozen
     run = "" if is_tabular else _find_run(home, key, name)
@@ -155,15 +181,19 @@ def _open_subject(home: SiteHome, key: str, file: str | Path | None, name: str) 
         elif (home.gossip / run).exists():
             model = GossipStore(home.gossip).load_model(run)
         elif record is not None:
+            notes += _describe_kept(home, run, record, needs_last=needs_last)
             model = store.load(run, "latest")
-            if record.round < record.rounds:
-                notes.append(f"It is from round {record.round} of {record.rounds}. If the run went on, {FETCH}.")
         if model is None:
             raise NotFound(f"the site's copy of the model of run {run} is missing", hint=FETCH)
         if run and not (file and model.layout.labels):
             model = _add_labels(home, run, model)
-        with use_parameters({key: value for key, value in parameters.items() if value is not None}):
+        stack.enter_context(use_parameters({key: value for key, value in parameters.items() if value is not None}))
+        try:
             yield _Subject(task, with_own_base(model, task), run, notes)
+        except BaseUnavailable as error:
+            if file is not None:
+                raise
+            raise NotFound(f"this site no longer has the frozen base of run {run}: {error}", hint=FETCH) from error
 
 
 def _find_run(home: SiteHome, key: str, task: str) -> str:

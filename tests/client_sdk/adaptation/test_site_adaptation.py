@@ -192,3 +192,21 @@ def test_an_onnx_export_has_the_mark():
         task.initial(0).with_adapted(True), "out", task, onnx=True, inputs={"input": "float32[batch,4]"}
     )
     assert {one.key: one.value for one in onnx.load("out/model.onnx").metadata_props}[ADAPTED_KEY] == NOT_PRIVATE
+
+
+@pytest.mark.slow
+async def test_a_deleted_base_can_be_fetched_again(tmp_path):
+    Path("frozen.py").write_text(FROZEN_TASK)
+    Path("other.py").write_text(FROZEN_TASK.replace("manual_seed(0)", "manual_seed(1)"))
+    enter("task", "init", "other.py:task")
+    async with Consortium(tmp_path) as world:
+        home = await world.add_site("s0", tasks={"toy": TaskEntry(entry=f"{tmp_path}/frozen.py:task")})
+        run = await train(world, [home], PLAN, "initial.safetensors")
+        before = foedus.evaluate_site_model(home.path)
+        for path in home.bases.iterdir():
+            path.unlink()
+        with pytest.raises(NotFound, match="frozen") as caught:
+            foedus.adapt_site_model(home.path)
+        assert "foedus site model" in caught.value.hint
+        fetched = await asyncio.to_thread(foedus.fetch_site_model, home.path, run)
+    assert foedus.adapt_site_model(home.path, model=fetched.path).candidates["federated"].metrics == before.metrics

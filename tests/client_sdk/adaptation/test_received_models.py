@@ -1,0 +1,91 @@
+"""Which of a site's files ``adapt`` reads and replaces."""
+
+import errno
+from pathlib import Path
+from types import SimpleNamespace
+
+import foedus
+import pytest
+from foedus.client_sdk.adaptation import recipe
+from foedus.client_sdk.home import SiteHome
+from foedus.client_sdk.task_source import load_task
+from foedus.client_sdk.tasks.personal.received import ReceivedStore
+from foedus.client_sdk.tasks.personal.store import PersonalRun, PersonalStore
+from foedus.errors import ConfigError, NotFound
+from foedus.models.modelfile import ModelFile, write_model
+from foedus.plan import LocalTraining
+from foedus.protos.messages import Phase, Work
+
+TASK = """
+import torch
+from foedus import TorchTask
+
+def draw():
+    return torch.utils.data.TensorDataset(torch.linspace(0, 1, 40).view(20, 2), torch.ones(20, 1))
+
+def loss(model, batch):
+    return (model(batch[0]) - batch[1]).square().mean()
+
+task = TorchTask(name="toy", model=lambda: torch.nn.Linear(2, 1), loss=loss, train_data=draw, test_data=draw)
+"""
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(recipe, "MAX_STEPS", 3)
+    home, entry = SiteHome(tmp_path / "site"), f"{tmp_path}/line.py:task"
+    home.create()
+    home.config.write_text(f'name = "a"\nfederation = "f"\nserver = "127.0.0.1:1"\n[tasks.toy]\nentry = "{entry}"\n')
+    home.policy.write_text("")
+    Path("line.py").write_text(TASK)
+    write_model(Path("model"), load_task(entry, {}, tmp_path).initial(0))
+    return home
+
+
+def receive(home, round, phase=Phase.TRAIN, rounds=31):
+    assignment = SimpleNamespace(
+        work=Work("r1", round, phase), rounds=rounds, task="toy", training=LocalTraining(steps=1)
+    )
+    ReceivedStore(home).keep(assignment, Path("model"))
+
+
+@pytest.mark.parametrize(("round", "phase", "rounds"), [(1, Phase.TRAIN, 1), (11, Phase.EVALUATE, 31)])
+def test_an_early_model_is_adapted_only_on_request(home, round, phase, rounds):
+    receive(home, round, phase, rounds)
+    with pytest.raises(NotFound, match=f"of {rounds}") as caught:
+        foedus.adapt_site_model(home.path)
+    result = foedus.adapt_site_model(home.path, model=caught.value.hint.split()[-1])
+    assert f"of {rounds}." in result.notes[1]
+    assert f"of {rounds}." in foedus.evaluate_site_model(home.path).notes[1]
+
+
+def test_a_site_that_only_trains_adapts_the_last_model_that_it_received(home):
+    receive(home, 31)
+    assert "round 30 of 31" in foedus.adapt_site_model(home.path).notes[1]
+
+
+def test_only_an_adapted_model_is_replaced(home):
+    receive(home, 31)
+    for path in ("model", "line.py", "site"):
+        with pytest.raises(ConfigError, match="not an adapted model"):
+            foedus.adapt_site_model(home.path, path=path)
+    Path("empty").touch()
+    for _ in range(2):
+        foedus.adapt_site_model(home.path, path="empty")
+    assert ModelFile.open(Path("empty")).layout.is_adapted
+
+
+def test_the_report_says_that_personal_weights_are_missing(home):
+    receive(home, 31, Phase.EVALUATE)
+    PersonalStore(home).keep("r1", PersonalRun(task="toy", algorithm={"name": "ditto"}), Path("model"))
+    assert "--personal" in foedus.evaluate_site_model(home.path).notes[-1]
+
+
+def test_a_full_disk_does_not_fail_the_job(home, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr("os.replace", fail)
+    receive(home, 1)
+    assert ReceivedStore(home).list_runs() == []
