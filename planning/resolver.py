@@ -87,6 +87,7 @@ def resolve(
     calibrate: bool = True,
     outdated: Collection[str] = (),
     without_short_rounds: Collection[str] = (),
+    all_connected: bool = True,
 ) -> RunSpec:
     """Fit a plan to a federation and a model, check it, and state what it does.
 
@@ -99,6 +100,7 @@ def resolve(
         calibrate: Calibrate central DP's noise to its target ε, which can take seconds.
         outdated: The parties to the run that lack the rule "agreement". The plan falls back to what they support.
         without_short_rounds: Likewise, the parties that lack the feature ``SHORT_ROUNDS``.
+        all_connected: Whether all of the plan's sites are connected, so that their features are known.
 
     Raises:
         ConfigError: The plan cannot be run. The message lists every conflict, and ``rules`` identifies them.
@@ -119,7 +121,8 @@ def resolve(
     raise_conflicts(conflicts)
     fitted = record_stated_defaults(add_global_metrics(fitting.plan), stated)
     if not running and not has_stored_equal_shares(plan):
-        fitted = choose_evaluation_shares(fitted, compatible=bool(outdated or without_short_rounds))
+        compatible = bool(outdated or without_short_rounds)
+        fitted = choose_evaluation_shares(fitted, compatible=compatible, all_connected=all_connected)
     if layout is not None:
         size_only = layout == make_flat_layout(layout.num_trainable)
         validate_layout(fitted, layout, size_only=size_only)

@@ -12,6 +12,7 @@ from ..core.site_names import format_sites
 from ..models.layout import Layout
 from ..models.structure import find_structure
 from ..plan import AGREEMENT, AUTO_ROUNDS, TUNED_STEPS, AlgorithmPlan, FedAvg, Plan, spread_evaluations, spread_steps
+from ..protos.features import needs_short_rounds
 from .tuning import allows_unequal_steps
 
 FEWEST_ROUNDS = 6
@@ -43,13 +44,16 @@ def _add_mixing_rule(plan: Plan) -> Plan:
     return plan.model_copy(update={"algorithm": algorithm})
 
 
-def choose_evaluation_shares(plan: Plan, *, compatible: bool) -> Plan:
+def choose_evaluation_shares(plan: Plan, *, compatible: bool, all_connected: bool = True) -> Plan:
     """Set ``evaluation.favour_last`` if sites with a budget can take part and will choose the metrics' noise.
 
     A run with a target needs all of its evaluations. With ``compatible``, a party knows only equal shares.
+    Unless ``all_connected``, an offline site may be such a party, and the shares alone must not exclude it.
     """
     evaluation = plan.evaluation
     favour_last = plan.leaves_metric_noise_open and evaluation.target is None and not compatible
+    if not all_connected and not plan.is_tuned and not needs_short_rounds(plan):
+        favour_last = False
     if favour_last == evaluation.favour_last:
         return plan
     return plan.model_copy(update={"evaluation": evaluation.model_copy(update={"favour_last": favour_last})})

@@ -66,6 +66,7 @@ class Signer:
                 calibrate=False,
                 outdated=outdated,
                 without_short_rounds=earlier,
+                all_connected=bool(parties) and all(one.connected for one in parties),
             )
             plan_json = spec.plan.model_dump_json()
         sealed_key = None

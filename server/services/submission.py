@@ -180,6 +180,7 @@ async def fit_to_model(
         calibrate=False,
         outdated=_list_outdated(fed, submission.plan, signed, AGREEMENT_RULE, _needs_recent_release),
         without_short_rounds=_list_outdated(fed, submission.plan, signed, SHORT_ROUNDS, needs_short_rounds),
+        all_connected=signed is not None or _are_connected(fed, submission.plan),  # a signed plan has settled this
     )
     if submission.plan.example_privacy is not None:  # it has no central DP, so it needs no calibration
         return spec
@@ -235,6 +236,11 @@ def _list_outdated(
     if fitted.aggregator.name == ROBUST or needs(fitted):
         return []
     return [signed.statement.submitter]
+
+
+def _are_connected(fed: Federation, plan: Plan) -> bool:
+    sites = list(filter(plan.cohort.admits, fed.registry.active_sites()))
+    return bool(sites) and all(map(fed.sessions.get, sites))
 
 
 def _needs_recent_release(plan: Plan) -> bool:

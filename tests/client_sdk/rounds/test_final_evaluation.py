@@ -64,6 +64,11 @@ def test_only_new_runs_among_new_parties_favour_the_last_model(keys):
     assert resolve(earlier, 4, running=True).plan.evaluation == earlier.evaluation
 
 
+def test_an_offline_site_matters_only_if_it_could_join_with_an_older_release():
+    assert fit(all_connected=False).evaluation.favour_last
+    assert not fit(FIXED, all_connected=False).evaluation.favour_last
+
+
 @pytest.mark.parametrize("table", [{"target": 0.1}, {"privacy": {"bounds": {"loss": [0, 1]}, "target_epsilon": 1}}])
 def test_a_target_or_stated_privacy_keeps_equal_shares(table):
     assert not fit({"evaluation": table}).evaluation.favour_last
