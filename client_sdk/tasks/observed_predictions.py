@@ -1,7 +1,7 @@
 """Read a torch task's scores and labels from the arguments of its loss function.
 
 The server sees the kind of prediction. Like the test of means, the test here therefore uses the task's initial weights
-and fixed seeds, and takes only the structure, types and shapes of one record.
+and fixed seeds, and takes only the structure, types and shapes of the first record that the loss accepts.
 """
 
 from __future__ import annotations
@@ -140,10 +140,10 @@ def find_pooled_metrics(task: Any, module: nn.Module, data: Batches) -> PooledMe
         warnings.catch_warnings(action="ignore"),
         suppress(CannotLearn),
     ):
-        template = next(read_templates(replace(data, examples=distinct_examples(data))))
-        for fill, source in product(_FILLS, template.list_sources()):
-            with suppress(Exception):  # the task may reject these values
-                return _LossProbe(loss, module, source, fill, data.device, task.precision).run()
+        for template in read_templates(replace(data, examples=distinct_examples(data))):
+            for fill, source in product(_FILLS, template.list_sources()):
+                with suppress(Exception):  # the task may reject these values, or the shapes of a malformed record
+                    return _LossProbe(loss, module, source, fill, data.device, task.precision).run()
     return None
 
 
