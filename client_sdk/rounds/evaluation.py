@@ -286,7 +286,9 @@ def _release_default(
     if is_interim and has_any_scale:
         share = INTERIM_RANGE_SHARE
     non_means = list(filter(outline.is_non_mean, names))
-    privacy = choose_bounds(evaluation, names, declared, units, event, non_means, share, is_own=not outline.may_count)
+    privacy = choose_bounds(
+        evaluation, names, declared, units, event, non_means, share, is_own=not outline.may_count, is_interim=is_interim
+    )
     chosen = evaluation.model_copy(update={"privacy": privacy})
     remaining = calibrate(chosen, 1)
     # These bounds clip the tail by design, and the site has no setting to change.

@@ -13,7 +13,7 @@ from ...core.metric_direction import GLOBAL_PREFIX, infer_goal
 from ...plan import Evaluation, EvaluationPrivacy, Plan
 from ...privacy.evaluation import select_layout
 from ...privacy.events import Gaussian
-from ...privacy.mechanisms.range_estimation import estimate_ranges
+from ...privacy.mechanisms.range_estimation import HEADROOM, estimate_ranges
 
 MAX_LOSS = 5.0  # the starting bound of a loss; the cross-entropy of a prediction of 0.7%
 MAX_BINARY_LOSS = 3.0  # the same for two classes; 5%
@@ -82,6 +82,7 @@ def choose_bounds(
     range_share: float = RANGE_SHARE,
     *,
     is_own: bool = False,
+    is_interim: bool = False,
 ) -> EvaluationPrivacy:
     """Return the bounds and the noise of one evaluation. Together with the release, choosing them costs ``event``.
 
@@ -97,7 +98,9 @@ def choose_bounds(
     built_in = None if is_own else declared
     scaled = [name for name in bounds if name not in counted and not _is_fraction(name, evaluation, built_in)]
     highs = {name: _guess_high(name, built_in) for name in scaled}
-    bounds |= estimate_ranges(units, highs, event.noise_multiplier / math.sqrt(range_share))
+    is_regression = declared is not None and declared.kind == "regression"
+    headroom = 1.0 if is_interim and is_regression else HEADROOM  # there, noise outweighs the bias of clipping
+    bounds |= estimate_ranges(units, highs, event.noise_multiplier / math.sqrt(range_share), headroom)
     multiplier = event.noise_multiplier / math.sqrt(1 - range_share)
     return evaluation.privacy.model_copy(
         update={"bounds": bounds, "noise_multiplier": multiplier, "target_epsilon": None}

@@ -20,7 +20,7 @@ _NUM_BINS = 20  # on each side of the starting range
 _SIGNIFICANT = 5.0  # noise standard deviations; a false alarm would multiply the noise of the mean
 _FILLED = 2.0  # the same for a bin that lies next to a significant one
 _MIN_SHARE = 0.1  # of the units; clipping fewer usually costs less than the noise of a wider range
-_HEADROOM = 2.0  # for a tail that the noise hides
+HEADROOM = 2.0  # for a tail that the noise hides
 
 
 def count_magnitudes(
@@ -42,7 +42,10 @@ def count_magnitudes(
 
 
 def estimate_ranges(
-    units: Sequence[Sequence[Mapping[str, float]]], highs: Mapping[str, float], noise_multiplier: float
+    units: Sequence[Sequence[Mapping[str, float]]],
+    highs: Mapping[str, float],
+    noise_multiplier: float,
+    headroom: float = HEADROOM,
 ) -> dict[str, Range]:
     """Widen each range [0, high] if many values lie outside it. This is one Gaussian mechanism over the ``units``."""
     counts_M2B = count_magnitudes(units, highs)
@@ -58,7 +61,7 @@ def estimate_ranges(
         positive_B, negative_B = counts_2B
         positive_B[0] = 0  # these values are within the range already
         above, below = _find_extent(positive_B, least, deviation), _find_extent(negative_B, least, deviation)
-        ranges[name] = (0.0 - below * high, max(1.0, above) * high)
+        ranges[name] = (0.0 - headroom * below * high, max(1.0, headroom * above) * high)
     return ranges
 
 
@@ -70,4 +73,4 @@ def _find_extent(counts_B: npt.NDArray[np.float64], least: float, deviation: flo
     last = int(found[-1])
     if counts_B[last + 1] > max(_FILLED * deviation, _MIN_SHARE * counts_B[last]):
         last += 1
-    return _HEADROOM * _RATIO**last
+    return _RATIO**last

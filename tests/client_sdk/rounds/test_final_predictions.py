@@ -1,6 +1,7 @@
 """The last private evaluation of regressions, and of tasks without PooledMetrics."""
 
 import math
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -132,3 +133,15 @@ def test_the_loss_gives_an_auc_and_own_metrics_keep_their_values():
     assert covers(pool(found)["metrics"]["auc"], reference.roc_auc_score(labels, SIGNAL))
     assert found.metrics["accuracy"] == pytest.approx(80, abs=10)
     assert measure(task, metric="recall").metrics["recall"] == pytest.approx(0.1, abs=0.02)
+
+
+def test_a_malformed_first_record_does_not_change_what_is_released():
+    task = torch_task(F.binary_cross_entropy_with_logits, SIGNAL > 0)
+    examples = [(torch.zeros(5), torch.tensor(1.0)), *task.test_data()]
+    assert measure(replace(task, test_data=lambda: examples)).metrics.keys() == measure(task).metrics.keys()
+
+
+def test_the_curve_of_a_regression_has_a_narrower_range_than_its_last_point():
+    task = array_task(SIGNAL, SIGNAL + 8)
+    choices = [EvaluationPrivacy.model_validate_json(measure(task, final).privacy_json) for final in (False, True)]
+    assert [one.bounds["loss"] for one in choices] == [(0, 80), (0, 160)]
