@@ -41,6 +41,8 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
     if skill["constant"] < skill["low"] <= skill.get("baseline", skill["constant"]):
         rival = "one constant per site"
         figures += f", but {skill['baseline']:.2f} comes from the sites' case mixes alone"
+    if lacking := get_performance(round).get("lacking_sites"):
+        figures += f", without the examples of {_join(lacking)}"
     if skill.get("deciding_site"):
         figures += f", which depends on the figures of {skill['deciding_site']}"
     claims = {

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass, field, replace
 from statistics import NormalDist
 from typing import Any
 
+from ...core.counts.labels import list_private_sites
 from ...core.output import rank_metrics
 from ...core.parameters import STATISTICS
 from ...core.site_names import format_sites
@@ -153,8 +154,23 @@ def _has_improved(run: Json, first: Json, last: Json) -> bool:
         return True
     if main != "loss":
         return False
+    has_any_scale = _is_loss_clipped(first) or get_performance(last).get("kind") == "regression"
+    if has_any_scale and compare_with_constant(last)[0] == "better" and _has_lower_mean_loss(first, last):
+        return True
     threshold = _correct_threshold(len(FURTHER_METRICS))
     return any(has_gain(run, first, last, metric, threshold) for metric in FURTHER_METRICS)
+
+
+def _is_loss_clipped(round: Json) -> bool:
+    """Return whether a round's private loss is only a lower bound."""
+    return bool(get_performance(round).get("is_loss_clipped"))
+
+
+def _has_lower_mean_loss(first: Json, last: Json) -> bool:
+    """Compare the means over all examples. The large sites dominate them, and can find the range of their losses."""
+    means = [get_performance(round).get("mean_loss") for round in (first, last)]
+    estimates = [Estimate(mean["value"], mean["error"]) for mean in means if mean]
+    return len(estimates) == 2 and MAIN_THRESHOLD.is_met(estimates[0], estimates[1], -1)
 
 
 def _correct_threshold(num_comparisons: int) -> Threshold:
@@ -183,7 +199,7 @@ def _beats_chance(run: Json, round: Json) -> bool:
 def _confirm(run: Json, first: Json, later: Json, status: str, claim: str) -> RunVerdict:
     """Accept a gain, unless another metric contradicts it or the model may have learned only the class frequencies."""
     finding, _ = compare_with_constant(later)
-    if finding == "unknown" and _has_final_skill(run):
+    if finding == "unknown" and _needs_skill(run):
         return _build(run, first, later, "inconclusive", claim)
     if finding in ("no_better", "unclear"):
         return _build(run, first, later, "inconclusive", f"Compared with {_name_baseline(run, first)}")
@@ -202,14 +218,27 @@ def _confirm(run: Json, first: Json, later: Json, status: str, claim: str) -> Ru
     return _build(run, first, later, status, claim)
 
 
-def _has_final_skill(run: Json) -> bool:
-    """Return whether the last model was compared with a constant, which an earlier one must then be too."""
-    return "skill" in get_performance(run["rounds"][-1])
+def _needs_skill(run: Json) -> bool:
+    """Return whether the last model was, or should have been, compared with a constant. Any model must then be."""
+    last = run["rounds"][-1]
+    if "skill" in get_performance(last):
+        return True
+    if not run["plan"]["evaluation"].get("favour_last"):
+        return False
+    if _has_notice(run, "metrics_not_pooled"):
+        return True
+    if not any(list_private_sites(round.get("pooled") or {}) for round in run["rounds"]):
+        return False
+    return last["number"] < run["plan"]["rounds"] or not has_model_metrics(last["evaluation_metrics"])
 
 
 def _has_diverged(run: Json, first: Json, last: Json) -> bool:
     if _has_notice(run, "loss_diverged"):
         return True
+    if _is_loss_clipped(first):
+        return False
+    if "mean_loss" in get_performance(first) and not _has_lower_mean_loss(last, first):
+        return False
     return has_gain(run, last, first, "loss", DIVERGENCE)
 
 
@@ -246,6 +275,8 @@ def _allows_gain(run: Json, first: Json, last: Json, metric: str) -> bool:
     """Return whether noisy evaluations leave a gain open. An overconfident model can rank well without a lower loss."""
     if (metric, compare_with_constant(last)[0]) == ("loss", "better"):
         return True
+    if metric == "loss" and _is_loss_clipped(first):
+        return True
     return allows_gain(run, first, last, metric, Threshold(MAIN_THRESHOLD.num_errors, FURTHER_SHARE))
 
 
@@ -260,7 +291,7 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
     baseline, compared = "", {}
     if first is not later:
         baseline, compared = kind, {name: before[name] for name in metrics if name in before}
-    values = []
+    values: list[str] = []
     for name in metrics:
         text = _format_metric(run, later, name)
         if name in compared:

@@ -47,7 +47,7 @@ class Pooling:
 
 
 def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str], round: int = 0) -> Pooling:
-    """Pool the unmasked counts in ``texts``, if every site with examples has sent valid ones of one layout."""
+    """Pool the unmasked counts in ``texts``, which the sites with examples must send in one layout."""
     sizes = {site: num_examples for site, num_examples, _ in reports if num_examples}
     layout, lacking = choose_layout(plan.evaluation, {site: texts.get(site, "") for site in sizes})
     if layout is None:
@@ -67,11 +67,13 @@ def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str]
         squares += weight**2
         if len(sizes) * layout.size <= _MAX_KEPT_COUNTERS:
             sites[site] = Performance(layout, weight * values_K, weight * deviation_K, weight * sizes[site])
-    if lacking:
+    if lacking and not _accepts_part(plan, len(lacking), len(sizes)):
         return Pooling(notices=(notices.warn_of_lacking(plan, lacking),))
-    num_examples = sum(min(size, plan.aggregator.max_examples) for size in sizes.values())
+    num_examples = sum(min(sizes[site], plan.aggregator.max_examples) for site in sizes.keys() - lacking)
     total = Performance(layout, total_K, math.sqrt(squares) * deviation_K, num_examples)
     pooling = _compute_metrics(plan, round, total, sites, POOLED_PREFIX if uses_median(plan) else "")
+    if lacking and pooling.details:
+        return _report_part(plan, pooling.details["performance"], lacking)
     if layout.noisy and sites:
         pooling = _replace_median_auc(plan, pooling, sites)
     return replace(pooling, sites=frozenset(sizes))
@@ -107,9 +109,24 @@ def _pool_regression(plan: Plan, sizes: Mapping[str, int], texts: Mapping[str, s
             sites[site] = RegressionSums.from_text(texts.get(site, ""))
     if not sites or plan.evaluation.privacy is None:
         return Pooling()
-    if lacking := sizes.keys() - sites.keys():
+    lacking = sizes.keys() - sites.keys()
+    if lacking and not _accepts_part(plan, len(lacking), len(sizes)):
         return Pooling(notices=(notices.warn_of_lacking(plan, lacking),))
-    return Pooling(details={"metrics": [], "performance": assess_sums(plan, sites, sum(sizes.values()))})
+    performance = assess_sums(plan, sites, sum(sizes[site] for site in sites))
+    if lacking:
+        return _report_part(plan, performance, lacking)
+    return Pooling(details={"metrics": [], "performance": performance})
+
+
+def _accepts_part(plan: Plan, num_lacking: int, num_sites: int) -> bool:
+    """Return whether to use the counts of only some sites. The last private evaluation cannot be repeated."""
+    return plan.evaluation.favour_last and 2 * num_lacking < num_sites
+
+
+def _report_part(plan: Plan, performance: Mapping[str, Any], lacking: set[str]) -> Pooling:
+    """Return the performance at the sites that have sent counts. The round's metrics remain averages over sites."""
+    details = {"metrics": [], "performance": {**performance, "lacking_sites": sorted(lacking)}}
+    return Pooling(details=details, notices=(notices.warn_of_lacking(plan, lacking),))
 
 
 def _find_site_noise(plan: Plan, layout: CountLayout) -> Floats:

@@ -6,6 +6,7 @@ The sites' noise and bounds may differ.
 from __future__ import annotations
 
 import math
+import statistics
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -63,7 +64,33 @@ def combine_private(
     """Combine the unmasked reports of the sites in ``choices``, as ``combine_reports`` does."""
     plan, reports = apply_choices(plan, choices), _drop_rare_metrics(plan, reports)
     outcome = combine_reports(plan, round, reports, counts, expected, choices)
-    return label_private(plan, round, outcome, choices, _estimate_report_errors(plan, choices, reports))
+    outcome = label_private(plan, round, outcome, choices, _estimate_report_errors(plan, choices, reports))
+    if plan.evaluation.favour_last:
+        return _describe_loss(plan, outcome, choices, reports)
+    return outcome
+
+
+def _describe_loss(
+    plan: Plan, outcome: EvaluationOutcome, choices: Choices, reports: Sequence[Report]
+) -> EvaluationOutcome:
+    """Add the mean loss with its noise, and whether half of the sites lie in the upper half of their own ranges.
+
+    Noise can keep a small site from widening its range, so that it reports its bound instead of a large loss.
+    """
+    losses = {site: (count, values["loss"]) for site, count, values in reports if count and "loss" in values}
+    used = {site: choices[site] for site in losses if "loss" in choices[site].bounds}
+    if not used or outcome.pooled is None:
+        return outcome
+    num_clipped = sum(losses[site][1] > sum(privacy.bounds["loss"]) / 2 for site, privacy in used.items())
+    is_clipped = 2 * num_clipped >= len(used)
+    errors = estimate_sum_errors(used, {"loss": sum(losses[site][0] for site in used)})
+    performance = outcome.pooled["performance"]
+    mean = {"value": performance["metrics"]["loss"]["value"], "error": errors.get("loss", 0.0)}
+    pooled = {**outcome.pooled, "performance": performance | {"mean_loss": mean, "is_loss_clipped": is_clipped}}
+    score = outcome.score
+    if is_clipped and plan.evaluation.metric == "loss":
+        score = replace(score, may_be_clipped=True)
+    return replace(outcome, score=score, pooled=pooled)
 
 
 def list_by_site(
@@ -99,6 +126,9 @@ def _estimate_report_errors(plan: Plan, choices: Choices, reports: Sequence[Repo
         errors[name] = math.hypot(*(deviation for _, deviation in pairs)) / sum(count for count, _ in pairs)
         if uses_median(plan):  # the large-sample error of a median of normal values with different variances
             errors[name] = math.sqrt(math.pi / 2 * len(pairs)) / sum(count / noise for count, noise in pairs)
+            ranges = {one.bounds[name] for one in choices.values() if name in one.bounds}
+            if plan.evaluation.favour_last and len(ranges) > 1:  # a site at a narrow bound adds no precision
+                errors[name] = max(errors[name], statistics.median(noise / count for count, noise in pairs))
     return errors
 
 
