@@ -367,7 +367,10 @@ def delete(id: str, yes: bool, operator: Path, as_json: bool) -> None:
 @operator_option
 @json_option
 def fetch(id: str, which: Literal["last", "best", "initial"], path: Path, operator: Path, as_json: bool) -> None:
-    """Download a run's last, best or initial model (safetensors), and its card to PATH.md."""
+    """Download a run's last, best or initial model (safetensors).
+
+    Its model card is written to PATH.md.
+    """
     model = open_client(operator).fetch(id, which, path)
     text = f"{path}: {which} model {model.sha256}"
     _emit_with_notices({"path": str(path), "sha256": model.sha256}, text, model.notices, as_json)

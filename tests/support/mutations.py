@@ -712,7 +712,7 @@ MUTATIONS = {
     "default-ranges-not-charged": Mutation(
         "private_metrics.choose_bounds",
         "test_the_ranges_and_the_release_together_have_the_noise_that_is_charged",
-        "math.sqrt(1 - RANGE_SHARE)",
+        "math.sqrt(1 - range_share)",
         "1",
     ),
     "person-counts-often-in-ranges": Mutation(
