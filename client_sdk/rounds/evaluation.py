@@ -230,10 +230,9 @@ def evaluate_task(
             if observed.layout is not None:
                 declared = replace(observed.layout, num_models=num_models)
             evaluated = list(models.evaluate_units(units))
-            if _lacks_accuracy(outline, observed):
+            if extended := _outline_accuracy(outline, observed):
+                outline = extended
                 evaluated = [list(map(_add_accuracy, examples)) for examples in evaluated]
-                if outline.metrics is not None:  # the task has no metrics of its own
-                    outline = replace(outline, metrics=("loss", "accuracy"), find_means=None)
             names = list_default_metrics(
                 evaluation, declared, outline.metrics, event, has_global=models.beside is not None, is_final=is_final
             )
@@ -314,11 +313,18 @@ def _observe_predictions(outline: EvaluationOutline, evaluation: Evaluation) -> 
     return outline.find_predictions()
 
 
-def _lacks_accuracy(outline: EvaluationOutline, observed: ObservedPredictions) -> bool:
-    """Return whether a classifier has no accuracy of its own. Its loss alone can rise while it learns."""
+def _outline_accuracy(outline: EvaluationOutline, observed: ObservedPredictions) -> EvaluationOutline | None:
+    """Add an accuracy to a classifier that is known to have none. Its loss alone can rise while it learns."""
     if observed.layout is None or outline.find_means is None:
-        return False
-    return observed.layout.kind in ("binary", "multiclass") and "accuracy" not in outline.find_means().by_name
+        return None
+    if observed.layout.kind not in ("binary", "multiclass"):
+        return None
+    findings = outline.find_means()
+    knows_names = outline.metrics is not None or findings.others == "doubtful"  # the test of means has seen them all
+    if not knows_names or "accuracy" in findings.by_name:
+        return None
+    findings = replace(findings, by_name={**findings.by_name, "accuracy": "mean"})
+    return replace(outline, metrics=None, find_means=lambda: findings)
 
 
 def _add_accuracy(example: Mapping[str, float]) -> Mapping[str, float]:

@@ -23,7 +23,7 @@ TP, FP, FN, TN = range(4)
 # The cells that each rate counts as hits and as misses.
 _RATES = {"recall": (TP, [FN]), "specificity": (TN, [FP]), "precision": (TP, [FP]), "iou": (TP, [FP, FN])}
 _MIN_GROUP = 20  # examples behind a point of the calibration curve
-_MIN_GROUP_DEVIATIONS = 8  # the same in standard deviations of its noise
+_MIN_GROUP_DEVIATIONS = 5  # the same in standard deviations of its noise
 
 
 class Performance:

@@ -88,8 +88,8 @@ def _estimate_error(counts_B: Floats, count: float, deviation: float, power: int
     """Return the mean or the root mean square of a histogram, and the ends of its interval."""
     values_B = MAGNITUDES_B[: len(counts_B)] ** power
     counts_B = counts_B.clip(min=0)
-    mean = counts_B @ values_B / count
-    sampling = max(0.0, counts_B @ values_B**2 - count * mean**2)
+    mean = float(counts_B @ values_B) / count
+    sampling = max(0.0, float(counts_B @ values_B**2) - count * mean**2)
     noise = deviation**2 * (values_B @ values_B + 3 * mean**2)  # the second term is the noise of the count
     error = math.sqrt(sampling + noise) / count
     if power == 2:

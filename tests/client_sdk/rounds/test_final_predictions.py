@@ -145,3 +145,11 @@ def test_the_curve_of_a_regression_has_a_narrower_range_than_its_last_point():
     task = array_task(SIGNAL, SIGNAL + 8)
     choices = [EvaluationPrivacy.model_validate_json(measure(task, final).privacy_json) for final in (False, True)]
     assert [one.bounds["loss"] for one in choices] == [(0, 80), (0, 160)]
+
+
+@pytest.mark.parametrize("metrics", [None, lambda _, batches: {"score": torch.cat([x for x, _ in batches]).mean()}])
+def test_a_classifier_without_an_accuracy_gets_one_from_the_start(metrics):
+    labels = SIGNAL + NOISE > 0
+    found = measure(torch_task(F.binary_cross_entropy_with_logits, labels, metrics=metrics), is_final=False)
+    assert found.metrics["accuracy"] == pytest.approx(reference.accuracy_score(labels, SIGNAL > 0), abs=0.02)
+    assert not found.counts
