@@ -7,9 +7,11 @@ from collections.abc import Mapping
 import numpy as np
 
 from .metrics import resample
+from .report import ALONE
 from .scores import Scores
 
-TIE_ERRORS = 0.5  # losses within this many standard errors of their difference are a tie
+TIE_ERRORS = 0.25  # losses within this many standard errors of their difference are a tie
+ALONE_ERRORS = 1.0  # the lead that training alone needs, because it knows nothing of the other sites' cases
 AUC_ERRORS = 2.0
 
 
@@ -26,10 +28,14 @@ def choose(scores: Mapping[str, Scores]) -> str:
         fall = np.atleast_1d(samples[first].get("auc", 0.0) - samples[name].get("auc", 0.0))
         if fall[0] <= AUC_ERRORS * np.nanstd(fall):
             eligible.append(name)
-    best = min(eligible, key=lambda name: scores[name].loss)
-    for name in eligible:
-        if "loss" in samples[name]:
-            excess = samples[name]["loss"] - samples[best]["loss"]
-            if excess[0] <= TIE_ERRORS * excess.std():
-                return name
-    return best
+
+    def ties(name: str, best: str, errors: float) -> bool:
+        if "loss" not in samples[name]:
+            return name == best
+        excess = samples[name]["loss"] - samples[best]["loss"]
+        return bool(excess[0] <= errors * excess.std())
+
+    best, *rest = sorted(eligible, key=lambda name: scores[name].loss)
+    if best == ALONE and rest and ties(rest[0], ALONE, ALONE_ERRORS):
+        best = rest[0]
+    return next(name for name in eligible if ties(name, best, TIE_ERRORS))

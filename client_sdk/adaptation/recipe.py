@@ -32,6 +32,7 @@ MIN_STEPS = 60
 MAX_STEPS = 3000
 MAX_TRIALS = 12
 FACTORS = {"rate": 4.0, "pull": 6.0, "epochs": 3.0}
+MAX_MOVES = {"rate": MAX_TRIALS, "pull": 2, "epochs": 2}  # further moves mostly overfit a small validation set
 MIN_GAIN = 0.002  # the relative fall of the loss for which the search moves on
 
 
@@ -100,7 +101,7 @@ def search(learner: Learner, start: Model, split: Split, seed: int, progress: Pr
     for name, factor in FACTORS.items():
         before = current
         for change in (1 / factor, factor):
-            while len(losses) < MAX_TRIALS:
+            for _ in range(min(MAX_MOVES[name], MAX_TRIALS - len(losses))):
                 moved = replace(current, **{name: getattr(current, name) * change})
                 loss = attempt(moved)
                 if math.isfinite(lowest) and loss >= lowest - MIN_GAIN * abs(lowest):
@@ -110,6 +111,14 @@ def search(learner: Learner, start: Model, split: Split, seed: int, progress: Pr
             if current != before:
                 break
     return best
+
+
+def fine_tune(learner: Learner, start: Model, initial: Model, split: Split, seed: int, progress: Progress) -> Fit:
+    """Return the best fit from ``start``, or from halfway back to ``initial``, which halves its noise and poison."""
+    halfway = replace(start, trainable_D=(start.trainable_D + initial.trainable_D) / 2)
+    near = search(learner, start, split, seed, lambda done: progress(done / 2))
+    far = search(learner, halfway, split, seed, lambda done: progress((1 + done) / 2))
+    return min(near, far, key=lambda fit: fit.scores.loss)
 
 
 def refit(learner: Learner, fit: Fit, split: Split, seed: int, progress: Progress) -> Model:
