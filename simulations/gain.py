@@ -1,0 +1,167 @@
+"""``foedus.simulate_gain``: what each site would gain from a study, compared with training alone."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from html import escape
+from itertools import product
+from pathlib import Path
+from statistics import fmean
+from typing import TypeVar
+
+from rich.console import Console
+from rich.progress import track
+
+from ..client_sdk.adaptation.engine import adapt, evaluate, open_learner, train_alone
+from ..client_sdk.adaptation.recipe import split_people
+from ..client_sdk.adaptation.report import ALONE, FEDERATED, SiteComparison
+from ..client_sdk.tasks.interchange.importing import import_model
+from ..client_sdk.tasks.torch_task import TorchTask
+from ..core.files import write
+from ..core.output import table
+from ..core.parameters import use_parameters
+from ..errors import ConfigError
+from ..models.modelfile import Model
+from ..server.api.inputs import PlanSource, load_plan
+from .class_names import agree_on_labels
+from .gain_sites import divide_task, draw_sites, pool_tasks
+from .scenarios.chart import line_chart
+from .simulation import simulate
+
+T = TypeVar("T")
+
+MIXES = ("own case mix", "all cases")
+DEFAULT_PLAN = {"protection": "auto", "aggregator": {"name": "robust"}, "privacy": {"target_epsilon": 8.0}}
+
+
+@dataclass(frozen=True)
+class Gain:
+    """The results of ``simulate_gain``. Print it for a table.
+
+    Attributes:
+        metric: The name of the metric.
+        scores: ``scores[epsilon][model][site]`` is the metric on the site's own case mix and on all cases. The models
+            are "alone", "federated", "adapted" and "pooled".
+        comparisons: ``comparisons[epsilon][site]`` is what ``foedus site adapt`` would report.
+    """
+
+    metric: str
+    scores: dict[float, dict[str, dict[str, tuple[float, float]]]]
+    comparisons: dict[float, dict[str, SiteComparison]]
+
+    def __str__(self) -> str:
+        rows = {}
+        for name in (ALONE, FEDERATED, "adapted", "pooled"):
+            for epsilon, models in self.scores.items():
+                title = f"{name}, no DP" if name in (ALONE, "pooled") else f"{name}, ε = {epsilon:g}"
+                mixes = zip(*models[name].values(), strict=True)
+                rows[title] = [title, *(f"{fmean(mix):.3f} ({min(mix):.3f} to {max(mix):.3f})" for mix in mixes)]
+        gains: dict[str, list[str]] = {}
+        for sites in self.comparisons.values():
+            for site, comparison in sites.items():
+                gain = comparison.gains.get(ALONE, {}).get(self.metric)
+                cell = f"{gain.value:+.3f} ({gain.low:+.3f} to {gain.high:+.3f})" if gain else "trains alone"
+                gains.setdefault(site, [site]).append(cell)
+        return (
+            f"Held-out {self.metric}, as the mean and range over the sites:\n{table(['model', *MIXES], rows.values())}"
+            "\n\nAdapted minus alone on the site's own case mix, with 95% intervals:\n"
+            + table(["site", *(f"ε = {epsilon:g}" for epsilon in self.scores)], gains.values())
+        )
+
+    def plot(self, path: str | Path) -> None:
+        """Write an HTML page with the table and, for each case mix, a chart of the mean metric against ε."""
+        page = ['<!doctype html><meta charset="utf-8"><title>Gain</title><style>svg { max-width: 620px }</style>']
+        for column, mix in enumerate(MIXES):
+            lines: dict[str, list[tuple[float, float]]] = {}
+            for epsilon, models in self.scores.items():
+                for name, sites in models.items():
+                    lines.setdefault(name, []).append((epsilon, fmean(pair[column] for pair in sites.values())))
+            page.append(line_chart(mix.capitalize(), "ε", f"{self.metric} of the average site", lines))
+        write(Path(path), "\n".join([*page, f"<pre>{escape(str(self))}</pre>"]))
+
+
+def simulate_gain(
+    task: TorchTask | Mapping[str, TorchTask],
+    plan: PlanSource | None = None,
+    *,
+    sizes: Sequence[int] = (),
+    alpha: float | None = None,
+    epsilons: Sequence[float] = (2, 4, 8),
+    metric: str = "",
+    plot: str | Path | None = None,
+) -> Gain:
+    """Simulate a study at several values of ε, and print how its models compare with training alone and pooled.
+
+    Use public or synthetic data, because the results are not private. See docs/guides/simulation.md.
+
+    Args:
+        task: A task to divide according to ``sizes``, or a mapping from site names to tasks. Each needs held-out data.
+        plan: A plan with DP-SGD, as in ``simulate``. By default, the robust rule with automatic settings.
+        sizes: Each site's number of training examples, or of people if the task names them.
+        alpha: The Dirichlet concentration of the sites' classes, such as 0.5 for a strong skew. By default, IID.
+        epsilons: The values that replace the plan's ``target_epsilon``.
+        metric: "accuracy", "mean_recall", "auc", "dice" or "loss". By default, the first that the task has.
+        plot: The HTML file to write, if any.
+
+    Raises:
+        ConfigError: The arguments conflict, or a site has too few records or lacks the metric.
+    """
+    given = list(task.values()) if isinstance(task, Mapping) else [task]
+    if not given or not all(isinstance(one, TorchTask) for one in given):
+        raise ConfigError("simulate_gain needs a TorchTask, or one for each site")
+    settings, path = load_plan(plan or DEFAULT_PLAN, given[0].name)
+    if settings.example_privacy is None or not len(epsilons):
+        raise ConfigError("simulate_gain needs a plan with DP-SGD, and at least one ε")
+    if plot is not None and not Path(plot).parent.is_dir():
+        raise ConfigError(f"there is no folder {Path(plot).parent}")
+    privacy = settings.example_privacy.model_dump(exclude_unset=True, exclude={"noise_multiplier"})
+    initial = import_model(path, given[0], seed=settings.seed) if path else given[0].initial(settings.seed)
+    with use_parameters(settings.training.parameters):
+        if any(one.test_data() is None for one in given):
+            raise ConfigError("simulate_gain needs held-out records", hint="give each task a test_data")
+        if isinstance(task, Mapping) and not len(sizes) and alpha is None:
+            sites = dict(task)
+            pooled = pool_tasks(given)
+        elif isinstance(task, TorchTask) and len(sizes):
+            sites = divide_task(task, draw_sites(task, sizes, alpha, settings.seed), by_class=alpha is not None)
+            pooled = pool_tasks(list(sites.values()), task)
+        else:
+            raise ConfigError("pass either one task with sizes, or a task for each site without sizes and alpha")
+        initial = initial.with_labels(agree_on_labels(sites, initial.layout.labels)[0])
+        for name, site in sites.items():  # refuse before any training
+            split_people(open_learner(site, initial).list_people(held_out=False), 0)
+            known = list(evaluate(site, initial).metrics)
+            metric = metric or next(iter(known), "loss")
+            if metric not in known:
+                raise ConfigError(f"site {name!r} has no held-out {metric}", hint=f"choose one of {', '.join(known)}")
+        federated = {}
+        for epsilon in _track(sorted(epsilons), "simulating"):
+            keys = privacy | {"target_epsilon": epsilon}
+            federated[epsilon] = simulate(sites, settings, model=initial, privacy=keys).model
+        gain = compare_models(sites, pooled, initial, federated, metric)
+    print(gain)
+    if plot is not None:
+        gain.plot(plot)
+    return gain
+
+
+def compare_models(
+    sites: Mapping[str, TorchTask], pooled: TorchTask, initial: Model, federated: Mapping[float, Model], metric: str
+) -> Gain:
+    """Adapt the federated model of each ε at each site, and score it beside the models trained alone and pooled."""
+    gain = Gain(metric, {}, {})
+    central = train_alone(pooled, initial)
+    for epsilon, site in _track(list(product(federated, sites)), "adapting"):
+        result = adapt(sites[site], federated[epsilon], initial=initial)
+        gain.comparisons.setdefault(epsilon, {})[site] = result.comparison
+        models = {ALONE: result.models[ALONE], FEDERATED: federated[epsilon], "adapted": result.model}
+        for name, model in (models | {"pooled": central}).items():
+            own, overall = (evaluate(one, model).metrics[metric].value for one in (sites[site], pooled))
+            gain.scores.setdefault(epsilon, {}).setdefault(name, {})[site] = own, overall
+    return gain
+
+
+def _track(items: Sequence[T], description: str) -> Iterable[T]:
+    return track(items, description, console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty())
