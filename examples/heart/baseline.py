@@ -1,6 +1,6 @@
 """Baselines for the heart demo: centralised, local-only and in-process federated training.
 
-All use the same trainer, plan and number of epochs as the federation.
+The first two are tuned as in ``foedus.simulate_gain``, and take only their seed from the plan.
 """
 
 from __future__ import annotations
@@ -12,11 +12,12 @@ from importlib import resources
 import numpy as np
 import torch
 
-from ...client_sdk.task import LocalResult, Task, TrainingJob, job_seed
+from ...client_sdk.adaptation.engine import train_alone
+from ...client_sdk.task import LocalResult, Task
 from ...client_sdk.training.conversion import load_model
 from ...core import configuration
 from ...models.modelfile import Model
-from ...plan import LocalTraining, Plan
+from ...plan import Plan
 from ...simulations.inprocess.executors import TaskExecutor
 from ...simulations.inprocess.loop import run_rounds
 from .data import HOSPITALS, Patients, pool_patients, split_patients
@@ -100,12 +101,12 @@ class _FedAvgExecutor(TaskExecutor):
 def train_centralised(split: int, plan: Plan | None = None) -> Model:
     """Train on the pooled training patients of all hospitals."""
     groups = [split_patients(hospital, split)[0] for hospital in HOSPITALS]
-    return _train(pool_patients(groups), "centralised", split, plan or heart_plan())
+    return _train(pool_patients(groups), split, plan or heart_plan())
 
 
 def train_local(hospital: str, split: int, plan: Plan | None = None) -> Model:
     """Train on one hospital's patients only, standardised by its own statistics."""
-    return _train(split_patients(hospital, split)[0], hospital, split, plan or heart_plan())
+    return _train(split_patients(hospital, split)[0], split, plan or heart_plan())
 
 
 def evaluate_model(model: Model, split: int) -> Quality:
@@ -128,19 +129,6 @@ def evaluate_model(model: Model, split: int) -> Quality:
     )
 
 
-def _train(patients: Patients, name: str, split: int, plan: Plan) -> Model:
+def _train(patients: Patients, split: int, plan: Plan) -> Model:
     task = heart_task(patients, patients, fit_scaling(patients))
-    job = TrainingJob(
-        run="baseline", round=1, site=name, training=_merge_rounds(plan), seed=job_seed(plan.seed + split, 1, name)
-    )
-    return task.train(task.initial(plan.seed), job).model
-
-
-def _merge_rounds(plan: Plan) -> LocalTraining:
-    """Return training settings that cover the local work of all rounds at once."""
-    training = plan.training
-    length = {
-        "epochs": training.epochs and training.epochs * plan.rounds,
-        "steps": training.steps and training.steps * plan.rounds,
-    }
-    return training.model_copy(update=length)
+    return train_alone(task, task.initial(plan.seed), seed=plan.seed + split)

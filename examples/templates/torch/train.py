@@ -54,13 +54,15 @@ def train(client, plan):
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("where", choices=["simulation", "local", "federation"])
+    parser.add_argument("where", choices=["simulation", "gain", "local", "federation"])
     parser.add_argument("--plan", default=HERE / "plan.toml", help="the plan file; plan.toml by default")
     parser.add_argument("--operator", help="folder with the operator's credentials, for a real federation")
     options = parser.parse_args()
     logging.basicConfig(format="%(levelname)s: %(message)s")
     if options.where == "simulation":
         simulate(options.plan)
+    elif options.where == "gain":
+        foedus.simulate_gain(make_site_tasks(), options.plan, epsilons=[2, 8], plot=HERE / "gain.html")
     elif options.where == "local":
         with foedus.local_federation(make_site_tasks(), policy=POLICY) as federation:
             train(federation.client, options.plan)
