@@ -89,7 +89,7 @@ def search(learner: Learner, start: Model, split: Split, seed: int, progress: Pr
         if model is not None:
             scores = learner.score(model, split.validation)
             loss = scores.loss
-            if loss < best.scores.loss:
+            if loss < min(losses, default=math.inf):  # the untrained start is kept only if every trial diverges
                 best = Fit(model, scores, start, setting)
         losses.append(loss)
         return loss

@@ -46,6 +46,10 @@ def test_it_beats_the_average_hospital_on_its_own(federated_qualities) -> None:
     assert federated_qualities[0].accuracy > single + 0.01
 
 
+def test_a_hospital_with_one_healthy_patient_still_trains() -> None:
+    assert evaluate_model(train_local("switzerland", 0), 0).hospital_accuracy["switzerland"] > 0.8
+
+
 def test_training_leaves_the_scaling_alone() -> None:
     model, scaling = train_federated(0, heart_plan().model_copy(update={"rounds": 2})), fit_scaling(everyone(0))
     assert model.frozen["mean_F"] == scaling.mean_F.tobytes()
