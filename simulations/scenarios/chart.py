@@ -52,6 +52,8 @@ def _draw(title: str, x_title: str, y_title: str, lines: Mapping[str, Points], x
         colour = colours[name]
         path = " ".join(f"{to_x(x):.1f},{to_y(y):.1f}" for x, y in points)
         parts.append(f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="1.5"/>')
+        if len(points) == 1:
+            parts.append(f'<circle transform="translate({path})" r="3" fill="{colour}"/>')
         highest = TOP + (len(lines) - number) * NAME_HEIGHT  # leaves room for the labels above
         label_y = max(min(to_y(points[-1][1]) + 4, label_y - NAME_HEIGHT), highest)
         parts.append(_text(WIDTH - RIGHT + 8, label_y, name, colour=colour))
