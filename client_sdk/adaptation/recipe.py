@@ -115,7 +115,7 @@ def search(learner: Learner, start: Model, split: Split, seed: int, progress: Pr
 
 def fine_tune(learner: Learner, start: Model, initial: Model, split: Split, seed: int, progress: Progress) -> Fit:
     """Return the best fit from ``start``, or from halfway back to ``initial``, which halves its noise and poison."""
-    halfway = replace(start, trainable_D=(start.trainable_D + initial.trainable_D) / 2)
+    halfway = replace(start, trainable_D=(start.trainable_D + initial.trainable_D) / np.float32(2))
     near = search(learner, start, split, seed, lambda done: progress(done / 2))
     far = search(learner, halfway, split, seed, lambda done: progress((1 + done) / 2))
     return min(near, far, key=lambda fit: fit.scores.loss)
