@@ -19,13 +19,24 @@ def test_sites_that_lack_classes_gain_from_joining(tmp_path):
         name: (torch.eye(21)[labels] + 0.1 * torch.randn(len(labels), 21, generator=generator), labels)
         for name in ("train", "validation", "test")
     }
-    torch.save(splits, tmp_path / "cache.pt")
-    options = ["--cache", str(tmp_path / "cache.pt"), "--sites", "4", "--alpha", "0.1", "--seeds", "0", "--json"]
+    torch.save(splits, tmp_path / "diagnoses.pt")
+    options = [
+        "--cache",
+        str(tmp_path),
+        "--tasks=diagnoses",
+        "--sites",
+        "4",
+        "--alpha",
+        "0.1",
+        "--seeds",
+        "0",
+        "--json",
+    ]
     result = subprocess.run([sys.executable, str(SCRIPT), *options], capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     (row,) = json.loads(result.stdout)["rows"]
     assert sum(row["sizes"]) == len(labels)
-    alone, alone_on_own_mix = np.mean(row["alone"], axis=0)
+    alone_on_own_mix, alone = np.mean(row["alone"], axis=0)
     assert alone < 0.7 < np.min(row["federated"])
-    assert alone_on_own_mix > 0.9
+    assert alone_on_own_mix > np.mean(row["reference"]) - 0.02 > 0.9
     assert np.min(row["pooled"]) > 0.9
