@@ -46,6 +46,7 @@ __all__ = [
     "show_dashboard",
     "simulate",
     "simulate_analysis",
+    "simulate_gain",
     "simulate_tabular",
     "sklearn_task",
     "split_records",
@@ -79,6 +80,7 @@ if TYPE_CHECKING:
     from .server.api.trackers import CsvTracker, MlflowTracker, TensorBoardTracker
     from .simulations.analytics import simulate_analysis
     from .simulations.dashboard import show_dashboard
+    from .simulations.gain import simulate_gain
     from .simulations.launch import local_federation
     from .simulations.simulation import simulate
     from .simulations.tabular import simulate_tabular
@@ -112,6 +114,7 @@ _HOMES = {
     "show_dashboard": ".simulations.dashboard",
     "simulate": ".simulations.simulation",
     "simulate_analysis": ".simulations.analytics",
+    "simulate_gain": ".simulations.gain",
     "simulate_tabular": ".simulations.tabular",
     "sklearn_task": ".client_sdk.tasks.sklearn_task",
     "split_records": ".client_sdk.people.split",

@@ -21,7 +21,7 @@ from ..tasks.placement import find_torch_task
 from .calibration import recalibrate
 from .choice import choose
 from .metrics import measure_decisions, resample, to_interval
-from .recipe import Fit, Progress, refit, search, split_people
+from .recipe import Fit, Progress, fine_tune, refit, search, split_people
 from .report import ALONE, FEDERATED, FINE_TUNED, RECALIBRATED, SiteComparison, SiteEvaluation
 from .scores import Learner, Scores, deal_groups
 from .tabular_learner import TabularLearner
@@ -102,9 +102,9 @@ def adapt(
         recalibrated = recalibrate(learner, federated, split.calibration)
         if recalibrated is not None:
             fits[RECALIBRATED] = Fit(recalibrated, learner.score(recalibrated, split.validation))
-        start = min(fits.values(), key=lambda fit: fit.scores.loss).model
-        fits[FINE_TUNED] = search(learner, start, split, seed, report(0, 0.44))
-        fits[ALONE] = search(learner, initial, split, seed, report(0.44, 0.44))
+        start = recalibrated or federated
+        fits[FINE_TUNED] = fine_tune(learner, start, initial, split, seed, report(0, 0.58))
+        fits[ALONE] = search(learner, initial, split, seed, report(0.58, 0.3))
         chosen = choose({name: fit.scores for name, fit in fits.items()})
         models = {name: fit.model for name, fit in fits.items()}
         thresholds = {}

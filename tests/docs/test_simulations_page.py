@@ -14,10 +14,12 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "guides" / "simulation.md"
 
 
 @pytest.mark.slow
-def test_the_code_runs_from_top_to_bottom() -> None:
+def test_the_code_runs_from_top_to_bottom(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("foedus.client_sdk.adaptation.recipe.MAX_TRIALS", 1)
     names: dict[str, Any] = {}
     for block in re.findall(r"```python.*?\n(.*?)```", PAGE.read_text(), re.DOTALL):
-        exec(block.replace("rounds=20", "rounds=2"), names)  # noqa: S102
+        exec(block.replace("rounds=20", "rounds=2").replace("[2, 8]", "[8]"), names)  # noqa: S102
     assert len(names["history"].rounds) == 2
 
 

@@ -113,6 +113,23 @@ def test_the_choice_does_not_reward_predicting_the_majority():
     assert choose({"federated": useful, "fine-tuned": useful, "alone": majority}) == "federated"
 
 
+@pytest.mark.parametrize(("lead", "expected"), [(0.7, "fine-tuned"), (1.5, "alone")])
+def test_training_alone_must_lead_by_a_standard_error(lead, expected):
+    noise = np.tile([1.0, -1.0], 8)  # its mean has a standard error of 1/4
+    losses = {"federated": np.full(16, 9.0), "fine-tuned": np.full(16, 3.0), "alone": 3 + noise - lead / 4}
+    assert choose({name: Scores(loss, np.ones(16)) for name, loss in losses.items()}) == expected
+
+
+def test_fine_tuning_discounts_weights_that_are_mostly_noise():
+    task = make_task()
+    initial = task.initial(0)
+    noisy = replace(initial, trainable_D=30 * task.initial(1).trainable_D)
+    learner = open_learner(task, initial)
+    arguments = recipe.split_people(np.arange(200), 0), 0, lambda _: None
+    direct = recipe.search(learner, noisy, *arguments)
+    assert recipe.fine_tune(learner, noisy, initial, *arguments).scores.loss < 0.7 * direct.scores.loss
+
+
 @pytest.mark.parametrize("factor", [0.05, 1, 100])
 def test_calibration_reaches_a_stationary_point(factor):
     rng = np.random.default_rng(0)
