@@ -18,6 +18,7 @@ from foedus.planning.check.verdict import Blocked, Runnable, check_plan
 from foedus.planning.outline import make_flat_layout
 from foedus.planning.requirements import DEFAULT_REQUIREMENTS, STRICT_REQUIREMENTS
 from foedus.planning.resolver import prepare_plan
+from foedus.planning.schedule import choose_evaluation_shares
 from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.parameters.staleness import to_round_plan
 from foedus.protos.status import from_rpc_error
@@ -86,7 +87,10 @@ async def test_submission_agrees(plans, num_sites, tmp_path):
             notices = {(notice.code, notice.text) for notice in shown.notices if notice.code != "repeated_start"}
             if isinstance(result, Runnable):
                 assert notices == {(notice.code, notice.text) for notice in result.notices}, values
-                assert Plan.model_validate_json(shown.plan_json) == result.outline.plan
+                equal = result.outline.plan.evaluation.model_copy(update={"favour_last": False})
+                offline = result.outline.plan.model_copy(update={"evaluation": equal})
+                offline = choose_evaluation_shares(offline, compatible=False, all_connected=False)
+                assert Plan.model_validate_json(shown.plan_json) == offline
             else:
                 assert ("plan_blocked" in dict(notices)) == (values["protection"] != "none"), values
 

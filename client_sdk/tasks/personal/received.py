@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 import shutil
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
 from ....core.configuration import Settings, validate_json
-from ....core.files import private_folder, storage_errors, write
+from ....core.files import disable_fsync, private_folder, storage_errors, write
 from ....core.logs import log_event
 from ....core.recency import mark_newest, sort_oldest_first
 from ....errors import FoedusError
@@ -40,8 +41,10 @@ class ReceivedStore:
 
     def keep(self, assignment: Assignment, model: Path | bytes) -> None:
         """Keep a job's model if it may be the run's first or last. A failure must not fail the job, and is logged."""
+        is_replaced_soon = 1 < assignment.work.round < assignment.rounds
+        syncing = disable_fsync() if is_replaced_soon else nullcontext()
         try:
-            with storage_errors(f"writing to {self.home.received}"):
+            with storage_errors(f"writing to {self.home.received}"), syncing:
                 self._keep(assignment, model)
         except FoedusError as error:
             log_event(log, "model_not_kept", logging.WARNING, error)
@@ -50,7 +53,9 @@ class ReceivedStore:
         work = assignment.work
         evaluates = work.phase is Phase.EVALUATE
         round = work.round if evaluates else work.round - 1
-        kept = self.read(work.run)
+        kept = None
+        with suppress(FoedusError):  # a power cut can damage a record that was not synced
+            kept = self.read(work.run)
         may_be_last = evaluates or work.round >= assignment.rounds
         if kept is not None and (round < kept.round or not may_be_last):
             return
