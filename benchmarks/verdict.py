@@ -1,6 +1,6 @@
 """Count how often the verdict approves the quickstart's model, and a model of the same records with shuffled labels.
 
-    python benchmarks/verdict.py --studies 100
+    python benchmarks/verdict.py --studies 100    # about 10 CPU seconds per study
 
 Each study is a simulation of the quickstart's plan, with the private metrics of sites that have a budget of 8. The
 labels are shuffled within each site, as after a faulty join, and anew for each study.
@@ -43,7 +43,7 @@ def make_tasks(template: dict, seed: int, *, shuffles: bool) -> dict[str, foedus
 
 def main() -> None:
     parser = make_parser(__doc__, page=True)
-    parser.add_argument("--studies", type=int, default=100, help="studies of each kind")
+    parser.add_argument("--studies", type=int, default=5, help="studies of each kind")
     arguments = parser.parse_args()
     with TemporaryDirectory() as folder:
         path = Path(folder, "task.py")

@@ -146,7 +146,7 @@ def estimate_auc(fit: Fit, exact: float | None = None) -> Interval | None:
     value, unresolved = exact, 0.0
     if value is None:
         value, unresolved = fit.compute_auc(), measure_ties(counts_2B) ** 2 / 2
-    # Newcombe's (2006) variance, raised to DeLong's where the scores of the two classes differ in spread.
+    # Hanley-McNeil's variance with the mean class size, raised to DeLong's where the classes differ in spread.
     auc_G = CANDIDATES_G
     shape_G = (1 - auc_G) / (2 - auc_G) + auc_G / (1 + auc_G)
     variance_G = auc_G * (1 - auc_G) * (1 + ((negatives + positives) / 2 - 1) * shape_G) / (negatives * positives)

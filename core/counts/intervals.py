@@ -72,7 +72,7 @@ def estimate_mean(value: float, count: float, bounds: tuple[float, float], error
 
 
 def average_intervals(parts: Sequence[Interval], correlation: float = 0.0) -> Interval:
-    """Return the mean of estimates whose errors have a common correlation (Zou and Donner 2008)."""
+    """Return the mean of estimates whose errors have a common correlation, by the MOVER method."""
 
     def combine(distances: Sequence[float]) -> float:
         variance = (1 - correlation) * math.hypot(*distances) ** 2 + correlation * sum(distances) ** 2

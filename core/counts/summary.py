@@ -70,10 +70,10 @@ def _summarise_model(layout: CountLayout, sections: Sections, noise: Sections) -
     tables: dict[str, Any] = {}
     if layout.has_matrix:
         tables["confusion_matrix"] = np.rint(np.maximum(sections["table"], 0)).astype(np.int64).tolist()
+    ties_C = np.zeros(0)
     if layout.ranks:
-        rates["auc"] = np.array(
-            [_compute_auc(layout, *pair) for pair in zip(sections["ranks"], noise["ranks"], strict=True)]
-        )
+        pairs = zip(sections["ranks"], noise["ranks"], strict=True)
+        rates["auc"], ties_C = np.array([_compute_auc(layout, *pair) for pair in pairs]).T
         metrics["auc"] = average_defined(rates["auc"])
     if layout.calibration:
         metrics["ece"], tables["calibration"] = _calibrate(sections["calibration"], float(noise["calibration"][0, 0]))
@@ -81,7 +81,7 @@ def _summarise_model(layout: CountLayout, sections: Sections, noise: Sections) -
         listed = {name: rates[name].tolist() for name in layout.metrics if name in rates}
         tables["per_class"] = {name: [None if math.isnan(v) else v for v in values] for name, values in listed.items()}
     if layout.noisy:
-        tied = average_defined(np.array([measure_ties(one) for one in sections.get("ranks", ())]))
+        tied = average_defined(ties_C)
         return Summary(metrics, tables, tied=0.0 if math.isnan(tied) else tied)
     num_predictions, num_correct, num_nan = sections["totals"].tolist()
     metrics["accuracy"] = min(1.0, num_correct / num_predictions) if num_predictions else math.nan
@@ -117,8 +117,12 @@ def _average_classes(layout: CountLayout, name: str, values_C: Floats, f1_C: Flo
     return average_defined(np.nan_to_num(values_C[included_C]))
 
 
-def _compute_auc(layout: CountLayout, counts: Floats, deviation: Floats) -> float:
-    return denoise(Curve.read(counts, deviation)).compute_auc() if layout.noisy else compute_sketch_auc(counts)
+def _compute_auc(layout: CountLayout, counts: Floats, deviation: Floats) -> tuple[float, float]:
+    """Return a class's AUC, and the share of its pairs that the bins leave unordered."""
+    if not layout.noisy:
+        return compute_sketch_auc(counts), 0.0
+    fit = denoise(Curve.read(counts, deviation))
+    return fit.compute_auc(), measure_ties(fit.curve.counts_2B)
 
 
 def _calibrate(bins_B3: Floats, deviation: float) -> tuple[float, list[dict[str, float]]]:

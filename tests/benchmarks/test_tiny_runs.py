@@ -64,6 +64,12 @@ def test_pooled_auc_is_measured() -> None:
     assert "| 2 | 0.000" in made.stdout
 
 
+def test_verdicts_are_counted() -> None:
+    made = ran("verdict", "--studies", "1")
+    assert made.returncode == 0, made.stderr
+    assert "| true | 1 | 0 | 0 |" in made.stdout
+
+
 def test_identifying_records_is_measured() -> None:
     made = ran("record_keys", "--records", "200")
     assert made.returncode == 0, made.stderr

@@ -41,8 +41,8 @@ class ReceivedStore:
 
     def keep(self, assignment: Assignment, model: Path | bytes) -> None:
         """Keep a job's model if it may be the run's first or last. A failure must not fail the job, and is logged."""
-        is_replaced_soon = 1 < assignment.work.round < assignment.rounds
-        syncing = disable_fsync() if is_replaced_soon else nullcontext()
+        is_final = assignment.work.phase is Phase.EVALUATE and assignment.work.round >= assignment.rounds
+        syncing = nullcontext() if is_final else disable_fsync()  # a sync would slow down every round
         try:
             with storage_errors(f"writing to {self.home.received}"), syncing:
                 self._keep(assignment, model)
