@@ -240,7 +240,10 @@ def evaluate_task(
             if is_final and is_regression and not evaluation.is_pooled:  # each site has its own range
                 measured = _release_regression(evaluated, evaluation, names, event, outline, observed)
             else:
-                measured = _release_default(evaluated, evaluation, names, event, declared, outline, is_final)
+                is_first = origin is not None and evaluation.count(origin.round) == 1
+                measured = _release_default(
+                    evaluated, evaluation, names, event, declared, outline, is_final, is_first=is_first
+                )
         else:
             outline, event = outline_evaluation(task), calibrate(evaluation, rounds)
             measured = _release(models.evaluate_units(units), evaluation, event, declared, outline)
@@ -276,6 +279,7 @@ def _release_default(
     outline: EvaluationOutline,
     is_final: bool,
     final_share: float = FINAL_RANGE_SHARE,
+    is_first: bool = False,
 ) -> Measurement:
     """Choose the bounds and release the metrics, together at the cost of ``event``."""
     assert evaluation.privacy is not None  # noqa: S101  (it holds the metrics that the plan names)
@@ -296,7 +300,9 @@ def _release_default(
     )
     omitted = dict.fromkeys(set(names).difference(privacy.bounds), NOT_A_MEAN) | dict(result.omitted)
     deviation = remaining.noise_multiplier * sensitivity(privacy, declared and select_layout(declared, chosen))
-    if result.num_examples < _MIN_COUNT * deviation and not is_interim:  # the curve is noisy by design
+    # The curve is noisy by design. But a run without metrics at its first evaluation can stop, and save the budget.
+    checks_size = is_first or not is_interim
+    if checks_size and result.num_examples < _MIN_COUNT * deviation:
         result = replace(result, num_examples=0, metrics={})
         omitted = dict.fromkeys(names, TOO_FEW)
     # A task need not have a metric that only the site has added.
