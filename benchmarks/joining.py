@@ -27,7 +27,7 @@ from support.report import make_parser, make_row, print_json, publish, table
 from support.timing import machine
 
 MODELS = ("alone", "federated", "adapted", "pooled")
-SLOW_TASKS = ("diagnoses", "language")  # these use only the first seed
+SLOW_TASKS = ("language",)  # it uses only the first seed
 INVERSE_PENALTIES = (0.03, 0.1, 0.3, 1, 3, 10, 30, 100)
 
 
