@@ -58,6 +58,7 @@ _NOTABLE_SHARE = 0.05  # warn if a larger fraction of a metric's values is clipp
 _REGRESSION_SHARE = 0.8  # of the last evaluation's 1 / noise_multiplier²; the means get the rest
 _MIN_COUNT = 2.0  # noise standard deviations; with a smaller count, default private metrics are only noise
 _MIN_INTERIM_SCORE = 4.0  # the same for omitting a metric before the last evaluation, where false alarms would add up
+_MIN_FINAL_EXAMPLES = 2
 
 
 @runtime_checkable
@@ -300,9 +301,12 @@ def _release_default(
     )
     omitted = dict.fromkeys(set(names).difference(privacy.bounds), NOT_A_MEAN) | dict(result.omitted)
     deviation = remaining.noise_multiplier * sensitivity(privacy, declared and select_layout(declared, chosen))
-    # The curve is noisy by design. But a run without metrics at its first evaluation can stop, and save the budget.
-    checks_size = is_first or not is_interim
-    if checks_size and result.num_examples < _MIN_COUNT * deviation:
+    fewest = _MIN_COUNT * deviation
+    if is_interim:  # the curve is noisy by design, but a run without first metrics can stop and save the budget
+        fewest = fewest / 2 if is_first else 0
+    elif is_final and result.counts:  # they add up over the sites, and the intervals show their noise
+        fewest = min(fewest, _MIN_FINAL_EXAMPLES)
+    if result.num_examples < fewest:
         result = replace(result, num_examples=0, metrics={})
         omitted = dict.fromkeys(names, TOO_FEW)
     # A task need not have a metric that only the site has added.

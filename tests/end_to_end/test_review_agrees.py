@@ -45,7 +45,7 @@ WITH_FIVE = ("secure", "reference", "competitors", "masked task", "five stated",
 
 @pytest.fixture(scope="module")
 def federation(request, tmp_path_factory):
-    tasks = {f"s{number}": make_task(number, 24 + 6 * number) for number in range(request.param)}
+    tasks = {f"s{number}": make_task(number, 48 + 6 * number) for number in range(request.param)}
     with foedus.local_federation(tasks, folder=tmp_path_factory.mktemp("pairs") / "federation") as federation:
         yield federation
 
