@@ -305,10 +305,10 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
     sentences = [f"{claim}: {', '.join(values)}."]
     finding, comparison = compare_with_constant(later)
     missed, remarks = describe_missed(later)
-    if finding in ("better", "unknown"):
-        sentences += [comparison, *remarks]
-    else:
+    if finding in ("no_better", "unclear"):
         sentences = [comparison, *remarks, *sentences]
+    elif get_performance(later):  # a run of an earlier release keeps its text
+        sentences += [comparison, *remarks]
     if (status, finding) == ("inconclusive", "no_better"):
         status = "not_improved"
     if map_evaluators(first).keys() != map_evaluators(later).keys():
