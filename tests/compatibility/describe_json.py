@@ -20,6 +20,16 @@ from software_tpm import SoftwareTpm, Vendor
 HEART = "foedus.examples.heart.task:task_for"
 DP_SGD = 'privacy = { unit = "example", noise_multiplier = 2.0 }'
 TYPES = {dict: "object", list: "array", str: "string", bool: "boolean", int: "number", float: "number"}
+UNSPLITTABLE = """import foedus
+import torch
+
+task = foedus.TorchTask(
+    name="slope",
+    model=lambda: torch.nn.Sequential(torch.nn.PReLU()),
+    loss=lambda model, batch: model(batch[0]).square().mean(),
+    train_data=lambda: torch.utils.data.TensorDataset(torch.randn(64, 4)),
+)
+"""
 found = defaultdict(set)
 
 
@@ -67,6 +77,18 @@ def run_training_commands(federation):
         federation.json("run", verb, run, "--yes")
 
 
+def plan_unsplittable_task(federation):
+    """Fill the list of refused tensor-parallel degrees, which is empty for a linear model."""
+    saved = {path: path.read_text() for path in (Path("site-5/site.toml"), Path("site-5/policy.toml"))}
+    code = Path("unsplittable.py").resolve()
+    code.write_text(UNSPLITTABLE)
+    for (path, text), line in zip(saved.items(), (f'entry = "{code}:task"', 'code_sha256 = "any"'), strict=True):
+        path.write_text(f"{text}\n[tasks.slope]\n{line}\n")
+    federation.json("site", "plan", "slope", "--processes", 2, "--home", "site-5")
+    for path, text in saved.items():
+        path.write_text(text)
+
+
 def run_torch_commands(federation):
     federation.add_site("site-5", HEART, {"hospital": "cleveland"})
     federation.start(5)
@@ -76,6 +98,7 @@ def run_torch_commands(federation):
     federation.finish(run)
     federation.json("run", "show", run)
     federation.json("site", "plan", "heart", "--processes", 2, "--home", "site-5")
+    plan_unsplittable_task(federation)
     federation.json("site", "profile", "heart", "--steps", 1, "--home", "site-5")
     federation.json("audit", "privacy", "dp.toml", "--examples", 200)
     federation.json("simulate")
