@@ -1,4 +1,4 @@
-"""What a real run would report: the private metrics of sites with a budget, and the verdict.
+"""The private metrics that sites with a budget would report in a real run, and the verdict on them.
 
 Private evaluation sees each example alone, which is slow. It therefore runs on request, on the models that the
 simulated sites have kept.
