@@ -16,6 +16,7 @@ import importlib
 import json
 import logging
 import os
+import pkgutil
 import resource
 import runpy
 import signal
@@ -346,7 +347,8 @@ def preload(libraries):
     for library in libraries:
         for name in PRELOADED.get(library, [library]):
             with suppress(ModuleNotFoundError):  # an extra that this environment lacks
-                importlib.import_module(name)
+                # This file stays on each program's stack. With import_module, its folder would count as task source.
+                pkgutil.resolve_name(f"{name}:")
     logging.basicConfig(handlers=[], level=logging.WARNING, force=True)  # importing Opacus configures the root logger
     gc.freeze()  # otherwise each program's collector visits, and so copies, every page
     gc.enable()

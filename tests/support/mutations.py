@@ -1412,11 +1412,11 @@ def _copy_checkout(folder):
     return copy
 
 
-def _run_tests(copy, tests):
-    """Run ``tests`` without slow cases in the copy, up to the first failure. Return (a test failed, the process)."""
+def _run_tests(copy, arguments):
+    """Run pytest without slow cases in the copy. Return (a test failed, the process)."""
     report = copy.with_name("report.xml")
     report.unlink(missing_ok=True)
-    options = ["-q", "-x", "--tier=quick", "--tier=middle", "--no-fork", f"--junitxml={report}", *tests]
+    options = ["-q", "--tier=quick", "--tier=middle", "--no-fork", f"--junitxml={report}", *arguments]
     command = [sys.executable, Path(__file__).with_name("run_code.py"), f"import pytest; exit(pytest.main({options}))"]
     environment = os.environ | {"PYTHONPATH": str(copy.parent)}
     done = subprocess.run(command, cwd=copy, env=environment, capture_output=True, text=True, check=False)
@@ -1443,7 +1443,7 @@ def main(names):
             path, text = mutate(copy, mutation)
             original = path.read_text()
             path.write_text(text)
-            failed, done = _run_tests(copy, [tests[name]])
+            failed, done = _run_tests(copy, ["--exitfirst", tests[name]])
             path.write_text(original)
             print(f"{'caught' if failed else 'MISSED'}  {name}  {tests[name]}", flush=True)
             if not failed:
