@@ -138,7 +138,7 @@ class SiteConfig(Settings):
         devices: The devices of the torch tasks that name none: "auto" for the GPUs if there are any, "cpu", or a
             list of GPU numbers from ``nvidia-smi``. New homes have "auto". If unset, such tasks run on the CPU.
         tasks: The installed tasks, by name. The policy must also allow them.
-        records: The records for federated analytics. If unset, the site refuses all queries.
+        records: The records for federated analytics. If unset, only registered tables answer queries.
         cluster: Cluster settings for tasks that have a ``layout``.
         ledger: The location of the privacy ledger.
         peers: The listener for other sites. If unset, their messages arrive through the server's relay.

@@ -361,8 +361,15 @@ def render_combinations() -> Iterator[str]:
         found = find_fewest(rule, protection, strict=strict)
         return str(found[0]) if found else "–"
 
+    def is_supported(rule: str, **changes: Any) -> bool:
+        return isinstance(check_plan(make_plan(rule, "auto", 10, **changes), 10), Runnable)
+
     def format_supported(rule: str, **changes: Any) -> str:
-        return "yes" if isinstance(check_plan(make_plan(rule, "auto", 10, **changes), 10), Runnable) else "no"
+        if is_supported(rule, **changes):
+            return "yes"
+        if is_supported(rule, **{"rounds": 10, "privacy": {"tune": "auto", "target_epsilon": 8.0}} | changes):
+            return "with `privacy.tune`"
+        return "no"
 
     yield (
         "These tables are the results of `foedus plan check` for f = 1 and a model of 10⁶ values. A dash means that no "
