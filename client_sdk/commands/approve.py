@@ -108,6 +108,7 @@ def _add_task(home: SiteHome, review: Review, dataset: str | None, *, asks: bool
     from ...core.configuration import load
     from ..analytics.consent import allow_task, find_shared_dataset, list_limited
     from ..policy import Policy
+    from ..tables.registered import TABULAR_TASK
 
     policy = load(Policy, home.policy)
     if dataset is None and list_limited(policy):
@@ -120,6 +121,10 @@ def _add_task(home: SiteHome, review: Review, dataset: str | None, *, asks: bool
         if asks:
             echo("Tasks that read the same people must share a dataset. A new name gets its own budget.", err=True)
             dataset = click.prompt(f"Dataset of task {review.task}", default=dataset, err=True)
+        elif dataset == policy.default_dataset and review.task not in (*policy.datasets, TABULAR_TASK):
+            # Without the key "dataset", a script can still add [datasets.TASK] next, as it could in release 0.4.0.
+            echo(f"{review.task} shares the privacy budget of dataset {dataset}, as set in {home.policy}", err=True)
+            return
     if dataset is not None:
         is_shared = dataset in policy.datasets
         if allow_task(home, review.task, review.code.sha256, dataset).limits_of(dataset).limited:

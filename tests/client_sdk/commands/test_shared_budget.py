@@ -118,6 +118,14 @@ def test_other_layouts_of_the_policy_are_edited_too(site, policy):
     assert find_budget(site, "new") == ("heart", 8)
 
 
+def test_a_script_can_give_a_task_its_own_budget_after_the_approval(site):
+    set_budget(site.home, 5)
+    run(site, "approve", "new", "--yes")
+    assert find_budget(site, "new") == ("heart", 5)
+    append(site, "[datasets.new]\nmax_epsilon = 2\n")
+    assert find_budget(site, "new") == ("new", 2)
+
+
 def test_a_table_has_its_own_budget(site):
     set_budget(site.home, 5)
     add_table(site, "--max-epsilon", "12")
