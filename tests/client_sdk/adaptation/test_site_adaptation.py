@@ -136,11 +136,13 @@ async def test_a_tabular_model_is_adapted(tmp_path, target, model):
     frame = make_patients(600)
     frame["outcome"] = np.where(frame["cost"] > frame["cost"].median(), "high", "low")
     frame.to_csv("patients.csv", index=False)
+    # The other sites' targets are unrelated to their features, so that the gain is large whatever the noise.
+    frame.assign(**{target: frame[target].to_numpy()[::-1]}).to_csv("others.csv", index=False)
     keys = {"classes": ["low", "high"]} if target == "outcome" else {}
     async with Consortium(tmp_path) as world:
         homes = [await world.add_site(f"s{index}", tasks={}) for index in range(3)]
-        for home in homes:
-            enter("site", "data", "add", "patients.csv", "--columns", ",".join(frame), "--home", home.path)
+        for home, file in zip(homes, ("patients.csv", "others.csv", "others.csv"), strict=True):
+            enter("site", "data", "add", file, "--columns", ",".join(frame), "--home", home.path)
         world.sign()
         await train(world, homes, make_plan(target, model, 8.0, keys, rounds=2))
     result = foedus.adapt_site_model(home.path)
