@@ -23,7 +23,7 @@ from .byzantine import add_default_f, count_outvoting
 from .capabilities import list_unsupported
 from .evaluation_only import fit_evaluation_only
 from .gossip_choice import choose_gossip, describe_readers
-from .proximal import check_proximal_term, fit_proximal_term, list_proximal_conflicts
+from .proximal import check_proximal_term, fit_proximal_term, limit_proximal_term, list_proximal_conflicts
 from .rule_choice import choose_rule, describe_mixing_rule
 from .schedule import add_schedule, use_earlier_schedule, warn_of_earlier_schedule
 from .tuning import add_tuning_algorithm, check_rule_coordinates
@@ -63,6 +63,8 @@ class Fitting:
         self._select_gossip()
         self._unify_update_bound()
         self.plan = fit_proximal_term(self.plan, self._without_short_rounds)
+        self.plan, notices = limit_proximal_term(self.plan)
+        self.notices += notices
         self._select_rule()
         self._select_protection()
         self._add_tuning()

@@ -34,6 +34,18 @@ def fit_proximal_term(plan: Plan, outdated: Collection[str] = ()) -> Plan:
     return plan
 
 
+def limit_proximal_term(plan: Plan) -> tuple[Plan, list[Notice]]:
+    """Lower a relative μ that would undo training. Release 0.4.0 accepted any μ, so the plan must still run."""
+    privacy = plan.example_privacy
+    mu = plan.training.proximal_mu
+    if privacy is None or not privacy.tunes("proximal_scale") or mu <= MAX_RELATIVE_MU:
+        return plan, []
+    training = plan.training.model_copy(update={"proximal_mu": MAX_RELATIVE_MU})
+    text = f"FedProx with μ = {mu:g} would undo training, so the run uses μ = {MAX_RELATIVE_MU:g}."
+    notice = Notice("proximal_term", f"{text} Choose a lower value, such as 0.1.")
+    return plan.model_copy(update={"training": training}), [notice]
+
+
 def count_fewest_steps(plan: Plan) -> int:
     """Return the steps per round that the proximal term needs, or 1 without one."""
     if not plan.training.proximal_mu or _has_earlier_term(plan):
@@ -44,13 +56,10 @@ def count_fewest_steps(plan: Plan) -> int:
 
 
 def list_proximal_conflicts(plan: Plan, outdated: Collection[str]) -> Iterator[Conflict]:
-    """Refuse a term that would undo training, by its strength or at the ``outdated`` parties."""
+    """Refuse a scaled term, which the ``outdated`` parties would apply unscaled."""
     privacy = plan.example_privacy
     if privacy is None or not privacy.tunes("proximal_scale"):
         return
-    if plan.training.proximal_mu > MAX_RELATIVE_MU:
-        text = f"FedProx with μ = {plan.training.proximal_mu:g} would undo training that the run's ε pays for"
-        yield Conflict("tuning/proximal-strength", text, f"lower μ to {MAX_RELATIVE_MU:g} or less, such as 0.1")
     if outdated:
         text = f"the foedus at {format_sites(sorted(outdated))} cannot scale FedProx to automatic learning rates"
         yield Conflict("tuning/proximal-release", text, "upgrade foedus there, or train without FedProx")

@@ -45,7 +45,6 @@ def test_mu_zero_is_fedavg():
 @pytest.mark.parametrize(
     ("keys", "options", "text"),
     [
-        ({"algorithm": {"name": "fedprox", "mu": 10}}, {}, "μ = 10 would undo"),
         ({"algorithm": {"name": "fedprox", "mu": -1}}, {}, "greater than or equal to 0"),
         (NAMED | {"training": {"proximal_mu": 0.2}}, {}, "cannot have this"),
         (NAMED, {"without_short_rounds": ["north"]}, "at north cannot scale FedProx"),
@@ -84,6 +83,13 @@ def test_a_weak_term_still_runs_with_older_sites():
     assert "proximal_term" in {notice.code for notice in spec.notices}
     with pytest.raises(ConfigError, match="cannot scale FedProx"):
         fit({"training": {"proximal_mu": 0.1}}, without_short_rounds=["north"])
+
+
+@pytest.mark.parametrize("keys", [{"training": {"proximal_mu": 10}}, {"algorithm": {"name": "fedprox", "mu": 10}}])
+def test_a_strong_term_is_lowered_with_a_warning(keys):
+    spec = fit(keys)
+    assert spec.plan.model_dump() == fit({"training": {"proximal_mu": 1}}).plan.model_dump()
+    assert "uses μ = 1." in read_warning(spec)
 
 
 def test_an_older_submitter_keeps_the_steps_that_it_has_signed():
