@@ -65,6 +65,8 @@ def test_later_jobs_start_no_process_receive_no_base_and_match_new_ranks(tmp_pat
     saving = replace(JOB, checkpoints=tmp_path / "checkpoints")
     if layout.pp == 1:
         kept.private_terms(PRIVATE)  # the rehearsal precedes a run, and discards the base
+        for notes in homes[0].glob("rank-*.jsonl"):
+            notes.unlink()
     model = train_model(kept, kept.initial(1), saving).model  # its base is not the one that the ranks build
     assert len(started) == layout.num_ranks
     evaluate_task(kept, model, None, 1, parameters={"offset": 5})
