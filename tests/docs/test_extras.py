@@ -18,6 +18,8 @@ from importlib import metadata
 from pathlib import Path
 
 import foedus
+import mode_site
+import numpy as np
 import pandas as pd
 import pyreadstat
 import pytest
@@ -34,7 +36,7 @@ EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["option
 # Flower needs older versions of other packages: `make flower` tests its guide.
 GUIDES = {path.stem: path.read_text(encoding="utf-8") for path in DOCS.glob("guides/*.md") if path.stem != "flower"}
 # These open with an example that needs files or a server. For the others, the first titled example runs.
-UNTITLED = ("dashboard", "huggingface", "input-files", "statistics", "tables", "tracking")
+UNTITLED = ("adapting", "dashboard", "huggingface", "input-files", "statistics", "tables", "tracking")
 
 
 def list_named_extras(guide):
@@ -179,6 +181,20 @@ def test_table_is_registered(guide, installed):
         assert re.search(r"age .*30.*89", installed.for_guide(guide).run("sh", "-c", line))
     (budget,) = tomllib.loads((home / "policy.toml").read_text())["datasets"].values()
     assert budget["max_epsilon"] == 8
+
+
+def test_a_site_adapts_the_model(installed, tmp_path):
+    labels = np.arange(100) % 10
+    for seed, part in enumerate(("train", "held")):
+        features = np.random.default_rng(seed).normal(3 * np.eye(10)[labels])
+        np.savez(f"rows-{part}.npz", features=features.astype(np.float32), labels=labels)
+    sites = {"berlin": {"width": 10, "prefix": str(tmp_path / "rows")}}
+    plan = {"rounds": 1, "training": {"steps": 1}, "cohort": {"minimum": 1}}
+    with foedus.local_federation(mode_site.ENTRY, sites=sites, folder=tmp_path / "homes") as federation:
+        federation.client.wait(federation.client.submit(plan, mode_site.make(10)))
+    Path("foedus-site").symlink_to("homes/berlin")
+    installed.for_guide("adapting").run("sh", "-ec", read_first_block("adapting"))
+    assert Path("adapted.safetensors").exists()
 
 
 def test_watch_writes_a_tensorboard_log(installed, finished):
