@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import traceback
 from collections.abc import Callable, Iterable, Mapping
 
 import torch
@@ -10,6 +9,7 @@ from torch import Tensor, nn
 
 from ...core.memory import is_out_of_memory
 from .clipping import ClipBound, ClippedSums
+from .failures import release_frames
 from .losses import Losses
 from .model_state import ModelState, frozen_statistics
 from .sampling import MicroBatch
@@ -54,7 +54,7 @@ def accumulate(
                 raise
             if not part.members:  # such a part runs none of the task's code
                 raise
-            traceback.clear_frames(error.__traceback__)  # frees the activations
+            release_frames(error)
             state.restore()
             return retry(part, error)
         state.restore()

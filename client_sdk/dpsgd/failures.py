@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import traceback
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -27,6 +28,16 @@ def collect_failures() -> Iterator[list[Exception]]:
         yield errors
     finally:
         _collected.reset(token)
+
+
+def release_frames(error: BaseException | None) -> None:
+    """Free the activations that an error and those before it refer to.
+
+    Older versions of PyTorch also keep the hooks of a failed checkpoint active until then, which breaks later examples.
+    """
+    while error is not None:
+        traceback.clear_frames(error.__traceback__)
+        error = error.__context__
 
 
 def log_locally(

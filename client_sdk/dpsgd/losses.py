@@ -11,6 +11,7 @@ from torch import Tensor
 from ..training.attention_masks import keep_attention_masks
 from ..training.trainer import Loss
 from .empty_means import skip_empty_means
+from .failures import release_frames
 from .sampling import concatenate, group_by_shape
 from .weight_rules import WeightRules
 
@@ -79,6 +80,7 @@ class Losses:
             fatal = NEEDS_BATCH in str(error) or isinstance(error, torch.cuda.OutOfMemoryError)
             if fatal or size != 1 or len(group_by_shape([batch, batch])) > 1:
                 raise
+            release_frames(error)
             # A bare squeeze() drops a batch dimension of 1. Two copies still depend on this example alone.
             value = skip_empty_means(self.loss, model, concatenate([batch, batch]))
         if value.numel() != 1:

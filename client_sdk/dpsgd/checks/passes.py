@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import traceback
 import warnings
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -24,6 +23,7 @@ from ...training.trainer import module_mode
 from ..class_weights import read_shares
 from ..clipper import Clipper, SingleExampleClipper, trainable_parameters
 from ..clipping import ClipBound
+from ..failures import release_frames
 from ..losses import Losses
 from ..model_state import ModelState, frozen_statistics
 from .index_bounds import check_indices
@@ -141,7 +141,7 @@ class Passes:
         except Exception as error:
             if is_out_of_memory(error) and self.runner.is_sharded and not exact:
                 raise
-            traceback.clear_frames(error.__traceback__)  # frees the activations
+            release_frames(error)
             outcome.error = error
         finally:
             self.state.restore()

@@ -24,6 +24,7 @@ from foedus.plan import ExamplePrivacy, LocalTraining
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils.checkpoint import checkpoint
 
 TUNED = replace(JOB, privacy=ExamplePrivacy(tune="auto", target_epsilon=8), training=LocalTraining(steps=1))
 
@@ -168,6 +169,21 @@ def test_a_task_that_synthetic_values_may_not_suit_still_trains(name):
     task, plain = UNUSUAL[name], make(entropy, list(zip(X, LABELS, strict=True)), UNUSUAL[name].model)
     found, expected = (one.train_privately(one.initial(0), JOB).model.trainable_D for one in (task, plain))
     assert np.abs(expected - plain.initial(0).trainable_D).max() > 0.01
+    np.testing.assert_allclose(found, expected, atol=1e-4)
+
+
+def checkpointed(model, batch):
+    try:
+        return checkpoint(entropy, model, batch, use_reentrant=False)
+    except IndexError as error:
+        raise ValueError("the label is unknown") from error
+
+
+def test_an_example_that_fails_in_a_checkpoint_does_not_affect_the_others():
+    rows = list(zip(X, LABELS, strict=True))
+    rows[5] = (X[5], torch.tensor(7))
+    tasks = [make(losses, rows, example_losses=None) for losses in (checkpointed, entropy)]
+    found, expected = (task.train_privately(task.initial(0), JOB).model.trainable_D for task in tasks)
     np.testing.assert_allclose(found, expected, atol=1e-4)
 
 
