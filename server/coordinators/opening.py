@@ -162,9 +162,15 @@ def _find_brief_start(fed: Federation, run: Run, attempt: Attempt, now: float) -
     plan = run.plan
     if attempt.failed is not None or plan.gossip is not None:
         return fed.started
-    if plan.buffer is not None:
-        return float("-inf") if fed.available_to(run) else now
-    return now if plan.cohort.reconnect_seconds is None else fed.started
+    if plan.buffer is None:
+        return now if plan.cohort.reconnect_seconds is None else fed.started
+    if not fed.available_to(run):
+        return now
+    previous = fed.rounds.find(run.id, attempt.number - 1)
+    server_started = fed.clock.now() - (now - fed.started)
+    if previous is not None and previous.started < server_started:
+        return fed.started
+    return float("-inf")
 
 
 @dataclass(slots=True)

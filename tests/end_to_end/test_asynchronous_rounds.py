@@ -17,6 +17,7 @@ from foedus.protos.assignments import work_from_pb
 from foedus.protos.messages import Evaluation, Phase, Refusal, Work
 from foedus.protos.v1 import operations_pb2
 from foedus.protos.wire import site_message_to_pb
+from foedus.server.coordinators import opening
 from foedus.server.storage.records import RunState
 from loopback import RawSite, loopback, plan, update_bytes
 from real_sites import TASK, enrolled, serving
@@ -464,6 +465,35 @@ async def reconnected(local, old):
     site = RawSite(old.name, local.open(known), known)
     await site.connect()
     return site
+
+
+async def test_the_first_round_after_a_restart_waits_for_the_last_site(tmp_path, monkeypatch):
+    wait_for_cohort = opening._wait_for_cohort
+    is_due, may_open = asyncio.Event(), asyncio.Event()
+
+    async def hold_round_2(fed, run, attempt, protection):
+        if attempt.number == 2:
+            is_due.set()
+            await may_open.wait()
+        return await wait_for_cohort(fed, run, attempt, protection)
+
+    monkeypatch.setattr(opening, "_wait_for_cohort", hold_round_2)
+    async with loopback(tmp_path) as local:
+        a, b, c = await connected(local, "a", "b", "c")
+        run = await local.submit(buffered(rounds=2, size=3))
+        for site in (a, b, c):
+            await trained(site, 1, 1.0)
+        await is_due.wait()
+    async with loopback(tmp_path) as local:
+        a, b = [await reconnected(local, site) for site in (a, b)]
+        may_open.set()
+        while "waiting for c" not in local.fed.runs.find(run).reason:
+            assert local.fed.rounds.last(run).number == 1
+            await asyncio.sleep(0.01)
+        for site, value in ((a, 1.0), (b, 2.0), (await reconnected(local, c), 6.0)):
+            await trained(site, 2, value)
+        shown = await local.ended(run)
+        np.testing.assert_allclose(local.model(shown.last_sha256).trainable_D, np.full(4, 4.0), rtol=1e-6)
 
 
 @pytest.mark.parametrize("lost", [False, True])
