@@ -286,6 +286,7 @@ def _be_rank(home: Path, called: Callable[..., Any], rank: int, num_ranks: int, 
         _join(home / "store", rank, num_ranks)
         result = (called(*args), "")
         dist.barrier()
+        _world = dist.group.WORLD  # kept until the exit, because its destructor can deadlock on the GIL in torch 2.6
         dist.destroy_process_group()
         status = 0
     except BaseException:  # noqa: BLE001  (the parent shows it)
