@@ -142,11 +142,12 @@ def test_private_evaluation_can_be_cancelled_before_the_ranks_return(on_cluster,
     def cancel():
         raise InterruptedError
 
-    task = on_cluster(cluster_private_task.evaluating, "dp", folder=str(tmp_path))
+    task = on_cluster(cluster_private_task.evaluating_many, "dp", folder=str(tmp_path), size=50_000)
     evaluation = Evaluation(privacy={"noise_multiplier": 1.0, "bounds": {"loss": (0, 5)}})
     with pytest.raises(InterruptedError):
         evaluate_task(task, task.initial(0), evaluation, 1, cancel)
-    assert not take_notes(tmp_path, "predicted")
+    # The ranks poll for a cancellation, so they may have begun.
+    assert sum(map(len, take_notes(tmp_path, "predicted").values())) < 25_000
 
 
 @pytest.mark.parametrize(("name", "layout"), [("llama", "shard"), ("llama", "tp"), ("bert", "shard")])

@@ -99,6 +99,12 @@ def evaluating(folder, reads_weights=False):
     )
 
 
+def evaluating_many(folder, size):
+    inputs, label = raising_task.Records(())[0][:2]
+    noise = torch.rand(size, *inputs.shape, generator=torch.Generator().manual_seed(0))
+    return replace(evaluating(folder), test_data=lambda: TensorDataset(noise, torch.full((size,), int(label))))
+
+
 def transformer(name):
     """A language model with LoRA, or a head on a frozen BERT."""
     import huggingface as hf
