@@ -235,7 +235,14 @@ def evaluate_task(
                 outline = extended
                 evaluated = [list(map(_add_accuracy, examples)) for examples in evaluated]
             names = list_default_metrics(
-                evaluation, declared, outline.metrics, event, has_global=models.beside is not None, is_final=is_final
+                evaluation,
+                declared if is_final or observed.layout is None else None,
+                outline.metrics,
+                event,
+                has_global=models.beside is not None,
+                is_final=is_final,
+                round=origin.round if origin else 1,
+                rounds=rounds,
             )
             is_regression = declared is not None and declared.kind == "regression"
             if is_final and is_regression and not evaluation.is_pooled:  # each site has its own range

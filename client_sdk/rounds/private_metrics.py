@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from ...core.counts.layout import CountLayout
 from ...core.metric_direction import GLOBAL_PREFIX, infer_goal
 from ...plan import Evaluation, EvaluationPrivacy, Plan
-from ...privacy.evaluation import select_layout
+from ...privacy.evaluation import compute_share, count_releases, select_layout
 from ...privacy.events import Gaussian
 from ...privacy.mechanisms.range_estimation import HEADROOM, estimate_ranges
 
@@ -46,6 +46,8 @@ def list_default_metrics(
     *,
     has_global: bool,
     is_final: bool = False,
+    round: int = 1,
+    rounds: int = 1,
 ) -> list[str]:
     """Return the metrics to release. They are few, because each one adds to the noise of all.
 
@@ -55,7 +57,8 @@ def list_default_metrics(
         reported: The names of all the task's metrics, if they are known without running it.
         event: The cost of one evaluation.
         has_global: Whether a personalised run also evaluates the global model.
-        is_final: Whether this is the last evaluation under ``favour_last``, the only one that adds counts.
+        is_final: Whether this is the last evaluation under ``favour_last``, which adds all useful counts.
+        round: The evaluated round, of a run of ``rounds`` rounds.
     """
     assert evaluation.privacy is not None  # noqa: S101  (see above)
     names = set(evaluation.privacy.bounds)
@@ -65,7 +68,7 @@ def list_default_metrics(
         return sorted(names)
     if reported is None or "accuracy" in reported:
         names.add("accuracy")
-    if declared is not None and not evaluation.favour_last and event.noise_multiplier <= MAX_COUNTED_NOISE:
+    if declared is not None and not is_final and _has_counted_curve(evaluation, event, round, rounds):
         names.update(_list_counted(declared))
     if has_global:
         names.update([GLOBAL_PREFIX + name.removeprefix(GLOBAL_PREFIX) for name in names])
@@ -105,6 +108,17 @@ def choose_bounds(
     return evaluation.privacy.model_copy(
         update={"bounds": bounds, "noise_multiplier": multiplier, "target_epsilon": None}
     )
+
+
+def _has_counted_curve(evaluation: Evaluation, event: Gaussian, round: int, rounds: int) -> bool:
+    """Return whether the learning curve has pooled metrics. Programs read them wherever release 0.4.0 sent them."""
+    if not evaluation.favour_last:
+        return event.noise_multiplier <= MAX_COUNTED_NOISE
+    if evaluation.first:  # no plan of that release has this key
+        return False
+    share = compute_share(evaluation, round, rounds, is_final=False)
+    noise_of_equal_shares = event.noise_multiplier * math.sqrt(share * count_releases(evaluation, rounds))
+    return noise_of_equal_shares <= MAX_COUNTED_NOISE
 
 
 def _list_final(declared: CountLayout) -> list[str]:

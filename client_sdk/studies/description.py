@@ -195,7 +195,7 @@ def list_costs(plan: Plan, targets: Mapping[str, Target], metrics: str) -> list[
     elif "held-out" in targets and plan.evaluation.privacy is None:
         costs["held-out records"] += "; this site adds noise to the metrics, because the dataset has a budget"
         if plan.evaluation.favour_last:
-            costs["held-out records"] += "; the last ones may include noisy histograms of scores, labels or errors"
+            costs["held-out records"] += "; they may include noisy histograms of scores, labels or errors"
     if len(targets) > 1 and metrics == "private" and plan.example_privacy is not None:
         costs["records in both sets, if any"] = _describe_cost(*targets.values())
     return [f"{name}: {cost}" for name, cost in costs.items()]

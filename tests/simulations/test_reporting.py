@@ -63,7 +63,8 @@ def test_reported_metrics_are_the_exact_ones_with_noise(keys):
     history = run(privacy=PRIVACY, **keys)
     exact, noisy = history.rounds[-1], history.reported.rounds[-1]
     assert 0 < abs(noisy.metrics["loss"] - exact.metrics["loss"]) < 4 * noisy.pooled["standard_errors"]["loss"]
-    assert [number for number, _ in history.reported.curve("auc")] == [3]
+    has_masks = "evaluation" in keys or "protection" in keys
+    assert [number for number, _ in history.reported.curve("auc")] == ([3] if has_masks else [1, 2, 3])
     assert noisy.pooled["labels"] == ["well", "ill"]
     assert "exact evaluation" in history.privacy_loss.note
     assert "exact evaluation" not in history.reported.privacy_loss.note

@@ -53,9 +53,9 @@ def check_counts(plan: Plan, layout: CountLayout, summary: Summary, errors: Mapp
         yield Notice("segmentation_scaled", text, "info")
 
 
-def check_averages(plan: Plan, metrics: Collection[str], pooled: Collection[str]) -> Iterator[Notice]:
+def check_averages(plan: Plan, metrics: Collection[str], counted: Collection[str]) -> Iterator[Notice]:
     """Name the averaged metrics, such as AUC, that are known to differ from their pooled value."""
-    averaged = [name for name in sorted(metrics) if name not in pooled and POOLED_PREFIX + name not in pooled]
+    averaged = [name for name in sorted(metrics) if name.removeprefix(POOLED_PREFIX) not in counted]
     averaged = list(filter(needs_whole_dataset, averaged))
     if plan.evaluation.privacy is None:
         if averaged:

@@ -38,12 +38,14 @@ class Pooling:
         details: The JSON value of ``Round.pooled``.
         sites: The sites whose counts were added, unless they were masked.
         notices: What the operator should know.
+        counted: The metrics that have counts, including those that the counts leave undefined.
     """
 
     metrics: Mapping[str, float] = field(default_factory=dict)
     details: Mapping[str, Any] | None = None
     sites: frozenset[str] = frozenset()
     notices: tuple[Notice, ...] = ()
+    counted: frozenset[str] = frozenset()
 
 
 def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str], round: int = 0) -> Pooling:
@@ -147,7 +149,8 @@ def _compute_metrics(
     if errors:
         details["standard_errors"] = {prefix + name: errors[name] for name in defined}
     found = notices.check_counts(plan, layout, summary, errors)
-    return Pooling({prefix + name: value for name, value in defined.items()}, details, notices=tuple(found))
+    metrics = {prefix + name: value for name, value in defined.items()}
+    return Pooling(metrics, details, notices=tuple(found), counted=frozenset(summary.metrics))
 
 
 def _replace_median_auc(plan: Plan, pooling: Pooling, sites: Mapping[str, Performance]) -> Pooling:

@@ -101,5 +101,5 @@ def combine_sum(
 def _build_outcome(
     plan: Plan, metrics: dict[str, float], score: Score, pooling: Pooling, notices: tuple[Notice, ...]
 ) -> EvaluationOutcome:
-    averaged = () if pooling.notices and not pooling.metrics else check_averages(plan, metrics, pooling.metrics)
+    averaged = () if pooling.notices and not pooling.metrics else check_averages(plan, metrics, pooling.counted)
     return EvaluationOutcome(metrics, score, pooling.details, (*notices, *pooling.notices, *averaged))

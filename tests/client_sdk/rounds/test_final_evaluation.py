@@ -11,6 +11,7 @@ from foedus import ArrayTask, PooledMetrics
 from foedus.client_sdk.gossip.private_evaluation import has_evaluation_left
 from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.private_metrics import add_default_privacy
+from foedus.client_sdk.task import JobOrigin
 from foedus.core.counts.layout import CountLayout
 from foedus.plan import EvaluationPrivacy, Plan
 from foedus.planning.resolver import resolve
@@ -46,7 +47,10 @@ def evaluate(plan, round, examples, epsilon=8.0, **options):
     is_final = round == plan.rounds
     default = add_default_privacy(plan.evaluation, plan.evaluation.every, epsilon, 1e-5)
     settings = allot_noise(default, round, plan.rounds, is_final=is_final)
-    return evaluate_task(task, task.initial(0), settings, plan.rounds, is_default=True, is_final=is_final)
+    origin = JobOrigin("r", round, "s")
+    return evaluate_task(
+        task, task.initial(0), settings, plan.rounds, origin=origin, is_default=True, is_final=is_final
+    )
 
 
 def collect(plan, round, loss, sizes):
@@ -95,11 +99,22 @@ def test_all_noise_of_a_run_adds_up_to_its_epsilon(monkeypatch):
     ],
 )
 def test_only_the_last_evaluation_has_counts_whatever_the_epsilon(layout, protection):
-    plan, pooled = fit({"evaluation": {"protection": protection}}), PooledMetrics(layout.kind, layout.num_classes)
+    plan = fit({"evaluation": {"protection": protection, "first": True}})
+    pooled = PooledMetrics(layout.kind, layout.num_classes)
     assert not evaluate(plan, 1, [], pooled_metrics=pooled).counts
     for epsilon in (0.5, 8.0):
         counts = evaluate(plan, 6, [], epsilon, pooled_metrics=pooled).counts
         assert CountLayout.from_text(counts) == replace(layout, noisy=True)
+
+
+@pytest.mark.parametrize(("epsilon", "has_auc"), [(8.0, True), (2.0, True), (1.8, False)])
+@pytest.mark.parametrize("round", [1, 3])
+def test_a_plan_of_0_4_keeps_the_metrics_of_its_curve(round, epsilon, has_auc):
+    plans = fit(), fit(without_short_rounds=["old"])
+    results = [evaluate(plan, round, [], epsilon, pooled_metrics=PooledMetrics("binary")) for plan in plans]
+    current, earlier = (EvaluationPrivacy.model_validate_json(one.privacy_json).bounds.keys() for one in results)
+    assert current == earlier
+    assert ({"auc", "f1"} <= current) == has_auc
 
 
 def test_the_noisy_curve_of_small_sites_raises_no_warning():
@@ -132,3 +147,19 @@ def test_a_point_of_the_curve_stays_best_only_if_clearly_better(last, may_be_cli
 
 def test_a_gossip_merge_repeats_only_a_cheap_evaluation():
     assert [has_evaluation_left(fit().evaluation, round, 6, 1, True) for round in (1, 2, 6)] == [False, True, False]
+
+
+def test_an_auc_that_noise_leaves_undefined_is_not_blamed_on_an_old_site():
+    plan, pooled = fit(), PooledMetrics("binary")
+    num_undefined = 0
+    for _ in range(10):
+        results = {site: evaluate(plan, 2, [{"loss": 0.7}] * 50, pooled_metrics=pooled) for site in "abc"}
+        reports = [(site, one.num_examples, one.metrics) for site, one in results.items()]
+        choices = {site: EvaluationPrivacy.model_validate_json(one.privacy_json) for site, one in results.items()}
+        outcome = combine_private(plan, 2, choices, reports, {site: one.counts for site, one in results.items()})
+        if "auc" in outcome.metrics and "auc" not in outcome.pooled["metrics"]:
+            num_undefined += 1
+            levels = {notice.code: notice.level for notice in outcome.notices}
+            assert "metrics_imprecise" in levels
+            assert set(levels.values()) == {"info"}
+    assert num_undefined

@@ -44,5 +44,6 @@ async def test_each_last_model_is_measured_well(tmp_path, monkeypatch, line):
         run = await asyncio.to_thread(client.show, id)
     for home in world.homes.values():
         assert list_shares(home) == pytest.approx(shares, rel=0.01)
-    assert ["confusion_matrix" in round.pooled for round in run.rounds] == [share == 0.8 for share in shares]
+    assert "confusion_matrix" in run.rounds[-1].pooled
+    assert ["auc" in round.evaluation_metrics for round in run.rounds] == [share == 0.8 for share in shares]
     assert [one.text for one in run.notices if one.level == "warning" and "metric" in one.code] == []
