@@ -70,5 +70,5 @@ def test_the_operator_sees_each_sites_device(worker, tmp_path):
     config.write_text(config.read_text().replace("[2]", '"auto"'))
     command = [sys.executable, "-m", "foedus", "site", "up", "--home", config.parent]
     without_gpu = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
-    assert without_gpu.returncode == 1
+    assert without_gpu.returncode == 2
     assert "this site had a GPU" in without_gpu.stderr
