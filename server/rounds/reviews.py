@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
@@ -43,6 +44,8 @@ class ReviewWait:
         objected_since: The same for the wait for objections to end.
         queued_at: The time of the last call, if the run then waited for a queued site. A review rehearses DP-SGD.
         queued_seconds: The total wait for such sites.
+        fewest_pending: The smallest number of outstanding reviews in the current wait.
+        progress_seconds: How long that wait had lasted when the number last fell.
     """
 
     asked_since: float | None = None
@@ -50,6 +53,8 @@ class ReviewWait:
     queued_at: float | None = None
     queued_seconds: float = 0.0
     blocked: BlockedWait = field(default_factory=BlockedWait)
+    fewest_pending: float = math.inf
+    progress_seconds: float = 0.0
 
     def find(self, fed: Federation, run: Run) -> tuple[str, float] | None:
         """Return what the run waits for and for how many seconds, or None if it need not. The text may be empty.
@@ -76,8 +81,13 @@ class ReviewWait:
         if pending:
             self.asked_since = self.asked_since or now
             patience = _choose_review_seconds(run, starting=starting, is_latecomer=pending.isdisjoint(sites))
+            if len(pending) < self.fewest_pending:
+                self.fewest_pending = len(pending)
+                self.progress_seconds = now - self.asked_since
+            if patience and starting:  # otherwise slow reviews leave a bare quorum, which any dropout fails
+                patience += self.progress_seconds
             if patience and awaits_blocked_sites(fed, run):  # also if a quorum was fitted to the plan
-                patience = float("inf")
+                patience = math.inf
             if now - self.asked_since < QUIET_SECONDS:
                 return "", self.asked_since + QUIET_SECONDS - now
             if now - self.asked_since < patience:
@@ -85,6 +95,7 @@ class ReviewWait:
                 return text, self.asked_since + patience - now
         else:
             self.asked_since = None
+            self.fewest_pending = math.inf
         current = {site: review for site, review in reviews.items() if site not in pending and site not in unapproved}
         if starting and (exposure := describe_exposure(fed, current, run.initial_sha256, run.id)):
             raise PolicyRefused(exposure)
@@ -156,7 +167,7 @@ def _choose_review_seconds(run: Run, *, starting: bool, is_latecomer: bool) -> f
     if is_latecomer:
         return 0.0
     if starting and expects_all(run.plan.cohort):  # a review reads all records, which can take any time
-        return float("inf")
+        return math.inf
     return run.plan.cohort.deadline_seconds
 
 

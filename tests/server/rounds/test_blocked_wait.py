@@ -32,23 +32,29 @@ class Sites:
 
     def __init__(self, local):
         self.local, self.tasks, self.objections = local, [], ()
+        self.gates = {}  # by site, an event that its review waits for
 
     async def answer(self, site, has_budget):
         while asked := await site.hear("study_proposal"):
             site.say(site_message_to_pb(StudyDecision(asked.run, StudyProposal.hash(asked.request_json), "approved")))
+            if site.name in self.gates:
+                await self.gates[site.name].wait()
             objections = self.objections if site.name == "cleo" else ()
             sha256 = hash_review(asked.request_json, asked.num_sites)
             site.say(site_message_to_pb(StudyReview(asked.run, sha256, objections, "private", has_budget)))
 
-    async def submit(self, rule, *, lacks="", has_budget=True, aggregator="mean", **cohort):
-        """Return a run once it has started, has failed or waits for cleo."""
-        self.objections = (Objection(rule, "ε is spent or reserved for a run of another federation"),)
+    async def connect(self, lacks="", has_budget=True):
         for site in map(self.local.site, ("anna", "bert", "cleo")):
             site.dial()
             hello = Hello(__version__, (TaskOffer(TASK, CODE),), time.time(), features=FEATURES - {lacks})
             site.say(site_message_to_pb(hello))
             await site.hear("welcome")
             self.tasks.append(asyncio.create_task(self.answer(site, has_budget)))
+
+    async def submit(self, rule, *, lacks="", has_budget=True, aggregator="mean", **cohort):
+        """Return a run once it has started, has failed or waits for cleo."""
+        self.objections = (Objection(rule, "ε is spent or reserved for a run of another federation"),)
+        await self.connect(lacks, has_budget)
         fed, run = (
             self.local.fed,
             await self.local.submit(plan(cohort=Cohort(**cohort), aggregator={"name": aggregator})),
@@ -149,3 +155,21 @@ async def test_a_plan_with_a_minimum_starts_without_an_older_site(sites):
 def test_a_saved_plan_does_not_state_the_default_minimum():
     saved = Cohort.model_validate_json(Cohort().model_dump_json())
     assert "cohort.minimum" not in list_stated_keys(plan(cohort=saved))
+
+
+@pytest.mark.parametrize("cleo_answers", [True, False])
+async def test_a_run_with_a_quorum_waits_one_deadline_after_the_latest_review(sites, cleo_answers):
+    fed, sites.gates = sites.local.fed, {"bert": asyncio.Event(), "cleo": asyncio.Event()}
+    await sites.connect()
+    run = await sites.local.submit(plan(cohort=Cohort(quorum=2, deadline_seconds=1000)))
+    await until(lambda: "bert, cleo (reviewing" in fed.runs.find(run).reason)
+    fed.clock.skipped += 1500
+    sites.gates["bert"].set()
+    await until(lambda: fed.rounds.last(run) or "waiting for cleo (reviewing" in fed.runs.find(run).reason)
+    assert fed.rounds.last(run) is None
+    if cleo_answers:
+        sites.gates["cleo"].set()
+    else:
+        fed.clock.skipped += 1001
+        fed.feed.publish("roster_published")
+    assert ("cleo" in (await until(lambda: fed.rounds.last(run))).available) == cleo_answers
