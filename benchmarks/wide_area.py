@@ -1,6 +1,6 @@
 """Benchmark whole rounds of real sites, each behind its own slow link, and compare them with `foedus plan check`.
 
-    python benchmarks/wide_area.py --page docs/results/secure-aggregation.md
+    python benchmarks/wide_area.py --modes plain masks robust --page docs/results/secure-aggregation.md
     python benchmarks/wide_area.py --releases 0.3.0 0.4.0 --modes plain masks robust
     python benchmarks/wide_area.py --direct --modes trimmed-mean
     python benchmarks/wide_area.py --mb 100 --modes trimmed-mean --tasks transfer --rounds 1 --reset-seconds 60
