@@ -114,7 +114,11 @@ RETIRED_CHANNEL_SECONDS = 600.0  # grace period for transfers on the old channel
 # A server refuses a site that is more than one minor version newer, although Hello negotiates every feature.
 RELEASED_SERVER = "this server runs foedus 0.1.0"  # release 0.2.0 says so too
 VERSION_FOR_RELEASED_SERVER = "0.2.0"
-VERSIONS_BY_REFUSAL = {RELEASED_SERVER: VERSION_FOR_RELEASED_SERVER, "this server runs foedus 0.3.0": "0.4.0"}
+VERSIONS_BY_REFUSAL = {
+    RELEASED_SERVER: VERSION_FOR_RELEASED_SERVER,
+    "this server runs foedus 0.3.0": "0.4.0",
+    "this server runs foedus 0.4.0": "0.5.0",
+}
 
 
 @dataclass(frozen=True, slots=True)

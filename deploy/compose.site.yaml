@@ -3,7 +3,7 @@ name: foedus-site
 
 services:
   site:
-    image: foedus:0.5.0
+    image: foedus:0.6.0
     pull_policy: never
     init: true
     restart: unless-stopped
