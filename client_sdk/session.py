@@ -31,10 +31,10 @@ from ..errors import (
 from ..planning.tabular import TASK_NAME
 from ..privacy.attestation.evidence import CodeDigests
 from ..privacy.secagg.parameters.descriptor import NARROW_VERSION, SessionDescriptor
+from ..protos.levels import CURRENT, LEVELS
 from ..protos.link import find_estimate
 from ..protos.locator import ServerLocator
 from ..protos.messages import (
-    COMMITTEE_VERSION,
     LEDGER_STATES,
     SPLIT_WORKER,
     STUDIES,
@@ -346,12 +346,13 @@ class ServerConnection:
                 self.peer_transport.begin_session(),
                 secagg_version=NARROW_VERSION,
                 watermarks=self.outbox.list_watermarks(),
-                committee_version=COMMITTEE_VERSION,
+                committee_version=LEVELS[CURRENT].committee_version,
                 committee_record=keys.record,
                 committee_keys=keys.held,
                 without_data=not offers and self.records is None and not self._announced.has_tables,
                 reads_round_files=True,
                 describes_tasks=True,
+                level=CURRENT,
                 features=list_features(self._announced.colluding_all_but)
                 | {LEDGER_STATES}
                 | ({SPLIT_WORKER} if self.is_split_worker else {STUDIES, STUDY_REVIEW})

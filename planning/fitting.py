@@ -19,13 +19,14 @@ from ..plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
 from ..privacy.committee.planning import fit_cohort_to_committee
 from ..privacy.committee.protocol.descriptor import MAX_UPLOADS
 from ..privacy.secagg.planning.small_cohorts import fit_cohort_to_masks, fit_quorum_to_federation
+from ..protos.levels import Parties
 from .byzantine import add_default_f, count_outvoting
 from .capabilities import list_unsupported
 from .evaluation_only import fit_evaluation_only
 from .gossip_choice import choose_gossip, describe_readers
 from .proximal import check_proximal_term, fit_proximal_term, limit_proximal_term, list_proximal_conflicts
 from .rule_choice import choose_rule, describe_mixing_rule
-from .schedule import add_schedule, use_earlier_schedule, warn_of_earlier_schedule
+from .schedule import add_schedule, use_long_rounds, warn_of_long_rounds
 from .tuning import add_tuning_algorithm, check_rule_coordinates
 from .validation import find_conflicts
 
@@ -40,20 +41,12 @@ class Fitting:
         conflicts: What could not be fitted.
     """
 
-    def __init__(
-        self,
-        plan: Plan,
-        num_sites: int,
-        stated: Collection[str],
-        outdated: Collection[str] = (),
-        without_short_rounds: Collection[str] = (),
-    ) -> None:
+    def __init__(self, plan: Plan, num_sites: int, stated: Collection[str], parties: Parties) -> None:
         self.plan = plan
         self.notices: list[Notice] = []
         self.conflicts: list[Conflict] = []
         self._num_sites, self._stated = num_sites, stated
-        self._outdated = outdated
-        self._without_short_rounds = {*outdated, *without_short_rounds}
+        self._parties = parties
 
     def run(self) -> None:
         """Apply all adjustments."""
@@ -62,7 +55,7 @@ class Fitting:
             return
         self._select_gossip()
         self._unify_update_bound()
-        self.plan = fit_proximal_term(self.plan, self._without_short_rounds)
+        self.plan = fit_proximal_term(self.plan, self._parties.choices)
         self.plan, notices = limit_proximal_term(self.plan)
         self.notices += notices
         self._select_rule()
@@ -110,7 +103,8 @@ class Fitting:
         self.notices.append(Notice("buffer_selected", text, "info"))
 
     def _select_rule(self) -> None:
-        outdated = self._outdated if self.plan.coordinator == "synchronous" else self._without_short_rounds
+        lowest_version = 1 if self.plan.coordinator == "synchronous" else 2
+        outdated = self._parties.outdated if self._parties.choices.rule_version < lowest_version else ()
         choice = choose_rule(add_default_f(self.plan), self._num_sites, outdated)
         self.plan = choice.plan
         if choice.notice:
@@ -120,16 +114,17 @@ class Fitting:
         if not self.plan.is_tuned:
             return
         is_new = self.plan.algorithm is None  # a stored plan keeps its schedule
-        self.plan = add_tuning_algorithm(self.plan, compatible=bool(self._outdated))
-        if self._without_short_rounds:
-            self.notices += warn_of_earlier_schedule(self.plan, self._without_short_rounds)
-            self.plan = use_earlier_schedule(self.plan)
+        choices = self._parties.choices
+        self.plan = add_tuning_algorithm(self.plan, choices)
+        if not choices.short_rounds:
+            self.notices += warn_of_long_rounds(self.plan, self._parties)
+            self.plan = use_long_rounds(self.plan, choices)
         elif is_new:
-            self.plan = add_schedule(self.plan)
-        self.notices += check_rule_coordinates(self.plan, self._outdated)
+            self.plan = add_schedule(self.plan, choices)
+        self.notices += check_rule_coordinates(self.plan, self._parties)
         self.notices += check_proximal_term(self.plan)
-        self.conflicts += list_proximal_conflicts(self.plan, self._without_short_rounds)
-        self.notices += describe_mixing_rule(self.plan, self._without_short_rounds)
+        self.conflicts += list_proximal_conflicts(self.plan, self._parties)
+        self.notices += describe_mixing_rule(self.plan, self._parties)
         self._check_gossip_statistics()
 
     def _check_gossip_statistics(self) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from typing import cast
 
 from ..algorithms.fedprox import FedProx
@@ -12,17 +12,18 @@ from ..core.notice import Notice
 from ..core.site_names import format_sites
 from ..plan import FEWEST_STEPS_OF_FEDPROX, Plan
 from ..protos.features import needs_short_rounds
+from ..protos.levels import LEVELS, Choices, Parties
 
 MAX_RELATIVE_MU = 1.0  # beyond it, the proximal term allows less than the distance that was chosen for a round
 MAX_EARLIER_MU = 0.01  # with the unscaled term of release 0.4.0, ten times as much ruins the quickstart's model
 
 
-def fit_proximal_term(plan: Plan, outdated: Collection[str] = ()) -> Plan:
+def fit_proximal_term(plan: Plan, choices: Choices) -> Plan:
     """Give both spellings of FedProx one form. A stored plan has its own algorithm, and so keeps its term."""
     privacy = plan.example_privacy
     if privacy is None or not plan.is_tuned or plan.shares_noise:
         return plan
-    if outdated and 0 < plan.training.proximal_mu <= MAX_EARLIER_MU:
+    if not choices.scales_proximal_term and 0 < plan.training.proximal_mu <= MAX_EARLIER_MU:
         return plan
     names_fedprox = plan.algorithm is not None and plan.algorithm.name == FedProx.name
     if names_fedprox and not plan.training.proximal_mu:
@@ -55,13 +56,14 @@ def count_fewest_steps(plan: Plan) -> int:
     return FEWEST_STEPS_OF_FEDPROX
 
 
-def list_proximal_conflicts(plan: Plan, outdated: Collection[str]) -> Iterator[Conflict]:
-    """Refuse a scaled term, which the ``outdated`` parties would apply unscaled."""
+def list_proximal_conflicts(plan: Plan, parties: Parties) -> Iterator[Conflict]:
+    """Refuse a scaled term if a party would apply it unscaled."""
     privacy = plan.example_privacy
     if privacy is None or not privacy.tunes("proximal_scale"):
         return
-    if outdated:
-        text = f"the foedus at {format_sites(sorted(outdated))} cannot scale FedProx to automatic learning rates"
+    unable = [name for name, level in parties.levels.items() if not LEVELS[level].scales_proximal_term]
+    if unable:
+        text = f"the foedus at {format_sites(sorted(unable))} cannot scale FedProx to automatic learning rates"
         yield Conflict("tuning/proximal-release", text, "upgrade foedus there, or train without FedProx")
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 
 from ..algorithms.personalised import add_global_metrics
@@ -14,6 +14,7 @@ from ..models.layout import Layout
 from ..plan import Plan, drop_derived_limits
 from ..privacy.mechanisms.central_dp import calibrate_plan
 from ..privacy.secagg.parameters.fixed_point import supports_fixed_point
+from ..protos.levels import Level, Parties
 from .effects import check_protective_keys, list_stated_keys, record_stated_defaults, warn_of_other_keys
 from .fitting import Fitting, count_robust_inputs
 from .notices.committee import check_exposure
@@ -88,6 +89,7 @@ def resolve(
     outdated: Collection[str] = (),
     without_short_rounds: Collection[str] = (),
     all_connected: bool = True,
+    levels: Mapping[str, Level] | None = None,
 ) -> RunSpec:
     """Fit a plan to a federation and a model, check it, and state what it does.
 
@@ -98,9 +100,10 @@ def resolve(
         stated: For a plan that arrived in serialised form, the result of ``effects.list_stated_keys`` before that.
         running: The plan belongs to a run that has started, perhaps under a release that accepted keys without effect.
         calibrate: Calibrate central DP's noise to its target ε, which can take seconds.
-        outdated: The parties to the run that lack the rule "agreement". The plan falls back to what they support.
-        without_short_rounds: Likewise, the parties that lack the feature ``SHORT_ROUNDS``.
-        all_connected: Whether all of the plan's sites are connected, so that their features are known.
+        outdated: Parties to add to ``levels`` with the level of release 0.3.0.
+        without_short_rounds: Likewise, with the level of release 0.4.0.
+        all_connected: Whether all of the plan's sites are connected, so that their levels are known.
+        levels: The levels of the parties to the run, by name. The plan falls back to what the lowest one selects.
 
     Raises:
         ConfigError: The plan cannot be run. The message lists every conflict, and ``rules`` identifies them.
@@ -111,7 +114,9 @@ def resolve(
     if not plan.trains:  # fitting resets them, with one notice for all
         stated = frozenset(key for key in stated if not key.startswith("training."))
     num_sites = len(plan.cohort.sites) or num_sites
-    fitting = Fitting(_transmit(plan), num_sites, stated, outdated, without_short_rounds)
+    named = dict.fromkeys(without_short_rounds, Level.V0_4) | dict.fromkeys(outdated, Level.V0_3)
+    parties = Parties({**(levels or {}), **named})
+    fitting = Fitting(_transmit(plan), num_sites, stated, parties)
     fitting.run()
     conflicts = find_conflicts(fitting.plan)
     if fitting.conflicts:  # they explain why the quorum could not be fitted
@@ -121,13 +126,12 @@ def resolve(
     raise_conflicts(conflicts)
     fitted = record_stated_defaults(add_global_metrics(fitting.plan), stated)
     if not running and not has_stored_equal_shares(plan):
-        compatible = bool(outdated or without_short_rounds)
-        fitted = choose_evaluation_shares(fitted, compatible=compatible, all_connected=all_connected)
+        fitted = choose_evaluation_shares(fitted, parties.choices, all_connected=all_connected)
     if layout is not None:
         size_only = layout == make_flat_layout(layout.num_trainable)
         validate_layout(fitted, layout, size_only=size_only)
-        fitted = fit_schedule_to_model(fitted, layout)
-        fitted = fitted if size_only else choose_steps(fitted, layout, compatible=bool(outdated))
+        fitted = fit_schedule_to_model(fitted, layout, parties.choices)
+        fitted = fitted if size_only else choose_steps(fitted, layout, parties.choices)
     if calibrate:
         fitted = calibrate_plan(fitted)
     notices = (

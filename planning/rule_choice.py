@@ -15,6 +15,7 @@ from ..core.protections import Access
 from ..core.site_names import format_sites
 from ..plan import AGREEMENT, DEFAULT_MIN_SITES, ROBUST, Plan
 from ..protos.features import mixes_by_agreement
+from ..protos.levels import Parties
 
 RULE_OPTIONS = ("m", "iterations", "clip", "selections", "coordinates", "parameters", "reference")
 _TRUSTED_LEADER = (
@@ -104,7 +105,7 @@ def _explain_agreement(plan: Plan) -> str:
     return reason + " A class that only one site has may be lost."
 
 
-def describe_mixing_rule(plan: Plan, outdated: Collection[str]) -> Iterator[Notice]:
+def describe_mixing_rule(plan: Plan, parties: Parties) -> Iterator[Notice]:
     """State whether clipped gossip with automatic DP-SGD settings applies the rule "agreement"."""
     if plan.gossip is None or plan.gossip.mixing != "clipped":
         return
@@ -113,8 +114,8 @@ def describe_mixing_rule(plan: Plan, outdated: Collection[str]) -> Iterator[Noti
         yield Notice("rule_selected", f"{text} {_explain_agreement(plan)}", "info")
         return
     fix = 'set gossip.topology = "full", without gossip.clip or [algorithm]'
-    if choose_units(plan) and outdated:
-        fix = f"upgrade foedus at {format_sites(sorted(outdated))}, and submit again"
+    if choose_units(plan) and not parties.choices.short_rounds:
+        fix = parties.describe_upgrade()
     text = "Clipping alone does not stop an attacker who sends poison in place of the noise of DP-SGD."
     yield Notice("rule_on_weights", f'{text} To have each site apply the rule "{AGREEMENT}", {fix}.')
 

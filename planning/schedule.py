@@ -2,25 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 
 from ..aggregators.rules.agreement import SHORTEST_RUN
 from ..algorithms.tuning.algorithm import choose_units
 from ..algorithms.validation import fit_algorithm
 from ..core.notice import Notice
-from ..core.site_names import format_sites
 from ..models.layout import Layout
 from ..models.structure import find_structure
 from ..plan import AGREEMENT, AUTO_ROUNDS, TUNED_STEPS, AlgorithmPlan, FedAvg, Plan, spread_evaluations, spread_steps
 from ..protos.features import needs_short_rounds
+from ..protos.levels import Choices, Parties
 from .tuning import allows_unequal_steps
 
 FEWEST_ROUNDS = 6
 MAX_UPLOADED_VALUES = 60_000_000  # by one site in a whole run, unless that leaves fewer than the fewest rounds
-RULE_VERSION = 2
 
 
-def add_schedule(plan: Plan) -> Plan:
+def add_schedule(plan: Plan, choices: Choices) -> Plan:
     """Give a newly submitted plan a common distance, and a rule whose memory follows the length of the run."""
     privacy = plan.example_privacy
     if privacy is None:
@@ -29,7 +28,7 @@ def add_schedule(plan: Plan) -> Plan:
     if is_plain and allows_unequal_steps(plan):
         plan = plan.model_copy(update={"privacy": privacy.with_tuned("distance")})
     if plan.aggregator.name == AGREEMENT and not plan.aggregator.parameters:
-        plan = _set_rule_memory(plan)
+        plan = _set_rule_memory(plan, choices)
     return _add_mixing_rule(plan)
 
 
@@ -44,14 +43,14 @@ def _add_mixing_rule(plan: Plan) -> Plan:
     return plan.model_copy(update={"algorithm": algorithm})
 
 
-def choose_evaluation_shares(plan: Plan, *, compatible: bool, all_connected: bool = True) -> Plan:
+def choose_evaluation_shares(plan: Plan, choices: Choices, *, all_connected: bool = True) -> Plan:
     """Set ``evaluation.favour_last`` if sites with a budget can take part and will choose the metrics' noise.
 
-    A run with a target needs all of its evaluations. With ``compatible``, a party knows only equal shares.
-    Unless ``all_connected``, an offline site may be such a party, and the shares alone must not exclude it.
+    A run with a target needs all of its evaluations. Unless ``all_connected``, an offline site may know only equal
+    shares, and the shares alone must not exclude it.
     """
     evaluation = plan.evaluation
-    favour_last = plan.leaves_metric_noise_open and evaluation.target is None and not compatible
+    favour_last = plan.leaves_metric_noise_open and evaluation.target is None and choices.favours_last
     if not all_connected and not plan.is_tuned and not needs_short_rounds(plan):
         favour_last = False
     if favour_last == evaluation.favour_last:
@@ -64,29 +63,29 @@ def has_stored_equal_shares(plan: Plan) -> bool:
     return plan.algorithm is not None and plan.algorithm.name == "auto-tune" and not plan.evaluation.favour_last
 
 
-def use_earlier_schedule(plan: Plan) -> Plan:
+def use_long_rounds(plan: Plan, choices: Choices) -> Plan:
     """Return a plan that sites without short rounds can run."""
     privacy = plan.example_privacy
     if privacy is None or not privacy.tunes("rounds"):
         return plan
-    plan = _set_rounds(plan, FEWEST_ROUNDS)
+    plan = _set_rounds(plan, FEWEST_ROUNDS, choices)
     if privacy.tunes("evaluation"):
         evaluation = plan.evaluation.model_copy(update={"every": 1, "first": False})
         plan = plan.model_copy(update={"evaluation": evaluation})
     return plan
 
 
-def warn_of_earlier_schedule(plan: Plan, parties: Collection[str]) -> Iterator[Notice]:
-    """Say what ``use_earlier_schedule`` costs a plan that leaves its rounds open."""
+def warn_of_long_rounds(plan: Plan, parties: Parties) -> Iterator[Notice]:
+    """Say what ``use_long_rounds`` costs a plan that leaves its rounds open."""
     if plan.leaves_rounds_open and not plan.shares_noise:
         text = (
             f"The run takes {FEWEST_ROUNDS} long rounds, which are less accurate and less robust than short ones. To "
-            f"avoid that, upgrade foedus at {format_sites(sorted(parties))}, and submit again."
+            f"avoid that, {parties.describe_upgrade()}."
         )
         yield Notice("long_rounds", text)
 
 
-def fit_schedule_to_model(plan: Plan, layout: Layout) -> Plan:
+def fit_schedule_to_model(plan: Plan, layout: Layout, choices: Choices) -> Plan:
     """Settle the number of rounds, which is never more than the plan had before its model was known."""
     privacy = plan.example_privacy
     if privacy is None:
@@ -101,10 +100,10 @@ def fit_schedule_to_model(plan: Plan, layout: Layout) -> Plan:
         if privacy.tunes("distance"):
             plan = plan.model_copy(update={"privacy": privacy.without_tuned("distance")})
             plan = _reset_option(plan, "common_distance")
-    return _set_rounds(plan, rounds)
+    return _set_rounds(plan, rounds, choices)
 
 
-def _set_rounds(plan: Plan, rounds: int) -> Plan:
+def _set_rounds(plan: Plan, rounds: int, choices: Choices) -> Plan:
     """State the rounds of a plan that leaves them open, and derive again what follows from them."""
     privacy = plan.example_privacy
     if privacy is None or not privacy.tunes("rounds"):
@@ -112,7 +111,7 @@ def _set_rounds(plan: Plan, rounds: int) -> Plan:
     plan = plan.model_copy(update={"privacy": privacy.without_tuned("rounds", "evaluation")})
     if plan.shares_noise or rounds == plan.rounds:  # with shared noise, fewer rounds cannot take more steps
         return plan
-    has_own_memory = plan.aggregator != _set_rule_memory(plan).aggregator
+    has_own_memory = plan.aggregator != _set_rule_memory(plan, choices).aggregator
     changes: dict[str, object] = {"rounds": rounds}
     if privacy.tunes("steps"):
         changes["training"] = plan.training.model_copy(update={"steps": spread_steps(TUNED_STEPS, rounds)})
@@ -121,14 +120,14 @@ def _set_rounds(plan: Plan, rounds: int) -> Plan:
     plan = _reset_option(plan.model_copy(update=changes), "rounds")
     if has_own_memory:
         return plan
-    return _set_rule_memory(plan)
+    return _set_rule_memory(plan, choices)
 
 
-def _set_rule_memory(plan: Plan) -> Plan:
+def _set_rule_memory(plan: Plan, choices: Choices) -> Plan:
     parameters = {}
     # In a shorter run both versions are equal. More sites have the first, but only for synchronous runs.
     if plan.rounds >= SHORTEST_RUN or plan.coordinator != "synchronous":
-        parameters = {"version": RULE_VERSION, "rounds": plan.rounds}
+        parameters = {"version": choices.rule_version, "rounds": plan.rounds}
     return plan.model_copy(update={"aggregator": plan.aggregator.model_copy(update={"parameters": parameters})})
 
 

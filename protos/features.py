@@ -1,21 +1,21 @@
-"""Optional features that a plan needs at the sites, which list theirs in ``Hello.features``."""
+"""What a plan needs at the sites: a level, and optional features, which they list in ``Hello.features``."""
 
 from __future__ import annotations
 
-from ..plan import AGREEMENT, TUNED_STEPS, Plan, spread_steps
-from .messages import SHARED_NOISE, SPLIT_LEARNING, STUDY_APPROVAL, Assignment, Hello
+from ..plan import AGREEMENT, AggregatorPlan, Plan
+from .levels import Level, find_first_level, find_level
+from .messages import SHARED_NOISE, SPLIT_LEARNING, Assignment, Hello
 
-AGREEMENT_RULE = f"rule:{AGREEMENT}"  # the feature of a site that has this rule, and uploads in units of its noise
 ANALYSES = "analyses"  # the feature of a site that answers the steps of statistical analyses
 AUTO_COMPRESSION = "auto-compression"  # the feature of a site that reports downloads and follows a chosen codec
 COLLUDING_ALL_BUT = "colluding-all-but:"  # followed by that key's value in the site's policy
 HOMOMORPHIC = "homomorphic"  # the feature of a site that has TenSEAL
 OPTIMIZER_STATE = "optimizer-state"  # the feature of a site that follows training.keep_optimizer_state
-PRIVATE_COORDINATORS = "private-coordinators"  # see ``_needs_private_coordinator``
 RECORD_FLOW = "record-flow"  # the feature of a site that follows Step.flow and the keys of ``Query.is_extended``
 SAME_CODE = "same-code"  # the feature of a site that checks Assignment.code_sha256
-SHORT_ROUNDS = "short-rounds"  # see ``needs_short_rounds``
 STATED_DEFAULTS = "stated-defaults"  # the feature of a site whose digests cover training.stated_defaults
+
+PRIVATE_COORDINATORS = "support for privacy.tune and evaluation.privacy under this coordinator"
 
 
 def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
@@ -23,12 +23,6 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
     required = {}
     if settings.algorithm is not None:
         required[f"algorithm:{settings.algorithm.name}"] = f"the algorithm {settings.algorithm.name!r}"
-        if settings.algorithm.name == "auto-tune" and "units" in settings.algorithm.options:
-            required[AGREEMENT_RULE] = "support for robust rules in the coordinates of DP-SGD"
-    if _needs_private_coordinator(settings):
-        required[PRIVATE_COORDINATORS] = "support for privacy.tune and evaluation.privacy under this coordinator"
-    if isinstance(settings, Plan) and needs_short_rounds(settings):
-        required[SHORT_ROUNDS] = "support for the schedule of this run"
     if settings.protection == "homomorphic":
         required[HOMOMORPHIC] = "homomorphic encryption (the extra [homomorphic])"
     if settings.shares_noise:
@@ -43,6 +37,39 @@ def list_required_features(settings: Plan | Assignment) -> dict[str, str]:
     if settings.compression is not None and settings.compression.name not in ("none", "auto"):
         required[f"compression:{settings.compression.name}"] = f"the codec {settings.compression.name!r}"
     return required
+
+
+def list_required_levels(settings: Plan | Assignment) -> dict[str, Level]:
+    """Return the level that each part of private training needs at the sites, by its name in messages."""
+    required = {}
+    if has_noise_units(settings):
+        required["support for robust rules in the coordinates of DP-SGD"] = Level.V0_4
+    if _needs_private_coordinator(settings):
+        required[PRIVATE_COORDINATORS] = Level.V0_4
+    if isinstance(settings, Plan) and needs_short_rounds(settings):
+        required["support for the schedule of this run"] = max(Level.V0_5, find_rule_level(settings.aggregator))
+    return required
+
+
+def find_required_level(plan: Plan) -> Level:
+    """Return the lowest level at which a site can follow a plan's private training."""
+    return max(list_required_levels(plan).values(), default=Level.V0_1)
+
+
+def find_rule_level(rule: AggregatorPlan) -> Level:
+    """Return the lowest level that has a plan's version of the rule "agreement", or the first level for other rules."""
+    if rule.name != AGREEMENT:
+        return Level.V0_1
+    if not rule.parameters:
+        return Level.V0_4
+    version = rule.parameters.get("version", 1)
+    return max(Level.V0_5, find_first_level(lambda choices: choices.rule_version == version))
+
+
+def has_noise_units(settings: Plan | Assignment) -> bool:
+    """Return whether the sites upload their updates in units of their noise."""
+    algorithm = settings.algorithm
+    return algorithm is not None and algorithm.name == "auto-tune" and "units" in algorithm.options
 
 
 def needs_short_rounds(plan: Plan) -> bool:
@@ -61,23 +88,6 @@ def needs_short_rounds(plan: Plan) -> bool:
     if privacy is not None and privacy.tunes("proximal_scale"):
         return True
     return plan.evaluation.first or plan.evaluation.favour_last
-
-
-def is_too_old(plan: Plan, hello: Hello) -> bool:
-    """Return whether a site's release cannot follow the private training of a plan that was fitted without it."""
-    missing = {AGREEMENT_RULE, PRIVATE_COORDINATORS, SHORT_ROUNDS} - hello.features
-    if SHORT_ROUNDS not in missing:
-        return False
-    if missing & list_required_features(plan).keys():
-        return True
-    if AGREEMENT_RULE not in missing:
-        return False
-    if plan.aggregator.name == AGREEMENT and plan.mode.hides_updates:
-        return True
-    if STUDY_APPROVAL not in hello.features or not plan.sites_choose_steps:
-        return False
-    # Release 0.3.0 takes any other steps for the author's, and then refuses the jobs as outside the approved plan.
-    return plan.training.steps != spread_steps(TUNED_STEPS, plan.rounds)
 
 
 def mixes_by_agreement(plan: Plan) -> bool:
@@ -107,6 +117,7 @@ def find_colluding_all_but(hello: Hello) -> int | None:
 def describe_missing_features(settings: Plan | Assignment, hello: Hello) -> str:
     """Return what a site lacks and how to fix that, or "" if it can take part."""
     missing = [text for feature, text in list_required_features(settings).items() if feature not in hello.features]
+    missing += [text for text, level in list_required_levels(settings).items() if find_level(hello) < level]
     if not missing:
         return ""
     fix = "upgrade foedus or install the package that provides it" if hello.features else "upgrade foedus"

@@ -116,6 +116,7 @@ class Hello:
     features: frozenset[str] = frozenset()  # optional features that it supports, such as "algorithm:scaffold"
     committee_keys: tuple[bytes, ...] = field(default=(), repr=False)  # see ``CommitteeKeys.held``
     device: str = ""  # the devices of its torch tasks, for display
+    level: int = 0  # read it with ``find_level``
 
 
 class ActivityKind(StrEnum):
@@ -248,6 +249,7 @@ class Welcome:
     keeps_ledger_states: bool = False
     ledger_state: bytes = field(default=b"", repr=False)  # the site's latest ``LedgerState.sealed``
     accepts_code_reports: bool = False
+    level: int = 0  # read it with ``find_level``
 
 
 @dataclass(frozen=True, slots=True)

@@ -134,6 +134,7 @@ def site_message_to_pb(message: SiteMessage) -> session_pb2.SiteMessage:
                 features=sorted(message.features),
                 committee_keys=message.committee_keys,
                 device=message.device,
+                level=message.level,
             )
             return session_pb2.SiteMessage(hello=hello)
         case Heartbeat():
@@ -298,6 +299,7 @@ def server_message_to_pb(message: ServerMessage) -> session_pb2.ServerMessage:
                 keeps_ledger_states=message.keeps_ledger_states,
                 ledger_state=message.ledger_state,
                 accepts_code_reports=message.accepts_code_reports,
+                level=message.level,
             )
             return session_pb2.ServerMessage(welcome=welcome)
         case Assignment():
@@ -374,6 +376,7 @@ def server_message_from_pb(message: session_pb2.ServerMessage) -> ServerMessage:
                 welcome.keeps_ledger_states,
                 require_size(welcome.ledger_state, LEDGER_STATE_BYTES, "the site's ledger state"),
                 welcome.accepts_code_reports,
+                welcome.level,
             )
         case "ledger_receipt":
             return LedgerReceipt(message.ledger_receipt.number)
@@ -510,6 +513,7 @@ def _hello_from_pb(message: session_pb2.Hello) -> Hello:
         frozenset(map(printable, message.features[:MAX_FEATURES])),
         committee_keys=_exchange_keys_from_pb(message.committee_keys),
         device=printable(message.device),
+        level=message.level,
     )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from ..protos.levels import CURRENT, Level, find_level
 from ..protos.messages import BATCHES, SPLIT_WORKER, Hello, ServerMessage, StudyReview, TaskSchema, Work
 
 MAX_QUEUED = 256  # outgoing messages per site
@@ -48,6 +49,10 @@ class LiveSession:
     answered: asyncio.Event = field(default_factory=asyncio.Event)  # set by the reply to a Ping, and at the end
     last_copy: tuple[str, float] | None = None  # the address and time of the last copy of the site that was turned away
     is_queued: bool = False  # on its cluster, according to the latest heartbeat
+
+    @property
+    def level(self) -> Level:
+        return find_level(self.hello)
 
     def find_copy(self, now: float) -> str:
         """Return the address of a second copy of the site that seems to be running, or ""."""
@@ -138,10 +143,10 @@ class Sessions:
         serves = session is not None and not session.closing and session.hello.committee_version > 0
         return session.hello.committee_record if session and serves else b""
 
-    def lacks(self, site: str, feature: str) -> bool:
-        """Return whether a site is connected without a feature."""
+    def get_level(self, site: str) -> Level:
+        """Return a site's level. One that is offline counts as current."""
         session = self.get(site)
-        return session is not None and feature not in session.hello.features
+        return CURRENT if session is None else session.level
 
     def has_split_worker(self, name: str) -> bool:
         """Return whether a member is connected as a split worker."""

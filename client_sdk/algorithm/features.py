@@ -6,18 +6,16 @@ from ...algorithms.compression.registry import list_codecs
 from ...algorithms.registry import list_algorithms
 from ...privacy.homomorphic import cipher
 from ...protos.features import (
-    AGREEMENT_RULE,
     ANALYSES,
     AUTO_COMPRESSION,
     COLLUDING_ALL_BUT,
     HOMOMORPHIC,
     OPTIMIZER_STATE,
-    PRIVATE_COORDINATORS,
     RECORD_FLOW,
     SAME_CODE,
-    SHORT_ROUNDS,
     STATED_DEFAULTS,
 )
+from ...protos.levels import ANNOUNCED_FEATURES
 from ...protos.messages import BATCHES, INLINE_MODELS, SHARED_NOISE, SPLIT_LEARNING
 
 
@@ -31,5 +29,5 @@ def list_features(colluding_all_but: int | None = None) -> frozenset[str]:
     limits = [f"{COLLUDING_ALL_BUT}{colluding_all_but}"] if colluding_all_but else []
     fixed = (ANALYSES, OPTIMIZER_STATE, STATED_DEFAULTS, SHARED_NOISE, SPLIT_LEARNING, BATCHES, INLINE_MODELS)
     extras = [HOMOMORPHIC] if cipher.is_installed() else []
-    extras += [AUTO_COMPRESSION, AGREEMENT_RULE, SAME_CODE, RECORD_FLOW, PRIVATE_COORDINATORS, SHORT_ROUNDS]
+    extras += [AUTO_COMPRESSION, SAME_CODE, RECORD_FLOW, *ANNOUNCED_FEATURES]
     return frozenset({*algorithms, *codecs, *limits, *fixed, *extras})

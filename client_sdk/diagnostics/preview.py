@@ -33,8 +33,8 @@ from ...privacy.peers.records import PeerRecord
 from ...privacy.secagg.parameters.descriptor import NARROW_VERSION
 from ...privacy.secagg.parameters.staleness import to_round_plan
 from ...protos.bounds import MAX_REASON_LENGTH
+from ...protos.levels import CURRENT, LEVELS
 from ...protos.messages import (
-    COMMITTEE_VERSION,
     STUDIES,
     STUDY_APPROVAL,
     CodeReport,
@@ -280,11 +280,12 @@ def _build_hello(
         SystemClock().now(),
         peer_record,
         secagg_version=NARROW_VERSION,
-        committee_version=COMMITTEE_VERSION,
+        committee_version=LEVELS[CURRENT].committee_version,
         committee_record=member_record,
         committee_keys=(PeerRecord.from_bytes(member_record).exchange_key,) if member_record else (),
         reads_round_files=True,
         describes_tasks=True,
+        level=CURRENT,
         features=list_features(policy.secure.colluding_all_but)
         | ({STUDIES, STUDY_APPROVAL} if policy.approve_studies else {STUDIES}),
         device=join_labels(

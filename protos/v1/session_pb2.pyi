@@ -151,7 +151,7 @@ class SecureMessage(_message.Message):
     def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., body: _Optional[bytes] = ..., words: _Optional[bytes] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("version", "tasks", "unix_seconds", "peer_card", "secagg_version", "keeps_watermarks", "watermarks", "committee_version", "committee_record", "without_data", "reads_round_files", "describes_tasks", "features", "committee_keys", "device")
+    __slots__ = ("version", "tasks", "unix_seconds", "peer_card", "secagg_version", "keeps_watermarks", "watermarks", "committee_version", "committee_record", "without_data", "reads_round_files", "describes_tasks", "features", "committee_keys", "device", "level")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     TASKS_FIELD_NUMBER: _ClassVar[int]
     UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -167,6 +167,7 @@ class Hello(_message.Message):
     FEATURES_FIELD_NUMBER: _ClassVar[int]
     COMMITTEE_KEYS_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
     version: str
     tasks: _containers.RepeatedCompositeFieldContainer[TaskOffer]
     unix_seconds: float
@@ -182,7 +183,8 @@ class Hello(_message.Message):
     features: _containers.RepeatedScalarFieldContainer[str]
     committee_keys: _containers.RepeatedScalarFieldContainer[bytes]
     device: str
-    def __init__(self, version: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[TaskOffer, _Mapping]]] = ..., unix_seconds: _Optional[float] = ..., peer_card: _Optional[bytes] = ..., secagg_version: _Optional[int] = ..., keeps_watermarks: bool = ..., watermarks: _Optional[_Iterable[bytes]] = ..., committee_version: _Optional[int] = ..., committee_record: _Optional[bytes] = ..., without_data: bool = ..., reads_round_files: bool = ..., describes_tasks: bool = ..., features: _Optional[_Iterable[str]] = ..., committee_keys: _Optional[_Iterable[bytes]] = ..., device: _Optional[str] = ...) -> None: ...
+    level: int
+    def __init__(self, version: _Optional[str] = ..., tasks: _Optional[_Iterable[_Union[TaskOffer, _Mapping]]] = ..., unix_seconds: _Optional[float] = ..., peer_card: _Optional[bytes] = ..., secagg_version: _Optional[int] = ..., keeps_watermarks: bool = ..., watermarks: _Optional[_Iterable[bytes]] = ..., committee_version: _Optional[int] = ..., committee_record: _Optional[bytes] = ..., without_data: bool = ..., reads_round_files: bool = ..., describes_tasks: bool = ..., features: _Optional[_Iterable[str]] = ..., committee_keys: _Optional[_Iterable[bytes]] = ..., device: _Optional[str] = ..., level: _Optional[int] = ...) -> None: ...
 
 class TaskOffer(_message.Message):
     __slots__ = ("name", "code_sha256")
@@ -333,7 +335,7 @@ class ServerMessage(_message.Message):
     def __init__(self, welcome: _Optional[_Union[Welcome, _Mapping]] = ..., assignment: _Optional[_Union[Assignment, _Mapping]] = ..., release: _Optional[_Union[Release, _Mapping]] = ..., secure: _Optional[_Union[SecureMessage, _Mapping]] = ..., question: _Optional[_Union[Question, _Mapping]] = ..., parcel_waits: _Optional[_Union[ParcelWaits, _Mapping]] = ..., roster: _Optional[bytes] = ..., lost: _Optional[_Union[Delivery, _Mapping]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., committee_request: _Optional[_Union[CommitteeRequest, _Mapping]] = ..., committee_release: _Optional[_Union[CommitteeRelease, _Mapping]] = ..., keys_in_use: _Optional[_Union[KeysInUse, _Mapping]] = ..., schema_request: _Optional[_Union[SchemaRequest, _Mapping]] = ..., split_request: _Optional[_Union[SplitRequest, _Mapping]] = ..., receipt: _Optional[_Union[InlineReceipt, _Mapping]] = ..., study_proposal: _Optional[_Union[StudyProposal, _Mapping]] = ..., study_end: _Optional[_Union[StudyEnd, _Mapping]] = ..., review_request: _Optional[_Union[ReviewRequest, _Mapping]] = ..., ledger_receipt: _Optional[_Union[LedgerReceipt, _Mapping]] = ..., ping: _Optional[_Union[Ping, _Mapping]] = ..., following: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class StudyProposal(_message.Message):
-    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures", "asks_review", "model_sha256", "rounds_done", "calibrated_rounds", "labels_json", "best_numbering", "base_state", "changes_sites", "adds_site", "seats_server")
+    __slots__ = ("run", "request_json", "is_query", "num_sites", "tabular_json", "signatures", "asks_review", "model_sha256", "rounds_done", "calibrated_rounds", "labels_json", "best_numbering", "base_state", "changes_sites", "adds_site", "seats_server", "level", "must_upgrade")
     RUN_FIELD_NUMBER: _ClassVar[int]
     REQUEST_JSON_FIELD_NUMBER: _ClassVar[int]
     IS_QUERY_FIELD_NUMBER: _ClassVar[int]
@@ -350,6 +352,8 @@ class StudyProposal(_message.Message):
     CHANGES_SITES_FIELD_NUMBER: _ClassVar[int]
     ADDS_SITE_FIELD_NUMBER: _ClassVar[int]
     SEATS_SERVER_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    MUST_UPGRADE_FIELD_NUMBER: _ClassVar[int]
     run: str
     request_json: str
     is_query: bool
@@ -366,7 +370,9 @@ class StudyProposal(_message.Message):
     changes_sites: bool
     adds_site: bool
     seats_server: bool
-    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ..., asks_review: bool = ..., model_sha256: _Optional[str] = ..., rounds_done: _Optional[int] = ..., calibrated_rounds: _Optional[int] = ..., labels_json: _Optional[str] = ..., best_numbering: _Optional[str] = ..., base_state: _Optional[str] = ..., changes_sites: bool = ..., adds_site: bool = ..., seats_server: bool = ...) -> None: ...
+    level: int
+    must_upgrade: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ..., asks_review: bool = ..., model_sha256: _Optional[str] = ..., rounds_done: _Optional[int] = ..., calibrated_rounds: _Optional[int] = ..., labels_json: _Optional[str] = ..., best_numbering: _Optional[str] = ..., base_state: _Optional[str] = ..., changes_sites: bool = ..., adds_site: bool = ..., seats_server: bool = ..., level: _Optional[int] = ..., must_upgrade: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReviewRequest(_message.Message):
     __slots__ = ("id", "plan_json", "num_sites", "model_sha256")
@@ -513,7 +519,7 @@ class ParcelTaken(_message.Message):
     def __init__(self, sealed_sha256: _Optional[str] = ..., code: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("version", "federation", "unix_seconds", "heartbeat_seconds", "accepts_privacy_reports", "addresses", "instance", "accepts_inline_updates", "accepts_privacy_units", "keeps_ledger_states", "ledger_state", "accepts_code_reports")
+    __slots__ = ("version", "federation", "unix_seconds", "heartbeat_seconds", "accepts_privacy_reports", "addresses", "instance", "accepts_inline_updates", "accepts_privacy_units", "keeps_ledger_states", "ledger_state", "accepts_code_reports", "level")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -526,6 +532,7 @@ class Welcome(_message.Message):
     KEEPS_LEDGER_STATES_FIELD_NUMBER: _ClassVar[int]
     LEDGER_STATE_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_CODE_REPORTS_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
     version: str
     federation: str
     unix_seconds: float
@@ -538,7 +545,8 @@ class Welcome(_message.Message):
     keeps_ledger_states: bool
     ledger_state: bytes
     accepts_code_reports: bool
-    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., accepts_inline_updates: bool = ..., accepts_privacy_units: bool = ..., keeps_ledger_states: bool = ..., ledger_state: _Optional[bytes] = ..., accepts_code_reports: bool = ...) -> None: ...
+    level: int
+    def __init__(self, version: _Optional[str] = ..., federation: _Optional[str] = ..., unix_seconds: _Optional[float] = ..., heartbeat_seconds: _Optional[float] = ..., accepts_privacy_reports: bool = ..., addresses: _Optional[_Iterable[str]] = ..., instance: _Optional[int] = ..., accepts_inline_updates: bool = ..., accepts_privacy_units: bool = ..., keeps_ledger_states: bool = ..., ledger_state: _Optional[bytes] = ..., accepts_code_reports: bool = ..., level: _Optional[int] = ...) -> None: ...
 
 class Assignment(_message.Message):
     __slots__ = ("work", "run_name", "task", "model_sha256", "model_bytes", "layout_sha256", "training", "cohort_size", "rounds", "deadline_seconds", "seed", "local_buffers", "protection", "examples_per_weight", "privacy", "peers", "staleness", "evaluation_json", "protected_task", "metric", "committee_task", "committee", "counted", "algorithm_json", "broadcast_sha256", "broadcast_bytes", "split_json", "compression_json", "chosen_compression_json", "patches", "model_content", "evaluation_every", "code_sha256", "evaluation_first", "favoured_round")

@@ -29,6 +29,7 @@ from ...privacy.submitters.statements import (
 )
 from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
+from ..compat.older_servers import read_levels
 from .credentials import OperatorHome
 from .run_keys import create_run_key, share_run_key
 
@@ -47,16 +48,14 @@ class Signer:
         from ...planning.resolver import resolve  # slow to import
         from ...planning.rule_choice import is_party_to
 
-        members = (await self._stub.ListSites(operations_pb2.ListSitesRequest())).sites
-        active = [one for one in members if (one.role, one.state) == ("site", "active")]
+        listed = await self._stub.ListSites(operations_pb2.ListSitesRequest())
+        active = [one for one in listed.sites if (one.role, one.state) == ("site", "active")]
         names = [one.name for one in active if not one.without_data]
         study, plan = secrets.token_hex(6), None
         with suppress(ConfigError):  # the server explains the error, or has a plugin that this machine lacks
             plan = validate_json(Plan, plan_json, "the plan")
             num_sites = sum(map(plan.cohort.admits, names))
             parties = [one for one in active if is_party_to(plan, one.name, is_candidate=one.is_outdated_candidate)]
-            outdated = [one.name for one in parties if not one.supports_agreement]
-            earlier = [one.name for one in parties if not one.supports_short_rounds]
             spec = await asyncio.to_thread(
                 resolve,
                 plan,
@@ -64,8 +63,7 @@ class Signer:
                 layout,
                 stated=stated,
                 calibrate=False,
-                outdated=outdated,
-                without_short_rounds=earlier,
+                levels=read_levels(listed.level, parties),
                 all_connected=bool(parties) and all(one.connected for one in parties),
             )
             plan_json = spec.plan.model_dump_json()

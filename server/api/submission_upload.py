@@ -19,6 +19,7 @@ from ...models.modelfile import ModelFile, write_with_labels
 from ...plan import Plan, drop_derived_limits
 from ...planning.effects import list_stated_keys
 from ...protos.chunks import serialise_upload
+from ...protos.levels import CURRENT
 from ...protos.link import find_estimate
 from ...protos.status import from_rpc_error
 from ...protos.striping import open_upload
@@ -96,6 +97,7 @@ async def _upload(
             tabular_json=tabular_json,
             labels_json=format_names(layout.labels),
             base_state=layout.base_state,
+            level=CURRENT,
         )
     )
     try:

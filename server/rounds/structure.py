@@ -7,11 +7,12 @@ from collections.abc import Collection
 from ...algorithms.tuning.run_structure import choose_structure, get_structure, require_right_guess
 from ...core.notice import Notice
 from ...core.site_names import format_sites
-from ...protos.features import SHORT_ROUNDS, needs_short_rounds
+from ...protos.features import find_required_level
+from ...protos.levels import LEVELS, Parties
 from ..federation import Federation
 from ..notices import record_notice
 from ..storage.records import Run
-from ..studies.review import list_outdated_parties, list_reviews
+from ..studies.review import list_levels, list_reviews
 
 
 def settle_structure(fed: Federation, run: Run, sites: Collection[str]) -> None:
@@ -24,8 +25,8 @@ def settle_structure(fed: Federation, run: Run, sites: Collection[str]) -> None:
         return
     reviews = list_reviews(fed, run.id)
     reports = {site: reviews[site].structure for site in sites if site in reviews}
-    has_older_party = not needs_short_rounds(run.plan) and list_outdated_parties(fed, run.plan, SHORT_ROUNDS)
-    if run.guesses_structure or has_older_party:
+    level = max(find_required_level(run.plan), Parties(list_levels(fed, run.plan)).level)
+    if run.guesses_structure or not LEVELS[level].observes_structure:
         require_right_guess(fed.layout(run.initial_sha256), choose_structure([*filter(None, reports.values())]))
         return
     structure = choose_structure([reports.get(site, "") for site in sites])

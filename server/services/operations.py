@@ -14,6 +14,7 @@ from ...planning.amendment import Amendment
 from ...privacy.pki.identity import Identity
 from ...privacy.submitters.statements import QueryRequest
 from ...protos.invitation import Invitation
+from ...protos.levels import CURRENT
 from ...protos.messages import PublishedRoster
 from ...protos.v1 import common_pb2, operations_pb2
 from ..coordinators.analytics.analyses import describe_progress
@@ -343,7 +344,7 @@ class OperationsService(HistoryMethods):
         sites, hosts = [views.member_to_pb(self._fed, member) for member in members], self._fed.registry.hosts()
         for site in sites:
             site.without_data = site.role == "site" and site.name in hosts
-        return operations_pb2.ListSitesReply(sites=sites)
+        return operations_pb2.ListSitesReply(sites=sites, level=CURRENT)
 
     async def ChangeSite(self, request: operations_pb2.ChangeSiteRequest, context: Context) -> operations_pb2.Site:
         """Approve, suspend or revoke a member, or set an operator's role. A barred site's session is closed."""

@@ -10,6 +10,7 @@ from ...core.logs import log_event
 from ...errors import AccessDenied, InvalidUpdate, ProtocolError, StaleRound, StoreError
 from ...privacy.peers.records import PeerRecord
 from ...privacy.secagg.abort import AbortCode, Rejection
+from ...protos.levels import CURRENT
 from ...protos.messages import (
     LEDGER_STATES,
     CodeReport,
@@ -98,6 +99,7 @@ class SessionHandler:
                 accepts_inline_updates=True,
                 accepts_privacy_units=True,
                 accepts_code_reports=True,
+                level=CURRENT,
                 keeps_ledger_states=keeps_states,
                 ledger_state=load_ledger_state(fed.runs.store, site) if keeps_states else b"",
             )

@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import secrets
 import shutil
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -15,30 +15,23 @@ from ...algorithms.tuning.run_structure import states_structure
 from ...core.class_names import parse_names
 from ...core.configuration import validate_json
 from ...core.files import storage_errors, sync_file
-from ...core.site_names import format_sites
 from ...errors import ConfigError, CorruptTransfer, DiskFull, MessageTooLarge, ProtocolError
 from ...models.base_state import BaseState
 from ...models.layout import Layout
 from ...models.modelfile import ModelFile
-from ...plan import AGREEMENT, ROBUST, Plan
+from ...plan import Plan
 from ...planning.check.verdict import resolve_or_suggest
 from ...planning.notices.algorithm import check_site_features
 from ...planning.resolver import RunSpec, resolve
 from ...planning.validation import validate_initial_model
 from ...privacy.lineage import Lineage
-from ...privacy.submitters.statements import RunRequest, SignedStatement
+from ...privacy.submitters.statements import SignedStatement
 from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView
-from ...protos.features import (
-    AGREEMENT_RULE,
-    PRIVATE_COORDINATORS,
-    SHORT_ROUNDS,
-    list_required_features,
-    needs_short_rounds,
-)
 from ...protos.incoming import Admit, receive_next
-from ...protos.messages import STUDY_APPROVAL, STUDY_REVIEW
+from ...protos.levels import Parties
 from ...protos.v1 import operations_pb2
+from ..compat.plans import find_submitter_level, require_approvable, require_private_coordinator
 from ..federation import Federation
 from ..flow_control.transfers import UploadSource
 from ..notices import record_notice
@@ -49,7 +42,7 @@ from ..storage.bases import require_no_model_as_tensor, scratch_files, split_mod
 from ..storage.blobs import WrittenFile
 from ..storage.records import Notice, Run
 from ..studies.proposals import validate_tabular
-from ..studies.review import list_outdated_parties
+from ..studies.review import list_levels
 from ..studies.verdict import states_no_size
 from .signatures import claim_id, read_signature, record_signature
 
@@ -103,7 +96,7 @@ async def receive_submission(
         await _receive(fed, scratch, header.model_bytes, sha256, requests, partial(fed.transfers.admit, source, None))
         await asyncio.to_thread(validate_initial_model, submission.plan, scratch)
         layout = (await asyncio.to_thread(ModelFile.open, scratch)).layout
-        spec = await fit_to_model(fed, submission, layout, signed)
+        spec = await fit_to_model(fed, submission, layout, signed, header.level)
         plan = spec.plan
         split = await asyncio.to_thread(split_model, WrittenFile(scratch, sha256))
         require_no_model_as_tensor(fed.runs.store, split)
@@ -149,28 +142,24 @@ async def check_submission(fed: Federation, submitted: Plan, stated_keys: Iterab
         # Masked training waits for a roster. This run would not, and would spend privacy on metrics that nobody sees.
         raise ConfigError("evaluation.protection needs a roster of the sites", hint="run 'foedus roster sign'")
     if not plan.trains:
-        _require_approvable(fed, plan)
+        require_approvable(fed, plan)
     return Submission(submitted, stated, num_sites, plan)
 
 
-def _require_approvable(fed: Federation, plan: Plan) -> None:
-    """Refuse a plan with ``rounds = 0`` that would wait forever, because a site of 0.3.0 cannot read and approve it."""
-    outdated = []
-    for session in filter(None, map(fed.sessions.get, filter(plan.cohort.admits, fed.available(plan.task)))):
-        if STUDY_APPROVAL in session.hello.features and STUDY_REVIEW not in session.hello.features:
-            outdated.append(session.site)
-    if outdated:
-        raise ConfigError(
-            f"a run that only evaluates cannot be approved at {', '.join(sorted(outdated))}, whose foedus is too old",
-            hint="upgrade foedus there to 0.4.0 or newer, or choose the other sites with --site or cohort.sites",
-        )
-
-
 async def fit_to_model(
-    fed: Federation, submission: Submission, layout: Layout, signed: SignedStatement | None = None
+    fed: Federation,
+    submission: Submission,
+    layout: Layout,
+    signed: SignedStatement | None = None,
+    client_level: int = 0,
 ) -> RunSpec:
     """Return what a run stores, or raise ConfigError. Only the notices and a tuned schedule depend on the layout."""
-    _require_private_coordinator(fed, submission.plan)
+    require_private_coordinator(fed, submission.plan)
+    levels = list_levels(fed, submission.plan)
+    if signed is not None:
+        submitter = signed.statement.submitter
+        level = find_submitter_level(submission.plan, signed, client_level, Parties(levels).level)
+        levels[submitter] = min(level, levels.get(submitter, level))  # a site may have the same name
     spec = await asyncio.to_thread(
         resolve,
         submission.submitted,
@@ -178,8 +167,7 @@ async def fit_to_model(
         layout,
         stated=submission.stated,
         calibrate=False,
-        outdated=_list_outdated(fed, submission.plan, signed, AGREEMENT_RULE, _needs_recent_release),
-        without_short_rounds=_list_outdated(fed, submission.plan, signed, SHORT_ROUNDS, needs_short_rounds),
+        levels=levels,
         all_connected=signed is not None or _are_connected(fed, submission.plan),  # a signed plan has settled this
     )
     if submission.plan.example_privacy is not None:  # it has no central DP, so it needs no calibration
@@ -206,47 +194,9 @@ def require_model_size(fed: Federation, size: int) -> None:
         )
 
 
-def _require_private_coordinator(fed: Federation, plan: Plan) -> None:
-    """Refuse a run that would go on without its older sites, and spend the budgets of the others."""
-    needed = list_required_features(plan).get(PRIVATE_COORDINATORS)
-    if needed is None:
-        return
-    sites = filter(plan.cohort.admits, fed.available(plan.task, peers=plan.gossip is not None))
-    older = sorted(site for site in sites if fed.sessions.lacks(site, PRIVATE_COORDINATORS))
-    if older:
-        raise ConfigError(
-            f"the foedus at {format_sites(older)} lacks {needed}",
-            hint='upgrade it, list these sites in cohort.exclude, or set coordinator = "synchronous"',
-        )
-
-
-def _list_outdated(
-    fed: Federation, plan: Plan, signed: SignedStatement | None, feature: str, needs: Callable[[Plan], bool]
-) -> list[str]:
-    """Return the parties because of which a resolved plan must do without a feature that it ``needs``."""
-    if not needs(plan):
-        return []
-    sites = list_outdated_parties(fed, plan, feature)
-    if sites or signed is None or not isinstance(signed.statement.request, RunRequest):
-        return sites
-    if plan.leaves_rounds_open:  # no earlier client can submit such a plan
-        return []
-    # A client of an earlier release has signed the fallback, and sites verify the run against that.
-    fitted = validate_json(Plan, signed.statement.request.plan_json, "the signed plan")
-    if fitted.aggregator.name == ROBUST or needs(fitted):
-        return []
-    return [signed.statement.submitter]
-
-
 def _are_connected(fed: Federation, plan: Plan) -> bool:
     sites = list(filter(plan.cohort.admits, fed.registry.active_sites()))
     return bool(sites) and all(map(fed.sessions.get, sites))
-
-
-def _needs_recent_release(plan: Plan) -> bool:
-    if plan.sites_choose_steps:
-        return True
-    return plan.aggregator.name == AGREEMENT or AGREEMENT_RULE in list_required_features(plan)
 
 
 async def _receive(

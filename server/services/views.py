@@ -10,7 +10,7 @@ from ...privacy.analytics.analyses.results import Result, Results
 from ...privacy.committee.roster import CommitteeRoster
 from ...privacy.secagg.crypto.roster import Roster
 from ...protos.assignments import PHASES
-from ...protos.features import AGREEMENT_RULE, SHORT_ROUNDS
+from ...protos.levels import CURRENT, LEVELS
 from ...protos.messages import SPLIT_WORKER, Phase
 from ...protos.v1 import operations_pb2
 from ..api.verdict import has_model_metrics
@@ -118,6 +118,7 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
     """Convert a member, adding the details of its session if it is connected."""
     session = fed.sessions.get(record.name) if record.role == "site" else None
     reputation = fed.registry.get_reputation(record.name) if record.role == "site" else SiteReputation()
+    level = fed.sessions.get_level(record.name)
     message = operations_pb2.Site(
         name=record.name,
         role=record.role,
@@ -132,10 +133,11 @@ def member_to_pb(fed: Federation, record: Member) -> operations_pb2.Site:
         rounds_judged=reputation.rounds_judged,
         signing_key=record.signing_key,
         renewal=fed.registry.renewals.get(record),
-        supports_agreement=not fed.sessions.lacks(record.name, AGREEMENT_RULE),
-        supports_short_rounds=not fed.sessions.lacks(record.name, SHORT_ROUNDS),
+        supports_agreement=LEVELS[level].rule_version > 0,
+        supports_short_rounds=LEVELS[level].short_rounds,
+        level=level,
     )
-    if not message.supports_agreement or not message.supports_short_rounds:
+    if level < CURRENT:
         committee = fed.rosters.latest_committee()
         message.is_outdated_candidate = committee is not None and record.name in committee.names
     if record.role == "site" and fed.attestation is not None:

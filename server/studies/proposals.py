@@ -10,9 +10,10 @@ from ...core.class_names import format_names
 from ...core.configuration import validate_json
 from ...planning.tabular.plan import TabularPlan
 from ...protos.bounds import MAX_QUERY_BYTES, require_size
-from ...protos.features import describe_missing_features, is_too_old
+from ...protos.features import describe_missing_features
 from ...protos.messages import STUDIES, STUDY_APPROVAL, STUDY_REVIEW, StudyDecision, StudyEnd, StudyProposal
 from ...protos.objections import find_best_numbering, hash_review, is_outranked
+from ..compat.plans import would_misread
 from ..federation import Federation
 from ..sessions import AskedReview, LiveSession
 from ..storage.queries import StoredQuery
@@ -173,7 +174,7 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
                 session.send(StudyEnd(run.id, "removed"))
         elif not any(offer.name == run.plan.task for offer in session.hello.tasks):
             continue
-        elif is_too_old(run.plan, session.hello) and session.site not in fed.run_sites.list_members(run.id):
+        elif would_misread(run.plan, session) and session.site not in fed.run_sites.list_members(run.id):
             # The site would misread the plan. Its own decision replaces this one after an upgrade.
             _save_decision(fed, session.site, StudyDecision(run.id, sha256, "waiting", TOO_OLD))
         else:

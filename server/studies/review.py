@@ -13,7 +13,8 @@ from ...errors import Objection
 from ...plan import Plan
 from ...planning.ported_training import TrainingChanges, build_notices
 from ...planning.rule_choice import is_party_to
-from ...protos.features import SHORT_ROUNDS, describe_missing_features
+from ...protos.features import describe_missing_features
+from ...protos.levels import Level
 from ...protos.messages import STUDY_APPROVAL, STUDY_REVIEW, ReviewRequest, StudyReview
 from ...protos.objections import hash_review
 from ..federation import Federation
@@ -36,12 +37,12 @@ def list_invited(fed: Federation, plan: Plan, removed: Collection[str] = ()) -> 
     return set(filter(plan.cohort.admits, sites))
 
 
-def list_outdated_parties(fed: Federation, plan: Plan, feature: str) -> list[str]:
-    """Return the sites and committee candidates of a plan that are connected without a feature."""
+def list_levels(fed: Federation, plan: Plan) -> dict[str, Level]:
+    """Return the levels of a plan's sites and committee candidates."""
     committee = fed.rosters.latest_committee()
     candidates = committee.names if committee else ()
     parties = [site for site in fed.registry.active_sites() if is_party_to(plan, site, is_candidate=site in candidates)]
-    return [site for site in parties if fed.sessions.lacks(site, feature)]
+    return {site: fed.sessions.get_level(site) for site in parties}
 
 
 def list_reviews(fed: Federation, run: str) -> dict[str, StudyReview]:
@@ -107,7 +108,7 @@ def _record_readiness(fed: Federation, session: LiveSession, review: StudyReview
     if not fed.runs.find(review.run).waits_for_all or fed.run_sites.has_started(review.run):
         # The site refuses its jobs instead, and the plan's quorum decides.
         return replace(review, objections=tuple(one for one in review.objections if one.rule != TASK_CRASHED))
-    if SHORT_ROUNDS not in session.hello.features:
+    if session.level < Level.V0_5:
         review = replace(review, objections=tuple(map(_upgrade_objection, review.objections)))
     readiness = ""
     if is_blocked(review):

@@ -14,7 +14,6 @@ from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.plan import Plan
 from foedus.privacy.committee.protocol import descriptor
 from foedus.privacy.committee.protocol.descriptor import Stage
-from foedus.protos.features import AGREEMENT_RULE
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import operations
 from foedus.server.commands.report import render
@@ -104,7 +103,7 @@ async def test_a_site_with_only_version_1_neither_contributes_to_version_2_nor_c
     first, second = (make_plan("agreement", aggregator={"parameters": one}).aggregator for one in ({}, VERSION_2))
     async with Consortium(tmp_path) as world:
         await world.set_up(4, range(4), started=())
-        await world.impersonate(3, features=(AGREEMENT_RULE,))
+        await world.impersonate(3, features=("rule:agreement",))
         assert not describe_outdated(world.fed, ["s3"], first)
         assert "this version of the rule agreement: s3" in describe_outdated(world.fed, ["s3"], second)
         assert "must upgrade" not in describe_missing_committee(world.fed, first)

@@ -14,7 +14,7 @@ from foedus.client_sdk.gossip.model_store import GossipStore
 from foedus.client_sdk.ledger.balance import list_events
 from foedus.plan import Plan
 from foedus.privacy.accounting.accountant import compute_privacy_loss
-from foedus.protos.features import PRIVATE_COORDINATORS
+from foedus.protos.levels import Level
 from peer_sites import EVERYBODY
 from reviewed_sites import list_charges
 
@@ -132,7 +132,7 @@ async def test_an_older_site_is_refused_before_any_charge(tmp_path):
     async with Consortium(tmp_path) as world:
         await set_up(world, EVERYBODY)
         session = world.fed.sessions.get("s2")
-        session.hello = replace(session.hello, features=session.hello.features - {PRIVATE_COORDINATORS})
+        session.hello = replace(session.hello, level=Level.V0_3)
         for keys in (ASYNCHRONOUS, GOSSIP):
             with pytest.raises(grpc.RpcError, match="at s2 lacks"):
                 await submit(world, keys)

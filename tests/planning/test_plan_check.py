@@ -21,6 +21,7 @@ from foedus.planning.resolver import prepare_plan
 from foedus.planning.schedule import choose_evaluation_shares
 from foedus.privacy.secagg.parameters.descriptor import Mode
 from foedus.privacy.secagg.parameters.staleness import to_round_plan
+from foedus.protos.levels import CURRENT, LEVELS
 from foedus.protos.status import from_rpc_error
 from loopback import loopback, toy_model
 from secure_trial import SecureTrial
@@ -89,7 +90,7 @@ async def test_submission_agrees(plans, num_sites, tmp_path):
                 assert notices == {(notice.code, notice.text) for notice in result.notices}, values
                 equal = result.outline.plan.evaluation.model_copy(update={"favour_last": False})
                 offline = result.outline.plan.model_copy(update={"evaluation": equal})
-                offline = choose_evaluation_shares(offline, compatible=False, all_connected=False)
+                offline = choose_evaluation_shares(offline, LEVELS[CURRENT], all_connected=False)
                 assert Plan.model_validate_json(shown.plan_json) == offline
             else:
                 assert ("plan_blocked" in dict(notices)) == (values["protection"] != "none"), values

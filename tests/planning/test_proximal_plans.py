@@ -6,7 +6,8 @@ from foedus import TorchTask
 from foedus.errors import ConfigError
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
-from foedus.protos.features import SHORT_ROUNDS, list_required_features
+from foedus.protos.features import find_required_level
+from foedus.protos.levels import Level
 
 NAMED = {"algorithm": {"name": "fedprox", "mu": 0.1}}
 MODES = {
@@ -34,7 +35,7 @@ def test_both_spellings_give_one_plan_with_several_steps(mode):
     assert fit(MODES[mode] | {"training": {"proximal_mu": 0.1}}).plan.model_dump_json() == stored
     assert fit(spec.plan.model_dump()).plan.model_dump_json() == stored
     assert (spec.plan.training.steps, spec.plan.training.proximal_mu) == (4, 0.1)
-    assert SHORT_ROUNDS in list_required_features(spec.plan)
+    assert find_required_level(spec.plan) >= Level.V0_5
     assert not read_warning(spec)
 
 

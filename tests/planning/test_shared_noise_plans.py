@@ -7,6 +7,7 @@ from foedus.plan import ExamplePrivacy, Plan
 from foedus.planning.resolver import resolve
 from foedus.planning.schedule import choose_evaluation_shares
 from foedus.protos.features import describe_missing_features
+from foedus.protos.levels import LEVELS, Level
 from foedus.protos.messages import SHARED_NOISE, SPLIT_LEARNING, Hello
 from plan_keys import with_keys
 
@@ -83,7 +84,7 @@ def test_an_unsupported_setting_is_refused_with_its_fix(rule):
 def test_a_site_of_an_earlier_release_gets_no_assignment():
     plan = resolve_with({}).plan
     old, new = (Hello("0", (), 0.0, features=frozenset({feature})) for feature in (SPLIT_LEARNING, SHARED_NOISE))
-    plan = choose_evaluation_shares(plan, compatible=True)
+    plan = choose_evaluation_shares(plan, LEVELS[Level.V0_4])
     assert "lacks shared noise: upgrade foedus" in describe_missing_features(plan, old)
     assert not describe_missing_features(plan, new)
 

@@ -9,7 +9,6 @@ from foedus import __version__
 from foedus.errors import Objection
 from foedus.plan import Cohort
 from foedus.planning.effects import list_stated_keys
-from foedus.protos.features import SHORT_ROUNDS
 from foedus.protos.messages import (
     STUDIES,
     STUDY_APPROVAL,
@@ -24,6 +23,7 @@ from foedus.protos.objections import hash_review
 from foedus.protos.wire import site_message_to_pb
 from loopback import CODE, TASK, loopback, plan, until
 
+SHORT_ROUNDS = "short-rounds"  # by which a site of release 0.5.0 is known
 FEATURES = frozenset({STUDIES, STUDY_REVIEW, STUDY_APPROVAL, SHORT_ROUNDS})
 
 
