@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -30,8 +29,9 @@ from ..people.split import _select
 from ..task import TrainingJob, no_check
 from ..tasks.observed_predictions import find_pooled_metrics
 from ..tasks.pooled_metrics import PooledMetrics
+from ..tasks.torch_evaluation import Evaluator
 from ..tasks.torch_pass import _copy_batch
-from ..tasks.torch_task import TorchTask
+from ..tasks.torch_task import TorchTask, derive_task
 from ..training.batch_types import batch_leaves
 from ..training.datasets import distinct_examples, list_draws
 from ..training.precision import autocast
@@ -98,8 +98,7 @@ class TorchLearner:
         if isinstance(self._data, DataLoader):
             workers = {"num_workers": self._data.num_workers, "worker_init_fn": self._data.worker_init_fn}
             data = DataLoader(data, size, shuffle=True, collate_fn=batches.collate, **cast("Any", workers))
-        task = copy.copy(self._task)  # unlike replace(), this keeps the cached layout
-        vars(task).update(changes)
+        task = derive_task(self._task, **changes)
         return replace(task.train(start, job).model, layout=start.layout)  # with the class names
 
     def score(self, model: Model, groups: Sequence[Integers], *, held_out: bool = False) -> Scores:
@@ -134,7 +133,7 @@ class TorchLearner:
         try:
             return float(skip_empty_means(loss, module, batch))
         except Exception:
-            if held_out and task._evaluator.loss_is_optional:
+            if held_out and Evaluator.for_task(task).loss_is_optional:
                 return math.nan
             raise
 

@@ -183,7 +183,9 @@ def _check_records(report: TaskReport, task: Task, plan: Plan) -> None:
 
 def _count_records(task: TorchTask, data: Any, *, held_out: bool, is_private: bool) -> str:
     """Say how many examples a data function has returned, and what foedus does with them."""
-    examples = task._list_records(data)
+    from ..tasks.torch_data import TaskData
+
+    examples = TaskData(task).list_records(data)
     if examples is None:
         return "a stream, which is used as it is returned"
     sizes = [1] * len(examples)
@@ -196,7 +198,7 @@ def _count_records(task: TorchTask, data: Any, *, held_out: bool, is_private: bo
         one, several = ("record", "records") if task.person is None else ("person", "people")
         detail += f" into {len(groups):,} {one if len(groups) == 1 else several}"
     with suppress(ConfigError):  # the notes have the question
-        if not task._find_table(data) and not getattr(data, "converted_classes", None):
+        if not TaskData(task).find_table(data) and not getattr(data, "converted_classes", None):
             detail += ", 0 renumbered"
     return detail
 

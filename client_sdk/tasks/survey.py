@@ -105,9 +105,11 @@ def find_equal_rows(task: TorchTask, check: Callable[[], None] = no_check) -> in
     """Call both data functions, and return ``DataSurvey.num_equal``."""
     from torch.utils.data import ConcatDataset
 
+    from .torch_data import TaskData
+
     task.layout()  # first, because the model function may draw a split and cache it
     with split_seed():  # a sampler draws
-        opened = [task._list_records(data()) for data in (task.train_data, task.test_data)]
+        opened = [TaskData(task).list_records(data()) for data in (task.train_data, task.test_data)]
     if task.person is not None:
         return 0
     sets = [examples for examples in opened if examples is not None and len(examples)]

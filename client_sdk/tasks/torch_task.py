@@ -3,106 +3,68 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import cache, cached_property, partial
+from functools import cached_property
 from itertools import chain
-from typing import Any, Literal, cast, get_args
+from typing import Any, Literal, get_args
 
-from ...core.class_names import get_run_labels, use_labels
+from ...core.class_names import use_labels
 from ...core.extras import explain_imports
 
 with explain_imports():
     import torch
     from torch import nn
-    from torch.utils.data import Subset, default_collate
+    from torch.utils.data import default_collate
 
-from ...algorithms.private_training.selection import select_private_training
 from ...core.counts.layout import CountLayout
-from ...core.metrics import flatten_metrics
 from ...errors import ConfigError
 from ...models.base_state import BaseState
 from ...models.frozen_base import view_base
-from ...models.layout import Layout, Role
+from ...models.layout import Layout
 from ...models.modelfile import Model
-from ...models.structure import find_structure
 from ...privacy.guarantee import Unit
 from ...privacy.secagg.parameters.shared_noise import ClippedSum
-from ..algorithm.optimizer_state import KeptOptimizer
-from ..algorithm.runner import with_proximal_term
-from ..algorithm.shared_noise import build_clipped_sum
 from ..class_numbering import DeclaredNames, TaskClasses, choose_labels
 from ..cluster_settings import Precision
-from ..data_rules import DataNotes, EqualRows, get_data_rules
+from ..data_rules import DataNotes, EqualRows
 from ..devices.choice import UNSET, parse_device
-from ..dpsgd.build import build_dp_sgd
-from ..dpsgd.calibration import repeat_measurement, require_charged
-from ..dpsgd.checks.validation import infer_example_losses
-from ..dpsgd.checks.weighting import describe_weights
+from ..dpsgd.calibration import repeat_measurement
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.losses import Losses
-from ..dpsgd.model_state import ModelState
-from ..dpsgd.physical_batch import BatchSearch
-from ..dpsgd.precision import AutocastRunner
-from ..dpsgd.ranks import Ranks
-from ..dpsgd.rehearsal import Rehearsals, rehearse
-from ..dpsgd.step import DpSgd
-from ..dpsgd.tuning.observation import observe_structure
-from ..dpsgd.tuning.step import RoundTuning
-from ..dpsgd.units import plan_people
+from ..dpsgd.rehearsal import Rehearsals
 from ..dpsgd.weight_rules import WeightRules
-from ..held_out.overlap import digest_set, sets_overlap
-from ..held_out.seed import SPLIT_SEED, draw_training_set, split_seed
-from ..legacy_splits import secret_splits, seed_sets, thin_units
+from ..held_out.seed import SPLIT_SEED
+from ..legacy_splits import secret_splits, seed_sets
 from ..mean_metrics import MetricFindings
-from ..people.columns import Person, find_people, hide_person
-from ..people.copies import CopyFinder, choose_row_rule
-from ..people.disjoint import fingerprint_records
-from ..people.evaluation import order_by_person, regroup
+from ..people.columns import Person, find_people
 from ..people.identifiers import People
 from ..source.callers import list_calling_files
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
 from ..training.base_state import read_base_state, require_base_state
 from ..training.batch_types import map_batch
-from ..training.checkpoint import Checkpoint
-from ..training.class_numbers import RenumberingCollate
-from ..training.conversion import load_model, module_to_layout, module_to_model, view_frozen, view_module
+from ..training.conversion import load_model, module_to_layout, view_frozen, view_module
 from ..training.datasets import (
     Data,
-    distinct_examples,
-    for_poisson_sampling,
-    note_batch_size,
-    open_batches,
-    own_batch_size,
 )
-from ..training.loss_scale import LossScale
 from ..training.optimizer import OptimizerFactory
-from ..training.order import length_of
-from ..training.precision import needs_loss_scale
 from ..training.quantisation import disable_repacking
 from ..training.rng import isolated_randomness
-from ..training.schedule import list_rates, track_steps
 from ..training.trainer import (
     Batches,
     Collate,
     Examples,
-    GradientMethod,
     Loss,
-    MinibatchGradient,
-    module_mode,
-    train_module,
 )
-from ..training.update import Updater
-from ..training.workers import WorkerOptions
 from .continual.torch_set import TorchSet
-from .means.torch_means import find_means, find_predictions
 from .pooled_metrics import PooledMetrics
-from .recipe import Recipe, apply_schedule, apply_settings, require_separate_records
-from .target_probe import TargetProbe
-from .torch_classes import describe_outputs, find_table, read_sets, renumber, validate_labels
+from .recipe import Recipe, apply_settings
+from .torch_cache import ModuleSummary, TaskCache
+from .torch_classes import describe_outputs, validate_labels
+from .torch_data import TaskData
+from .torch_dp_sgd import TaskDpSgd
 from .torch_evaluation import Evaluator
-from .torch_rehearsal import rehearse_evaluation, take_step
-from .torch_split import fingerprint_people, hash_sample, list_records
+from .torch_held_out import TaskEvaluation
+from .torch_training import TaskTraining
 
 BUILD_SEED = SPLIT_SEED  # wherever no job supplies a seed; a split that the model function draws is then the same
 
@@ -265,58 +227,21 @@ class TorchTask:
         object.__setattr__(self, "source_files", tuple(dict.fromkeys([*self.source_files, *list_calling_files()])))
         if self.labels is not None:
             object.__setattr__(self, "labels", validate_labels(self.labels, self.name))
-        training, held_out = seed_sets(self.train_data, self.test_data, self._list_records)
+        training, held_out = seed_sets(self.train_data, self.test_data, TaskData(self).list_records)
         object.__setattr__(self, "train_data", training)
         object.__setattr__(self, "test_data", held_out)
 
     def batches(self, data: Data, batch_size: int, device: torch.device, seed: int = BUILD_SEED) -> Batches:
         """Return the batches of the result of ``train_data`` or ``test_data``; raise ConfigError for other values."""
-        batches = self._open_batches(data, batch_size, device, seed)
-        if isinstance(self.collate, RenumberingCollate):  # a task that is derived from another one's batches
-            return batches
-        return renumber(batches, self._find_table(data))
-
-    def _find_table(self, data: Data) -> tuple[int, ...]:
-        if self.labels == () or not (self.labels or get_run_labels()):
-            return ()
-        return find_table(data, self.declare_classes, self._target_probe)
+        return TaskData(self).batches(data, batch_size, device, seed)
 
     def declare_classes(self) -> DeclaredNames:
         """Return the task's ``labels``, or else what its module says about its classes."""
-        if self.labels is not None:
-            return DeclaredNames(tuple(self.labels), True, len(self.labels), self.renumber_targets)
-        declared = replace(self._structure[1], renumber_targets=self.renumber_targets)
-        if declared.names or not isinstance(self.metrics, PooledMetrics) or callable(self.metrics.num_classes):
-            return declared
-        if self.metrics.kind == "regression":
-            return declared
-        return replace(declared, num_classes=self.metrics.layout.num_classes)  # the last layer may not be the head
+        return TaskData(self).declare_classes()
 
     def describe_classes(self, *, probe: bool = False) -> TaskClasses | None:
         """Return the class names of the task and its datasets. With ``probe``, also read some targets."""
-        if self.labels == ():
-            return None
-        self.layout()  # first, because the model function may draw a split and cache it
-        declared = self.declare_classes()
-        sets = read_sets(declared, self.train_data, self.test_data)
-        can_renumber = probe and self.train_function is None
-        stored = tuple(names for _, names in sets) or (None,)
-        classes = TaskClasses(declared, stored, can_renumber, get_data_rules().keeps_guesses)
-        return self._target_probe.examine(classes, sets) if probe and sets else classes
-
-    @cached_property
-    def _target_probe(self) -> TargetProbe:
-        return TargetProbe(self._open_set, self.fresh, self.loss)
-
-    def _open_set(self, data: Data) -> Batches:
-        return self._open_batches(data, 1, torch.device("cpu"), BUILD_SEED)
-
-    def _open_batches(self, data: Data, batch_size: int, device: torch.device, seed: int) -> Batches:
-        workers = WorkerOptions(self.num_workers, pin_memory=True, seed=seed)
-        batches = open_batches(data, batch_size, self.collate, device, workers)
-        if isinstance(batches.collate, RenumberingCollate):  # it comes from batches that already hide the person
-            return batches
-        return replace(batches, collate=hide_person(batches.collate, self.person))
+        return TaskData(self).describe_classes(probe=probe)
 
     @property
     def privacy_unit(self) -> Unit:
@@ -334,45 +259,23 @@ class TorchTask:
 
         A unit is a person, or else a record with its copies. ``examples`` is the training set or the held-out set.
         """
-        return thin_units(self, examples, lambda records: self._group(records, check), held_out=held_out)
-
-    def _group(self, examples: Examples, check: Callable[[], None]) -> People | None:
-        if self.person is None:
-            return self._find_copies(examples, check, choose_row_rule(self.equal_rows))
-        return self.find_people(examples, check)
+        return TaskData(self).find_units(examples, check, held_out=held_out)
 
     def draw_training_set(self, job: TrainingJob) -> Data:
         """Call ``train_data`` for a job. Its draws follow the job's seed unless they may affect the held-out set."""
-        if job.privacy is not None or job.has_checked_split:
-            return self.train_data()  # the ledger has checked only this draw, and the server chooses the job's seed
-
-        def overlaps(data: Data) -> bool:
-            with suppress(Exception), split_seed():  # the check is a diagnostic, and must not fail the round
-                return sets_overlap(self._list_records(data), self.open_records(held_out=True))
-            return True
-
-        return draw_training_set(
-            self.train_data, self.test_data, lambda data: digest_set(self._list_records(data)), overlaps, job.seed
-        )
+        return TaskData(self).draw_training_set(job)
 
     def open_records(self, *, held_out: bool) -> Examples | None:
         """Return the held-out or the training examples, for the overlap check. A stream gives None."""
-        return self._list_records(self.test_data() if held_out else self.train_data())
-
-    def _list_records(self, data: Data | None) -> Examples | None:
-        return None if data is None else list_records(self._open_set(data))
+        return TaskData(self).list_records(self.test_data() if held_out else self.train_data())
 
     def training_batches(self, job: TrainingJob, device: torch.device, *, private: bool) -> Batches:
         """Return the training set's batches; with ``private``, raise ConfigError if DP-SGD cannot sample from it."""
-        data = self.train_data() if private else self.draw_training_set(job)
-        batches = replace(self.batches(data, job.training.batch_size, device, job.seed), check=lambda: job.report(0))
-        batches = for_poisson_sampling(batches) if private else batches
-        note_batch_size(data, batches)
-        return batches
+        return TaskData(self).training_batches(job, device, private=private)
 
     def layout(self) -> Layout:
         """Return the module's layout; raise ConfigError if nothing is trainable or a tensor is unsupported."""
-        return self._structure[0]
+        return self._structure.layout
 
     def initial(self, seed: int) -> Model:
         """Build an initial model with all random generators seeded from ``seed``.
@@ -391,7 +294,7 @@ class TorchTask:
     @property
     def base_state(self) -> BaseState:
         """The fingerprints of the base's state that is not among the layout's tensors."""
-        return self._structure[2]
+        return self._structure.base_state
 
     def compare_base(self, base_state: str) -> str:
         """Return how the module differs from a model's ``Layout.base_state``, or ""."""
@@ -429,8 +332,8 @@ class TorchTask:
         """
         with use_labels(received.layout.labels):
             if self.train_function is not None:
-                return self._train_by_function(self.train_function, received, job)
-            return self._train(received, apply_settings(self.recipe, job), None)
+                return TaskTraining(self).run_function(self.train_function, received, job)
+            return TaskTraining(self).run(received, apply_settings(self.recipe, job), None)
 
     def private_terms(self, job: TrainingJob) -> DpSgdParameters:
         """Compute the steps, sample rate and noise multiplier that ``job.privacy`` implies for this dataset.
@@ -440,23 +343,7 @@ class TorchTask:
                 unreachable.
             CannotLearn: a step on synthetic values, taken once per run, shows that DP-SGD would train on noise alone.
         """
-        if job.privacy is None:
-            raise ConfigError("DP-SGD needs privacy settings, but job.privacy is None")
-        if self.train_function is not None:
-            raise ConfigError(
-                f"task {self.name!r} has a custom train_function, to which DP-SGD cannot be applied",
-                hint="remove train_function to use the built-in training loop",
-            )
-        data = self.training_batches(apply_settings(self.recipe, job), torch.device("cpu"), private=True)
-        if len(data.examples):
-            self.rehearsals.require(job, partial(self._rehearse, job, data))
-        people = self.find_units(data.examples, data.check)
-        num_units = len(data.examples if people is None else people)
-        terms = select_private_training(job).calibrate(num_units, job.round)
-        if terms.momentum and find_structure(self.layout().with_structure(job.structure)).is_lora_only:
-            terms = replace(terms, momentum=0.0)  # one step that overshoots can ruin a pretrained model
-        observed = self._observed_structures.get(repr(job.training.parameters), "")
-        return replace(terms, unit=self.privacy_unit, observed_structure=observed)
+        return TaskDpSgd(self).calibrate(job)
 
     def train_privately(self, received: Model, job: TrainingJob) -> LocalResult:
         """Train with DP-SGD (Abadi et al. 2016). The training loss has no noise, so it is not reported.
@@ -467,65 +354,20 @@ class TorchTask:
         """
         with use_labels(received.layout.labels):
             terms, job = repeat_measurement(self.private_terms(job), job)
-            result = self._train(received, job, terms)
-            self.rehearsals.require(job, partial(self._rehearse, job))
+            result = TaskTraining(self).run(received, job, terms)
+            TaskDpSgd(self).require_rehearsal(job)
         return result
 
     def sum_clipped_gradients(self, received: Model, job: TrainingJob) -> ClippedSum:
         """Take this site's part in a step with shared noise; see ``SharedNoiseTask``."""
-        result = self._sum_clipped_gradients(received, job)
-        self.rehearsals.require(job, partial(self._rehearse, job))
+        result = TaskDpSgd(self).sum_clipped_gradients(received, job)
+        TaskDpSgd(self).require_rehearsal(job)
         return result
-
-    def _sum_clipped_gradients(self, received: Model, job: TrainingJob) -> ClippedSum:
-        terms, module = self.private_terms(job), self.load_module(received)
-        data = self.training_batches(job, self.checked_device, private=True)
-        people = self.find_units(data.examples, data.check)
-        tuning = self._read_tuning(terms, job)
-        method, statistics_S = self._build_dp_sgd(terms, job, module, data, people, tuning), None
-        if tuning is not None:
-            statistics_S = tuning.sum_statistics(method)
-        sums = method.sum_first_step()
-        self.rehearsals.note_example(job, method.try_example())
-        parts = [sums[tensor.name].flatten().float() for tensor in received.layout.of(Role.TRAINABLE)]
-        return build_clipped_sum(terms, torch.cat(parts).numpy(), statistics_S)
-
-    def _rehearse(self, job: TrainingJob, data: Batches | None = None) -> bool:
-        """Rehearse DP-SGD with the task's own initial weights; see ``rehearse``."""
-        if data is None:
-            data = self.training_batches(job, self.checked_device, private=True)
-        data, layout = replace(data, device=self.checked_device), self.layout()
-        module = self.fresh().to(data.device)
-        runner, losses = AutocastRunner(module, self.precision, data.device), self.private_losses
-        observe = cache(partial(observe_structure, runner, losses, data, job, layout, self.head))
-        batched = infer_example_losses(losses, lambda: module)
-        at_once = self.examples_at_once or self.micro_batch_size
-        search = BatchSearch(runner, batched, data, job, at_once, self.encoder_cache_bytes)
-        search.optimizer_bytes = self.rehearsals.get_optimizer_bytes(job)
-
-        def step(synthetic: Batches, terms: DpSgdParameters, people: People | None) -> Iterator[None]:
-            self.rehearsals.note_batch_size(job, search.size)
-            observed = layout.with_structure(observe())  # before DP-SGD adds its hooks
-            uncharged, store = replace(job, charged_rate=None), OutputStore(self.encoder_cache_bytes)
-            method = self._build_dp_sgd(terms, uncharged, module, synthetic, people, store=store)
-            return take_step(method, observed, job)
-
-        state = ModelState(module, parameters=False)  # the model function may return the same module every time
-        try:
-            result = rehearse(runner, losses, data, job, self.privacy_unit, step, search=search)
-            self.note_structure(job, observe())
-            return result
-        finally:
-            state.restore()
 
     def note_structure(self, job: TrainingJob, structure: str) -> None:
         """Keep the structure that a rehearsal has observed, if any, for the job's parameters."""
         if structure:
-            self._observed_structures[repr(job.training.parameters)] = structure
-
-    @cached_property
-    def _observed_structures(self) -> dict[str, str]:
-        return {}
+            self._cached.observed_structures[repr(job.training.parameters)] = structure
 
     @cached_property
     def private_losses(self) -> Losses:
@@ -535,41 +377,7 @@ class TorchTask:
 
     def describe_class_weights(self) -> DataNotes:
         """Return what DP-SGD does with class weights. Raise ConfigError if it cannot read the training set."""
-        device = self.checked_device
-        runner = AutocastRunner(self.fresh().to(device), self.precision, device)
-        data = for_poisson_sampling(self.batches(self.train_data(), 1, device))
-        return describe_weights(runner, self.private_losses, data)
-
-    def _read_tuning(self, terms: DpSgdParameters, job: TrainingJob) -> RoundTuning | None:
-        if not select_private_training(terms.privacy).measuring_rounds:
-            return None
-        return RoundTuning(terms, self.layout(), job)
-
-    def _build_dp_sgd(
-        self,
-        terms: DpSgdParameters,
-        job: TrainingJob,
-        module: nn.Module,
-        data: Batches,
-        people: People | None,
-        tuning: RoundTuning | None = None,
-        store: OutputStore | None = None,
-    ) -> DpSgd:
-        require_charged(terms, job, len(data.examples if people is None else people))
-        return build_dp_sgd(
-            AutocastRunner(module, self.precision, data.device),
-            Ranks(),
-            data,
-            infer_example_losses(self.private_losses, lambda: module),
-            terms,
-            seed=job.seed,
-            at_once=self.rehearsals.limit_batch_size(job, self.examples_at_once or self.micro_batch_size),
-            scales_loss=needs_loss_scale(self.precision, module),
-            people=people,
-            tuning=tuning,
-            store=store or self._encoder_outputs,
-            settings=job.training.parameters,
-        )
+        return TaskDpSgd(self).describe_class_weights()
 
     def open_training_set(self, _received: Model, job: TrainingJob, check: Callable[[], None]) -> TorchSet:
         """Return the single training examples, for EWC and replay. Raise ConfigError if they are a stream."""
@@ -586,13 +394,7 @@ class TorchTask:
 
     def evaluate_interruptibly(self, model: Model, check: Callable[[], None]) -> Measurement:
         """Evaluate like ``evaluate``. ``check`` is called before every batch and raises to cancel."""
-        self.layout()  # as in training, the model function is the first that may draw a split and cache it
-        examples = self.test_data()
-        if examples is None or length_of(examples) == 0:
-            return Measurement(num_examples=0, metrics={})
-        module = self.load_module(model)
-        with module_mode(module, training=False), torch.no_grad(), use_labels(model.layout.labels):
-            return self.measured(module, examples, self.checked_device, check)
+        return TaskEvaluation(self).evaluate(model, check)
 
     def describe_counts(self, _model: Model) -> CountLayout | None:
         """Return the layout of the counts, if ``metrics`` is a ``PooledMetrics``."""
@@ -600,206 +402,58 @@ class TorchTask:
 
     def outline_evaluation(self) -> EvaluationOutline:
         """Describe the evaluation without calling ``test_data``."""
-        outline = EvaluationOutline(
-            has_held_out=getattr(self.test_data, "function", None) is not no_test_data,
-            may_count=False,
-            splits_metrics=True,
-            find_means=partial(find_means, self),
-            find_predictions=partial(find_predictions, self),
-            obstacle="; ".join((self.recipe and self.recipe.private_obstacle) or ()),
-        )
-        if self.metrics is None:
-            return replace(outline, metrics=("loss",))
-        if not isinstance(self.metrics, PooledMetrics):
-            return outline
-        outline = replace(outline, may_count=True, counts=self.metrics.layout)
-        if self.metrics.extra is not None:
-            return outline
-        return replace(outline, metrics=("loss", *self.metrics.layout.metrics))
+        has_held_out = getattr(self.test_data, "function", None) is not no_test_data
+        return TaskEvaluation(self).outline(has_held_out=has_held_out)
 
     def evaluate_examples(self, model: Model) -> Iterator[Mapping[str, float]]:
         """Yield ``loss`` and ``metrics`` of each held-out record alone and once, for private evaluation."""
-        return chain.from_iterable(self._evaluate_units(model, slice(None), by_person=False))
+        return chain.from_iterable(TaskEvaluation(self).evaluate_units(model, slice(None), by_person=False))
 
     def rehearse_evaluation(self) -> None:
         """Raise ConfigError if the evaluation of a synthetic example fails on the task's GPU. It is tried once."""
-        if self.checked_device.type == "cpu" or self.rehearsals.has_evaluated:
-            return
-        self.layout()  # the model function is the first that may draw a split and cache it
-        examples = self.test_data()
-        if examples is not None:
-            rehearse_evaluation(self._evaluator, self.fresh(), self.test_batches(examples, self.checked_device))
-        self.rehearsals.has_evaluated = True
+        TaskEvaluation(self).rehearse()
 
     def evaluate_people(self, model: Model, share: slice = slice(None)) -> Iterator[Sequence[Mapping[str, float]]]:
         """Yield the results of ``evaluate_examples`` for each held-out person, or for a ``share`` of the people."""
         if self.person is None:
             raise ConfigError(f"task {self.name!r} names no person")
-        return self._evaluate_units(model, share, by_person=True)
-
-    def _evaluate_units(
-        self, model: Model, share: slice, *, by_person: bool
-    ) -> Iterator[Sequence[Mapping[str, float]]]:
-        require_separate_records(self.recipe)
-        self.rehearse_evaluation()
-        module = self.load_module(model)
-        with use_labels(model.layout.labels):
-            data, units = self.open_held_out_units(self.checked_device, share, by_person=by_person)
-        return regroup(self._evaluator.evaluate_separately(module, data), units)
+        return TaskEvaluation(self).evaluate_units(model, share, by_person=True)
 
     def open_held_out_units(
         self, device: torch.device, share: slice = slice(None), *, by_person: bool = True
     ) -> tuple[Batches, list[list[int]]]:
         """Return the examples that private evaluation reads, ordered by privacy unit, and the indices of each unit."""
-        held_out = self.test_data()
-        data = self.test_batches(() if held_out is None else held_out, device)
-        examples: Any = distinct_examples(data)
-        units = [[index] for index in range(len(examples))]
-        if self.person is None:
-            records = self.find_units(examples, held_out=True)
-            if records is not None:
-                units = [[int(copies[0])] for copies in records.examples]
-        elif by_person:
-            units = order_by_person(cast("People", self.find_units(examples, held_out=True)))
-        ordered = Subset(examples, list(chain.from_iterable(units[share])))
-        return replace(data, examples=ordered, order=None), units[share]
+        return TaskEvaluation(self).open_units(device, share, by_person=by_person)
 
     def fingerprint_split(self, check: Callable[[], None]) -> str:
         """Return a digest of the held-out examples, or "" if one of them, or its person, is also trained on."""
-        with isolated_randomness(BUILD_SEED, torch.device("cpu")):
-            cpu, held_out = torch.device("cpu"), self.test_data()
-            training = self.batches(self.train_data(), 1, cpu)
-            if training.is_stream:  # it may be endless, so no example can be ruled out
-                return ""
-            examples = distinct_examples(self.test_batches(() if held_out is None else held_out, cpu))
-            if self.person is not None:
-                return fingerprint_people(training.examples, examples, self.person, check)
-            return fingerprint_records(training.examples, examples, check, choose_row_rule(self.equal_rows))
+        return TaskData(self).fingerprint_split(check)
 
     def fingerprint_sample(self) -> str:
         """Return a cheap digest of both sets, which changes when records are added, removed or reordered."""
-        cpu, digests = torch.device("cpu"), []
-        with isolated_randomness(BUILD_SEED, cpu):
-            for data in (self.train_data(), self.test_data()):
-                batches = self.batches(() if data is None else data, 1, cpu)
-                if batches.is_stream:  # it has no cheap sample; the caller must compare every example
-                    return ""
-                digests += [
-                    hash_sample(batches.examples, self.person),
-                    str(batches.order and length_of(batches.order.source)),
-                ]
-        return "/".join(digests)
+        return TaskData(self).fingerprint_sample()
 
     def measured(
         self, model: Callable[..., Any], examples: Data, device: torch.device, check: Callable[[], None]
     ) -> Measurement:
         """Evaluate a module in evaluation mode, or an equivalent callable, calling ``check`` before every batch."""
-        return self._evaluator.evaluate(model, replace(self.test_batches(examples, device), check=check))
+        return Evaluator.for_task(self).evaluate(model, replace(self.test_batches(examples, device), check=check))
 
     def test_batches(self, data: Data, device: torch.device) -> Batches:
         """Return the batches of the result of ``test_data``."""
-        batches = self.batches(data, own_batch_size(data) or self.evaluation_batch_size, device)
-        return replace(batches, order=batches.order and replace(batches.order, drop_last=False))
-
-    @property
-    def _evaluator(self) -> Evaluator:
-        return Evaluator.for_task(self)
-
-    def _train(self, received: Model, job: TrainingJob, terms: DpSgdParameters | None) -> LocalResult:
-        module, private, job = self.load_module(received), terms is not None, with_proximal_term(received, job)
-        data = self.training_batches(job, self.checked_device, private=private)
-        people = self.find_units(data.examples, data.check) if private else None
-        plan = data.plan(job) if people is None else plan_people(job.training, people)
-        if not plan.num_steps:
-            return LocalResult(model=received, num_examples=0, num_steps=0)
-        scale = LossScale() if needs_loss_scale(self.precision, module) and not private else None
-        method: GradientMethod
-        tuning, optimizer, last_step = None, self.optimizer, plan.num_steps
-        if terms is not None:
-            tuning, last_step = self._read_tuning(terms, job), terms.steps
-            method = dp_sgd = self._build_dp_sgd(terms, job, module, data, people, tuning)
-            if tuning is not None:
-                job = tuning.job
-            if select_private_training(terms.privacy).replaces_optimizer:
-                optimizer = None
-        job = apply_schedule(self.recipe, job, last_step, plan.num_examples)
-        updater = Updater(
-            module,
-            job.training,
-            optimizer,
-            received.arrays(),
-            private=private,
-            loss_scale=scale,
-            corrector=job.corrector,
-        )
-        if terms is None:
-            method = MinibatchGradient(
-                module, data, self.loss, job, plan, updater, self.micro_batch_size, self.precision
-            )
-        kept = None
-        if job.training.keep_optimizer_state:
-            kept = KeptOptimizer(updater.optimizer, updater.named_weights, job.state)
-            kept.restore()  # a checkpoint of this round then replaces it
-        checkpoint = Checkpoint.for_job(job, received, plan.num_examples, self._checkpoint_variant(job, updater))
-        progress = train_module(module, job, method, data.device, checkpoint, self.checkpoint_seconds, updater)
-        extras = tuning.finish(dp_sgd) if tuning else {}
-        if terms is not None:
-            updater.clear()
-            self.rehearsals.note_optimizer_bytes(job, updater.count_bytes(data.device))
-            self.rehearsals.note_example(job, dp_sgd.try_example())
-        if kept and progress.num_steps:
-            kept.save()
-        updater.finish()
-        trained = module_to_model(module, self.layout(), received) if progress.num_steps else received
-        if checkpoint:
-            checkpoint.discard()
-        return LocalResult(
-            model=trained,
-            extras=extras,
-            num_examples=plan.num_examples if progress.num_steps or tuning else 0,
-            num_steps=progress.num_steps,
-            learning_rates=list_rates(job, progress.num_steps, last_step),
-            metrics={"loss": progress.loss_sum / progress.num_seen}
-            if job.privacy is None and progress.num_seen
-            else {},
-        )
-
-    def _checkpoint_variant(self, job: TrainingJob, updater: Updater) -> str:
-        """Describe the settings beyond those of 0.1.0 that a checkpoint depends on; "" for their defaults."""
-        groups = [len(group["params"]) for group in updater.optimizer.param_groups]
-        settings = {
-            f"/{type(updater.optimizer).__name__}{groups}": self.optimizer,
-            f"/micro-batches of {self.micro_batch_size}": self.micro_batch_size,
-            f"/{self.precision}": self.precision != "as-built",
-            "/per person": self.person is not None and job.privacy is not None,
-            f"/{job.rounds} rounds": job.training.schedule_span == "run",
-        }
-        correction = f"/{job.corrector.correction.digest()}" if job.corrector and job.corrector.required else ""
-        return "".join(text for text, applies in settings.items() if applies) + correction
-
-    def _train_by_function(self, train: Train, received: Model, job: TrainingJob) -> LocalResult:
-        module, examples = self.load_module(received), self.draw_training_set(job)
-        if length_of(examples) == 0:
-            return LocalResult(model=received, num_examples=0, num_steps=0)
-        if self._find_table(examples):
-            raise ConfigError(
-                f"task {self.name!r} numbers its classes differently from the run, and has its own train_function",
-                hint="number the classes like the run",
-            )
-        tracked_job, num_steps = track_steps(with_proximal_term(received, job))
-        with isolated_randomness(job.seed, self.checked_device), module_mode(module, training=True):
-            num_examples, metrics = train(module, examples, tracked_job)
-        return LocalResult(
-            model=module_to_model(module, self.layout(), received),
-            num_examples=num_examples,
-            num_steps=num_steps(),
-            metrics=flatten_metrics(metrics, num_examples),
-        )
+        return TaskData(self).test_batches(data, device)
 
     @cached_property
-    def _structure(self) -> tuple[Layout, DeclaredNames, BaseState]:
-        module = self._build(BUILD_SEED)
-        return module_to_layout(module), describe_outputs(module), read_base_state(module)
+    def _cached(self) -> TaskCache:
+        return TaskCache(OutputStore(self.encoder_cache_bytes))
+
+    @property
+    def _structure(self) -> ModuleSummary:
+        cached = self._cached
+        if cached.module is None:
+            module = self._build(BUILD_SEED)
+            cached.module = ModuleSummary(module_to_layout(module), describe_outputs(module), read_base_state(module))
+        return cached.module
 
     @cached_property
     def rehearsals(self) -> Rehearsals:
@@ -810,14 +464,6 @@ class TorchTask:
     def probed_metrics(self) -> dict[str, MetricFindings]:
         """The results of testing the metrics on synthetic examples, by the plan's parameters."""
         return {}
-
-    @cached_property
-    def _find_copies(self) -> CopyFinder:
-        return CopyFinder()
-
-    @cached_property
-    def _encoder_outputs(self) -> OutputStore:
-        return OutputStore(self.encoder_cache_bytes)
 
     @cached_property
     def checked_device(self) -> torch.device:
@@ -836,6 +482,13 @@ class TorchTask:
         require_base_state(module, model.layout)
         load_model(module, model, device=self.checked_device)
         return module
+
+
+def derive_task(task: TorchTask, **changes: Any) -> TorchTask:
+    """Return a task with the same model and other fields. Unlike ``replace``, it reuses the layout."""
+    derived = replace(task, **changes)
+    derived._cached.module = task._structure
+    return derived
 
 
 def require_sized(examples: Examples, task: str) -> Examples:

@@ -237,9 +237,9 @@ MUTATIONS = {
         "JobExecutor.evaluate", "test_a_dataset_with_a_budget_is_always_evaluated_as_under_dp_sgd", " or has_budget"
     ),
     "dp-sgd-on-unchecked-draw": Mutation(
-        "TorchTask.training_batches",
+        "TaskData.training_batches",
         "test_dp_sgd_trains_on_the_set_that_the_ledger_has_checked",
-        "self.train_data() if private else ",
+        "self.task.train_data() if private else ",
     ),
     "training-on-unchecked-draw": Mutation(
         "JobExecutor._charge",
@@ -880,13 +880,13 @@ MUTATIONS = {
         " and (not _is_exact_metrics(use))",
     ),
     "copies-clipped-apart": Mutation(
-        "TorchTask._group",
+        "TaskData._group",
         "test_dp_sgd_clips_a_record_with_its_copies",
-        "self._find_copies(examples, check, choose_row_rule(self.equal_rows))",
+        "self.task._cached.find_copies(examples, check, choose_row_rule(self.task.equal_rows))",
         "None",
     ),
     "copies-evaluated-again": Mutation(
-        "TorchTask.open_held_out_units", "test_private_evaluation_reads_a_record_once", "records is not None", "False"
+        "TaskEvaluation.open_units", "test_private_evaluation_reads_a_record_once", "records is not None", "False"
     ),
     "copied-contents-missed": Mutation(
         "copies._group", "test_equal_contents_are_copies_only_if_declared", "rule == 'copies'", "False"

@@ -14,6 +14,7 @@ from foedus.client_sdk.people.contents import hash_examples
 from foedus.client_sdk.people.copies import CopyFinder, count_equal_rows
 from foedus.client_sdk.task import no_check
 from foedus.client_sdk.tasks.survey import find_equal_rows
+from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
@@ -211,7 +212,7 @@ def test_dp_sgd_clips_a_record_with_its_copies(at_once):
     terms = task.private_terms(job)
     assert (terms.num_examples, terms.unit) == (200, "example")
     data = task.training_batches(job, torch.device("cpu"), private=True)
-    method = task._build_dp_sgd(terms, job, task.fresh(), data, task.find_units(data.examples))
+    method = TaskDpSgd(task).build(terms, job, task.fresh(), data, task.find_units(data.examples))
     expected = -0.1 * torch.nn.functional.normalize(X).sum(0)
     torch.testing.assert_close(method.sum_first_step()["weight"][0], expected, atol=1e-4, rtol=1e-4)
     assert task.train_privately(task.initial(0), job).num_examples == 200

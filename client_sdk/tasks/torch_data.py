@@ -1,0 +1,171 @@
+"""Open a ``TorchTask``'s datasets as batches, classes and privacy units."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import torch
+
+from ...core.class_names import get_run_labels
+from ..class_numbering import DeclaredNames, TaskClasses
+from ..data_rules import get_data_rules
+from ..held_out.overlap import digest_set, sets_overlap
+from ..held_out.seed import SPLIT_SEED, draw_training_set, split_seed
+from ..legacy_splits import thin_units
+from ..people.columns import hide_person
+from ..people.copies import choose_row_rule
+from ..people.disjoint import fingerprint_records
+from ..people.identifiers import People
+from ..task import TrainingJob
+from ..training.class_numbers import RenumberingCollate
+from ..training.datasets import (
+    Data,
+    distinct_examples,
+    for_poisson_sampling,
+    note_batch_size,
+    open_batches,
+    own_batch_size,
+)
+from ..training.order import length_of
+from ..training.rng import isolated_randomness
+from ..training.trainer import (
+    Batches,
+    Examples,
+)
+from ..training.workers import WorkerOptions
+from .pooled_metrics import PooledMetrics
+from .target_probe import TargetProbe
+from .torch_classes import find_table, read_sets, renumber
+from .torch_split import fingerprint_people, hash_sample, list_records
+
+if TYPE_CHECKING:
+    from .torch_task import TorchTask
+
+
+@dataclass(frozen=True, slots=True)
+class TaskData:
+    """The datasets of a task. It calls the task's public methods, which a subclass may override."""
+
+    task: TorchTask
+
+    def batches(self, data: Data, batch_size: int, device: torch.device, seed: int) -> Batches:
+        batches = self._open_batches(data, batch_size, device, seed)
+        if isinstance(self.task.collate, RenumberingCollate):  # a task that is derived from another one's batches
+            return batches
+        return renumber(batches, self.find_table(data))
+
+    def training_batches(self, job: TrainingJob, device: torch.device, *, private: bool) -> Batches:
+        data = self.task.train_data() if private else self.task.draw_training_set(job)
+        batches = replace(
+            self.task.batches(data, job.training.batch_size, device, job.seed), check=lambda: job.report(0)
+        )
+        batches = for_poisson_sampling(batches) if private else batches
+        note_batch_size(data, batches)
+        return batches
+
+    def test_batches(self, data: Data, device: torch.device) -> Batches:
+        batches = self.task.batches(data, own_batch_size(data) or self.task.evaluation_batch_size, device)
+        return replace(batches, order=batches.order and replace(batches.order, drop_last=False))
+
+    def draw_training_set(self, job: TrainingJob) -> Data:
+        if job.privacy is not None or job.has_checked_split:
+            return (
+                self.task.train_data()
+            )  # the ledger has checked only this draw, and the server chooses the job's seed
+
+        def overlaps(data: Data) -> bool:
+            with suppress(Exception), split_seed():  # the check is a diagnostic, and must not fail the round
+                return sets_overlap(self.list_records(data), self.task.open_records(held_out=True))
+            return True
+
+        return draw_training_set(
+            self.task.train_data,
+            self.task.test_data,
+            lambda data: digest_set(self.list_records(data)),
+            overlaps,
+            job.seed,
+        )
+
+    def list_records(self, data: Data | None) -> Examples | None:
+        """Return the examples that one pass over a set reads, or None for a stream."""
+        return None if data is None else list_records(self._open_set(data))
+
+    def _open_set(self, data: Data) -> Batches:
+        return self._open_batches(data, 1, torch.device("cpu"), SPLIT_SEED)
+
+    def _open_batches(self, data: Data, batch_size: int, device: torch.device, seed: int) -> Batches:
+        workers = WorkerOptions(self.task.num_workers, pin_memory=True, seed=seed)
+        batches = open_batches(data, batch_size, self.task.collate, device, workers)
+        if isinstance(batches.collate, RenumberingCollate):  # it comes from batches that already hide the person
+            return batches
+        return replace(batches, collate=hide_person(batches.collate, self.task.person))
+
+    def declare_classes(self) -> DeclaredNames:
+        if self.task.labels is not None:
+            return DeclaredNames(tuple(self.task.labels), True, len(self.task.labels), self.task.renumber_targets)
+        declared = replace(self.task._structure.classes, renumber_targets=self.task.renumber_targets)
+        if (
+            declared.names
+            or not isinstance(self.task.metrics, PooledMetrics)
+            or callable(self.task.metrics.num_classes)
+        ):
+            return declared
+        if self.task.metrics.kind == "regression":
+            return declared
+        return replace(declared, num_classes=self.task.metrics.layout.num_classes)  # the last layer may not be the head
+
+    def describe_classes(self, *, probe: bool) -> TaskClasses | None:
+        if self.task.labels == ():
+            return None
+        self.task.layout()  # first, because the model function may draw a split and cache it
+        declared = self.task.declare_classes()
+        sets = read_sets(declared, self.task.train_data, self.task.test_data)
+        can_renumber = probe and self.task.train_function is None
+        stored = tuple(names for _, names in sets) or (None,)
+        classes = TaskClasses(declared, stored, can_renumber, get_data_rules().keeps_guesses)
+        return self._target_probe.examine(classes, sets) if probe and sets else classes
+
+    def find_table(self, data: Data) -> tuple[int, ...]:
+        """Return the run's number for each of a set's classes, or () if its targets stay as they are."""
+        if self.task.labels == () or not (self.task.labels or get_run_labels()):
+            return ()
+        return find_table(data, self.task.declare_classes, self._target_probe)
+
+    @property
+    def _target_probe(self) -> TargetProbe:
+        return TargetProbe(self._open_set, self.task.fresh, self.task.loss, self.task._cached.traced_targets)
+
+    def find_units(self, examples: Examples, check: Callable[[], None], *, held_out: bool) -> People | None:
+        return thin_units(self.task, examples, lambda records: self._group(records, check), held_out=held_out)
+
+    def _group(self, examples: Examples, check: Callable[[], None]) -> People | None:
+        if self.task.person is None:
+            return self.task._cached.find_copies(examples, check, choose_row_rule(self.task.equal_rows))
+        return self.task.find_people(examples, check)
+
+    def fingerprint_split(self, check: Callable[[], None]) -> str:
+        with isolated_randomness(SPLIT_SEED, torch.device("cpu")):
+            cpu, held_out = torch.device("cpu"), self.task.test_data()
+            training = self.task.batches(self.task.train_data(), 1, cpu)
+            if training.is_stream:  # it may be endless, so no example can be ruled out
+                return ""
+            examples = distinct_examples(self.task.test_batches(() if held_out is None else held_out, cpu))
+            if self.task.person is not None:
+                return fingerprint_people(training.examples, examples, self.task.person, check)
+            return fingerprint_records(training.examples, examples, check, choose_row_rule(self.task.equal_rows))
+
+    def fingerprint_sample(self) -> str:
+        cpu, digests = torch.device("cpu"), []
+        with isolated_randomness(SPLIT_SEED, cpu):
+            for data in (self.task.train_data(), self.task.test_data()):
+                batches = self.task.batches(() if data is None else data, 1, cpu)
+                if batches.is_stream:  # it has no cheap sample; the caller must compare every example
+                    return ""
+                digests += [
+                    hash_sample(batches.examples, self.task.person),
+                    str(batches.order and length_of(batches.order.source)),
+                ]
+        return "/".join(digests)

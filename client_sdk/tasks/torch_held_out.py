@@ -1,0 +1,104 @@
+"""Evaluate a ``TorchTask`` on its held-out set, as a whole or by privacy unit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from torch.utils.data import Subset
+
+from ...core.class_names import use_labels
+from ...models.modelfile import Model
+from ..people.evaluation import order_by_person, regroup
+from ..people.identifiers import People
+from ..task import EvaluationOutline, Measurement
+from ..training.datasets import (
+    distinct_examples,
+)
+from ..training.order import length_of
+from ..training.trainer import (
+    Batches,
+    module_mode,
+)
+from .means.torch_means import find_means, find_predictions
+from .pooled_metrics import PooledMetrics
+from .recipe import require_separate_records
+from .torch_evaluation import Evaluator
+from .torch_rehearsal import rehearse_evaluation
+
+if TYPE_CHECKING:
+    from .torch_task import TorchTask
+
+
+@dataclass(frozen=True, slots=True)
+class TaskEvaluation:
+    """The evaluation of a task. It calls the task's public methods, which a subclass may override."""
+
+    task: TorchTask
+
+    def evaluate(self, model: Model, check: Callable[[], None]) -> Measurement:
+        self.task.layout()  # as in training, the model function is the first that may draw a split and cache it
+        examples = self.task.test_data()
+        if examples is None or length_of(examples) == 0:
+            return Measurement(num_examples=0, metrics={})
+        module = self.task.load_module(model)
+        with module_mode(module, training=False), torch.no_grad(), use_labels(model.layout.labels):
+            return self.task.measured(module, examples, self.task.checked_device, check)
+
+    def outline(self, *, has_held_out: bool) -> EvaluationOutline:
+        outline = EvaluationOutline(
+            has_held_out=has_held_out,
+            may_count=False,
+            splits_metrics=True,
+            find_means=partial(find_means, self.task),
+            find_predictions=partial(find_predictions, self.task),
+            obstacle="; ".join((self.task.recipe and self.task.recipe.private_obstacle) or ()),
+        )
+        if self.task.metrics is None:
+            return replace(outline, metrics=("loss",))
+        if not isinstance(self.task.metrics, PooledMetrics):
+            return outline
+        outline = replace(outline, may_count=True, counts=self.task.metrics.layout)
+        if self.task.metrics.extra is not None:
+            return outline
+        return replace(outline, metrics=("loss", *self.task.metrics.layout.metrics))
+
+    def rehearse(self) -> None:
+        if self.task.checked_device.type == "cpu" or self.task.rehearsals.has_evaluated:
+            return
+        self.task.layout()  # the model function is the first that may draw a split and cache it
+        examples = self.task.test_data()
+        if examples is not None:
+            rehearse_evaluation(
+                Evaluator.for_task(self.task),
+                self.task.fresh(),
+                self.task.test_batches(examples, self.task.checked_device),
+            )
+        self.task.rehearsals.has_evaluated = True
+
+    def evaluate_units(self, model: Model, share: slice, *, by_person: bool) -> Iterator[Sequence[Mapping[str, float]]]:
+        """Yield the metrics of each example, grouped by privacy unit."""
+        require_separate_records(self.task.recipe)
+        self.task.rehearse_evaluation()
+        module = self.task.load_module(model)
+        with use_labels(model.layout.labels):
+            data, units = self.task.open_held_out_units(self.task.checked_device, share, by_person=by_person)
+        return regroup(Evaluator.for_task(self.task).evaluate_separately(module, data), units)
+
+    def open_units(self, device: torch.device, share: slice, *, by_person: bool) -> tuple[Batches, list[list[int]]]:
+        held_out = self.task.test_data()
+        data = self.task.test_batches(() if held_out is None else held_out, device)
+        examples: Any = distinct_examples(data)
+        units = [[index] for index in range(len(examples))]
+        if self.task.person is None:
+            records = self.task.find_units(examples, held_out=True)
+            if records is not None:
+                units = [[int(copies[0])] for copies in records.examples]
+        elif by_person:
+            units = order_by_person(cast("People", self.task.find_units(examples, held_out=True)))
+        ordered = Subset(examples, list(chain.from_iterable(units[share])))
+        return replace(data, examples=ordered, order=None), units[share]
