@@ -22,7 +22,7 @@ TEST_TOOLS := hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 FLOOR_TESTS := tests/huggingface tests/models tests/client_sdk/adapters tests/client_sdk/cluster tests/client_sdk/dpsgd \
     tests/client_sdk/tasks/huggingface tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
 SMOKE_TESTS := tests/end_to_end/test_one_round.py tests/end_to_end/test_command_line.py
-NEED_DATA := joining modes private_language_model private_large_data private_robust private_tuning robust_accuracy robust_few_sites
+NEED_DATA := joining modes private_language_model private_large_data private_robust private_tuning real_tables robust_accuracy robust_few_sites
 BENCHMARKS ?= $(filter-out $(NEED_DATA),$(basename $(notdir $(wildcard benchmarks/*.py))))
 PY314 := build/python-3.14/bin/python
 

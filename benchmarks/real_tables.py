@@ -1,0 +1,138 @@
+"""Compare default settings on real tables with scikit-learn, on the pooled records and at each site alone.
+
+    python benchmarks/real_tables.py FOLDER --split validation --tasks credit --models network --epsilons 8 --seeds 3
+
+"network" is a user's own MLP under the quickstart's plan. Without DP, it has 31 rounds of one epoch. An exact scaler
+is fitted to the pooled training records, at no privacy cost. The no-code models and boosting have no survival loss.
+
+Choose defaults with --split validation, and run --held-out only as a final check. A seed sets the initial weights and
+the batches without DP. It changes neither the split nor the baselines, and the noise is not seeded.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import math
+import sys
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+from foedus.errors import FoedusError
+from support.real_data import baselines, federated
+from support.real_data.metrics import SCORE_NAMES, compute_metrics
+from support.real_data.tasks import HELD_OUT, TASKS, Task, load_task
+from support.report import make_parser, make_row, print_json, publish, table
+from support.timing import machine
+
+Predictor = Callable[..., np.ndarray]
+
+BASELINES = {
+    "pooled-linear": baselines.predict_linear,
+    "pooled-boosting": baselines.predict_boosting,
+    "alone-linear": baselines.predict_alone,
+}
+MODELS = (*BASELINES, "network", "no-code-linear", "no-code-mlp")
+SURVIVAL_MODELS = ("pooled-linear", "alone-linear", "network")
+TABLES = {
+    "Score: pooled / within sites": "{score:.3f} / {within_sites:.3f}",
+    "Calibration: mean ratio / slope": "{mean_ratio:.2f} / {slope:.2f}",
+}
+
+
+def list_variants(model: str, options: argparse.Namespace) -> dict[str, Predictor]:
+    if model == "network":
+        return {"network, exact": partial(federated.predict_network, aggregator=options.aggregator)}
+    return {model: partial(federated.predict_no_code, is_linear=model == "no-code-linear")}
+
+
+def list_runs(task: Task, options: argparse.Namespace) -> Iterator[tuple[str, list[Predictor]]]:
+    """Yield the name of each model and ε, with a function for each seed."""
+    for model in options.models:
+        if task.kind == "survival" and model not in SURVIVAL_MODELS:
+            continue
+        if model in BASELINES:
+            yield model, [BASELINES[model]]
+            continue
+        for name, predict in list_variants(model, options).items():
+            for epsilon in options.epsilons:
+                privacy = f"ε = {epsilon:g}" if math.isfinite(epsilon) else "no DP"
+                runs = [partial(predict, epsilon=epsilon, seed=seed) for seed in range(options.seeds)]
+                yield f"{name}, {privacy}", runs
+
+
+def measure(task: Task, runs: list[Predictor], split: str) -> dict[str, Any]:
+    """Return the metrics of each run and their means, or the first error."""
+    train = task.select("train")
+    new = task.select(split)
+    start = time.process_time()
+    results = []
+    for predict in runs:
+        try:
+            predictions = predict(task, train, new)
+        except FoedusError as error:
+            return {"error": f"{type(error).__name__}: {error}"}
+        if not np.isfinite(predictions).all():
+            return {"error": "the predictions are not finite"}
+        results.append(compute_metrics(task.kind, new, predictions))
+    means = {key: fmean(result[key] for result in results) for key in results[0]}
+    return means | {"runs": results, "seconds": (time.process_time() - start) / len(runs)}
+
+
+def format_cell(row: dict[str, Any], template: str) -> str:
+    return "failed" if "error" in row else template.format_map(row)
+
+
+def format_table(rows: list[dict[str, Any]], title: str, template: str) -> str:
+    """Return a table with a row for each model and a column for each task."""
+    cells = {(row["model"], row["task"]): format_cell(row, template) for row in rows}
+    tasks = dict.fromkeys(row["task"] for row in rows)
+    models = dict.fromkeys(row["model"] for row in rows)
+    return table([title, *tasks], [[model, *(cells.get((model, task), "") for task in tasks)] for model in models])
+
+
+def parse_options() -> argparse.Namespace:
+    parser = make_parser(__doc__, page=True)
+    parser.add_argument("folder", type=Path, help="has support2.csv, diabetic_data.csv and UCI_Credit_Card.csv, or .gz")
+    parser.add_argument("--split", choices=("validation", "test"), default="test", help="the records to score on")
+    parser.add_argument("--held-out", action="store_true", help=f"use the reserved tasks: {', '.join(HELD_OUT)}")
+    parser.add_argument("--tasks", nargs="+", metavar="NAME", help=f"some of {', '.join(TASKS)}")
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=MODELS)
+    parser.add_argument("--epsilons", nargs="+", type=float, default=[8, 1, math.inf], help="inf trains without DP")
+    parser.add_argument("--seeds", type=int, default=1, help="runs of each federated model")
+    parser.add_argument("--aggregator", default="robust", help="the network's aggregation rule")
+    options = parser.parse_args()
+    tasks = HELD_OUT if options.held_out else TASKS
+    options.tasks = options.tasks or list(tasks)
+    if set(options.tasks) - set(tasks):
+        parser.error(f"argument --tasks: choose from {', '.join(tasks)}")
+    if options.seeds < 1:
+        parser.error("argument --seeds: give 1 or more")
+    return options
+
+
+def main() -> None:
+    options = parse_options()
+    logging.disable(logging.WARNING)
+    rows = []
+    for name in options.tasks:
+        task = load_task(name, options.folder)
+        for model, runs in list_runs(task, options):
+            row = make_row(f"{name}, {model}", task=name, model=model, metric=SCORE_NAMES[task.kind])
+            row |= measure(task, runs, options.split)
+            rows.append(row)
+            print(row["name"], format_cell(row, " | ".join(TABLES.values())), row.get("error", ""), file=sys.stderr)
+    marker = "held-out-tables" if options.held_out else "real-tables"
+    publish(options, marker, "\n\n".join(format_table(rows, title, template) for title, template in TABLES.items()))
+    if options.json:
+        epsilons = [str(epsilon) for epsilon in options.epsilons]  # JSON has no infinity
+        print_json("real_tables", vars(options) | {"epsilons": epsilons}, machine(), rows)
+
+
+if __name__ == "__main__":
+    main()

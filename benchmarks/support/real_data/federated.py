@@ -1,0 +1,110 @@
+"""A user's own network and the no-code models, simulated with default settings."""
+
+from __future__ import annotations
+
+import math
+import tempfile
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import foedus
+import numpy as np
+import pandas as pd
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.data import TensorDataset
+
+from .metrics import HORIZON_DAYS
+from .tasks import Kind, Task
+
+PLAN_WITHOUT_DP = {"rounds": 31, "training": {"epochs": 1}}
+
+
+def build_network(kind: Kind, num_features: int) -> nn.Module:
+    """Return an MLP. For survival, it predicts the log scale and the log shape of a Weibull distribution."""
+    num_outputs = 2 if kind == "survival" else 1
+    layers = [nn.Linear(num_features, 64), nn.ReLU(), nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, num_outputs)]
+    return nn.Sequential(*layers)
+
+
+def compute_losses(kind: Kind, model: nn.Module, batch: list[Tensor]) -> Tensor:
+    outputs = model(batch[0])
+    if kind == "binary":
+        return functional.binary_cross_entropy_with_logits(outputs[:, 0], batch[1], reduction="none")
+    if kind == "regression":
+        return functional.mse_loss(outputs[:, 0], batch[1], reduction="none")
+    _, days, events = batch
+    log_hazard = _log_cumulative_hazard(outputs, days.log())
+    return log_hazard.exp() - events * (outputs[:, 1] + log_hazard - days.log())
+
+
+def convert_outputs(kind: Kind, outputs: Tensor) -> Tensor:
+    """Return the predicted values or risks."""
+    if kind == "binary":
+        return outputs[:, 0].sigmoid()
+    if kind == "regression":
+        return outputs[:, 0]
+    return -torch.expm1(-_log_cumulative_hazard(outputs, math.log(HORIZON_DAYS)).exp())
+
+
+def _log_cumulative_hazard(outputs: Tensor, log_days: Tensor | float) -> Tensor:
+    log_scale, log_shape = outputs.unbind(1)
+    return log_shape.exp() * (log_days - log_scale)
+
+
+def _make_site(kind: Kind, inputs: np.ndarray, rows: pd.DataFrame) -> foedus.TorchTask:
+    outcomes = ["y", "event"] if kind == "survival" else ["y"]
+    data = TensorDataset(torch.tensor(inputs), *(torch.tensor(rows[name].to_numpy(np.float32)) for name in outcomes))
+    return foedus.TorchTask(
+        name="study",
+        model=lambda: build_network(kind, inputs.shape[1]),
+        loss=lambda model, batch: compute_losses(kind, model, batch).mean(),
+        example_losses=partial(compute_losses, kind),
+        train_data=lambda: data,
+    )
+
+
+def predict_network(
+    task: Task, train: pd.DataFrame, new: pd.DataFrame, epsilon: float, seed: int, *, aggregator: str
+) -> np.ndarray:
+    """Train with the quickstart's plan."""
+    sites = {
+        f"site-{number}": _make_site(task.kind, task.encode(rows, train), rows)
+        for number, (_, rows) in enumerate(train.groupby("site"))
+    }
+    plan: dict[str, Any] = PLAN_WITHOUT_DP
+    if math.isfinite(epsilon):
+        plan = {"rounds": "auto", "privacy": {"target_epsilon": epsilon}}
+    history = foedus.simulate(sites, protection="auto", aggregator=aggregator, seed=seed, **plan)
+    model = sites["site-0"].load_module(history.model).eval()
+    with torch.no_grad():
+        outputs = model(torch.tensor(task.encode(new, train)))
+    return convert_outputs(task.kind, outputs.double()).numpy()
+
+
+def predict_no_code(
+    task: Task, train: pd.DataFrame, new: pd.DataFrame, epsilon: float, seed: int, *, is_linear: bool
+) -> np.ndarray:
+    """Train with a tabular plan, which holds out a fifth of the rows for its own evaluation."""
+    features = [*task.numbers, *task.categories]
+    tabular = {"target": "y", "features": features, "model": "linear"}
+    output = "predicted_y"
+    if task.kind == "binary":
+        tabular |= {"model": "logistic", "classes": ["0", "1"]}
+        output = "probability_1"
+    if not is_linear:
+        tabular["model"] = "mlp"
+    plan = {"name": "study", "seed": seed, "tabular": tabular}
+    if math.isfinite(epsilon):
+        plan["privacy"] = {"target_epsilon": epsilon}
+    with tempfile.TemporaryDirectory() as folder:
+        files = []
+        for number, (_, rows) in enumerate(train.groupby("site")):
+            files.append(Path(folder, f"site-{number}.csv"))
+            rows[[*features, "y"]].to_csv(files[-1], index=False)
+        history = foedus.simulate_tabular(plan, files)
+        new_file = Path(folder, "new.csv")
+        new[features].to_csv(new_file, index=False)
+        return foedus.predict(history.model, new_file).columns[output]
