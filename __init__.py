@@ -25,6 +25,7 @@ __all__ = [
     "MlflowTracker",
     "PooledMetrics",
     "Site",
+    "Standardize",
     "TensorBoardTracker",
     "TorchTask",
     "TrainingJob",
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from .client_sdk.held_out.seed import split_seed
     from .client_sdk.people.split import split_records
     from .client_sdk.results import fetch_site_model
+    from .client_sdk.scaling.layer import Standardize
     from .client_sdk.site import Site
     from .client_sdk.tabular.scoring import predict
     from .client_sdk.task import LocalResult, TrainingJob
@@ -93,6 +95,7 @@ _HOMES = {
     "MlflowTracker": ".server.trackers",
     "PooledMetrics": ".client_sdk.tasks.pooled_metrics",
     "Site": ".client_sdk.site",
+    "Standardize": ".client_sdk.scaling.layer",
     "TensorBoardTracker": ".server.trackers",
     "TorchTask": ".client_sdk.tasks.torch_task",
     "TrainingJob": ".client_sdk.task",

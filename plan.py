@@ -331,6 +331,8 @@ class LocalTraining(Settings):
             or Adam's moments. The state stays at the site. See docs/guides/training-loop.md.
         stated_defaults: Filled in by foedus: the keys that the plan sets to their default. Like other values, these
             replace the settings of a task from ``from_trainer`` or ``from_lightning``.
+        measured_columns: Filled in by foedus: the number of columns whose scale round 1 measures, without training,
+            for the model's ``Standardize`` layer. See docs/guides/scaling.md.
     """
 
     epochs: PositiveInt | None = None
@@ -349,6 +351,7 @@ class LocalTraining(Settings):
     parameters: Parameters = Field(default_factory=dict)
     keep_optimizer_state: bool = False
     stated_defaults: tuple[RecipeKey, ...] = ()
+    measured_columns: Annotated[int, Field(ge=0, lt=1 << 32)] = 0
 
     def states(self, key: str) -> bool:
         """Return whether the plan's author has set a key. Serialisation writes out all keys, also both lengths."""
@@ -366,6 +369,7 @@ class LocalTraining(Settings):
             ("parameters", {}),
             ("schedule_span", "round"),
             ("keep_optimizer_state", False),
+            ("measured_columns", 0),
         )
         values = {key: value for key, value in handler(self).items() if (key, value) not in defaults}
         return {key: value for key, value in values.items() if key != "stated_defaults" or value}

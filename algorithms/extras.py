@@ -12,13 +12,15 @@ from ..models.layout import Layout, add_extras, first_not_finite
 from ..plan import AlgorithmPlan
 from .interface import Extra, Tensors, Vector
 from .registry import algorithm_for
+from .scaling.measuring_round import declare_histograms
 
 HEADER_BYTES = 1024  # upper bound on the safetensors header, per vector
 
 
 def list_uploads(plan: AlgorithmPlan | None, layout: Layout) -> tuple[Extra, ...]:
     """Return the vectors that a site sends with its update."""
-    return () if plan is None else algorithm_for(plan).uploads(layout)
+    own = () if plan is None else algorithm_for(plan).uploads(layout)
+    return (*own, *declare_histograms(layout))
 
 
 def list_downloads(plan: AlgorithmPlan | None, layout: Layout) -> tuple[Extra, ...]:

@@ -25,6 +25,7 @@ MAX_NAME_LENGTH = 512
 MAX_VALUES = 1 << 40  # scalar values in one model
 RESERVED_NAME = "__metadata__"  # reserved by safetensors
 EXTRA_PREFIX = "foedus.extra/"  # marks an algorithm's vectors in the layout of an update; see add_extras
+SCALE_NAME = "foedus_scale"  # the buffer of a ``Standardize`` layer, with each column's centre and scale
 
 FLOAT_DTYPES = frozenset({"float16", "bfloat16", "float32", "float64"})
 INTEGER_DTYPES = frozenset({"int8", "int16", "int32", "int64", "uint8", "bool"})
@@ -53,6 +54,11 @@ class TensorSpec:
         """Number of values."""
         return math.prod(self.shape)
 
+    @property
+    def is_scale(self) -> bool:
+        """Whether this is the buffer of a ``Standardize`` layer, which the server sets and no update holds."""
+        return self.role is Role.BUFFER and self.name.rpartition(".")[2] == SCALE_NAME and self.shape[1:] == (2,)
+
 
 @dataclass(frozen=True)
 class Layout:
@@ -68,6 +74,7 @@ class Layout:
         base_state: The JSON of the model's ``BaseState``, if it has one. They ignore it too.
         structure: The run's encoded ``Structure``, if it has one. They ignore it too, and no model file stores it.
         is_adapted: Whether a site has adapted the model, which is then not private. They ignore it too.
+        needs_scale: Whether a ``Standardize`` layer is still to be measured. A model sets this from its values.
 
     Raises:
         ConfigError: a name is repeated, a dimension is negative, or a dtype is invalid for its role.
@@ -78,6 +85,7 @@ class Layout:
     base_state: str = field(default="", compare=False, repr=False)
     structure: str = field(default="", compare=False, repr=False)
     is_adapted: bool = field(default=False, compare=False, repr=False)
+    needs_scale: bool = field(default=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "tensors", tuple(sorted(self.tensors, key=_role_order)))
@@ -98,6 +106,12 @@ class Layout:
         """Return the layout with an encoded structure, or as it is if there is none."""
         return replace(self, structure=structure) if structure else self
 
+    def with_needs_scale(self, needs_scale: bool) -> Layout:
+        """Return the layout of a model with or without its scale."""
+        if needs_scale == self.needs_scale or not self.num_columns:
+            return self
+        return replace(self, needs_scale=needs_scale)
+
     def of(self, role: Role) -> tuple[TensorSpec, ...]:
         """Return the tensors with this role, in order."""
         return tuple(tensor for tensor in self.tensors if tensor.role is role)
@@ -115,6 +129,16 @@ class Layout:
     def num_buffers(self) -> int:
         """Number of floating-point buffer values, B."""
         return self.count(Role.BUFFER)
+
+    @cached_property
+    def num_columns(self) -> int:
+        """Number of columns of all ``Standardize`` layers."""
+        return sum(tensor.shape[0] for tensor in self.tensors if tensor.is_scale)
+
+    @property
+    def num_sent_buffers(self) -> int:
+        """Number of buffer values in an update. The remaining ones are those of ``Standardize`` layers."""
+        return self.num_buffers - 2 * self.num_columns
 
     @cached_property
     def num_counters(self) -> int:
@@ -226,7 +250,9 @@ def add_extras(layout: Layout, sizes: Mapping[str, int]) -> Layout:
     They become the first buffers, so they are validated, masked and averaged like those, and never clipped.
     """
     extras = [TensorSpec(EXTRA_PREFIX + name, (size,), "float32", Role.BUFFER) for name, size in sizes.items()]
-    return Layout((*extras, *layout.tensors)) if extras else layout
+    if not extras and not layout.num_columns:
+        return layout
+    return Layout((*extras, *(tensor for tensor in layout.tensors if not tensor.is_scale)))
 
 
 def stored_dtype(tensor: TensorSpec) -> str:
@@ -264,8 +290,8 @@ def _spec(name: str, array: npt.NDArray[Any], role: Role | None) -> TensorSpec:
     return TensorSpec(name, tuple(array.shape), dtype, role)
 
 
-def _role_order(tensor: TensorSpec) -> int:
-    return list(Role).index(tensor.role)
+def _role_order(tensor: TensorSpec) -> tuple[int, bool]:
+    return list(Role).index(tensor.role), tensor.is_scale
 
 
 def _validate_tensor(tensor: TensorSpec) -> None:

@@ -145,6 +145,21 @@ class Model:
     counters_C: npt.NDArray[np.int64]
     frozen: Mapping[str, bytes]
 
+    def __post_init__(self) -> None:
+        if self.layout.num_columns:
+            object.__setattr__(self, "layout", _mark_scale(self.layout, self.scale))
+
+    @property
+    def scale(self) -> npt.NDArray[np.float32]:
+        """The buffers of the model's ``Standardize`` layers."""
+        return self.buffers_B[self.layout.num_sent_buffers :]
+
+    def with_scale(self, scale_S: npt.NDArray[np.float32]) -> Model:
+        """Return the model with these buffers in its ``Standardize`` layers."""
+        if not self.layout.num_columns:
+            return self
+        return replace(self, buffers_B=np.concatenate([self.buffers_B[: self.layout.num_sent_buffers], scale_S]))
+
     @property
     def base(self) -> FrozenBase | None:
         """The base that the model names by digest, or None if the model holds a copy of its frozen tensors."""
@@ -233,7 +248,16 @@ class ModelFile:
         layout, base, omitted = _parse_header(table, path)
         if data_offset + sum(stored_bytes(t) for t in layout.tensors if t.name not in omitted) != size:
             raise ConfigError(f"{path} is truncated or has trailing bytes ({size} bytes)")
-        return ModelFile(path, layout, data_offset, base, omitted)
+        file = ModelFile(path, layout, data_offset, base, omitted)
+        if not layout.num_columns:
+            return file
+        return replace(file, layout=_mark_scale(layout, file.read_scale()))
+
+    def read_scale(self) -> npt.NDArray[np.float32]:
+        """Read ``Model.scale``."""
+        if not self.layout.num_columns:
+            return np.zeros(0, np.float32)
+        return np.array(self.mapped(Role.BUFFER)[self.layout.num_sent_buffers :])
 
     @property
     def is_round_file(self) -> bool:
@@ -368,6 +392,10 @@ class ModelFile:
     def round_digest(self) -> str:
         """Return the hex SHA-256 of the model's round file, by which a run with a large base identifies it."""
         return hash_blocks(self.round_blocks(self.manifest()))
+
+
+def _mark_scale(layout: Layout, scale_S: npt.NDArray[np.float32]) -> Layout:
+    return layout.with_needs_scale(not scale_S[1::2].all())
 
 
 def write_model(path: Path, model: Model, *, durable: bool = True, omit: Collection[str] = ()) -> ModelFile:

@@ -35,7 +35,7 @@ Predicate = Callable[[Plan], object]
 # The keys that are missing from a table that release 0.1.0 has serialised.
 _ADDED_AFTER_0_1: dict[type[BaseModel], set[str]] = {
     Cohort: {"straggler_factor"},
-    LocalTraining: {"schedule_span", "keep_optimizer_state", "parameters", "stated_defaults"},
+    LocalTraining: {"schedule_span", "keep_optimizer_state", "parameters", "stated_defaults", "measured_columns"},
     SecureAggregation: {"min_honest", "max_word_bits"},
     Evaluation: {"privacy", "protection", "metrics"},
 }
@@ -64,7 +64,7 @@ UNCONDITIONAL = {
     "buffer": "size algorithm staleness max_staleness max_lead",
     "gossip": "topology edges mixing",
     "training": "epochs steps batch_size optimizer learning_rate momentum weight_decay proximal_mu max_seconds "
-    "max_gradient_norm schedule warmup_steps parameters stated_defaults",
+    "max_gradient_norm schedule warmup_steps parameters stated_defaults measured_columns",
     "algorithm": "name",
     "split": "cut head worker",
     "compression": "name fraction error_feedback parameters download download_fraction",

@@ -127,7 +127,7 @@ def _list_ignored_keys(training: LocalTraining) -> list[str]:
     ignored = [
         f"training.{key}"
         for key, value in training
-        if key not in ("parameters", "proximal_mu", "stated_defaults")
+        if key not in ("parameters", "proximal_mu", "stated_defaults", "measured_columns")
         if value not in (getattr(neutral, key), None)
         if (key, value) != ("steps", 1)
     ]

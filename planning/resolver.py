@@ -23,6 +23,7 @@ from .notices.robustness import check_discarded_updates
 from .notices.sources import list_plan_notices
 from .outline import NOMINAL_LAYOUT, RoundOutline, count_sites_needed, make_flat_layout, outline_round
 from .privacy_statement import describe_planned_privacy
+from .scaling import add_measured_columns
 from .schedule import choose_evaluation_shares, fit_schedule_to_model, has_stored_equal_shares
 from .tuning import check_hand_tuning, choose_steps
 from .validation import check_counts, find_conflicts, validate_layout
@@ -113,6 +114,8 @@ def resolve(
     stated = list_stated_keys(plan).union(stated)
     if not plan.trains:  # fitting resets them, with one notice for all
         stated = frozenset(key for key in stated if not key.startswith("training."))
+    if layout is not None:
+        plan = add_measured_columns(plan, layout)
     num_sites = len(plan.cohort.sites) or num_sites
     named = dict.fromkeys(without_short_rounds, Level.V0_4) | dict.fromkeys(outdated, Level.V0_3)
     parties = Parties({**(levels or {}), **named})

@@ -30,6 +30,7 @@ from .capabilities import list_unsupported, suggest_simpler_mode
 from .gossip_choice import choose_gossip
 from .optimizer_state import list_optimizer_state_conflicts
 from .rule_choice import choose_rule, find_agreement_obstacle
+from .scaling import list_scaling_conflicts
 from .shared_noise import list_shared_noise_conflicts
 from .staleness import tabulate_staleness_weights
 from .tuning import list_tuning_conflicts
@@ -69,6 +70,7 @@ def find_conflicts(plan: Plan) -> list[Conflict]:
         "optimizer-state": list_optimizer_state_conflicts,
         "central-dp": list_central_dp_conflicts,
         "split-learning": _check_split,
+        "scaling": list_scaling_conflicts,
     }
     return _run_checks(plan, combinations) or _run_checks(plan, {"limits": _check_limits})
 

@@ -301,6 +301,7 @@ def _training_to_pb(training: LocalTraining) -> session_pb2.LocalTraining:
         schedule_span="" if training.schedule_span == "round" else training.schedule_span,
         parameters_json=parameters.to_json(training.parameters) if training.parameters else "",
         stated_defaults=training.stated_defaults,
+        measured_columns=training.measured_columns,
     )
 
 
@@ -324,6 +325,7 @@ def _training_from_pb(message: session_pb2.LocalTraining) -> LocalTraining:
             schedule_span=message.schedule_span or "round",  # type: ignore[arg-type]  # pydantic checks it
             parameters=json.loads(text or b"{}"),
             stated_defaults=tuple(key for key in get_args(RecipeKey) if key in message.stated_defaults),
+            measured_columns=message.measured_columns,
         )
     except (ValueError, RecursionError) as error:
         raise ProtocolError(f"the server sent invalid training settings: {error}") from None

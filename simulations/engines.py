@@ -88,7 +88,7 @@ def can_run_untimed(plan: Plan) -> bool:
     """Return whether the plan can be simulated without the server's clock and database, or storage at the sites."""
     if plan.aggregator.buffers == "local":
         return False
-    if plan.gossip is not None and (select_private_training(plan).measuring_rounds or plan.evaluation.protected):
+    if plan.gossip is not None and (select_private_training(plan).measures(1) or plan.evaluation.protected):
         return False
     has_leader = plan.gossip is not None and plan.gossip.topology == "leader"
     return not (plan.coordinator == "asynchronous" or plan.mode.hides_updates or plan.site_privacy or has_leader)

@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..algorithms.personalised import find_personal, personalise_all
+from ..algorithms.private_training.selection import select_private_training
 from ..client_sdk.home import SiteHome
 from ..client_sdk.policy.algorithms import ORDINARY
 from ..client_sdk.storage.state_store import StateStore
@@ -68,7 +69,7 @@ def run_locally(plan: Plan, tasks: Mapping[str, Task], initial: Model) -> Histor
         site_epsilon = next((one.account["epsilon"] for one in reversed(run.rounds) if one.account), None)
         ledgers = {site: _read_ledger(run, member, tasks[site]) for member, site in sites.items()}
         for site, ledger in ledgers.items():  # the server does not keep the models in between
-            if plan.is_tuned and 1 in ledger.num_examples:  # round 1 does not train
+            if not select_private_training(plan).trains(1) and 1 in ledger.num_examples:  # round 1 does not train
                 ledger.keep_model(1, initial, SiteState())
             state = states.get(site, SiteState())
             state.used = True

@@ -10,7 +10,7 @@ from ...models.layout import Layout
 from ...models.structure import count_learning_values, find_structure
 from ...plan import AlgorithmPlan, ExamplePrivacy
 from ...privacy.accounting.calibration import find_noise_multiplier
-from ...privacy.events import Event, PoissonSampledGaussian
+from ...privacy.events import PoissonSampledGaussian
 from ..tuning.algorithm import AutoTune, list_measured_rounds
 from ..tuning.length import MAX_DOUBLINGS, Lengthening, allows_momentum, choose_lengthening
 from ..tuning.run_structure import bind_structure
@@ -31,7 +31,6 @@ class AutomaticDpSgd(PrivateTraining):
     privacy: ExamplePrivacy
     algorithm: AlgorithmPlan | None = None
 
-    first_training_round = 2
     algorithm_name = AutoTune.name
     implied_training = {"schedule": "linear", "schedule_span": "run"}
 
@@ -53,11 +52,6 @@ class AutomaticDpSgd(PrivateTraining):
         if algorithm is None or algorithm.name != self.algorithm_name or algorithm.options.get("units") != "noise":
             return None
         return 1 / math.sqrt(self.num_training_rounds)  # in these units, all rounds together have the deviation 1
-
-    @property
-    def whole_noise(self) -> float:
-        """The noise multiplier of one release that would cost the run's whole ε."""
-        return find_noise_multiplier(self.privacy.target_epsilon or 0.0, self.privacy.delta, 1.0, 1)
 
     def count_statistics(self, layout: Layout) -> int:
         return count_statistics(find_structure(layout))
@@ -83,10 +77,12 @@ class AutomaticDpSgd(PrivateTraining):
         if self.training.steps:
             steps *= longer.factor
         measurements = self._plan_measurements(min(1.0, MEASURED_BATCHES * batch_size / num_units))
+        columns = self.plan_columns(num_units)
+        others = (*measurements.values(), *columns.values())
         target = self.privacy.target_epsilon or 0.0
         total_steps = steps * self.num_training_rounds
         noise_multiplier = find_noise_multiplier(
-            target, self.privacy.delta, batch_size / num_units, total_steps, tuple(measurements.values())
+            target, self.privacy.delta, batch_size / num_units, total_steps, others
         )
         return DpSgdParameters(
             self.privacy,
@@ -98,10 +94,8 @@ class AutomaticDpSgd(PrivateTraining):
             trains=self.trains(round),
             momentum=longer.momentum,
             relative_size=longer.relative_size,
+            histograms=columns.get(round),
         )
-
-    def forecast_events(self, latest: tuple[Event, ...]) -> list[Event]:
-        return [PoissonSampledGaussian(noise_multiplier=self.whole_noise, sampling_probability=1.0, steps=1)]
 
     def describe(self) -> str:
         return "The settings are chosen automatically, from statistics that round 1 estimates without training."

@@ -11,8 +11,11 @@ from typing import ClassVar
 from ...errors import ConfigError
 from ...models.layout import Layout
 from ...plan import ExamplePrivacy, LocalTraining
+from ...privacy.accounting.calibration import find_noise_multiplier
 from ...privacy.events import Event, PoissonSampledGaussian, self_compose
 from ...privacy.guarantee import Coverage
+from ..scaling.budget import plan_histograms
+from ..scaling.measuring_round import measures_columns
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +34,7 @@ class DpSgdParameters:
         momentum: The momentum that automatic settings add to plain SGD.
         relative_size: The rounded size, in units of that from which automatic settings lengthen the run.
         observed_structure: For automatic settings, the encoded structure that the rehearsal has found in the model.
+        histograms: The release of the columns' histograms in this round, if any.
     """
 
     privacy: ExamplePrivacy
@@ -44,6 +48,7 @@ class DpSgdParameters:
     momentum: float = 0.0
     relative_size: float = 1.0
     observed_structure: str = field(default="", compare=False)
+    histograms: PoissonSampledGaussian | None = None
 
     @property
     def sampling_probability(self) -> float:
@@ -56,7 +61,8 @@ class DpSgdParameters:
         steps = PoissonSampledGaussian(
             noise_multiplier=self.noise_multiplier, sampling_probability=self.sampling_probability, steps=self.steps
         )
-        return tuple(event for event in (steps if self.trains else None, self.measurement) if event is not None)
+        events = (steps if self.trains else None, self.measurement, self.histograms)
+        return tuple(event for event in events if event is not None)
 
 
 @dataclass(frozen=True)
@@ -67,8 +73,7 @@ class PrivateTraining:
 
     Attributes:
         rounds: The number of rounds over which a target ε is spread. An extended run has more.
-        first_training_round: The rounds before it only measure statistics of the gradients.
-        algorithm_name: The algorithm that carries these statistics to the server, and its settings back.
+        algorithm_name: The algorithm that carries statistics of the gradients to the server, and its settings back.
         implied_training: The method's own defaults for ``[training]``.
     """
 
@@ -76,7 +81,6 @@ class PrivateTraining:
     training: LocalTraining
     rounds: int
 
-    first_training_round: ClassVar[int] = 1
     algorithm_name: ClassVar[str | None] = None
     implied_training: ClassVar[Mapping[str, str]] = {}
 
@@ -86,7 +90,12 @@ class PrivateTraining:
         return []
 
     def measures(self, round: int) -> bool:
-        return round in self.measuring_rounds
+        return round in self.measuring_rounds or measures_columns(self.training, round)
+
+    @property
+    def first_training_round(self) -> int:
+        """The rounds before it only measure the gradients or the columns."""
+        return 2 if self.measures(1) else 1
 
     def trains(self, round: int) -> bool:
         return round >= self.first_training_round
@@ -94,6 +103,7 @@ class PrivateTraining:
     def group_rounds(self, first: int, last: int) -> list[range]:
         """Split the rounds from ``first`` to ``last`` into ranges whose rounds have the same parameters."""
         starts = {first, last + 1, *self.measuring_rounds, *(number + 1 for number in self.measuring_rounds)}
+        starts.add(self.first_training_round)
         return [range(start, end) for start, end in pairwise(sorted(starts)) if first <= start <= last]
 
     def count_training_rounds(self, last_round: int) -> int:
@@ -138,12 +148,29 @@ class PrivateTraining:
         """
         raise ConfigError("DP-SGD needs privacy settings, but the run has none")
 
+    @property
+    def whole_noise(self) -> float:
+        """The noise multiplier of one release that would cost the run's whole ε."""
+        if self.privacy is None or self.privacy.target_epsilon is None:
+            raise ConfigError("measurements take their share from privacy.target_epsilon, but the run has none")
+        return find_noise_multiplier(self.privacy.target_epsilon, self.privacy.delta, 1.0, 1)
+
+    def plan_columns(self, num_units: int) -> dict[int, PoissonSampledGaussian]:
+        """Return the release of the columns' histograms, if the run has one, by round."""
+        if not self.training.measured_columns:
+            return {}
+        return {1: plan_histograms(num_units, self.training.measured_columns, self.whole_noise)}
+
     def forecast_events(self, latest: tuple[Event, ...]) -> list[Event]:
         """Return events that cost as much as all rounds together, given those of the latest round."""
+        if self.measures(1):
+            return [PoissonSampledGaussian(noise_multiplier=self.whole_noise, sampling_probability=1.0, steps=1)]
         return [self_compose(event, self.num_training_rounds) for event in latest]
 
     def describe(self) -> str:
         """Return one sentence for a site's administrator."""
+        if self.measures(1):
+            return "Round 1 only measures the columns. The others train with the plan's settings."
         return "Every round trains with the plan's settings."
 
 

@@ -67,10 +67,21 @@ def evaluate(task: Task, model: Model) -> SiteEvaluation:
         return _summarise(task, model, scores[FEDERATED])
 
 
+def _add_own_scale(task: Task, initial: Model) -> Model:
+    """A site that trains alone would fit its own scaler."""
+    torch_task = find_torch_task(task)
+    if torch_task is None or not initial.layout.needs_scale:
+        return initial
+    from ..scaling.measurement import fit_own_scale  # needs PyTorch
+
+    return fit_own_scale(torch_task, initial)
+
+
 def train_alone(task: Task, initial: Model, *, seed: int = 0) -> Model:
     """Return a tuned model that is trained from ``initial`` on the task's training set, without noise."""
     with use_labels(initial.layout.labels):
         learner = open_learner(task, initial)
+        initial = _add_own_scale(task, initial)
         split = split_people(learner.list_people(held_out=False), seed)
         return refit(learner, search(learner, initial, split, seed, no_progress), split, seed, no_progress)
 
@@ -95,6 +106,7 @@ def adapt(
         if initial is not None:
             federated.layout.require(initial.layout, "the initial model")
         initial = replace(initial or learner.build_initial(seed), layout=federated.layout, frozen=federated.frozen)
+        initial = _add_own_scale(task, initial)
         split = split_people(learner.list_people(held_out=False), seed)
         fits = {FEDERATED: Fit(federated, learner.score(federated, split.validation))}
         if sensitivity is not None:  # refuse before any training

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from ...algorithms.extras import validate_extras
+from ...algorithms.extras import list_uploads, validate_extras
 from ...algorithms.fedprox import pull_towards
 from ...algorithms.interface import Algorithm, Correction, Feature, Tensors
 from ...algorithms.interface.correction import GradientCorrector
@@ -17,6 +17,7 @@ from ...algorithms.interface.training_set import TrainingSet
 from ...algorithms.personal.base import LocalTensors
 from ...algorithms.private_training.selection import select_private_training
 from ...algorithms.registry import algorithm_for, count_trainings
+from ...algorithms.scaling.measuring_round import HISTOGRAMS, require_expected_scale
 from ...algorithms.tuning.algorithm import unsupported_task_error
 from ...core.parameters import use_parameters
 from ...errors import ConfigError
@@ -37,8 +38,20 @@ def train_model(task: Task, received: Model, job: TrainingJob) -> LocalResult:
     """
     if job.privacy is not None and job.privacy.noise == "shared":
         raise ConfigError("shared noise needs the secure aggregation of a foedus site", hint=USE_LOCAL_NOISE)
+    require_expected_scale(received.layout, job.training, job.round)
     with use_parameters(job.training.parameters):
+        if received.layout.needs_scale and not select_private_training(job).measuring_rounds:
+            return _measure_columns(task, received, job)
         return run_site_half(_train_once, task, received, _share_budget(task, job))
+
+
+def _measure_columns(task: Task, received: Model, job: TrainingJob) -> LocalResult:
+    """Run a round that only measures the columns. The algorithm starts in the next, and sends zeros until then."""
+    result = _train_once(task, received, replace(job, algorithm=None))
+    if HISTOGRAMS not in result.extras:
+        raise ConfigError(f"task {task.name!r} cannot measure the columns of its model", hint="use a TorchTask")
+    extras = {extra.name: np.zeros(extra.size, np.float32) for extra in list_uploads(job.algorithm, received.layout)}
+    return replace(result, extras=extras | {HISTOGRAMS: result.extras[HISTOGRAMS]})
 
 
 def _train_once(task: Task, start: Model, job: TrainingJob) -> LocalResult:
@@ -55,7 +68,9 @@ def dp_sgd_parameters(task: Task, job: TrainingJob) -> DpSgdParameters | None:
         if job.privacy.noise == "shared":
             require_shared_noise(task, job)
         parameters = as_private(task).private_terms(_share_budget(task, job))
-        if not select_private_training(job).trains(job.round) and getattr(parameters, "measurement", None) is None:
+        method = select_private_training(job)
+        needs_statistics = bool(method.measuring_rounds) and not method.trains(job.round)
+        if needs_statistics and getattr(parameters, "measurement", None) is None:
             raise unsupported_task_error(task.name)
         if (algorithm := algorithm_for(job.algorithm)) is not None:  # an unsuitable task must cost no budget
             validate_task(algorithm, task)
@@ -87,7 +102,10 @@ def run_site_half(train: Train, task: Task, received: Model, job: TrainingJob) -
     sent = algorithm.train(site)
     if site.result is None:
         raise ConfigError(f"algorithm {algorithm.name!r} did not call SiteRound.train")
-    extras = validate_extras(algorithm.name, algorithm.uploads(received.layout), sent.extras)
+    histograms = {name: values for name, values in site.task_extras.items() if name == HISTOGRAMS}
+    extras = validate_extras(
+        algorithm.name, list_uploads(job.algorithm, received.layout), {**sent.extras, **histograms}
+    )
     if sent.update_D is not None and sent.update_D.shape != received.trainable_D.shape:
         raise ConfigError(
             f"algorithm {algorithm.name!r} returned an update of shape {sent.update_D.shape}, expected "

@@ -37,6 +37,7 @@ from ..dpsgd.physical_batch import CPU_BATCH_SIZE
 from ..dpsgd.tuning.step import RoundTuning
 from ..frozen import build_frozen, with_own_base
 from ..home import SiteHome
+from ..scaling.measurement import train_or_measure
 from ..task import (
     DpSgdParameters,
     EvaluationOutline,
@@ -141,7 +142,8 @@ class ClusterTask:
         if self.task.train_function is not None:
             return self.task.train(received, job)
         self._refuse_kept_optimizer(job)
-        return self._run_training(received, apply_settings(self.task.recipe, job), None)
+        job = apply_settings(self.task.recipe, job)
+        return train_or_measure(self.task, received, job, None, partial(self._run_training, received, job, None))
 
     def private_terms(self, job: TrainingJob) -> DpSgdParameters:
         """Return the job's DP-SGD parameters. Raise ``ConfigError`` if the task or layout does not support DP-SGD."""
@@ -183,7 +185,7 @@ class ClusterTask:
         """Train on the cluster with DP-SGD. See ``train`` and ``TorchTask.train_privately``."""
         terms, job = repeat_measurement(self.private_terms(job), job)
         require_charged(terms, job, terms.num_examples)
-        result = self._run_training(received, job, terms)
+        result = train_or_measure(self.task, received, job, terms, partial(self._run_training, received, job, terms))
         if result.num_examples:  # the ranks have read the data themselves
             require_charged(terms, job, result.num_examples)
         self.task.rehearsals.require(job, partial(self._rehearse, job))

@@ -226,7 +226,7 @@ def _plan_step(job: TrainingJob, num_units: int) -> DpSgdParameters:
     if job.privacy is None:
         raise AssertionError("only a job with DP-SGD is rehearsed")
     terms = DpSgdParameters(job.privacy, num_units, num_units, steps=1, noise_multiplier=_NOISE_MULTIPLIER)
-    if not select_private_training(job).measures(1):
+    if not select_private_training(job).measuring_rounds:
         return terms
     measurement = PoissonSampledGaussian(noise_multiplier=1.0, sampling_probability=1.0, steps=1)
     return replace(terms, measurement=measurement, trains=False)

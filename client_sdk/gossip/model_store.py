@@ -146,10 +146,13 @@ class GossipStore:
 
 def flatten_model(model: Model) -> npt.NDArray[np.float32]:
     """Concatenate the values that neighbours average: D trainable values, then B float buffer values."""
-    return np.concatenate([model.trainable_D, model.buffers_B])
+    unscaled = model.with_scale(np.zeros_like(model.scale))  # every site takes the scale from the initial model
+    return np.concatenate([model.trainable_D, unscaled.buffers_B])
 
 
 def unflatten_model(initial: Model, state: GossipState, counters_C: npt.NDArray[np.int64]) -> Model:
     """Build a ``Model`` from gossip state, with the layout and frozen tensors of ``initial``."""
     trainable_D, buffers_B = np.split(state.values_D, [initial.layout.num_trainable])
-    return replace(initial, trainable_D=trainable_D, buffers_B=buffers_B, counters_C=counters_C)
+    return replace(initial, trainable_D=trainable_D, buffers_B=buffers_B, counters_C=counters_C).with_scale(
+        initial.scale
+    )

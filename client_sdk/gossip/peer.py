@@ -290,11 +290,16 @@ class Peer:
         head = await asyncio.to_thread(self.ledger(view.work.run).head)  # the ledger's latest signed hash
         self.send(replace(local.report, attempt=view.exchange.attempt, seal=head.decode()))
 
-    async def _train(self, view: Neighbourhood, before: LocalModel | None, trainer: LocalTrainer) -> LocalModel:
-        initial = await asyncio.to_thread(self.store.load_initial, view.work.run)
-        if initial is None:
+    async def _load_initial(self, run: str, trainer: LocalTrainer) -> Model:
+        """Return the initial model. The server adds its scale once the sites have measured their columns."""
+        initial = await asyncio.to_thread(self.store.load_initial, run)
+        if initial is None or initial.layout.needs_scale:
             initial = await trainer.initial()
-            await asyncio.to_thread(self.store.save_initial, view.work.run, initial)
+            await asyncio.to_thread(self.store.save_initial, run, initial)
+        return initial
+
+    async def _train(self, view: Neighbourhood, before: LocalModel | None, trainer: LocalTrainer) -> LocalModel:
+        initial = await self._load_initial(view.work.run, trainer)
         rounds_done = before.rounds_done if before else 0
         if view.joins:
             return await asyncio.to_thread(
@@ -332,8 +337,7 @@ class Peer:
         exchange = await asyncio.to_thread(self._build_exchange, view)
         received = await asyncio.to_thread(exchange.load_received)
         payloads = {sender: item.payload for sender, item in received.items()}
-        initial = await asyncio.to_thread(self.store.load_initial, view.work.run)
-        assert initial is not None  # noqa: S101  (saved in the training phase)
+        initial = await self._load_initial(view.work.run, trainer)
         method = view.method
         if view.mixing_rule is not None:
             method = AgreementMixing(view.mixing_rule, initial.layout.with_structure(view.structure))
@@ -359,6 +363,7 @@ class Peer:
         return local
 
     async def _merge(self, view: Neighbourhood, trainer: LocalTrainer) -> LocalModel:
+        await self._load_initial(view.work.run, trainer)
         merged = await merge_all(view, self.site, self.store, self.transport, self.ledger(view.work.run), self.send)
         state, contribution = GossipState(flatten_model(merged.model), scores=merged.scores), merged.contribution
         evaluation = await trainer.evaluate(merged.model) if view.evaluates else NOT_EVALUATED

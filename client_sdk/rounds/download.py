@@ -19,6 +19,7 @@ from typing import TypeVar
 
 from ...algorithms.compression.stream import Chunk, read_file
 from ...algorithms.personalised import find_personal
+from ...algorithms.scaling.measuring_round import require_expected_scale
 from ...core.files import private_folder, storage_errors, sync_file, write
 from ...core.logs import log_event
 from ...errors import BaseUnavailable, CorruptTransfer, DiskFull, FoedusError, LayoutMismatch, NotFound, StoreError
@@ -103,6 +104,8 @@ async def fetch_model(
             "the downloaded model's tensor names, shapes or types differ from those that the server announced"
         )
     layout.require(expected, f"task {assignment.task!r} at this site")
+    if job.work.phase.trains:  # before the ledger is charged
+        require_expected_scale(layout, assignment.training, job.work.round)
     await bases.complete(stored)
     if decrypt is not None:
         stored = await asyncio.to_thread(decrypt, stored)

@@ -64,8 +64,8 @@ def update_blocks(
     for extra in extras:
         for start in range(0, extra.size, BLOCK_VALUES):
             yield _to_bytes(extra[start : start + BLOCK_VALUES], "<f4")
-    for start in range(0, layout.num_buffers, BLOCK_VALUES):
-        block = trained.buffers_B[start : start + BLOCK_VALUES]
+    for start in range(0, layout.num_sent_buffers, BLOCK_VALUES):
+        block = trained.buffers_B[start : min(start + BLOCK_VALUES, layout.num_sent_buffers)]
         _require_finite(block, layout, Role.BUFFER, start)
         yield _to_bytes(block, "<f4")
     for start in range(0, layout.num_counters, BLOCK_VALUES):
@@ -75,8 +75,9 @@ def update_blocks(
 def apply_update(received: Model, update: bytes) -> Model:
     """Return the trained model from which ``update_blocks`` made an update without extras."""
     layout = received.layout
-    values = np.frombuffer(update, "<f4", layout.num_trainable + layout.num_buffers)
+    values = np.frombuffer(update, "<f4", layout.num_trainable + layout.num_sent_buffers)
     change_D, buffers_B = np.split(values, [layout.num_trainable])
+    buffers_B = np.concatenate([buffers_B, received.scale])
     counters_C = np.frombuffer(update[values.nbytes :], "<i8")
     return replace(received, trainable_D=received.trainable_D + change_D, buffers_B=buffers_B, counters_C=counters_C)
 

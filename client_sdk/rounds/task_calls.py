@@ -141,7 +141,7 @@ class TrainUpdate(Call[Summary]):
         digest = hashlib.sha256()
         with atomic_write(self.output, mode=0o600, durable=False) as file:  # the outbox detects a damaged file
             if self.compressor is None:
-                preallocate(file, received.layout.update_bytes)
+                preallocate(file, received.layout.update_bytes - received.scale.nbytes)
             for block in encode_upload(received, result, self.compressor, state, self.job.seed, dither=self.dither):
                 digest.update(block)
                 file.write(block)

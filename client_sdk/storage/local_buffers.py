@@ -31,7 +31,7 @@ def restore_local_buffers(model: Model, folder: Path, work: Work) -> Model:
         model,
         buffers_B=np.frombuffer(raw[:split], np.float32).copy(),
         counters_C=np.frombuffer(raw[split:], np.int64).copy(),
-    )
+    ).with_scale(model.scale)
 
 
 def save_local_buffers(model: Model, folder: Path, work: Work) -> None:

@@ -31,6 +31,7 @@ class When(Enum):
     ENCRYPTED = "homomorphic encryption"
     GOSSIP = "gossip"
     TUNED = "automatic DP-SGD settings"
+    SCALED = "a Standardize layer without a scale"
     SPLIT = "split learning"
     SIZE_SENT = "training without secure aggregation"
     SIZE_KEPT = "secure aggregation"
@@ -97,7 +98,11 @@ SHARED_UPDATE = _trained("a masked or secret-shared update", When.SHARED)
 ENCRYPTED_UPDATE = _trained(
     "an encrypted update, which the submitter or any site can read if the server passes it on", When.ENCRYPTED
 )
-UPDATE = (*PLAIN_UPDATE, *MASKED_UPDATE, *SHARED_UPDATE, *ENCRYPTED_UPDATE)
+HISTOGRAMS = (
+    *_charged("noisy histograms of the columns, once", When.SCALED, When.DP_SGD),
+    *_exact("slightly noisy histograms of the columns, once", When.SCALED, When.NO_DP_SGD),
+)
+UPDATE = (*PLAIN_UPDATE, *MASKED_UPDATE, *SHARED_UPDATE, *ENCRYPTED_UPDATE, *HISTOGRAMS)
 MODEL = _trained("the site's model, to other sites", When.GOSSIP)
 STATISTICS = _charged("noisy statistics of the gradients, to the server", When.GOSSIP, When.TUNED)
 ACTIVATIONS = _exact("the site's layers and every step of split learning", When.SPLIT, detail="split")
@@ -176,7 +181,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     ("Evaluation", "overlaps", OVERLAP),
     ("Evaluation", "attempt leaves", CONTROL),
     ("Evaluation", "seal", MODEL),
-    ("Evaluation", "extras", (*STATISTICS, *SIZE)),
+    ("Evaluation", "extras", (*STATISTICS, *HISTOGRAMS, *SIZE)),
     ("PrivacyReport", "run round", CONTROL),
     ("PrivacyReport", "delta unit colluders", POLICY),
     ("PrivacyReport", "training_epsilon held_out_epsilon unmasked_epsilon", EPSILON),

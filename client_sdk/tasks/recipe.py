@@ -14,6 +14,7 @@ from ...plan import UNLIMITED_STEPS, LocalTraining
 from ...planning.ported_training import BestMetric, PortedTraining
 from ..task import TrainingJob
 from ..training.optimizer import GroupSettings, set_group_settings
+from ..training.schedule import locate_round
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,8 +109,7 @@ def apply_schedule(recipe: Recipe | None, job: TrainingJob, num_steps: int, num_
         return job
     training = job.training
     per_epoch = num_steps // training.epochs if training.epochs else -(-num_examples // training.batch_size)
-    rounds = max(1, job.rounds)
-    earlier_rounds = min(max(1, job.round), rounds) - 1  # rounds beyond the planned ones repeat the last
+    earlier_rounds, rounds = locate_round(job)
     first = RunPosition(earlier_rounds * num_steps, rounds * num_steps, max(1, per_epoch))
     table: Sequence[GroupSettings] = ()
     if training.steps == UNLIMITED_STEPS:  # a time budget gives a schedule no length

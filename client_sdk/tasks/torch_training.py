@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ...algorithms.private_training.selection import select_private_training
@@ -12,6 +13,7 @@ from ...models.modelfile import Model
 from ..algorithm.optimizer_state import KeptOptimizer
 from ..algorithm.runner import with_proximal_term
 from ..dpsgd.units import plan_people
+from ..scaling.measurement import train_or_measure
 from ..task import DpSgdParameters, LocalResult, TrainingJob
 from ..training.checkpoint import Checkpoint
 from ..training.conversion import module_to_model
@@ -43,6 +45,9 @@ class TaskTraining:
 
     def run(self, received: Model, job: TrainingJob, terms: DpSgdParameters | None) -> LocalResult:
         """Train with the built-in loop, which uses DP-SGD if there are ``terms``."""
+        return train_or_measure(self.task, received, job, terms, partial(self._run, received, job, terms))
+
+    def _run(self, received: Model, job: TrainingJob, terms: DpSgdParameters | None) -> LocalResult:
         module, private, job = self.task.load_module(received), terms is not None, with_proximal_term(received, job)
         data = self.task.training_batches(job, self.task.checked_device, private=private)
         people = self.task.find_units(data.examples, data.check) if private else None
@@ -116,6 +121,9 @@ class TaskTraining:
 
     def run_function(self, train: Train, received: Model, job: TrainingJob) -> LocalResult:
         """Train with the task's ``train_function``."""
+        return train_or_measure(self.task, received, job, None, partial(self._run_function, train, received, job))
+
+    def _run_function(self, train: Train, received: Model, job: TrainingJob) -> LocalResult:
         module, examples = self.task.load_module(received), self.task.draw_training_set(job)
         if length_of(examples) == 0:
             return LocalResult(model=received, num_examples=0, num_steps=0)

@@ -39,15 +39,21 @@ def batches(seed: int, num_examples: int, batch_size: int, first: int, last: int
         yield step, order[position * batch_size : (position + 1) * batch_size]
 
 
+def locate_round(job: TrainingJob) -> tuple[int, int]:
+    """Return the number of earlier rounds that trained, and of all. Rounds beyond the planned ones repeat the last."""
+    skipped = 1 if job.training.measured_columns else 0
+    rounds = max(1, job.rounds - skipped)
+    return min(max(1, job.round - skipped), rounds) - 1, rounds
+
+
 def scheduled_rate(job: TrainingJob, step: int, num_steps: int) -> float:
     """Return the learning rate of ``step`` in the job's round, for either ``schedule_span``.
 
-    A schedule over the run treats all rounds as equally long. Rounds beyond the planned ones repeat the last.
+    A schedule over the run treats all rounds as equally long.
     """
     if job.training.schedule_span == "round":
         return learning_rate(job.training, step, num_steps)
-    rounds = max(1, job.rounds)
-    earlier_rounds = min(max(1, job.round), rounds) - 1
+    earlier_rounds, rounds = locate_round(job)
     return learning_rate(job.training, earlier_rounds * num_steps + step, rounds * num_steps)
 
 

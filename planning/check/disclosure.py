@@ -70,6 +70,8 @@ def _describe_gossip(gossip: Gossip, method: PrivateTraining) -> dict[str, str]:
     learns = {"server": "who sends to whom, but no trained model"}
     if method.measuring_rounds:
         learns["server"] += "; each site's differentially private statistics of its gradients, without masks"
+    if method.training.measured_columns:
+        learns["server"] += "; each site's noisy histograms of its columns, without masks"
     if gossip.topology == "leader":
         return learns | {"leader": "every site's model in the rounds that it leads", "sites": _MODELS}
     learns["neighbours"] = "the mean of their group's models" if masked else "the site's model in every round"

@@ -197,7 +197,7 @@ def list_central_dp_conflicts(plan: Plan) -> Iterator[Conflict]:
 
 def validate_central_dp_model(plan: Plan, layout: Layout) -> None:
     """Raise ``ConfigError`` if the model has buffers or counters that would be aggregated without noise."""
-    others = layout.num_buffers + layout.num_counters
+    others = layout.num_sent_buffers + layout.num_counters
     if plan.site_privacy is not None and others and plan.aggregator.buffers != "local":
         raise ConfigError(
             f"central DP: the model has {others} values in buffers and counters (such as BatchNorm statistics), "

@@ -719,7 +719,7 @@ class Question(_message.Message):
     def __init__(self, work: _Optional[_Union[_common_pb2.Work, _Mapping]] = ..., query_json: _Optional[str] = ..., cohort_size: _Optional[int] = ...) -> None: ...
 
 class LocalTraining(_message.Message):
-    __slots__ = ("epochs", "steps", "batch_size", "optimizer", "learning_rate", "momentum", "weight_decay", "proximal_mu", "max_seconds", "max_gradient_norm", "schedule", "warmup_steps", "parameters_json", "schedule_span", "keep_optimizer_state", "stated_defaults")
+    __slots__ = ("epochs", "steps", "batch_size", "optimizer", "learning_rate", "momentum", "weight_decay", "proximal_mu", "max_seconds", "max_gradient_norm", "schedule", "warmup_steps", "parameters_json", "schedule_span", "keep_optimizer_state", "stated_defaults", "measured_columns")
     EPOCHS_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
@@ -736,6 +736,7 @@ class LocalTraining(_message.Message):
     SCHEDULE_SPAN_FIELD_NUMBER: _ClassVar[int]
     KEEP_OPTIMIZER_STATE_FIELD_NUMBER: _ClassVar[int]
     STATED_DEFAULTS_FIELD_NUMBER: _ClassVar[int]
+    MEASURED_COLUMNS_FIELD_NUMBER: _ClassVar[int]
     epochs: int
     steps: int
     batch_size: int
@@ -752,7 +753,8 @@ class LocalTraining(_message.Message):
     schedule_span: str
     keep_optimizer_state: bool
     stated_defaults: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, epochs: _Optional[int] = ..., steps: _Optional[int] = ..., batch_size: _Optional[int] = ..., optimizer: _Optional[str] = ..., learning_rate: _Optional[float] = ..., momentum: _Optional[float] = ..., weight_decay: _Optional[float] = ..., proximal_mu: _Optional[float] = ..., max_seconds: _Optional[float] = ..., max_gradient_norm: _Optional[float] = ..., schedule: _Optional[str] = ..., warmup_steps: _Optional[int] = ..., parameters_json: _Optional[str] = ..., schedule_span: _Optional[str] = ..., keep_optimizer_state: bool = ..., stated_defaults: _Optional[_Iterable[str]] = ...) -> None: ...
+    measured_columns: int
+    def __init__(self, epochs: _Optional[int] = ..., steps: _Optional[int] = ..., batch_size: _Optional[int] = ..., optimizer: _Optional[str] = ..., learning_rate: _Optional[float] = ..., momentum: _Optional[float] = ..., weight_decay: _Optional[float] = ..., proximal_mu: _Optional[float] = ..., max_seconds: _Optional[float] = ..., max_gradient_norm: _Optional[float] = ..., schedule: _Optional[str] = ..., warmup_steps: _Optional[int] = ..., parameters_json: _Optional[str] = ..., schedule_span: _Optional[str] = ..., keep_optimizer_state: bool = ..., stated_defaults: _Optional[_Iterable[str]] = ..., measured_columns: _Optional[int] = ...) -> None: ...
 
 class Release(_message.Message):
     __slots__ = ("work", "outcome", "reason", "counted", "run_ended")

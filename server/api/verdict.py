@@ -356,7 +356,7 @@ def _classify_baseline(run: Json, first: Json) -> str:
     # The digest does not cover the sites' personal models.
     if first["model_sha256"] == run["initial_sha256"] and not _has_notice(run, "personal_models"):
         return "initial"
-    if first["number"] == 1 and _is_tuned(run):
+    if first["number"] == 1 and (_is_tuned(run) or _has_measured_columns(run)):
         return "before_training"
     return "first_evaluated"
 
@@ -368,6 +368,10 @@ def _name_baseline(run: Json, first: Json) -> str:
 
 def _is_tuned(run: Json) -> bool:
     return bool((run["plan"]["privacy"] or {}).get("tune") == "auto")
+
+
+def _has_measured_columns(run: Json) -> bool:
+    return bool(run["plan"].get("training", {}).get("measured_columns"))
 
 
 def _saw_only_noise(run: Json) -> bool:

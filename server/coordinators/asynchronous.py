@@ -185,7 +185,7 @@ def cancel_outdated(fed: Federation, run: Run, number: int) -> None:
     method = select_private_training(run.plan)
     if method.measures(number) or method.measures(number - 1):
         parts = (*list_training(fed, run), *list_buffered(fed, run))
-        cancel_training(fed, run, parts, "the automatic DP-SGD settings are being renewed")
+        cancel_training(fed, run, parts, "the settings are being renewed from a measurement")
     # Under secure aggregation, buffered updates are checked when the participants are chosen.
     kept = [] if run.plan.mode.hides_updates else list_buffered(fed, run)
     for origin, part in (*list_training(fed, run), *kept):

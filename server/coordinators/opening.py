@@ -7,7 +7,7 @@ from collections.abc import Collection
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
-from ...errors import TooFewSites
+from ...errors import RoundFailed, TooFewSites
 from ...plan import Protection
 from ...planning.sampling import SampledCohort
 from ..federation import Federation
@@ -57,6 +57,8 @@ async def open_round(fed: Federation, run: Run, previous: Round | None) -> Round
         fed.protection(previous.protection).choose_next_mode(run, previous) if previous else run.plan.protection
     )
     base = previous.latest if previous else (run.initial_sha256, None, None)
+    if previous and run.plan.training.measured_columns and fed.layout(base[0]).needs_scale:
+        raise RoundFailed("round 1 was lost, and no other round measures the columns: submit a new run")
     cancel_outdated(fed, run, number)
     return await _open_attempt(fed, run, Attempt(number, base[0]), protection, base[1:])
 

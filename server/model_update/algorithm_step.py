@@ -32,6 +32,8 @@ def build_server_half(plan: Plan, context: StepContext, aggregate: Aggregate) ->
     algorithm = algorithm_for(plan.algorithm)
     if algorithm is None or not algorithm.has_server_half():
         return None
+    if context.model.layout.needs_scale and not plan.is_tuned:  # the sites have only measured their columns
+        return None
     step = AlgorithmStep(algorithm, plan, context, aggregate)
     return step.run if aggregate.combination.used else step.skip
 

@@ -32,6 +32,7 @@ from ..storage.records import NoisedRelease, Notice
 from .aggregator_state import LAST_AGGREGATE, rows_header
 from .optimizer_state import FreshState, StoredState, interleave_states, state_header
 from .optimizers import Block, ServerOptimizer, States
+from .scale import settle_scale
 from .update_file import UpdateFile, float_tensor_at
 
 COUNTER_BYTES = 8  # a counter is an int64 buffer, such as num_batches_tracked
@@ -104,7 +105,8 @@ def step_model(
     Only trainable values go through the optimizer. Floating buffers are averaged by ``beside`` with normalised weights;
     they are unchanged if ``buffers`` is "local" or all weights are zero. A counter becomes the maximum over the model
     and the weighted updates. Coordinate-wise rules use the updates' lower median instead, because one Byzantine site
-    could choose the maximum. Frozen tensors are copied if the file holds them.
+    could choose the maximum. Frozen tensors are copied if the file holds them. The scale of ``Standardize`` layers is
+    set from the sites' histograms if the model lacks it, and copied otherwise.
 
     The output is byte-identical for any ``block``, and memory is O(N * block) for any model size.
 
@@ -138,6 +140,11 @@ def step_model(
         update_D = _collect(rows, combination, columns, workers)
         result = server_half(update_D, _combine_extras(updates, beside, columns, workers))
         rows, combination, workers = ArrayRows(result.update_D[None]), WeightedSum(np.ones(1)), Threads()
+    notices = result.notices if result else ()
+    scale_S = model.read_scale()
+    if model.layout.needs_scale:
+        scale_S, notice = settle_scale(model, _combine_extras(updates, beside, columns, workers))
+        notices = (notice, *notices)
     with ExitStack() as files:
         model_file = files.enter_context(hashed_file(out))
         state_file = files.enter_context(hashed_file(state_out)) if optimizer.initial_states else None
@@ -156,6 +163,7 @@ def step_model(
                 aggregate_file.write(block_C.aggregate_C.data)
         for buffers_C in _combine_buffers(model, updates, beside if buffers == "average" else None, columns, workers):
             model_file.write(buffers_C.data)
+        model_file.write(scale_S.data)
         for counters_C in _combine_counters(model, updates, beside, columns):
             model_file.write(counters_C.data)
         for raw in model.frozen_bytes():
@@ -164,7 +172,7 @@ def step_model(
         model_file.written,
         state_file.written if state_file else None,
         aggregate_file.written if aggregate_file else result.state if result else None,
-        result.notices if result else (),
+        notices,
     )
 
 
@@ -231,7 +239,8 @@ def _combine_buffers(
         windows, mean = [Window(model.path, offset)], WeightedSum(np.ones(1))
     else:
         windows = [Window(update.path, update.buffers_offset) for update in updates]
-    for start, mean_C in combine(MappedRows(tuple(windows), layout.num_buffers), mean, block=columns, workers=workers):
+    rows = MappedRows(tuple(windows), layout.num_sent_buffers)
+    for start, mean_C in combine(rows, mean, block=columns, workers=workers):
         _require_finite(mean_C, layout, layout.num_trainable + start, "the mean of the buffers")
         yield mean_C
 

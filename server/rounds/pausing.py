@@ -11,6 +11,7 @@ from ...plan import Plan
 from ...protos.messages import Phase
 from ..federation import Federation
 from ..model_update.algorithm_step import ALGORITHM_ALARM
+from ..model_update.scale import SCALE_ALARM
 from ..notices import record_notice
 from ..storage.records import Round, RoundState, Run, Verdict
 from .divergence import LOSS_DIVERGED, NUM_RECENT, Readings, check_divergence, read_reports, read_sum
@@ -27,6 +28,7 @@ def find_cause(plan: Plan, notices: Iterable[Notice]) -> Notice | None:
     # One site can set a masked sum to any value. Under a robust rule, that must not let it pause the run.
     is_forgeable = {
         ALGORITHM_ALARM: plan.protection not in ("none", "committee"),
+        SCALE_ALARM: plan.protection not in ("none", "committee"),
         LOSS_DIVERGED: plan.evaluation.is_pooled,
     }
     for code in is_forgeable:
@@ -51,7 +53,7 @@ def was_paused(codes: Iterable[str]) -> bool:
 
 def pause_if_futile(fed: Federation, run: Run, last: Round) -> bool:
     """Pause a run before its next round if there is a cause, and return whether it was paused."""
-    if run.plan.example_privacy is None and run.plan.algorithm is None:
+    if run.plan.example_privacy is None and run.plan.algorithm is None and not run.plan.training.measured_columns:
         return False
     if (cause := find_cause(run.plan, fed.runs.list_notices(run.id))) is None:
         return False

@@ -12,6 +12,7 @@ from pathlib import Path
 from weakref import WeakValueDictionary
 
 from ...algorithms.extras import build_update_layout
+from ...algorithms.scaling.measuring_round import bind_round
 from ...core.files import storage_errors, sync_file, sync_folder
 from ...errors import DiskFull, FoedusError, InvalidUpdate, LayoutMismatch, SecureSumFailed, StaleRound, StoreError
 from ...models.layout import Layout
@@ -92,7 +93,7 @@ class UploadReceiver:
             return receipt
         try:
             # The run's layout never changes; the model of an earlier round may be gone.
-            layout = self._fed.layout(run.initial_sha256)
+            layout = bind_round(self._fed.layout(run.initial_sha256), run.plan.training, round.number)
             late = upload.check(run, round, layout)
         except (StaleRound, LayoutMismatch, InvalidUpdate) as error:
             return upload.reject(error)

@@ -97,6 +97,7 @@ class GossipRecords:
         absent: Mapping[str, str],
         merges: bool,
         state_sha256: str | None = None,
+        base_sha256: str | None = None,
     ) -> Round:
         """Fix the deliveries that count, before any site mixes, and assign mixing to the sites that trained and stay.
 
@@ -110,6 +111,7 @@ class GossipRecords:
             absent: Reason for each missing site.
             merges: Assign a global merge instead of mixing.
             state_sha256: The algorithm's next state, if it has changed.
+            base_sha256: The initial model with its scale, if this round has measured that.
         """
         work = Work(run, number, Phase.TRAIN)
         with self.store.transaction(f"closing round {number} of run {run}") as db:
@@ -120,9 +122,10 @@ class GossipRecords:
                 [(run, number, *link, sha256) for link, sha256 in delivered.items()],
             )
             db.execute(
-                "UPDATE rounds SET state = 'closed', training_metrics = ?, aggregator_sha256 = ? "
+                "UPDATE rounds SET state = 'closed', training_metrics = ?, aggregator_sha256 = ?, "
+                "base_sha256 = coalesce(?, base_sha256) "
                 "WHERE run = ? AND number = ? AND state = 'collecting'",
-                (json.dumps(dict(metrics)), state_sha256, run, number),
+                (json.dumps(dict(metrics)), state_sha256, base_sha256, run, number),
             )
             staying = {site for site, report in trained.items() if not report.leaves}
             if merges:

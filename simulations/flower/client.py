@@ -109,7 +109,7 @@ def client_app(
         result = validate_result(replace(trained, metrics={}))
         metrics = _to_metric_record(trained.metrics, result.num_examples)
         content = RecordDict({"arrays": to_record(result.model, arrays), "metrics": metrics})
-        if is_tuned:
+        if result.extras:
             content[EXTRAS] = pack_vectors(result.extras)
         if ALGORITHM in message.content and result.update_D is not None:
             content[UPDATE] = pack_vectors({UPDATE: result.update_D.astype("float32")})

@@ -4,7 +4,6 @@ from dataclasses import astuple, replace
 from itertools import pairwise
 
 import pytest
-
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
 from foedus.protos.features import find_required_level

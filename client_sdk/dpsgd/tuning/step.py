@@ -18,6 +18,7 @@ from ....algorithms.tuning.recipe import divide_sensitivity
 from ....algorithms.tuning.statistics import Floats, count_statistics
 from ....models.layout import Layout
 from ....models.structure import Layer, Structure, find_structure
+from ...scaling.layer import substitute_outputs
 from ...task import DpSgdParameters, TrainingJob
 from ..clipping import ClipGroup
 from .centring import CentredLayer, centre_layers
@@ -41,7 +42,7 @@ class RoundTuning:
         rate, unit = choose_rate(tuning, job.training, terms.privacy), terms.privacy.clip_norm
         self._stride = choose_stride(terms, job)
         momentum = self._stride.momentum or job.training.momentum
-        training = job.training.model_copy(update={"learning_rate": rate, "momentum": momentum})
+        training = job.training.model_copy(update={"learning_rate": rate, "momentum": momentum, "measured_columns": 0})
         if terms.privacy.tunes("proximal_scale"):
             training = scale_proximal_term(training, terms.steps)
             rate = training.learning_rate
@@ -57,6 +58,8 @@ class RoundTuning:
 
     def centre(self, module: nn.Module, kind: type[CentredLayer] = CentredLayer) -> None:
         """Add the hooks that centre the model's layers."""
+        if self._terms.histograms is not None:
+            substitute_outputs(module)
         self._centred = centre_layers(module, self._centres, kind)
 
     def refresh(self) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout, list_uploads
+from ....algorithms.scaling.measuring_round import bind_round
 from ....algorithms.tuning.run_structure import bind_structure
 from ....errors import SiteVeto
 from ....models.layout import Layout
@@ -43,7 +44,7 @@ def require_same_work(descriptor: RoundDescriptor, assignment: Assignment, layou
             "the assignment's algorithm sends extra vectors, which a committee aggregates only if they are "
             "differentially private and maskable"
         )
-    layout = bind_structure(layout, assignment.algorithm)
+    layout = bind_round(bind_structure(layout, assignment.algorithm), assignment.training, assignment.work.round)
     sent = shrink_layout(build_update_layout(assignment.algorithm, layout), assignment.compression)
     for what, matches in (
         ("round", (descriptor.run, descriptor.round) == (assignment.work.run, assignment.work.round)),

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from ....algorithms.compression.uploads import shrink_layout
 from ....algorithms.extras import build_update_layout, require_maskable
+from ....algorithms.scaling.measuring_round import bind_round
 from ....algorithms.tuning.run_structure import bind_structure
 from ....errors import InvalidUpdate
 from ....planning.shared_noise import count_shared_statistics
@@ -84,12 +85,12 @@ class SessionProtection(SiteProtection):
         else:
             layout = await admit()
         require_maskable(assignment.algorithm, layout)
-        layout = bind_structure(layout, assignment.algorithm)
+        layout = bind_round(bind_structure(layout, assignment.algorithm), assignment.training, assignment.work.round)
         num_extras = build_update_layout(assignment.algorithm, layout).num_extras
         sent = shrink_layout(layout, assignment.compression)
         num_sent = sent.num_trainable + count_shared_statistics(assignment.privacy, layout)
         local = build_local_context(
-            assignment, num_sent, prepared, layout.num_buffers, num_extras, list_tensor_sizes(sent)
+            assignment, num_sent, prepared, layout.num_sent_buffers, num_extras, list_tensor_sizes(sent)
         )
         await self._secagg.expect(assignment, local, epsilon=await self._forecast_epsilon(job, policy, update))
 

@@ -43,7 +43,7 @@ def validate_secagg_model(plan: Plan, layout: Layout) -> None:
             validate_secagg_model(fallback, layout)
         except ConfigError as error:
             raise_conflicts([_explain_fallback(plan, fallback, str(error))])
-    others = 0 if plan.shares_noise else layout.num_buffers + layout.num_counters  # DP-SGD changes none
+    others = 0 if plan.shares_noise else layout.num_sent_buffers + layout.num_counters  # DP-SGD changes none
     if plan.protection != "none" and others and plan.aggregator.buffers != "local" and not supports_fixed_point(plan):
         raise ConfigError(
             f"protection {plan.protection!r}: the model has {others} values in buffers and counters, which only "

@@ -33,7 +33,7 @@ from ...studies.review import list_reviews
 from .evaluation import combine_metrics, list_answers
 from .exchange import ExchangeCollection
 from .global_merge import MergeCollection
-from .tuning import choose_settings
+from .tuning import Measured, choose_settings
 
 
 async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
@@ -62,20 +62,18 @@ async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
     if decision.state is CollectionState.MISSED:
         reason = f"round {round.number}: {len(exchange.trained)} sites have trained, the quorum is {round.quorum}"
         return await _retry_exchange(fed, run, round, exchange, reason, spare=len(parts) - round.quorum)
-    state = await choose_settings(fed, run, round, dict(exchange.trained))
-    if state is None and not select_private_training(plan).trains(round.number):
+    measured = await choose_settings(fed, run, round, dict(exchange.trained))
+    if measured is None and not select_private_training(plan).trains(round.number):
         needed = count_outvoting(plan)
-        reason = f'round {round.number}: privacy.tune = "auto" needs valid statistics from {needed} sites'
+        reason = f"round {round.number}: the measurement needs valid statistics from {needed} sites"
         return await _retry_exchange(fed, run, round, exchange, reason, spare=len(parts) - needed)
     ends = min([exchange.ends, *(limit.ends for limit in exchange.training_limits)])
     silent = describe_timeout(plan.cohort, overdue=fed.clock.monotonic() >= ends)
     absent = dict.fromkeys(sorted(exchange.open_sites), silent)
     trained = [(site, report.num_examples, report.metrics) for site, report in exchange.trained.items()]
     with fed.blobs.pin() as pins:
-        state_sha256 = None
-        if state is not None:
-            await pins.add((state,))
-            state_sha256 = state.sha256
+        measured = measured or Measured()
+        await pins.add((measured.state, measured.base))
         round = fed.gossip.close(
             run.id,
             round.number,
@@ -84,7 +82,8 @@ async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
             metrics=combine_training(fed, run, round.number, trained),
             absent=absent,
             merges=plan.gossip.topology == "leader",
-            state_sha256=state_sha256,
+            state_sha256=measured.state.sha256 if measured.state else None,
+            base_sha256=measured.base.sha256 if measured.base else None,
         )
     for site in absent:
         fed.metrics.count_absent(site)

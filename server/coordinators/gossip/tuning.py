@@ -1,4 +1,4 @@
-"""Automatic DP-SGD settings in a gossip run: the server chooses them from the statistics in the training reports.
+"""Measurements in a gossip run: the server chooses the settings and the scale from the training reports.
 
 Shape suffixes: N sites, D trainable values, E extras.
 """
@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
 
 import numpy as np
 
@@ -16,23 +18,33 @@ from ....algorithms.interface import Vector
 from ....algorithms.private_training.selection import select_private_training
 from ....core.notice import Notice
 from ....errors import InvalidUpdate
+from ....models.modelfile import ModelFile
 from ....plan import Plan
 from ....planning.byzantine import count_outvoting
 from ....protos.messages import Evaluation
 from ...federation import Federation
 from ...model_update.aggregate import Aggregate
 from ...model_update.algorithm_step import build_server_half
+from ...model_update.scale import settle_scale
 from ...notices import record_notice
 from ...rounds.sampling import uses_median
-from ...storage.blobs import WrittenFile
+from ...storage.blobs import WrittenFile, hashed_file
 from ...storage.records import Round, Run
 from ..model_step import load_step_context
 
 
+@dataclass(frozen=True, slots=True)
+class Measured:
+    """The algorithm's next state and the initial model with its scale, as far as a round has measured them."""
+
+    state: WrittenFile | None = None
+    base: WrittenFile | None = None
+
+
 async def choose_settings(
     fed: Federation, run: Run, round: Round, reports: Mapping[str, Evaluation]
-) -> WrittenFile | None:
-    """Write the algorithm's next state. Return None if the round does not measure, or too few sites have."""
+) -> Measured | None:
+    """Write what follows from the reports. Return None if the round does not measure, or too few sites have."""
     plan = run.plan
     if not select_private_training(plan).measures(round.number):
         return None
@@ -55,12 +67,29 @@ async def choose_settings(
     )
     context = load_step_context(fed, run, round)
     server_half = build_server_half(plan, context, aggregate)
-    assert server_half is not None  # noqa: S101  (a tuned plan has one)
+    base = None
+    if context.model.layout.needs_scale:
+        scale_S, notice = await asyncio.to_thread(settle_scale, context.model, extras_E.astype(np.float32))
+        record_notice(fed, run.id, notice, round.number)
+        base = await asyncio.to_thread(_write_with_scale, context.model, scale_S, context.scratch("model"))
+    if server_half is None:
+        return Measured(base=base)
     update_D = np.zeros(context.model.layout.num_trainable, np.float32)  # the server has only the initial model
     result = await asyncio.to_thread(server_half, update_D, extras_E.astype(np.float32))
     for notice in result.notices:
         record_notice(fed, run.id, notice, round.number)
-    return result.state
+    return Measured(result.state, base)
+
+
+def _write_with_scale(model: ModelFile, scale_S: Vector, path: Path) -> WrittenFile:
+    values = model.read_values().with_scale(scale_S)
+    with hashed_file(path) as file:
+        file.write(model.build_header())
+        for vector in (values.trainable_D, values.buffers_B, values.counters_C):
+            file.write(vector.tobytes())
+        for raw in model.frozen_bytes():
+            file.write(raw)
+    return file.written
 
 
 def _read_extras(fed: Federation, run: Run, round: Round, reports: Mapping[str, Evaluation]) -> dict[str, Vector]:

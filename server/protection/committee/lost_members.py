@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from ....algorithms.private_training.selection import select_private_training
+from ....algorithms.scaling.measuring_round import measures_columns
 from ....errors import NotFound, RoundFailed, SiteVeto
 from ....privacy.committee.protocol.descriptor import Stage
 from ....privacy.committee.roster import NUM_MEMBERS, Candidate
@@ -121,6 +122,8 @@ def abort_round(fed: Federation, run: Run, round: Round, loss: CommitteeLost) ->
             f"{loss}. max_failed_rounds is {run.plan.max_failed_rounds}, and the {count} rounds before it were "
             f"aborted: submit a new run from 'foedus run fetch {run.id} last FILE'"
         )
+    if measures_columns(run.plan.training, round.number):
+        raise RoundFailed(f"{loss}. No other round measures the columns: resume when they return, or submit a new run")
     method = select_private_training(run.plan)
     if _lacks_settings(run, round) and not (method.measures(round.number + 1) and round.number + 1 < run.plan.rounds):
         raise RoundFailed(f"{loss}. No round is left to measure the automatic DP-SGD settings: submit a new run")

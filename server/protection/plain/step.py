@@ -31,7 +31,8 @@ async def aggregate_plain(fed: Federation, round: ClosedRound) -> Aggregate:
 
     def apply_rule() -> Aggregate:
         updates = _open_updates(fed, round)
-        if run.plan.buffer is not None and run.plan.buffer.algorithm == "fedasync":
+        mixes = run.plan.buffer is not None and run.plan.buffer.algorithm == "fedasync"
+        if mixes and not context.model.layout.needs_scale:
             updates = {site: _rebase(fed, round, site, update, bases) for site, update in updates.items()}
         return aggregate_by_rule(
             aggregator_for(run.plan.aggregator),

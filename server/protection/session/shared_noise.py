@@ -52,7 +52,7 @@ def unmask_gradient_step(state: MaskingServer, round: ClosedRound, row: Callable
     method = select_private_training(plan, round.run.announced_rounds)
     extras_E = _list_extras(mean, len(total.survivors), method.num_training_rounds)
     with atomic_write(path := round.temporary.add("sum"), durable=False) as file:
-        for values in (update_D, extras_E, model.vector(Role.BUFFER)):
+        for values in (update_D, extras_E, model.vector(Role.BUFFER)[: model.layout.num_sent_buffers]):
             file.write(values.astype("<f4").data)
         file.write(model.vector(Role.COUNTER).astype("<i8").data)
     step = UpdateFile.open(path, build_update_layout(plan.algorithm, model.layout))

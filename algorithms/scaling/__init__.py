@@ -1,0 +1,1 @@
+"""The common scale of the columns that enter ``foedus.Standardize``. See docs/design/scaling.md."""

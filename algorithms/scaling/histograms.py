@@ -1,0 +1,186 @@
+"""Histograms from which a column's centre and scale follow, without a range and in one round.
+
+A value is counted at three resolutions of its logarithm. The coarse histogram covers all magnitudes. The finer ones
+wrap around, like the digits of a mantissa, so they serve wherever the values turn out to lie. The values 0 and 1 have
+bins of their own. A *cell* is a bin of the finest resolution, numbered without wrapping.
+
+Shape suffixes: R rows, F columns, H bins of all histograms, B bins of one, C cells.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+Floats = npt.NDArray[np.float64]
+Integers = npt.NDArray[np.int64]
+Mask = npt.NDArray[np.bool_]
+
+
+@dataclass(frozen=True, slots=True)
+class _Histogram:
+    """A histogram's position in a column's vector, the cells per bin, and what a value adds to its bin."""
+
+    start: int
+    size: int
+    width: int
+    weight: float
+
+    def read(self, counts_H: Floats) -> Floats:
+        return counts_H[..., self.start : self.start + self.size] / self.weight
+
+
+_NUM_POWERS, _LOWEST_POWER = 48, -20  # of 4, from 1e-12 to 2e16
+# Flags need little precision. Their low weight leaves more of a record's norm to its other columns.
+_FLAGS = _Histogram(0, 2, 1, 0.4)
+_COARSE = _Histogram(2, 2 * _NUM_POWERS, 465, 0.7)  # positive values, then negative ones
+_MIDDLE = _Histogram(98, 60, 31, 0.55)  # bins of 10%
+_FINE = _Histogram(158, 124, 1, 0.45)  # bins of 0.3%
+NUM_BINS = _FINE.start + _FINE.size
+
+_CERTAIN, _SIGNIFICANT, _LIKELY, _PLAUSIBLE = 6.5, 5.0, 3.0, 1.5  # in deviations of the noise
+_SECOND_MODE, _TAIL = 0.25, 0.01  # the least counts, relative to the fullest bin, of a distant and an adjacent bin
+_CLIPPED, _IGNORED = 1.5, 5.0  # the distances of such values from the outer deciles, in interdecile ranges
+
+
+def encode_rows(values_RF: Floats) -> Floats:
+    """Return the mean histograms of some rows, with shape (F, H). Values that are not finite count nowhere."""
+    counts_FH = np.zeros((values_RF.shape[1], NUM_BINS))
+    is_zero_RF = np.abs(values_RF) < 4.0**_LOWEST_POWER
+    is_one_RF = values_RF == 1
+    counts_FH[:, 0] = _FLAGS.weight * is_zero_RF.sum(axis=0)
+    counts_FH[:, 1] = _FLAGS.weight * is_one_RF.sum(axis=0)
+    rows, columns = np.nonzero(np.isfinite(values_RF) & ~is_zero_RF & ~is_one_RF)
+    values = values_RF[rows, columns]
+    powers = np.minimum(np.log2(np.abs(values)) / 2 - _LOWEST_POWER, _NUM_POWERS - 1)
+    cells = ((powers + 0.5) * _COARSE.width).astype(np.int64)
+    coarse = cells // _COARSE.width + _NUM_POWERS * (values < 0)
+    np.add.at(counts_FH, (columns, _COARSE.start + coarse), _COARSE.weight)
+    for finer in (_MIDDLE, _FINE):
+        np.add.at(counts_FH, (columns, finer.start + cells // finer.width % finer.size), finer.weight)
+    return counts_FH / max(1, len(values_RF))
+
+
+def estimate_columns(counts_FH: Floats) -> tuple[Floats, Floats]:
+    """Return each column's centre and scale from noisy histograms. Both are 0 if the noise hides the column."""
+    # Nearly all coarse bins are empty. They show the noise that is left after any rule, whatever a site claims.
+    noise = _COARSE.weight * float(np.quantile(np.abs(_COARSE.read(counts_FH)), 0.8)) / 1.28
+    estimates = [_estimate_column(counts_H, max(noise, 1e-9)) for counts_H in counts_FH]
+    centres_F, scales_F = np.array(estimates).T
+    return centres_F, scales_F
+
+
+def _estimate_column(counts_H: Floats, noise: float) -> tuple[float, float]:
+    flags_B = _FLAGS.read(counts_H)
+    flags_B = np.where(flags_B > _LIKELY * noise / _FLAGS.weight, flags_B, 0.0)
+    coarse_B = _COARSE.read(counts_H)
+    bins = np.flatnonzero(_select_magnitudes(coarse_B * _COARSE.weight / noise, has_flags=bool(flags_B.any())))
+    cells_C = ((bins % _NUM_POWERS * _COARSE.width)[:, None] + np.arange(_COARSE.width)).ravel()
+    signs_C = np.repeat(np.where(bins < _NUM_POWERS, 1.0, -1.0), _COARSE.width)
+    shares_C = np.repeat(coarse_B[bins] / _COARSE.width, _COARSE.width)
+    for coarser, finer in ((_COARSE, _MIDDLE), (_MIDDLE, _FINE)):
+        shares_C = _refine(cells_C // finer.width, shares_C, finer.read(counts_H), noise / finer.weight, coarser.width)
+    values_C = signs_C * 4.0 ** ((cells_C + 0.5) / _COARSE.width - 0.5 + _LOWEST_POWER)
+    return _summarise(np.concatenate([[0.0, 1.0], values_C]), np.concatenate([flags_B, shares_C]))
+
+
+def _select_magnitudes(scores_B: Floats, *, has_flags: bool) -> Mask:
+    """Return the coarse bins that hold values. A false one could be far off, so it must border on a certain one."""
+    peak = scores_B.max()
+    below_B, above_B = np.roll(scores_B, 1), np.roll(scores_B, -1)
+    pairs_B = (scores_B + np.maximum(below_B, above_B)) / np.sqrt(2)
+    evidence_B = np.max([scores_B, pairs_B, (below_B + scores_B + above_B) / np.sqrt(3)], axis=0)
+    needed_B = np.full(len(scores_B), _CERTAIN)
+    if has_flags:
+        needed_B[-_LOWEST_POWER : 2 - _LOWEST_POWER] = _LIKELY  # small counts border on 0 and 1
+    else:
+        needed_B[evidence_B.argmax()] = _SIGNIFICANT  # the values must be somewhere
+    is_plausible_B = scores_B > max(_PLAUSIBLE, _TAIL * peak)
+    is_kept_B: Mask = is_plausible_B & (evidence_B > needed_B) & (scores_B > _SECOND_MODE * peak)
+    is_firm_B = is_kept_B.copy()
+    while True:
+        # A bin that may be noise is kept, but does not vouch for its own neighbours.
+        is_firm_B |= is_kept_B & (scores_B > _LIKELY)
+        borders_B = np.roll(is_firm_B, 1) | np.roll(is_firm_B, -1)
+        is_mirrored_B = np.roll(is_firm_B, _NUM_POWERS) & (scores_B > _LIKELY)
+        is_new_B = is_plausible_B & (borders_B | is_mirrored_B) & ~is_kept_B
+        if not is_new_B.any():
+            return is_kept_B
+        is_kept_B |= is_new_B
+
+
+def _refine(bins_C: Integers, shares_C: Floats, counts_B: Floats, noise: float, width: int) -> Floats:
+    """Redistribute the shares within each ``width`` cells by a finer histogram, as far as it confirms them."""
+    total = shares_C.sum()
+    if not total:
+        return shares_C
+    size = len(counts_B)
+    first = int(_find_quantiles(bins_C.astype(np.float64), shares_C, [0.5])[0]) - size // 2
+    is_inside_C = (bins_C >= first) & (bins_C < first + size)
+    places = bins_C[is_inside_C] - first
+    before_B = np.bincount(places, shares_C[is_inside_C], size)
+    if before_B.sum() < 0.7 * total:
+        return shares_C
+    counts_B = np.roll(counts_B, -first) * (before_B > 0)
+    after_B = np.maximum(counts_B, 0) * _select_cluster(counts_B / noise)
+    refined_C = np.zeros_like(shares_C)
+    refined_C[is_inside_C] = shares_C[is_inside_C] * (after_B / np.maximum(before_B, 1e-100))[places]
+    # Neither noise nor values that have wrapped around may add to what the coarser histogram has found.
+    coarser_C, finer_C = (np.repeat(one.reshape(-1, width).sum(axis=1), width) for one in (shares_C, refined_C))
+    refined_C *= np.minimum(1, coarser_C / np.maximum(finer_C, 1e-100))
+    confirmed = refined_C.sum() / total
+    if confirmed > 0.6 and np.ptp(np.flatnonzero(after_B > 0.25 * after_B.max())) < size // 6:
+        return np.asarray(refined_C / confirmed)
+    # The noise hides the tails of a wide column, and a median loses the values in which the sites differ.
+    return np.asarray(refined_C + np.where(is_inside_C, 1 - confirmed, 1) * shares_C)
+
+
+def _select_cluster(scores_B: Floats) -> Mask:
+    """Return the significant bins, and the run of bins with the most significant sum."""
+    sums = np.concatenate([[0.0], np.cumsum(scores_B)])
+    starts, stops = np.triu_indices(len(sums), 1)
+    significance = (sums[stops] - sums[starts]) / np.sqrt(stops - starts)
+    best = significance.argmax()
+    is_kept_B: Mask = scores_B > _LIKELY
+    if significance[best] > _LIKELY:
+        margin = (stops[best] - starts[best]) // 4  # the best run leaves out the tails
+        is_kept_B[max(0, starts[best] - margin) : stops[best] + margin] = True
+    return is_kept_B
+
+
+def _summarise(values_C: Floats, shares_C: Floats) -> tuple[float, float]:
+    """Return the centre and the scale of a distribution, without its outliers."""
+    if not shares_C.any():
+        return 0.0, 0.0
+    mode = shares_C.argmax()
+    if shares_C[mode] < 0.5 * shares_C.sum():
+        values_C, shares_C = _limit_outliers(values_C, shares_C)
+        centre = float(np.average(values_C, weights=shares_C))
+        return centre, _measure_distance(values_C, shares_C, centre)
+    # Most values are equal. The standard deviation would make the rest huge, and a rare flag would use up a clip norm.
+    others_C = np.where(np.arange(len(shares_C)) == mode, 0.0, shares_C)
+    common = float(values_C[mode])
+    if not others_C.any():
+        return common, max(1.0, 0.003 * abs(common))
+    values_C, others_C = _limit_outliers(values_C, others_C)
+    centre = float(np.average([common, *values_C], weights=[shares_C[mode], *others_C]))
+    return centre, _measure_distance(values_C, others_C, common) or 1.0
+
+
+def _measure_distance(values_C: Floats, shares_C: Floats, origin: float) -> float:
+    return float(np.sqrt(np.average((values_C - origin) ** 2, weights=shares_C)))
+
+
+def _limit_outliers(values_C: Floats, shares_C: Floats) -> tuple[Floats, Floats]:
+    low, high = _find_quantiles(values_C, shares_C, [0.1, 0.9])
+    spread = high - low
+    is_near_C = np.abs(values_C - values_C.clip(low, high)) <= _IGNORED * spread
+    return values_C.clip(low - _CLIPPED * spread, high + _CLIPPED * spread), shares_C * is_near_C
+
+
+def _find_quantiles(values_C: Floats, shares_C: Floats, levels: list[float]) -> Floats:
+    order_C = np.argsort(values_C)
+    cumulative_C = np.cumsum(shares_C[order_C])
+    return values_C[order_C[np.searchsorted(cumulative_C, np.array(levels) * cumulative_C[-1])]]

@@ -1,0 +1,163 @@
+"""A site's histograms of the inputs of its ``Standardize`` layers, released by the Gaussian mechanism.
+
+Every example passes alone, from the same model state, and every privacy unit adds a vector of norm at most 1.
+Shape suffixes: F columns, H bins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from ...algorithms.interface import Vector
+from ...algorithms.scaling.budget import MAX_UNITS, plan_histograms
+from ...algorithms.scaling.histograms import NUM_BINS, Floats, encode_rows
+from ...algorithms.scaling.measuring_round import HISTOGRAMS, choose_scale, measures_columns
+from ...models.modelfile import Model
+from ...privacy.events import PoissonSampledGaussian
+from ...privacy.mechanisms.gaussian import deviation, fresh_secret
+from ..dpsgd.calibration import require_charged
+from ..dpsgd.failures import FailureLog
+from ..dpsgd.hooks import force_eager
+from ..dpsgd.mechanism import GaussianNoise
+from ..dpsgd.model_state import ModelState
+from ..dpsgd.sampling import MicroBatch, PoissonSampler, micro_batches
+from ..task import DpSgdParameters, LocalResult, TrainingJob
+from ..training.batch_types import to_device
+from ..training.loading import Batches
+from ..training.rng import isolated_randomness
+from ..training.trainer import module_mode
+from .layer import Standardize, list_layers, read_rows
+
+if TYPE_CHECKING:
+    from ..tasks.torch_task import TorchTask
+
+_Encode = Callable[[Any], Floats]
+
+
+def train_or_measure(
+    task: TorchTask, received: Model, job: TrainingJob, terms: DpSgdParameters | None, train: Callable[[], LocalResult]
+) -> LocalResult:
+    """Call ``train``, unless the round measures the columns. It is then called only to measure gradients."""
+    if not measures_columns(job.training, job.round):
+        return train()
+    with _open_encoder(task, received) as encode:
+        data = task.training_batches(job, task.checked_device, private=terms is not None)
+        histograms, num_examples = _release(task, received, job, terms, data, encode)
+    result = LocalResult(model=received, num_examples=num_examples, num_steps=0)
+    if terms is not None and terms.measurement is not None:
+        result = train()
+    return replace(result, extras={**result.extras, HISTOGRAMS: histograms})
+
+
+def fit_own_scale(task: TorchTask, model: Model) -> Model:
+    """Give a model that lacks a scale that of the task's training set, without noise, for training alone."""
+    with _open_encoder(task, model) as encode:
+        batches = islice(task.batches(task.train_data(), 256, task.checked_device).with_sizes(), MAX_UNITS)
+        sum_FH = sum((size * encode(batch) for batch, size in batches), _make_zeros(model))
+    return model.with_scale(choose_scale(model.scale, sum_FH.astype(np.float32))[0])
+
+
+def _release(
+    task: TorchTask, model: Model, job: TrainingJob, terms: DpSgdParameters | None, data: Batches, encode: _Encode
+) -> tuple[Vector, int]:
+    """Return the noisy mean histograms, and the size that the site reports."""
+    sum_FH = _make_zeros(model)
+    if terms is None:
+        num_examples = data.plan(job).num_examples
+        num_read = 0
+        for batch in _sample_batches(data):
+            sum_FH += _normalise(encode(to_device(batch, data.device)))
+            num_read += 1
+        return _add_noise(sum_FH, plan_histograms(1, len(sum_FH), None), max(1, num_read)), num_examples
+    event = terms.histograms
+    if event is None:
+        raise AssertionError("this round was not charged for histograms")
+    people = task.find_units(data.examples, data.check)
+    require_charged(terms, job, len(data.examples if people is None else people))
+    secret = fresh_secret()
+    failures = FailureLog()
+    for unit in PoissonSampler(terms.num_examples, event.sampling_probability, fresh_secret()).draw():
+        data.check()
+        examples = np.array([unit]) if people is None else np.asarray(people.examples[unit])
+        parts = micro_batches(data, examples, 1, secret, job.seed, secret_seeds=True)
+        sum_FH += _normalise(sum(_encode_parts(parts, encode, data.device, failures), np.zeros_like(sum_FH)))
+    return _add_noise(sum_FH, event, event.sampling_probability * terms.num_examples), terms.num_examples
+
+
+def _sample_batches(data: Batches) -> Iterator[Any]:
+    """Yield single examples from all over a dataset, or from the start of a stream or a sampler."""
+    if data.order is not None:
+        yield from islice(replace(data, batch_size=1), MAX_UNITS)
+        return
+    for index in np.random.default_rng().permutation(len(data.examples))[:MAX_UNITS].tolist():
+        data.check()
+        yield data.load([index])
+
+
+def _encode_parts(
+    parts: Iterable[MicroBatch], encode: _Encode, device: torch.device, failures: FailureLog
+) -> Iterator[Floats]:
+    for part in parts:
+        if part.error:
+            failures.add(part)
+            continue
+        try:
+            yield encode(to_device(part.batch, device))
+        except Exception as error:  # noqa: BLE001  (a failed round would reveal the record)
+            failures.add(part, error)
+
+
+def _make_zeros(model: Model) -> Floats:
+    return np.zeros((model.layout.num_columns, NUM_BINS))
+
+
+def _normalise(counts_FH: Floats) -> Floats:
+    return counts_FH / (float(np.linalg.norm(counts_FH)) or 1.0)
+
+
+def _add_noise(sum_FH: Floats, event: PoissonSampledGaussian, expected: float) -> Vector:
+    noise = deviation(event.noise_multiplier, 1.0, sum_FH.size)
+    noisy_FH = GaussianNoise().add(torch.from_numpy(sum_FH), noise, step=0, name=HISTOGRAMS)
+    return np.asarray(noisy_FH.numpy().ravel() / expected, np.float32)
+
+
+class _AllSeen(BaseException):
+    """Ends a forward pass once every layer has had its input. A task's ``except Exception`` lets it through."""
+
+
+@contextmanager
+def _open_encoder(task: TorchTask, model: Model) -> Iterator[_Encode]:
+    """Yield a function that returns the histograms of what the task's loss passes to the layers for a batch."""
+    module = task.load_module(model)
+    layers = list_layers(module)
+    seen: dict[nn.Module, Floats] = {}
+
+    def record(layer: Standardize, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        seen[layer] = encode_rows(read_rows(layer, *args, **kwargs))
+        if len(seen) == len(layers):
+            raise _AllSeen
+
+    def encode(batch: Any) -> Floats:
+        seen.clear()
+        try:
+            with suppress(_AllSeen):
+                task.loss(module, batch)
+        finally:
+            state.restore()
+        return np.concatenate([seen.get(one, np.zeros((one.num_features, NUM_BINS))) for one in layers])
+
+    with ExitStack() as stack, module_mode(module, training=False), isolated_randomness(0, task.checked_device):
+        stack.enter_context(force_eager())
+        for layer in layers:
+            stack.enter_context(layer.register_forward_pre_hook(record, with_kwargs=True))
+        state = ModelState(module, task.loss)
+        yield encode
+        state.verify()

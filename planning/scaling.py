@@ -1,0 +1,63 @@
+"""The plans whose first round measures the columns of a ``Standardize`` layer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ..algorithms.registry import count_trainings
+from ..algorithms.scaling.measuring_round import MAX_COLUMNS
+from ..core.conflict import Conflict
+from ..models.layout import Layout
+from ..plan import Plan
+from ..privacy.secagg.parameters.fixed_point import supports_fixed_point
+
+_OTHER_SCALE = "start from a model that has its scale, from an earlier study or from the layer's fit method"
+
+
+def add_measured_columns(plan: Plan, layout: Layout) -> Plan:
+    """Have a plan measure the columns exactly if it trains a model that lacks their scale."""
+    count = layout.num_columns if layout.needs_scale and plan.trains else 0
+    if count == plan.training.measured_columns:
+        return plan
+    return plan.model_copy(update={"training": plan.training.model_copy(update={"measured_columns": count})})
+
+
+def list_scaling_conflicts(plan: Plan) -> Iterator[Conflict]:
+    """Refuse the settings under which the histograms cannot reach the server, or ε would not cover them."""
+    count = plan.training.measured_columns
+    if not count:
+        return
+    privacy = plan.example_privacy
+    has_joint_noise = plan.noises_sum or plan.site_privacy is not None
+    checks = {
+        "rounds": (plan.rounds == 1, "in the only round", "set rounds to 2 or more"),
+        "columns": (count > MAX_COLUMNS, f"if there are more than {MAX_COLUMNS}", "use fewer columns"),
+        "epsilon": (
+            privacy is not None and privacy.target_epsilon is None,
+            "without a target ε to take their share from",
+            "replace privacy.noise_multiplier with privacy.target_epsilon",
+        ),
+        "algorithm": (
+            privacy is not None and count_trainings(plan.algorithm) > 1,
+            "under DP-SGD with an algorithm that trains twice",
+            "remove [algorithm]",
+        ),
+        "noise": (has_joint_noise, "with shared, distributed or central noise", "use DP-SGD with local noise"),
+        "protection": (
+            plan.mode.hides_model
+            or (plan.mode.uses_session and not has_joint_noise and not supports_fixed_point(plan)),
+            f'under protection = "{plan.protection}"',
+            'set protection = "auto"',
+        ),
+        "split": (plan.split is not None, "in split learning", "remove [split]"),
+        "cyclic": (
+            plan.gossip is not None and plan.gossip.topology == "cyclic",
+            "while only one of them has the model",
+            'set gossip.topology = "full"',
+        ),
+        "late": (plan.cohort.late == "keep", "in a late update", "remove cohort.late"),
+    }
+    for rule, (unsupported, circumstance, fix) in checks.items():
+        if unsupported:
+            text = f"the sites cannot measure the columns of the Standardize layer {circumstance}"
+            yield Conflict(f"scaling/{rule}", text, f"{fix}, or {_OTHER_SCALE}")

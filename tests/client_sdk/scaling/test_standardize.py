@@ -1,0 +1,67 @@
+"""The layer and its estimates, against scikit-learn and the columns' true distributions."""
+
+import foedus
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+from foedus.algorithms.scaling.histograms import encode_rows, estimate_columns
+from foedus.errors import ConfigError
+from raw_columns import CENTRES, SCALES, draw
+from sklearn.preprocessing import StandardScaler
+
+
+def test_output_matches_a_scaler_that_never_saw_the_stray_value():
+    columns = draw(3000, 0)[0]
+    output = foedus.Standardize(6).fit(pd.DataFrame(columns))(torch.tensor(columns).double()).numpy()
+    expected = np.nan_to_num(StandardScaler().fit_transform(columns[1:]))
+    np.testing.assert_allclose(output[1:, :4], expected[:, :4], rtol=0.1, atol=0.1)
+    assert 4 < output[0, 0] < 10
+    assert np.ptp(output[:, 4]) == pytest.approx(1)
+    assert np.abs(output[:, 5]).max() < 0.01
+
+
+def test_output_is_finite_and_keeps_the_order():
+    layer = foedus.Standardize(1).fit(np.random.default_rng(0).normal(3e-6, 1e-6, (500, 1)))
+    values = torch.tensor([-3e38, -1, 0, 3e-6, 1e-5, 1, 999, 3e38, np.inf, np.nan])
+    output = layer(values[:, None])[:, 0]
+    assert output.isfinite().all()
+    assert (output[:8].diff() > 0).all()
+    assert output[8:].tolist() == [0, 0]
+
+
+@pytest.mark.parametrize("dim", [1, -2])
+def test_channels_may_come_before_time(dim):
+    series = torch.tensor(draw(600, 0)[0]).reshape(100, 6, 6)
+    last = foedus.Standardize(6).fit(series)
+    first = foedus.Standardize(6, dim=dim).fit(series.mT)
+    torch.testing.assert_close(first(series.mT).mT, last(series))
+
+
+@pytest.mark.parametrize("shape", [(4, 1), (4, 3, 50), ()])
+def test_other_columns_are_refused(shape):
+    with pytest.raises(ConfigError, match="expects 3 columns in dimension -1"):
+        foedus.Standardize(3)(torch.zeros(shape))
+
+
+@pytest.mark.parametrize("attack", ["huge", "negative", "zero", "units", "far bins", "random"])
+def test_one_of_three_sites_cannot_ruin_the_median(attack):
+    random = np.random.default_rng(0)
+    honest = [encode_rows(draw(size, size)[0].astype(float)) for size in (900, 300)]
+    honest = [one + random.normal(0, noise, one.shape) for one, noise in zip(honest, (0.005, 0.015), strict=True)]
+    forged = {
+        "huge": 1e9,
+        "negative": -1e9,
+        "zero": 0,
+        "units": encode_rows(1000 * draw(300, 1)[0].astype(float)),
+        "far bins": np.where(honest[0] > 0.02, -1e9, 1e9),
+        "random": random.normal(0, 1e9, honest[0].shape),
+    }[attack]
+    centres, scales = estimate_columns(np.median([*honest, forged + np.zeros_like(honest[0])], axis=0))
+    assert (np.abs(centres[:4] - CENTRES) < SCALES).all()
+    assert (np.abs(np.log2(scales[:4] / SCALES)) < 1.5).all()
+
+
+def test_noise_alone_gives_no_scale():
+    noise = np.random.default_rng(0).normal(0, 0.1, encode_rows(np.zeros((1, 100))).shape)
+    assert (estimate_columns(noise)[1] == 0).mean() > 0.95
