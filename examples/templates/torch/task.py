@@ -1,7 +1,7 @@
 """The task that each site runs: its model, loss, metrics and data."""
 
 import torch
-from foedus import PooledMetrics, TorchTask, split_records
+from foedus import PooledMetrics, Standardize, TorchTask, split_records
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -25,7 +25,8 @@ def load_data(site, split):
 
 
 def build_model():
-    return nn.Sequential(nn.Linear(NUM_FEATURES, 32), nn.ReLU(), nn.Linear(32, NUM_CLASSES))
+    # The sites measure one scale for all, within ε. Return raw columns with NaN for missing values, and fit no scaler.
+    return nn.Sequential(Standardize(NUM_FEATURES), nn.Linear(NUM_FEATURES, 32), nn.ReLU(), nn.Linear(32, NUM_CLASSES))
 
 
 def compute_losses(model, batch):

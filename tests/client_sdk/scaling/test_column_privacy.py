@@ -66,7 +66,6 @@ def test_patient_with_a_stray_value_stays_within_epsilon():
 
     tasks = {hospital: build_task(hospital) for hospital in HOSPITALS}
     _, (epsilon,) = measure(tasks, "cleveland", [build_task("cleveland", blanked=5)])
-    print(epsilon)
     assert 3 < epsilon <= 8
 
 
