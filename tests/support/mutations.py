@@ -52,6 +52,18 @@ MUTATIONS = {
         "PrivacyBudgets.require_private_buffers",
         "test_a_budget_refuses_metrics_from_buffers_that_distributed_dp_leaves_exact",
     ),
+    "histograms-without-bound": Mutation(
+        "scaling.measurement._release",
+        "test_a_person_changes_the_sum_by_at_most_one_and_gets_the_charged_noise",
+        "_normalise(",
+        "(",
+    ),
+    "histograms-without-noise": Mutation(
+        "scaling.measurement._add_noise",
+        "test_a_person_changes_the_sum_by_at_most_one_and_gets_the_charged_noise",
+        "noisy_FH.numpy()",
+        "sum_FH",
+    ),
     "formula-evades-cell-size": Mutation("derived.list_formulas", "test_min_cell_size_rules_out_a_formula"),
     "similar-subgroups": Mutation("flow_checks.check_flow", "test_subgroups_that_differ_by_one_person_are_refused"),
     "small-subgroup-difference": Mutation(
