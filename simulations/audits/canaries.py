@@ -23,6 +23,7 @@ from ...algorithms.private_training.selection import select_private_training
 from ...client_sdk.dpsgd.clipper import GhostClipper
 from ...client_sdk.dpsgd.mechanism import GaussianNoise
 from ...client_sdk.dpsgd.step import DpSgd
+from ...client_sdk.dpsgd.tuning.step import RoundTuning
 from ...client_sdk.task import DpSgdParameters
 from ...client_sdk.training.checkpoint import Progress
 from ...client_sdk.training.trainer import Batches
@@ -37,6 +38,8 @@ CANARIES = 50_000
 MAX_STEPS = 1000  # an audit need not take as long as training
 MAX_PROVABLE_EPSILON = 3.6  # limits the audited steps (RDP accountant): the canaries cannot prove a much larger ε
 _CANARY_NORM = 1e6  # a canary's gradient before clipping, in clip norms
+
+Tuner = Callable[[DpSgdParameters], RoundTuning]
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +59,7 @@ class Audit:
 def run_audit(
     charged: DpSgdParameters,
     done: DpSgdParameters | None = None,
+    tune: Tuner | None = None,
     *,
     seed: int | None = None,
     noise: GaussianNoise | None = None,
@@ -65,11 +69,13 @@ def run_audit(
     Args:
         charged: The DP-SGD parameters given to the accountant. See ``make_audit_terms``.
         done: The parameters actually used, with the same number of examples. Defaults to ``charged``.
+        tune: Returns the automatic settings, if the plan has them.
         seed: The seed that selects the included canaries. Random by default.
         noise: The noise source. Defaults to a fresh one, as in training.
     """
     included_M = np.random.default_rng(seed).random(charged.num_examples) < 0.5
-    guesses = guess_membership(score_canaries(done or charged, included_M, noise or GaussianNoise()), included_M)
+    scores_M = score_canaries(done or charged, included_M, noise or GaussianNoise(), tune)
+    guesses = guess_membership(scores_M, included_M)
     delta = charged.privacy.delta
     return Audit(guesses, epsilon_lower_bound(guesses, delta), epsilon(charged.events, delta))
 
@@ -94,7 +100,7 @@ def make_audit_terms(
 
 
 def score_canaries(
-    terms: DpSgdParameters, included_M: npt.NDArray[np.bool_], noise: GaussianNoise
+    terms: DpSgdParameters, included_M: npt.NDArray[np.bool_], noise: GaussianNoise, tune: Tuner | None = None
 ) -> npt.NDArray[np.float64]:
     """Return the log-likelihood ratio of each canary's membership, given the noisy gradient of every step.
 
@@ -104,14 +110,24 @@ def score_canaries(
     table = nn.Embedding(len(included_M), 1)
     data = Batches(range(len(included_M)), terms.batch_size, torch.tensor, torch.device("cpu"))
     losses = _make_losses(torch.from_numpy(included_M) * (_CANARY_NORM * terms.privacy.clip_norm))
-    dp_sgd = DpSgd(table, data, losses, losses, terms, GhostClipper(table), None, noise)
+    tuning = tune(terms) if tune else None
+    gain = _measure_gain(tuning, table.weight) if tuning else 1.0
+    dp_sgd = DpSgd(table, data, losses, losses, terms, GhostClipper(table), None, noise, tuning=tuning)
     scores_M = torch.zeros(len(included_M), dtype=torch.float64)
     for step, indices in dp_sgd.begin(Progress())[1]:
         clip_norm = dp_sgd.clip_norm()
         dp_sgd.differentiate(step, indices)
-        observed_M = cast(Tensor, table.weight.grad)[:, 0].double() * (terms.batch_size / clip_norm)
+        observed_M = cast(Tensor, table.weight.grad)[:, 0].double() * (terms.batch_size / clip_norm / gain)
         scores_M += _log_likelihood_ratio(observed_M, terms.noise_multiplier, terms.sampling_probability)
     return scores_M.numpy()
+
+
+def _measure_gain(tuning: RoundTuning, weight: Tensor) -> float:
+    """Return the public factor by which automatic settings multiply the noisy gradient."""
+    probe = torch.zeros_like(weight)
+    probe.grad = torch.ones_like(weight)
+    tuning.rescale({"weight": probe})
+    return float(probe.grad.mean())
 
 
 def _make_losses(slopes_M: Tensor) -> Callable[[Any, Any], Tensor]:
@@ -153,14 +169,14 @@ def make_plan_terms(plan: Plan, num_examples: int) -> DpSgdParameters:
     return make_audit_terms(privacy, per_round.noise_multiplier, rate, per_round.steps * method.num_training_rounds)
 
 
-def audit_canaries(terms: DpSgdParameters) -> list[AuditFinding]:
+def audit_canaries(terms: DpSgdParameters, tune: Tuner | None = None) -> list[AuditFinding]:
     """Audit the given parameters and, as a control that must be detected, the same with half the noise."""
     steps = f"{terms.steps} step{'s' if terms.steps > 1 else ''}, sampling rate {terms.sampling_probability:.3g}"
     label = f"noise multiplier {terms.noise_multiplier:.3g}, {steps}"
     half = replace(terms, noise_multiplier=terms.noise_multiplier / 2)
     return [
-        _make_finding(label, run_audit(terms)),
-        _make_finding(labels.HALF_NOISE, run_audit(terms, half), control=True),
+        _make_finding(label, run_audit(terms, terms, tune)),
+        _make_finding(labels.HALF_NOISE, run_audit(terms, half, tune), control=True),
     ]
 
 

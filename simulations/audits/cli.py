@@ -63,9 +63,13 @@ def privacy(plan: Path | None, examples: int | None, as_json: bool) -> None:
 def _audit_plan(path: Path, examples: int) -> list[AuditFinding]:
     from ...core.configuration import load
     from ...plan import Plan
+    from .automatic import audit_automatic
     from .canaries import audit_canaries, make_plan_terms
 
-    return audit_canaries(make_plan_terms(load(Plan, path), examples))
+    plan = load(Plan, path)
+    if plan.is_tuned:
+        return audit_automatic(plan, examples)
+    return audit_canaries(make_plan_terms(plan, examples))
 
 
 def _audit_defaults() -> list[AuditFinding]:
