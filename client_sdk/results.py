@@ -22,6 +22,8 @@ from ..errors import AccessDenied, ConfigError, ConnectionFailed, Corrupt, Foedu
 from ..models.card import ModelCard, Table, format_digest, tabulate_classes, write_card
 from ..models.frozen_base import FrozenBase, hash_tensor
 from ..models.modelfile import Model, ModelFile, read_base_name, write_model
+from ..plan import Plan
+from ..planning.epsilon_meaning import explain_for_card
 from ..planning.summary import summarise_plan
 from ..planning.tabular.model import PREPROCESSING, read_class_names
 from ..privacy.homomorphic.files import read_encrypted_header
@@ -119,7 +121,7 @@ def _build_card(home: SiteHome, fetched: SiteModel, *, best: bool, personal: boo
     proposal = history.find_latest(fetched.run) if history else None
     plan = read_terms(proposal).plan if proposal else None
     subject = f"copy of the {'best' if best else 'last'} model"
-    privacy = [_describe_privacy(home, fetched.run)]
+    privacy = _describe_privacy(home, fetched.run, plan)
     if personal:
         subject = "personal model"
         privacy.append("The ledger covers only what left the site. Treat personal weights like the site's records.")
@@ -147,13 +149,17 @@ def _build_card(home: SiteHome, fetched: SiteModel, *, best: bool, personal: boo
     )
 
 
-def _describe_privacy(home: SiteHome, run: str) -> str:
+def _describe_privacy(home: SiteHome, run: str, plan: Plan | None) -> list[str]:
     """State the guarantee as the site reports it to the server, because its exact ε can reveal the site's size."""
     config = load(SiteConfig, home.config)
     statements = PrivacyBudgets(home, config.federation, open_ledger(home, config.ledger)).summarise_runs(run, 1)
     if not statements:
-        return "This site's ledger records no differential privacy for this run."
-    return f"Differential privacy, for this site and this run alone: {statements[0].guarantee}."
+        return ["This site's ledger records no differential privacy for this run."]
+    guarantee = statements[0].guarantee
+    return [
+        f"Differential privacy, for this site and this run alone: {guarantee}.",
+        *explain_for_card(guarantee.training_epsilon, guarantee.delta, plan.model_dump(mode="json") if plan else None),
+    ]
 
 
 def _write_site_model(site: SiteHome, run: str, path: Path, *, best: bool, personal: bool) -> SiteModel:

@@ -72,6 +72,7 @@ def check(
     """
     from ...core.configuration import load
     from ...plan import Plan
+    from ...planning.epsilon_meaning import FITS_NOTHING
     from ..diagnostics.task_check import check_task
     from ..frozen import with_own_base
     from ..tasks.interchange.importing import import_model
@@ -80,6 +81,10 @@ def check(
     found = _load_checked_task(entry, parameters, home)
     initial = with_own_base(import_model(model, found), found) if model else found.initial(0)
     report = check_task(found, stated, initial, num_sites=sites or 0, seconds=seconds)
+    if stated.example_privacy or stated.evaluation.privacy:
+        report.add("ε assumes", FITS_NOTHING)
+        for quote in _quote_source(entry, home):
+            report.add("check this line", quote)
     for text in () if as_json else report.tracebacks.values():
         echo(text, err=True)
     lines = [
@@ -197,6 +202,18 @@ def load_entry(entry: str, parameters: tuple[str, ...]) -> Task:
     from .site import parse_parameter
 
     return load_task(entry, dict(map(parse_parameter, parameters)), Path.cwd())
+
+
+def _quote_source(entry: str, home: Path | None) -> list[str]:
+    from ...core.configuration import load
+    from ..config import SiteConfig
+    from ..home import SiteHome
+    from ..source.fitting import quote_fitting
+    from ..source.snapshot import read_code
+
+    if home is not None:
+        entry = load(SiteConfig, SiteHome(home).config).tasks[entry].entry
+    return quote_fitting(read_code(entry, home or Path.cwd()))
 
 
 def _load_checked_task(entry: str, parameters: tuple[str, ...], home: Path | None) -> Task:

@@ -15,6 +15,7 @@ from typing import Any, Literal, TypeAlias
 from ...core.class_names import parse_names
 from ...core.configuration import load
 from ...errors import ConfigError, NotFound
+from ...planning.epsilon_meaning import FITS_NOTHING, explain_epsilon
 from ...planning.notices.robustness import check_discarded_updates
 from ...privacy.events import NoiselessRelease
 from ..approval import load_policy
@@ -25,6 +26,8 @@ from ..ledger.balance import compute_spent, is_disjoint, list_uses
 from ..ledger.entries import Charge, Released
 from ..ledger.ledger import open_ledger
 from ..policy import Policy
+from ..source.fitting import quote_fitting
+from ..source.snapshot import read_code
 from ..storage.run_labels import LabelStore
 from ..surveys import SurveyStore
 from .cohorts import awaits_consent, describe_cohort
@@ -98,6 +101,9 @@ class Study:
         unix_seconds: When the site first heard of it.
         messages: What has left besides the results in ``disclosures``.
         remainder: What an open study would leave of the budget, in words.
+        epsilon_meaning: The most that an attacker can achieve at the ε that it may spend, or has spent.
+        assumption: What its ε assumes about the task's code.
+        suspect_lines: The source lines of an open study that may break that assumption, each with a remedy.
     """
 
     id: str
@@ -150,6 +156,9 @@ class Study:
     disclosures: tuple[Disclosure, ...]
     messages: tuple[SentMessages, ...] = ()
     remainder: str = ""
+    epsilon_meaning: tuple[str, ...] = ()
+    assumption: str = ""
+    suspect_lines: tuple[str, ...] = ()
 
     @property
     def requester(self) -> str:
@@ -354,15 +363,18 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
     server_seat = describe_seat(latest, terms.plan)
     if server_seat and latest.server_seat == "added":
         exposures = {SERVER_SEAT: server_seat, **exposures}
+    plan = None if terms.tabular else terms.plan
+    cost: float | None = spent
     if state in ("waiting", "running"):
         cost = noisy
         if state == "running" and history.approval:
             cost = history.approval.epsilon or noisy
-        plan = None if terms.tabular else terms.plan
         remainder = describe_remainder(
             files, study.dataset, study.runs, cost, plan=plan, per_person=unit == "person", disjoint=outlook.disjoint
         )
         study = replace(study, remainder=remainder)
+    if plan is not None and unit is not None:
+        study = replace(study, assumption=FITS_NOTHING, suspect_lines=_quote_source(files.home, history, latest))
     return replace(
         study,
         name=latest.name,
@@ -404,7 +416,20 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         approved_epsilon=history.approval.epsilon if history.approval else None,
         privacy_unit=unit,
         spent_epsilon=spent,
+        epsilon_meaning=tuple(explain_epsilon(cost, limits.delta, plan.model_dump(mode="json") if plan else None)),
     )
+
+
+def _quote_source(home: SiteHome, history: History, latest: Proposal) -> tuple[str, ...]:
+    if history.is_done:
+        return ()
+    task = load(SiteConfig, home.config).tasks.get(latest.task)
+    if task is None:
+        return ()
+    try:
+        return tuple(quote_fitting(read_code(task.entry, home.path)))
+    except ConfigError as error:
+        return (f"The source could not be searched: {error}",)
 
 
 def _list_cautions(terms: Terms, num_sites: int) -> tuple[str, ...]:

@@ -31,11 +31,11 @@ def gaussian_epsilon(shift: float, delta: float) -> float:
         delta: δ, strictly between 0 and 1.
     """
     low, high = 0.0, shift**2 / 2 + shift * math.sqrt(-2 * math.log(delta))
-    if _delta(0.0, shift) <= delta:
+    if gaussian_delta(0.0, shift) <= delta:
         return 0.0
     for _ in range(BISECTION_STEPS):
         middle = (low + high) / 2
-        low, high = (low, middle) if _delta(middle, shift) <= delta else (middle, high)
+        low, high = (low, middle) if gaussian_delta(middle, shift) <= delta else (middle, high)
     return high
 
 
@@ -44,11 +44,12 @@ def gaussian_shift(epsilon: float, delta: float) -> float:
     low, high = 0.0, math.sqrt(2) * math.sqrt(epsilon) + 20  # where δ is 1
     for _ in range(BISECTION_STEPS):
         middle = (low + high) / 2
-        low, high = (middle, high) if _delta(epsilon, middle) <= delta else (low, middle)
+        low, high = (middle, high) if gaussian_delta(epsilon, middle) <= delta else (low, middle)
     return high
 
 
-def _delta(epsilon: float, shift: float) -> float:
+def gaussian_delta(epsilon: float, shift: float) -> float:
+    """Return the δ of the Gaussian mechanism with this μ, at ``epsilon``."""
     tail = _normal_cdf(-shift / 2 - epsilon / shift)
     return _normal_cdf(shift / 2 - epsilon / shift) - (math.exp(epsilon + math.log(tail)) if tail else 0.0)
 

@@ -9,6 +9,7 @@ from ...core.counts.labels import list_private_sites, list_site_averages
 from ...core.metric_direction import GLOBAL_PREFIX, POOLED_PREFIX
 from ...core.output import format_time, rank_metrics
 from ...models.card import ModelCard, Table, format_digest, tabulate_classes
+from ...planning.epsilon_meaning import explain_for_card
 from ...planning.summary import summarise_plan
 from ..monitoring.notice_sources.private_metrics import are_all_private
 from .gain import Json, map_evaluators
@@ -99,10 +100,22 @@ def _describe_privacy(run: Json) -> Iterator[str]:
     if run["privacy"]:
         yield f"Differential privacy: {run['privacy']}."
         yield "The statement does not cover any other data on which the initial model was trained."
+        yield from _explain_privacy(run)
     else:
         yield "No differential privacy. No formal guarantee bounds what the model and metrics reveal about one record."
     is_private = are_all_private({one["code"] for one in run.get("notices", ())})
     yield summarise_plan(run["plan"], private_metrics=is_private)["reveals"]
+
+
+def _explain_privacy(run: Json) -> list[str]:
+    """Explain the weakest guarantee for training records, if every site that trained has reported one."""
+    reports = run.get("privacy_by_site") or {}
+    trained = [reports.get(one["site"]) or {} for one in run.get("sites", ()) if one["num_counted"]]
+    epsilons = [one.get("training_epsilon") for one in trained]
+    if not epsilons or None in epsilons:
+        return []
+    epsilon = max(one["training_epsilon"] for one in trained)
+    return explain_for_card(epsilon, max(one["delta"] for one in trained), run["plan"])
 
 
 def _describe_methods(run: Json) -> Iterator[str]:

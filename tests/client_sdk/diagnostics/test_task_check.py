@@ -77,6 +77,14 @@ def test_a_sound_task_passes_and_leaves_no_file(tmp_path):
     assert {path.name for path in set(tmp_path.iterdir()) - before} <= {"__pycache__"}
 
 
+def test_a_fitted_scale_is_quoted_without_failing_the_check(tmp_path):
+    (tmp_path / "risk.py").write_text(TASK.replace("    rows = [", "    x /= x.std(0)\n    rows = ["))
+    result = run()
+    assert result.exit_code == 0
+    assert "fits nothing" in result.stdout
+    assert "risk.py, line 20: `x /= x.std(0)`" in result.stdout
+
+
 @pytest.mark.parametrize(("multiplier", "warns"), [(1.5, False), (60, True)])
 def test_the_noise_is_compared_with_a_clipped_gradient(tmp_path, multiplier, warns):
     (tmp_path / "private.toml").write_text(PLAN + PRIVACY.replace("1.5", str(multiplier)))
