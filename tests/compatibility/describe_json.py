@@ -233,6 +233,7 @@ if __name__ == "__main__":
     is_from_0_2 = sys.argv[1] != "0.1.0"
     is_from_0_3 = sys.argv[1] not in ("0.1.0", "0.2.0")
     is_from_0_4 = sys.argv[1] not in ("0.1.0", "0.2.0", "0.3.0")
+    is_from_0_5 = sys.argv[1] not in ("0.1.0", "0.2.0", "0.3.0", "0.4.0")
     with RecordingFederation(Path.cwd()) as federation:
         federation.start_server()
         for index in range(5):
@@ -248,6 +249,9 @@ if __name__ == "__main__":
             run_study_commands(federation)
             run_attestation_command(federation)
         run_torch_commands(federation)
+        if is_from_0_5:
+            federation.json("site", "evaluate", "--home", "site-5")
+            federation.json("site", "adapt", "--home", "site-5")
         if is_from_0_3:
             federation.json("task", "check", HEART, "--plan", "dp.toml", "--with", "hospital=cleveland")
         if is_from_0_2:

@@ -10,6 +10,8 @@ from release_federation import COMMITTEE, MASKS, Federation, invoke
 from scraping import wait_for
 
 PRIVATE_TASK = Path(__file__).with_name("release_private_task.py")
+AUTOMATIC_TASK = Path(__file__).with_name("release_automatic_task.py")
+AUTOMATIC = 'protection = "auto"\naggregator.name = "robust"\nprivacy.target_epsilon = 8.0'
 PURPOSE = 'purpose = "A test"\napproval_reference = "1"'
 ANALYSIS = f"""
 name = "costs"
@@ -85,8 +87,8 @@ class StudyFederation(Federation):
         return {command: self.json(*command.split(), "--home", self.home(index)) for command in commands}
 
     def describe_tuned_run(self, shown):
-        """Return the model and the settings from which a finished ``TUNED`` run began round 3, and each site's ε."""
-        model = ModelFile.open(self.home(0) / "models" / shown.rounds[1].model_sha256).read()
+        """Return the model and the settings from which a finished run began its last round, and each site's ε."""
+        model = ModelFile.open(self.home(0) / "models" / shown.rounds[-2].model_sha256).read()
         broadcast = max(SiteHome(self.home(0)).broadcasts.iterdir(), key=lambda path: path.stat().st_mtime)
         ledgers = [self.json("ledger", "show", "--home", self.home(index)) for index in self.sites]
         return {

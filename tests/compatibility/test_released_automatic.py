@@ -1,0 +1,64 @@
+"""The current code finishes the quickstart's run of release 0.5.0, and opens its adapted model.
+
+See ``write_automatic.py`` for the recording.
+"""
+
+import json
+from contextlib import ExitStack
+
+import numpy as np
+import pytest
+from foedus.errors import ConfigError
+from foedus.server.api.card import build_card
+from foedus.server.config import ServerHome
+from hosted_homes import extract_released_homes
+from release import V0_5
+from release_state import assert_includes, assert_migration_keeps_rows, finish_study, read_reported
+from release_studies import AUTOMATIC, StudyFederation
+
+
+@pytest.fixture
+def federation(tmp_path):
+    with ExitStack() as stack:  # stops the processes; entering the federation would create a new server home
+        yield stack.push(StudyFederation(extract_released_homes(tmp_path, V0_5, "automatic", "automatic")))
+
+
+def test_migration_keeps_the_automatic_run(federation):
+    assert_migration_keeps_rows(ServerHome(federation.folder / "server"), V0_5)
+
+
+def test_card_explains_epsilon_only_if_every_site_has_reported_it(federation):
+    run = read_reported(federation)["output"]
+    text = build_card(run, run["last_sha256"]).render()
+    assert "at most 25.5% of the members" in text
+    assert "fits nothing" in text
+    run["privacy_by_site"]["site-1"] = None
+    assert "of the members" not in build_card(run, run["last_sha256"]).render()
+
+
+@pytest.mark.slow
+def test_adapted_model_keeps_its_scores_and_cannot_be_uploaded(federation):
+    adapted = federation.folder / "adapted.safetensors"
+    released = json.loads((federation.folder / "scores.json").read_text())
+    del released["notes"]  # their wording is not stable
+    assert_includes(federation.json("site", "evaluate", "--model", adapted, "--home", federation.home(0)), released)
+
+    plan = federation.folder / "plan.toml"
+    plan.write_text(f'name = "toy"\ntask = "toy"\n{AUTOMATIC}')
+    federation.start_server()
+    with pytest.raises(ConfigError, match="adapted"):
+        federation.client.submit(plan, adapted)
+
+
+@pytest.mark.slow
+def test_automatic_run_finishes_as_under_the_release(federation):
+    current = federation.describe_tuned_run(finish_study(federation, rounds=31))
+    for key, released in json.loads((federation.folder / "resumed.json").read_text()).items():
+        np.testing.assert_allclose(current[key], released, rtol=1e-4, err_msg=key)
+    reported = read_reported(federation)
+    assert_includes(federation.json(*reported["command"]), reported["output"])
+
+    model = federation.folder / "fetched.safetensors"
+    federation.json("site", "model", reported["run"], "--out", model, "--home", federation.home(0))
+    (card,) = federation.folder.glob("fetched*.md")
+    assert "at most 25.5% of the members" in card.read_text()
