@@ -2,8 +2,9 @@
 
     python benchmarks/real_tables.py FOLDER --split validation --tasks credit --models network --epsilons 8 --seeds 3
 
-"network" is a user's own MLP under the quickstart's plan. Without DP, it has 31 rounds of one epoch. An exact scaler
-is fitted to the pooled training records, at no privacy cost. The no-code models and boosting have no survival loss.
+"network" is a user's own MLP under the quickstart's plan. Without DP, it has 31 rounds of one epoch. It takes raw
+columns through foedus.Standardize. With --scalers exact, the numbers are instead imputed and scaled by the pooled
+training records, at no privacy cost. The no-code models and boosting have no survival loss.
 
 Choose defaults with --split validation, and run --held-out only as a final check. A seed sets the initial weights and
 the batches without DP. It changes neither the split nor the baselines, and the noise is not seeded.
@@ -47,7 +48,8 @@ TABLES = {
 
 def list_variants(model: str, options: argparse.Namespace) -> dict[str, Predictor]:
     if model == "network":
-        return {"network, exact": partial(federated.predict_network, aggregator=options.aggregator)}
+        predict = partial(federated.predict_network, aggregator=options.aggregator)
+        return {f"network, {scaler}": partial(predict, scaler=scaler) for scaler in options.scalers}
     return {model: partial(federated.predict_no_code, is_linear=model == "no-code-linear")}
 
 
@@ -105,6 +107,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--models", nargs="+", choices=MODELS, default=MODELS)
     parser.add_argument("--epsilons", nargs="+", type=float, default=[8, 1, math.inf], help="inf trains without DP")
     parser.add_argument("--seeds", type=int, default=1, help="runs of each federated model")
+    parser.add_argument("--scalers", nargs="+", choices=("layer", "exact"), default=["layer"], help="for the network")
     parser.add_argument("--aggregator", default="robust", help="the network's aggregation rule")
     options = parser.parse_args()
     tasks = HELD_OUT if options.held_out else TASKS

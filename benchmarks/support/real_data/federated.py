@@ -22,10 +22,12 @@ from .tasks import Kind, Task
 PLAN_WITHOUT_DP = {"rounds": 31, "training": {"epochs": 1}}
 
 
-def build_network(kind: Kind, num_features: int) -> nn.Module:
+def build_network(kind: Kind, num_features: int, scaler: str) -> nn.Module:
     """Return an MLP. For survival, it predicts the log scale and the log shape of a Weibull distribution."""
     num_outputs = 2 if kind == "survival" else 1
     layers = [nn.Linear(num_features, 64), nn.ReLU(), nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, num_outputs)]
+    if scaler == "layer":
+        layers.insert(0, foedus.Standardize(num_features))
     return nn.Sequential(*layers)
 
 
@@ -54,12 +56,12 @@ def _log_cumulative_hazard(outputs: Tensor, log_days: Tensor | float) -> Tensor:
     return log_shape.exp() * (log_days - log_scale)
 
 
-def _make_site(kind: Kind, inputs: np.ndarray, rows: pd.DataFrame) -> foedus.TorchTask:
+def _make_site(kind: Kind, inputs: np.ndarray, rows: pd.DataFrame, scaler: str) -> foedus.TorchTask:
     outcomes = ["y", "event"] if kind == "survival" else ["y"]
     data = TensorDataset(torch.tensor(inputs), *(torch.tensor(rows[name].to_numpy(np.float32)) for name in outcomes))
     return foedus.TorchTask(
         name="study",
-        model=lambda: build_network(kind, inputs.shape[1]),
+        model=lambda: build_network(kind, inputs.shape[1], scaler),
         loss=lambda model, batch: compute_losses(kind, model, batch).mean(),
         example_losses=partial(compute_losses, kind),
         train_data=lambda: data,
@@ -67,11 +69,12 @@ def _make_site(kind: Kind, inputs: np.ndarray, rows: pd.DataFrame) -> foedus.Tor
 
 
 def predict_network(
-    task: Task, train: pd.DataFrame, new: pd.DataFrame, epsilon: float, seed: int, *, aggregator: str
+    task: Task, train: pd.DataFrame, new: pd.DataFrame, epsilon: float, seed: int, *, scaler: str, aggregator: str
 ) -> np.ndarray:
-    """Train with the quickstart's plan."""
+    """Train with the quickstart's plan, on raw columns for the scaler "layer"."""
+    scale_by = train if scaler == "exact" else None
     sites = {
-        f"site-{number}": _make_site(task.kind, task.encode(rows, train), rows)
+        f"site-{number}": _make_site(task.kind, task.encode(rows, scale_by), rows, scaler)
         for number, (_, rows) in enumerate(train.groupby("site"))
     }
     plan: dict[str, Any] = PLAN_WITHOUT_DP
@@ -80,7 +83,7 @@ def predict_network(
     history = foedus.simulate(sites, protection="auto", aggregator=aggregator, seed=seed, **plan)
     model = sites["site-0"].load_module(history.model).eval()
     with torch.no_grad():
-        outputs = model(torch.tensor(task.encode(new, train)))
+        outputs = model(torch.tensor(task.encode(new, scale_by)))
     return convert_outputs(task.kind, outputs.double()).numpy()
 
 
