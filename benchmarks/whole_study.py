@@ -166,7 +166,8 @@ def write_flower_inputs(folder: Path, total_steps: int) -> None:
         noise = get_noise_multiplier(
             target_epsilon=EPSILON, target_delta=DELTA, sample_rate=rate, steps=total_steps, accountant="prv"
         )
-        torch.save(site | {"model": quickstart.build_model(), "rate": rate, "noise": noise}, folder / f"{name}.pt")
+        model = quickstart.build_model()[1:]  # the synthetic columns need no scaling
+        torch.save(site | {"model": model, "rate": rate, "noise": noise}, folder / f"{name}.pt")
 
 
 def summarise(name: str, links: SiteLinks, start: float, end: float, **values: Any) -> dict[str, Any]:

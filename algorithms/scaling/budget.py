@@ -9,7 +9,7 @@ from ...privacy.events import PoissonSampledGaussian
 MAX_UNITS = 8192  # the expected sample of a larger site
 LEAST_SHARE, MOST_SHARE = 0.01, 0.2  # of the run's Gaussian budget
 NOISE_WITHOUT_DP = 0.61  # the noise multiplier of one release with ε ≤ 8 at δ = 1e-5
-_ENOUGH_PRECISION = 0.01  # the noise in a bin, relative to a whole column
+_ENOUGH_PRECISION, _LEAST_PRECISION = 0.01, 0.1  # the noise in a bin, relative to a whole column
 
 
 def plan_histograms(num_units: int, num_columns: int, whole_noise: float | None) -> PoissonSampledGaussian:
@@ -25,3 +25,8 @@ def plan_histograms(num_units: int, num_columns: int, whole_noise: float | None)
         wanted = _ENOUGH_PRECISION * num_sampled / math.sqrt(num_columns)
         multiplier = min(max(wanted, whole_noise / math.sqrt(MOST_SHARE)), whole_noise / math.sqrt(LEAST_SHARE))
     return PoissonSampledGaussian(noise_multiplier=multiplier, sampling_probability=num_sampled / num_units, steps=1)
+
+
+def hides_columns(event: PoissonSampledGaussian, num_units: int, num_columns: int) -> bool:
+    """Return whether a few sites with this much noise may fail to find their columns."""
+    return event.noise_multiplier * math.sqrt(num_columns) > _LEAST_PRECISION * event.sampling_probability * num_units

@@ -15,6 +15,7 @@ from ...algorithms.compression.uploads import UpdateCompressor, uses_error_feedb
 from ...algorithms.extras import build_update_layout
 from ...algorithms.private_training.selection import select_private_training
 from ...algorithms.registry import algorithm_for
+from ...algorithms.scaling.measuring_round import declare_histograms
 from ...algorithms.tuning.run_structure import with_structure
 from ...core.clock import SystemClock
 from ...core.configuration import load
@@ -28,6 +29,7 @@ from ...models.site_state import SiteState
 from ...plan import DEFAULT_MIN_SITES, LocalTraining, Plan, Protection, SplitLearning
 from ...plan import Evaluation as EvaluationPlan
 from ...planning.resolver import RunSpec, resolve
+from ...planning.scaling import add_measured_columns
 from ...privacy.accounting.accountant import compute_privacy_loss
 from ...privacy.peers.records import PeerRecord
 from ...privacy.secagg.parameters.descriptor import NARROW_VERSION
@@ -154,6 +156,9 @@ def _preview_round(
     received = with_own_base(import_model(model, installed), installed) if model else installed.initial(0)
     protection: Protection = run_plan.protection if run_plan else "none"
     spec, use = resolve_plan(stated, num_sites, received.layout) if stated else None, None
+    if received.layout.needs_scale:
+        run_plan = run_plan and add_measured_columns(run_plan, received.layout)
+        job = replace(job, training=training.model_copy(update={"measured_columns": received.layout.num_columns}))
     uploads: UploadPreview = PlainPreview(None)
     if run_plan and not run_plan.trains:
         digest = _hash_model(received, home)
@@ -185,6 +190,8 @@ def _preview_round(
         chunks = encode_upload(received, result, compressor, job.state, job.seed)
         disclosed = uploads.write(PreviewUpdate(work, model_sha256, result, chunks, clipped), folder)
         upload, holds, details, use = disclosed.upload, disclosed.holds, disclosed.details, disclosed.use or use
+    for extra in declare_histograms(received.layout):
+        holds += f"; {extra.description}"
     evaluates = policy.evaluate and (run_plan is None or run_plan.evaluation.every > 0)
     evaluation_phase = Phase.MIX if gossip else Phase.EVALUATE
     member_record = sign_member_record(site_home, config, policy)
@@ -213,7 +220,7 @@ def _preview_round(
         "tensors": [
             {"name": t.name, "shape": list(t.shape), "role": t.role.value}
             for t in received.layout.tensors
-            if t.role is not Role.FROZEN
+            if t.role is not Role.FROZEN and not t.is_scale
         ],
         "evaluation": _evaluate(
             policy, budgets, tasks[task], job, received, model_sha256, evaluation_phase, run_plan, num_sites

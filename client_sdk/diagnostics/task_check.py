@@ -12,6 +12,8 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from ...algorithms.private_training.selection import select_private_training
+from ...algorithms.scaling.budget import hides_columns
+from ...algorithms.scaling.measuring_round import HISTOGRAMS, choose_scale
 from ...algorithms.tuning.algorithm import DROWNED
 from ...algorithms.tuning.run_structure import with_structure
 from ...core.class_names import get_run_labels, use_labels
@@ -138,6 +140,8 @@ def check_task(task: Task, stated: Plan, initial: Model, *, num_sites: int, seco
             detail = f"{steps} per round with {units}, noise multiplier {terms.noise_multiplier:.3g}"
             report.add("DP-SGD", f"{detail}. {select_private_training(plan).describe()}")
             report.findings.append(_check_noise(plan, terms, initial.layout, num_sites or plan.cohort.count or 0))
+            if getattr(terms, "histograms", None):
+                report.findings.append(_check_columns(terms, initial.layout.num_columns))
     with report.attempt("records"), use_parameters(plan.training.parameters), use_labels(initial.layout.labels):
         _check_records(report, task, plan)
     if (torch_task := find_torch_task(task)) is not None:
@@ -208,10 +212,22 @@ def _check_training(task: Task, plan: Plan, initial: Model, job: TrainingJob) ->
         compute_clipped_sum(task, initial, job)
     else:
         one_step = replace(job, training=job.training.model_copy(update={"steps": 1, "epochs": None}))
-        if not validate_result(train_model(task, initial, one_step), [plan.evaluation.metric]).num_examples:
+        result = validate_result(train_model(task, initial, one_step), [plan.evaluation.metric])
+        if not result.num_examples:
             return Finding("training", False, "there is nothing to train on", "check the task's data")
+        if initial.layout.needs_scale and not plan.is_tuned:  # the loss has not run yet
+            scaled = initial.with_scale(choose_scale(initial.scale, result.extras[HISTOGRAMS])[0])
+            train_model(task, scaled, replace(one_step, round=2))
+            return Finding("training", True, "round 1, which measures the columns, and one step")
     detail = "one step" if select_private_training(plan).trains(1) else "round 1, which estimates statistics"
     return Finding("training", True, detail)
+
+
+def _check_columns(terms: DpSgdParameters, num_columns: int) -> Finding:
+    if terms.histograms is not None and hides_columns(terms.histograms, terms.num_examples, num_columns):
+        detail = f"warning: among sites of this size, the noise may hide the scale of the {num_columns} columns"
+        return Finding("columns", True, detail, "use fewer columns, raise ε, or fit the layer to public data")
+    return Finding("columns", True, f"round 1 measures the scale of {num_columns}")
 
 
 def _check_noise(plan: Plan, terms: DpSgdParameters, layout: Layout, num_sites: int) -> Finding:

@@ -101,6 +101,8 @@ class FoedusStrategy(flower.FedAvg):
             ConfigError: Submission would refuse the plan, or it cannot run in Flower.
         """
         layout = task.layout()
+        if layout.num_columns:  # only a model knows whether it has its scale
+            layout = task.initial(0).layout
         spec = resolve(load_plan(plan, task.name, {})[0], num_nodes, layout)
         raise_conflicts(list_unsupported(spec.plan, layout))
         log_warnings(spec.notices)

@@ -83,6 +83,7 @@ def test_simulation_learns(name):
 def test_federation_learns(name, tmp_path):
     plan = REAL[name]
     policy = {"datasets": {"wards": {"max_epsilon": 8.0}}} if "privacy" in plan else {}
+    policy["peers"] = {"*": "any"}
     tasks = make_tasks(3 if name == "private committee" else 4)
     with foedus.local_federation(tasks, policy=policy, folder=tmp_path / "homes") as federation:
         run = federation.client.wait(federation.client.submit(plan, make_task()))
@@ -121,10 +122,10 @@ def test_site_can_neither_forge_nor_overwrite_the_scale():
     check_model(foedus.simulate(make_tasks(2) | {"liar": TaskWrapper(liar, train)}, **PLAIN, **ROBUST).model)
 
 
-def test_run_stops_early_if_no_column_has_values():
+def test_columns_without_values_pause_the_run():
     empty = TensorDataset(torch.full((20, 6), np.nan), torch.arange(20) % 2)
     history = foedus.simulate(make_tasks(3, train_data=lambda: empty), **PLAIN)
-    assert "scale_alarm" in [notice.code for notice in history.notices]
+    assert "run_paused_scale_alarm" in [notice.code for notice in history.notices]
 
 
 class Monitor(nn.Module):
@@ -192,3 +193,11 @@ def test_task_check_accepts_missing_values(keys):
     plan = Plan.model_validate({"name": "a", "task": "wards"} | keys)
     findings = check_task(task, plan, task.initial(0), num_sites=4, seconds=1).findings
     assert [one for one in findings if not one.ok or "warning" in one.detail] == []
+
+
+@pytest.mark.slow
+def test_task_check_warns_a_site_that_is_too_small():
+    task = make_task(3)
+    plan = Plan.model_validate({"name": "a", "task": "wards", "privacy": {"target_epsilon": 0.5}})
+    findings = check_task(task, plan, task.initial(0), num_sites=4, seconds=1).findings
+    assert any("may hide the scale of the 6 columns" in one.detail for one in findings)
