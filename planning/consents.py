@@ -67,7 +67,6 @@ CONSENTS = (
         "committee.allow_unchecked_rounds",
         "a server or committee of release 0.2.0",
         "A malicious server can choose the ranges and the uploads so that it learns the update.",
-        replaced_by_dp_sgd=True,
         voids_profile=True,
     ),
     MIXED_MODELS,

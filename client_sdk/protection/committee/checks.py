@@ -98,7 +98,7 @@ def require_unchecked_round(
     """Check a round of protocol 1, in which the server chooses the ranges and can remove f uploads of the quorum.
 
     Only the server says which protocol runs. A strict site therefore assumes the worst, unless its policy trusts the
-    server. See ``choose_limits`` for the arguments.
+    server. DP-SGD does not replace that consent. See ``choose_limits`` for the arguments.
 
     Raises:
         SiteVeto: the policy forbids the round.
@@ -107,11 +107,11 @@ def require_unchecked_round(
     site_limits = policy.derive_requirements(task)
     if not site_limits.needs_dp_sgd:
         return
+    if not policy.committee.allow_unchecked_rounds:
+        raise SiteVeto(f"{_UNCHECKED}, so the server could isolate this site's update: {_UPGRADE}")
     epsilon = forecast_epsilon()
     if site_limits.dp_sgd_replaces_consent(epsilon):
         return
-    if not policy.committee.allow_unchecked_rounds:
-        raise SiteVeto(f"{_UNCHECKED}, so the server could isolate this site's update: {_UPGRADE}")
     if exposure := find_site_exposure(descriptor, site, roster_size):
         objection = site_limits.object_to_exposure("committee/limits", exposure, epsilon)
         raise SiteVeto(str(objection), objections=[objection])

@@ -149,8 +149,18 @@ async def test_claim_of_an_old_release_does_not_strip_a_strict_site(tmp_path):
             site.set_policy(policy)
             assert (await site.accepts(old)).signed.limits is None
         assert "one site's whole update" in await site.refuses(site.offer(version=1, **KRUM))
-        site.set_policy(STRICT)
-        await site.accepts(site.offer(site.assignment("run2", start=1.0, privacy=dp_sgd(2.0)), version=1))
+
+
+@pytest.mark.parametrize("budget", ["", BUDGET], ids=["small epsilon", "budget"])
+async def test_dp_sgd_is_no_consent_to_protocol_1(tmp_path, budget):
+    async with CommitteeSite(tmp_path, STRICT + budget).running() as site:
+        assignment = site.assignment(privacy=dp_sgd(2.0))
+        old = site.offer(assignment, version=1, **THREE)
+        assert "committee.allow_unchecked_rounds = true" in await site.refuses(old)
+        await site.accepts(site.offer(assignment, **THREE))
+        assert "committee.allow_unchecked_rounds = true" in await site.refuses(old)
+        site.set_policy(STRICT + "committee.allow_unchecked_rounds = true\n" + budget)
+        await site.accepts(old)
 
 
 async def test_dp_sgd_replaces_consent_only_with_real_noise_or_a_budget(tmp_path):
