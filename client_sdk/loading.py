@@ -16,7 +16,7 @@ from .data_rules import NO_RULES, DataRules, get_data_rules
 from .devices.choice import Devices
 from .devices.visibility import avoid_missing_compiler, restrict_gpus
 from .ledger.split_mode import read_split_secret
-from .legacy_splits import use_split_secret
+from .splits import use_split_secret
 from .task import Task
 from .task_source import code_sha256, load_task
 from .tasks.placement import place_task

@@ -31,7 +31,7 @@ from ..errors import (
 from ..planning.tabular import TASK_NAME
 from ..privacy.attestation.evidence import CodeDigests
 from ..privacy.secagg.parameters.descriptor import NARROW_VERSION, SessionDescriptor
-from ..protos.levels import CURRENT, LEVELS
+from ..protos.levels import CURRENT, LEVELS, Level, find_level
 from ..protos.link import find_estimate
 from ..protos.locator import ServerLocator
 from ..protos.messages import (
@@ -74,6 +74,7 @@ from ..protos.wire import server_message_from_pb, site_message_to_pb
 from .algorithm.features import list_features
 from .analytics.responder import QueryResponder
 from .attestation.attester import Attester
+from .compat.session import add_server_fallback, find_accepted_version
 from .config import AttestationEntry, PeerSettings, RecordsEntry
 from .gossip.merge_ledger import MergeLedger, open_merge_ledger
 from .gossip.model_store import GossipStore
@@ -111,14 +112,6 @@ MIN_HEARTBEAT_SECONDS = 1.0  # between the heartbeats that report a change of ac
 EARLY_HEARTBEATS_PER_SECOND = 200  # of all sites of a cohort together
 POLICY_POLL_SECONDS = 2.0
 RETIRED_CHANNEL_SECONDS = 600.0  # grace period for transfers on the old channel after a certificate renewal
-# A server refuses a site that is more than one minor version newer, although Hello negotiates every feature.
-RELEASED_SERVER = "this server runs foedus 0.1.0"  # release 0.2.0 says so too
-VERSION_FOR_RELEASED_SERVER = "0.2.0"
-VERSIONS_BY_REFUSAL = {
-    RELEASED_SERVER: VERSION_FOR_RELEASED_SERVER,
-    "this server runs foedus 0.3.0": "0.4.0",
-    "this server runs foedus 0.4.0": "0.5.0",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,6 +161,7 @@ class ServerConnection:
     _channel: grpc.aio.Channel = field(init=False)
     _renewed: asyncio.Event = field(default_factory=asyncio.Event)
     _version: str = field(init=False, default=__version__)  # to announce in the next Hello
+    _server_level: Level = field(init=False, default=CURRENT)
     _announced: _Announcement = field(init=False, default=_Announcement())  # in the latest Hello
     _cohort_size: int = field(init=False, default=0)  # of the latest assignment
     _outgoing: asyncio.Queue[SiteMessage | None] | None = field(init=False, default=None)
@@ -257,7 +251,7 @@ class ServerConnection:
                 self._report_attestation(failure)
                 _require_running(*background)
                 announced, self._version = self._version, __version__
-                accepted = _find_accepted_version(failure)
+                accepted = find_accepted_version(failure)
                 if announced == __version__ and accepted != __version__:
                     self._version = accepted
                     continue
@@ -435,7 +429,9 @@ class ServerConnection:
                             # The review assumes that the server knows it. The next session repeats the proposal.
                             self._renewed.set()
                             return
-                        case StudyProposal() | StudyEnd() as study:
+                        case StudyProposal() as proposal:
+                            await self._handle_study(add_server_fallback(proposal, self._server_level))
+                        case StudyEnd() as study:
                             await self._handle_study(study)
                         case ReviewRequest() as draft if not self.is_split_worker:
                             self.reviewer.review_draft(draft)
@@ -518,7 +514,8 @@ class ServerConnection:
             server_version=welcome.version,
             clock_skew_seconds=round(time.time() - welcome.unix_seconds, 3),
         )
-        self.reviewer.begin_session(welcome.version)
+        self._server_level = find_level(welcome)
+        self.reviewer.begin_session(self._server_level)
         if not self.is_split_worker:
             self.reviewer.survey_tasks()
         self._server.learn(welcome.addresses, welcome.instance)
@@ -594,14 +591,6 @@ class ServerConnection:
 
     def _open_channel(self) -> grpc.aio.Channel:
         return self._attester.open_channel(self._server.current)
-
-
-def _find_accepted_version(failure: FoedusError | None) -> str:
-    """Return the newest version that a server accepts if it has refused the site's own, and otherwise that one."""
-    for refusal, version in VERSIONS_BY_REFUSAL.items():
-        if isinstance(failure, VersionMismatch) and str(failure).startswith(refusal):
-            return version
-    return __version__
 
 
 def _require_running(*tasks: asyncio.Task[None]) -> None:

@@ -30,12 +30,12 @@ from .isolation.site_tasks import OfferedTasks, SiteWorkers, assign_device, load
 from .isolation.task_spec import SiteFile
 from .ledger.record_key import open_record_key
 from .ledger.split_mode import read_split_secret
-from .legacy_splits import use_split_secret
 from .loading import InstalledTask
 from .monitoring.endpoint import serve_metrics
 from .readiness import record_setup, require_gpu, require_storage, require_writable
 from .rounds.budget import PrivacyBudgets, open_ledger
 from .session import ServerConnection
+from .splits import use_split_secret
 from .storage.outbox import Outbox
 from .storage.secagg_store import SecAggStore
 from .storage.status_file import write_status

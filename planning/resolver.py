@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ..algorithms.personalised import add_global_metrics
 from ..core.configuration import validate_json
@@ -14,7 +14,7 @@ from ..models.layout import Layout
 from ..plan import Plan, drop_derived_limits
 from ..privacy.mechanisms.central_dp import calibrate_plan
 from ..privacy.secagg.parameters.fixed_point import supports_fixed_point
-from ..protos.levels import Level, Parties
+from ..protos.levels import CURRENT, Level, Parties
 from .effects import check_protective_keys, list_stated_keys, record_stated_defaults, warn_of_other_keys
 from .fitting import Fitting, count_robust_inputs
 from .notices.committee import check_exposure
@@ -40,6 +40,8 @@ class RunSpec:
         outline: A round with all sites connected, or None if their number is unknown or there is an obstacle.
         obstacle: Why no round can finish among these sites with default policies. A server accepts such a plan and
             waits for more sites, or for other policies.
+        level: The lowest level of the parties.
+        must_upgrade: The parties below the current level, if the plan differs because of them. A server fills it in.
     """
 
     plan: Plan
@@ -47,6 +49,8 @@ class RunSpec:
     recorded_notices: tuple[Notice, ...]
     outline: RoundOutline | None = None
     obstacle: ConfigError | None = None
+    level: Level = CURRENT
+    must_upgrade: tuple[str, ...] = ()
 
     @property
     def notices(self) -> tuple[Notice, ...]:
@@ -146,16 +150,17 @@ def resolve(
         *check_exposure(fitted, num_sites),
         *(check_savings(fitted, layout) if layout else ()),
     )
+    spec = RunSpec(fitted, num_sites, notices, level=parties.level)
     if not num_sites:
-        return RunSpec(fitted, num_sites, notices)
+        return spec
     try:
-        return RunSpec(fitted, num_sites, notices, outline_round(fitted, num_sites, layout or NOMINAL_LAYOUT))
+        return replace(spec, outline=outline_round(fitted, num_sites, layout or NOMINAL_LAYOUT))
     except ConfigError as error:
         # A plain run says whom it waits for. Under secure aggregation, more sites may not be enough.
         if fitted.mode.hides_updates:
             text = f"With the sites enrolled at submission, no round can finish: {error}. See 'foedus plan check'."
             notices += (Notice("plan_blocked", text),)
-        return RunSpec(fitted, num_sites, notices, obstacle=error)
+        return replace(spec, recorded_notices=notices, obstacle=error)
 
 
 def fit_plan(plan: Plan, num_sites: int = 0) -> Plan:

@@ -6,14 +6,11 @@ from ..plan import AGREEMENT, AggregatorPlan, Plan
 from .levels import Level, find_first_level, find_level
 from .messages import SHARED_NOISE, SPLIT_LEARNING, Assignment, Hello
 
-ANALYSES = "analyses"  # the feature of a site that answers the steps of statistical analyses
 AUTO_COMPRESSION = "auto-compression"  # the feature of a site that reports downloads and follows a chosen codec
 COLLUDING_ALL_BUT = "colluding-all-but:"  # followed by that key's value in the site's policy
 HOMOMORPHIC = "homomorphic"  # the feature of a site that has TenSEAL
 OPTIMIZER_STATE = "optimizer-state"  # the feature of a site that follows training.keep_optimizer_state
-RECORD_FLOW = "record-flow"  # the feature of a site that follows Step.flow and the keys of ``Query.is_extended``
 SAME_CODE = "same-code"  # the feature of a site that checks Assignment.code_sha256
-STATED_DEFAULTS = "stated-defaults"  # the feature of a site whose digests cover training.stated_defaults
 
 PRIVATE_COORDINATORS = "support for privacy.tune and evaluation.privacy under this coordinator"
 

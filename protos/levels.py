@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
 from ..core.site_names import format_sites
-from .messages import STUDIES, Hello, Welcome
+from .messages import Hello, Welcome
 
 
 class Level(IntEnum):
@@ -75,8 +75,9 @@ CURRENT: Final = max(LEVELS)
 SERVER: Final = "the server"  # its name as a party
 
 # Releases before 0.6.0 state no level. Each has a feature that the one before it lacks.
-_FIRST_FEATURES: Final = {"short-rounds": Level.V0_5, "rule:agreement": Level.V0_4, STUDIES: Level.V0_3}
-ANNOUNCED_FEATURES: Final = frozenset({"short-rounds", "rule:agreement", "private-coordinators"})  # for their servers
+_FIRST_FEATURES: Final = {"short-rounds": Level.V0_5, "rule:agreement": Level.V0_4, "analyses": Level.V0_3}
+# Servers of those releases look for these features instead of a level.
+ANNOUNCED_FEATURES: Final = frozenset({*_FIRST_FEATURES, "private-coordinators", "record-flow", "stated-defaults"})
 
 
 def find_level(greeting: Hello | Welcome) -> Level:
@@ -101,6 +102,14 @@ def read_level(number: int) -> Level:
 def find_first_level(supports: Callable[[Choices], bool]) -> Level:
     """Return the lowest level whose choices meet a condition, or the current one if none does."""
     return next((level for level, choices in LEVELS.items() if supports(choices)), CURRENT)
+
+
+def describe_fallback(level: Level, must_upgrade: Collection[str]) -> str:
+    """Return the statement that a run's plan was fitted to a lower level."""
+    return (
+        f"The study falls back to what foedus {level.release} supports, so its results may be worse. To avoid that, "
+        f"{format_sites(must_upgrade)} must upgrade, and the study must be submitted again."
+    )
 
 
 @dataclass(frozen=True, slots=True)

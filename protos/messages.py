@@ -619,6 +619,8 @@ class StudyProposal:
     changes_sites: bool = False  # an exact query has other sites than the earlier ones
     adds_site: bool = False  # an exact result on its columns has almost the same sites, but not the recipient
     seats_server: bool = False  # the roster names the server for the committee
+    level: int = 0  # of the run
+    must_upgrade: tuple[str, ...] = ()  # the parties because of which its plan has fallen back
 
     @property
     def sha256(self) -> str:

@@ -537,6 +537,8 @@ def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
         changes_sites=message.changes_sites,
         adds_site=message.adds_site,
         seats_server=message.seats_server,
+        level=message.level,
+        must_upgrade=tuple(printable(name[:64]) for name in message.must_upgrade),
     )
 
 

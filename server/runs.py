@@ -18,11 +18,11 @@ from ..errors import (
 )
 from ..privacy.secagg.abort import AbortCode
 from ..protos.messages import Outcome, Phase, Release, Work
+from .compat.best_models import upgrade_best_models
 from .coordinators.resumption import cancel_unfinished, prepare_resume
 from .coordinators.round_loop import run_round
 from .federation import Federation
 from .rounds.assignments import list_open_work
-from .rounds.best_model_upgrade import upgrade_best_models
 from .rounds.buffer import list_buffered, list_training, make_training_work
 from .rounds.evaluation_gaps import conclude_evaluation_only, describe_missing_metrics, require_first_metrics
 from .rounds.membership import describe_missed, record_round, warn_of_exclusions

@@ -6,14 +6,11 @@ from ...algorithms.compression.registry import list_codecs
 from ...algorithms.registry import list_algorithms
 from ...privacy.homomorphic import cipher
 from ...protos.features import (
-    ANALYSES,
     AUTO_COMPRESSION,
     COLLUDING_ALL_BUT,
     HOMOMORPHIC,
     OPTIMIZER_STATE,
-    RECORD_FLOW,
     SAME_CODE,
-    STATED_DEFAULTS,
 )
 from ...protos.levels import ANNOUNCED_FEATURES
 from ...protos.messages import BATCHES, INLINE_MODELS, SHARED_NOISE, SPLIT_LEARNING
@@ -27,7 +24,7 @@ def list_features(colluding_all_but: int | None = None) -> frozenset[str]:
     codecs = (f"compression:{name}" for name in list_codecs())
     algorithms = (f"algorithm:{name}" for name in list_algorithms())
     limits = [f"{COLLUDING_ALL_BUT}{colluding_all_but}"] if colluding_all_but else []
-    fixed = (ANALYSES, OPTIMIZER_STATE, STATED_DEFAULTS, SHARED_NOISE, SPLIT_LEARNING, BATCHES, INLINE_MODELS)
+    fixed = (OPTIMIZER_STATE, SHARED_NOISE, SPLIT_LEARNING, BATCHES, INLINE_MODELS)
     extras = [HOMOMORPHIC] if cipher.is_installed() else []
-    extras += [AUTO_COMPRESSION, SAME_CODE, RECORD_FLOW, *ANNOUNCED_FEATURES]
+    extras += [AUTO_COMPRESSION, SAME_CODE, *ANNOUNCED_FEATURES]
     return frozenset({*algorithms, *codecs, *limits, *fixed, *extras})

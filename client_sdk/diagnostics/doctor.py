@@ -38,12 +38,12 @@ from ..enrolment import recover
 from ..home import PIN_ROSTER_KEY, Credentials, SiteHome
 from ..ledger.split_mode import read_current_key, read_split_secret, require_mode
 from ..ledger_keeper import require_no_gap
-from ..legacy_splits import use_split_secret
 from ..loading import NO_CLUSTER, load_tasks
 from ..policy import Policy, check_membership
 from ..readiness import require_gpu, require_storage, require_writable
 from ..renewal import describe_expiry
 from ..rounds.budget import open_ledger
+from ..splits import use_split_secret
 from ..surveys import read_site_rules
 from ..tables.registered import read_entry
 from ..task import Task

@@ -29,9 +29,9 @@ from ..data_rules import NO_RULES, DataRules, use_data_rules
 from ..devices.visibility import restrict_gpus
 from ..home import SiteHome
 from ..ledger.split_mode import read_split_secret
-from ..legacy_splits import get_split_secret, use_split_secret
 from ..loading import InstalledTask, load_tasks, make_tabular_entry
 from ..source.snapshot import OWN_PACKAGE, read_code
+from ..splits import get_split_secret, use_split_secret
 from ..surveys import read_site_rules
 from ..tables.registered import load_data_settings
 from ..task import get_layout

@@ -13,9 +13,9 @@ from ...planning.ported_training import PortedTraining, describe_ported
 from ..class_numbering import TaskClasses, read_classes
 from ..config import SiteConfig
 from ..home import SiteHome
-from ..legacy_splits import set_split_secret
 from ..loading import load_tasks, make_tabular_entry
 from ..readiness import open_task_mounts, record_task, require_gpu
+from ..splits import set_split_secret
 from ..task import Task, get_layout
 from ..task_source import require_code
 from ..tasks.placement import DeviceReport, report_device

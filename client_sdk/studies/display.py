@@ -22,6 +22,7 @@ def list_facts(study: Study) -> list[tuple[str, str]]:
     """Return the label and text of everything that a decision about a study rests on."""
     code = f"task {study.task or 'unknown'}, SHA-256 {study.code_sha256}" if study.code_sha256 else ""
     facts = [
+        ("fallback", study.fallback),
         ("budget", study.remainder),
         ("privacy unit", _UNITS[study.privacy_unit]),
         ("exposure", study.server_seat),

@@ -54,6 +54,7 @@ class Proposal:
         adds_site: Whether the server says that it has an exact result on the query's columns without this site.
         server_seat: Whether the server is a committee candidate: from the start, or only since an earlier decision.
             It is empty for a study that release 0.4.0 or earlier has recorded.
+        fallback: To which level the run falls back, and who must upgrade, according to the server.
     """
 
     study: str
@@ -85,6 +86,7 @@ class Proposal:
     cohort: str = ""
     adds_site: bool = False
     server_seat: Literal["", "none", "initial", "added"] = ""
+    fallback: str = ""
 
     @property
     def sha256(self) -> str:
@@ -202,6 +204,7 @@ _LATER_FIELDS: dict[type[Entry], tuple[str, ...]] = {
         "cohort",
         "adds_site",
         "server_seat",
+        "fallback",
     ),
     Decision: ("exposures",),
     Disclosure: ("update_sha256",),

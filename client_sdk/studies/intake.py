@@ -10,6 +10,7 @@ from ...errors import ConfigError
 from ...planning.tabular import TASK_NAME
 from ...privacy.analytics.query import Query
 from ...privacy.submitters.attribution import OTHER_ROUNDS, UNSIGNED, Attribution
+from ...protos.levels import describe_fallback, read_level
 from ...protos.messages import Assignment, Question, StudyProposal
 from ..home import SiteHome
 from ..policy import Policy, PolicyRefusal
@@ -118,6 +119,8 @@ def _parse(message: StudyProposal, policy: Policy, find_code: FindCode, now: flo
         tabular_json=message.tabular_json,
         num_sites=message.num_sites,
     )
+    if message.level and message.must_upgrade:
+        proposal = replace(proposal, fallback=describe_fallback(read_level(message.level), message.must_upgrade))
     terms = read_terms(proposal)
     if terms.plan is not None:
         name, task, dataset = terms.plan.name, terms.plan.task, policy.dataset_of(terms.plan.task)

@@ -74,6 +74,7 @@ class Study:
         objection: Why the site refuses the study, whatever the administrator decides.
         exposures: Who can read the site's noisy update beyond what its policy allows. An approval must accept that.
         server_seat: Who can read the update because the server is on the committee, if it is.
+        fallback: To which level its plan falls back, and who must upgrade.
         conflicts: Each point in which the site's policy or budget rules out the study, or a part of it, with the fix.
         costs: What a run costs the training records, and the held-out ones.
         cautions: Known costs of the plan's rule in accuracy.
@@ -120,6 +121,7 @@ class Study:
     objection: str = ""
     exposures: dict[str, str] = field(default_factory=dict, hash=False)
     server_seat: str = ""
+    fallback: str = ""
     conflicts: tuple[str, ...] = ()
     costs: tuple[str, ...] = ()
     cautions: tuple[str, ...] = ()
@@ -388,6 +390,7 @@ def _describe(study: Study, history: History, subject: Proposal, files: SiteFile
         objection=refusal.reason if (refusal := check_proposal(policy, latest)) and not history.is_done else "",
         exposures=exposures,
         server_seat=server_seat,
+        fallback=latest.fallback,
         conflicts=tuple(map(describe_conflict, outlook.objections)),
         costs=tuple(list_costs(terms.plan, targets, outlook.metrics)) if terms.plan and not terms.tabular else (),
         cautions=_list_cautions(terms, latest.num_sites),

@@ -14,11 +14,11 @@ from ..class_numbering import DeclaredNames, TaskClasses
 from ..data_rules import get_data_rules
 from ..held_out.overlap import digest_set, sets_overlap
 from ..held_out.seed import SPLIT_SEED, draw_training_set, split_seed
-from ..legacy_splits import thin_units
 from ..people.columns import hide_person
 from ..people.copies import choose_row_rule
 from ..people.disjoint import fingerprint_records
 from ..people.identifiers import People
+from ..splits import select_units
 from ..task import TrainingJob
 from ..training.class_numbers import RenumberingCollate
 from ..training.datasets import (
@@ -139,7 +139,7 @@ class TaskData:
         return TargetProbe(self._open_set, self.task.fresh, self.task.loss, self.task._cached.traced_targets)
 
     def find_units(self, examples: Examples, check: Callable[[], None], *, held_out: bool) -> People | None:
-        return thin_units(self.task, examples, lambda records: self._group(records, check), held_out=held_out)
+        return select_units(self.task, examples, lambda records: self._group(records, check), held_out=held_out)
 
     def _group(self, examples: Examples, check: Callable[[], None]) -> People | None:
         if self.task.person is None:

@@ -34,11 +34,11 @@ from ..dpsgd.losses import Losses
 from ..dpsgd.rehearsal import Rehearsals
 from ..dpsgd.weight_rules import WeightRules
 from ..held_out.seed import SPLIT_SEED
-from ..legacy_splits import secret_splits, seed_sets
 from ..mean_metrics import MetricFindings
 from ..people.columns import Person, find_people
 from ..people.identifiers import People
 from ..source.callers import list_calling_files
+from ..splits import seed_sets, site_splits
 from ..task import DpSgdParameters, EvaluationOutline, LocalResult, Measurement, TrainingJob, no_check
 from ..training.base_state import read_base_state, require_base_state
 from ..training.batch_types import map_batch
@@ -471,7 +471,7 @@ class TorchTask:
         return parse_device(self.device, self.name)
 
     def _build(self, seed: int) -> nn.Module:
-        with isolated_randomness(seed, torch.device("cpu")), secret_splits():
+        with isolated_randomness(seed, torch.device("cpu")), site_splits():
             module = self.model()
         disable_repacking(module)
         return module

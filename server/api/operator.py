@@ -23,7 +23,6 @@ from ...core.configuration import read_toml, validate
 from ...core.files import atomic_write, sha256_file, write
 from ...core.protections import MODES
 from ...errors import (
-    AccessDenied,
     ConfigError,
     ConnectionFailed,
     Corrupt,
@@ -33,7 +32,6 @@ from ...errors import (
     PolicyRefused,
     RoundFailed,
     ServerUnreachable,
-    VersionMismatch,
     error_classes,
 )
 from ...models.base_state import BaseState
@@ -53,6 +51,7 @@ from ...protos.invitation import Invitation
 from ...protos.locator import ServerLocator
 from ...protos.status import from_rpc_error
 from ...protos.v1 import enrolment_pb2, enrolment_pb2_grpc, operations_pb2, operations_pb2_grpc
+from ..compat.older_servers import require_amendments, require_known_query
 from .credentials import OperatorHome
 from .initial_model import CONNECT_SECONDS, prepare_initial_model
 from .messages import parse_results, read_run
@@ -282,14 +281,8 @@ async def amend(
     try:
         reply: operations_pb2.AmendRunReply = await stub.AmendRun(request)
     except grpc.aio.AioRpcError as error:
-        if not isinstance(from_rpc_error(error), AccessDenied | VersionMismatch):
-            raise
-        # A server denies the methods that it does not know. A caller without access fails here too.
-        if (await stub.Status(operations_pb2.StatusRequest())).operator_role in ("researcher", "viewer"):
-            raise
-        raise VersionMismatch(
-            "this server is too old to amend a run", hint="upgrade it to foedus 0.3.0 or newer; its runs continue"
-        ) from None
+        await require_amendments(stub, error)
+        raise
     return reply
 
 
@@ -341,16 +334,7 @@ async def run_query(
     try:
         result: operations_pb2.Query = await stub.SubmitQuery(request)
     except grpc.aio.AioRpcError as error:
-        # An earlier server requires questions, and does not know analyses.
-        if query.analyses and str(from_rpc_error(error)).startswith("the query: questions"):
-            raise VersionMismatch(
-                "the server cannot run analyses", hint="upgrade it to foedus 0.3.0 or later"
-            ) from error
-        if query.is_extended and str(from_rpc_error(error)).startswith("the query: "):
-            raise VersionMismatch(
-                "the server does not know where, derive, event_value and adjust_for_site",
-                hint="upgrade it to foedus 0.4.0 or later",
-            ) from error
+        require_known_query(query, error)
         raise
     result = await wait_for_query(stub, result, note, progress)
     result.purpose, result.approval_reference = query.purpose, query.approval_reference  # also if it is unsigned

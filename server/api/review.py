@@ -10,7 +10,6 @@ from pathlib import Path
 import grpc
 
 from ...core.configuration import validate, validate_json
-from ...errors import AccessDenied, VersionMismatch
 from ...models.layout import Layout
 from ...models.modelfile import ModelFile
 from ...plan import Plan
@@ -19,12 +18,12 @@ from ...planning.tabular.model import Dimensions
 from ...planning.tabular.plan import TabularPlan
 from ...planning.tabular.recipe import draft_plan
 from ...protos.objections import objections_from_pb
-from ...protos.status import from_rpc_error
 from ...protos.v1 import operations_pb2
 from ...protos.v1.operations_pb2_grpc import OperationsStub
+from ..compat.older_servers import require_dry_runs, require_known_plan
 from ..storage.bases import hash_as_stored
 from .results import Notice, RunReview, SiteReview, describe_notices
-from .submission_upload import require_open_rounds, serialise_plan
+from .submission_upload import serialise_plan
 from .tabular import find_tabular_sites
 
 _DRAFT_NOTICE = operations_pb2.Notice(
@@ -79,16 +78,9 @@ async def _ask(stub: OperationsStub, request: operations_pb2.ReviewRunRequest) -
         async for message in stub.ReviewRun(request):
             merged.MergeFrom(message)
     except grpc.aio.AioRpcError as error:
-        require_open_rounds(validate_json(Plan, request.plan_json, "the plan"), error)
-        if not isinstance(from_rpc_error(error), AccessDenied | VersionMismatch):
-            raise
-        # A server denies the methods that it does not know. A caller without any access fails here too.
-        if (await stub.Status(operations_pb2.StatusRequest())).operator_role == "viewer":
-            raise
-        raise VersionMismatch(
-            "this server is too old for a dry run, and nothing was submitted",
-            hint="upgrade it to foedus 0.4.0 or newer, or use 'foedus plan check' and 'foedus site preview'",
-        ) from None
+        require_known_plan(validate_json(Plan, request.plan_json, "the plan"), error)
+        await require_dry_runs(stub, error)
+        raise
     return merged
 
 

@@ -13,7 +13,7 @@ import grpc
 
 from ...core.class_names import format_names
 from ...core.files import sha256_file
-from ...errors import ConfigError, ConnectionFailed, CorruptTransfer, VersionMismatch
+from ...errors import ConfigError, ConnectionFailed, CorruptTransfer
 from ...models.layout import Layout
 from ...models.modelfile import ModelFile, write_with_labels
 from ...plan import Plan, drop_derived_limits
@@ -24,15 +24,13 @@ from ...protos.link import find_estimate
 from ...protos.status import from_rpc_error
 from ...protos.striping import open_upload
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
+from ..compat.older_servers import require_known_plan
 from .credentials import OperatorHome
 from .signing import Signer
 
 SUBMIT_RUN = "/foedus.v1.Operations/SubmitRun"
 HEALTH_CHECK = "/grpc.health.v1.Health/Check"
 WRITE_FAILED = "Internal error from Core"  # grpc.aio reports this in place of the server's status
-OLD_ROUNDS_ERROR = "rounds: Input should be greater than 0"  # the answer of releases up to 0.3.0 to rounds = 0
-# In the answers of releases 0.3.0 and 0.4.0 to a plan without rounds.
-OLD_SCHEDULE_ERRORS = ("evaluation.first is not a known key", "privacy.example.tuned")
 MIN_STRIPED_BYTES = 16 << 20  # a smaller model is sent before further connections would be ready
 
 
@@ -55,16 +53,6 @@ def serialise_plan(plan: Plan) -> tuple[str, list[str]]:
     stated = sorted(list_stated_keys(drop_derived_limits(plan)))
     plan = plan.model_copy(update={"secure": plan.resolve_secure_defaults()})  # a copied plan was not validated
     return plan.model_dump_json(exclude={"model"}), stated
-
-
-def require_open_rounds(plan: Plan, error: grpc.aio.AioRpcError) -> None:
-    """Raise VersionMismatch if a server has refused a plan because it cannot choose the rounds."""
-    answer = str(from_rpc_error(error))
-    if plan.leaves_rounds_open and any(text in answer for text in OLD_SCHEDULE_ERRORS):
-        raise VersionMismatch(
-            "this server is too old to choose the rounds",
-            hint="upgrade it to foedus 0.5.0 or newer, or set rounds = 6 in the plan",
-        ) from None
 
 
 async def upload_submission(
@@ -103,11 +91,7 @@ async def _upload(
     try:
         return await _send(stub, header, model)
     except grpc.aio.AioRpcError as error:
-        if not plan.trains and OLD_ROUNDS_ERROR in str(from_rpc_error(error)):
-            raise VersionMismatch(
-                "this server is too old for a run that only evaluates", hint="upgrade it to foedus 0.4.0 or newer"
-            ) from None
-        require_open_rounds(plan, error)
+        require_known_plan(plan, error)
         if error.details() == WRITE_FAILED:
             # gRPC loses a refusal that arrives during a write, such as that of an oversized model. Ask for it again.
             try:

@@ -10,10 +10,11 @@ from dataclasses import dataclass
 from ...errors import RoundFailed, TooFewSites
 from ...plan import Protection
 from ...planning.sampling import SampledCohort
+from ..compat.stated_defaults import omit_defaults_for_older_sites
+from ..compat.whole_models import choose_start
 from ..federation import Federation
 from ..protection.interface import Attempt
 from ..rounds.approvals import describe_awaited_approvals
-from ..rounds.assignments import omit_defaults_for_older_sites
 from ..rounds.attendance import choose_reconnect_seconds
 from ..rounds.compression.choices import adapt_uploads
 from ..rounds.membership import is_starting, list_sites, record_opening
@@ -21,7 +22,6 @@ from ..rounds.retries import announce_wait
 from ..rounds.reviews import ReviewWait, confirm_start
 from ..rounds.shortfall import describe_attestation_refusals
 from ..rounds.structure import settle_structure
-from ..rounds.whole_models import choose_start
 from ..sessions import FEW_SITES
 from ..storage.records import Round, Run, with_protection
 from ..storage.retries import load_retry_state

@@ -11,15 +11,23 @@ from dataclasses import replace
 
 from ...algorithms.registry import algorithm_for
 from ...errors import ConfigError, Corrupt, FoedusError, NotFound
-from ...plan import LocalTraining, Protection
 from ...planning.assignments import plan_assignment
 from ...privacy.mechanisms.central_dp import expected_sites, sampling_probability
-from ...protos.features import STATED_DEFAULTS
 from ...protos.messages import Assignment, Outcome, Phase, Release, Work
+from ..compat.stated_defaults import choose_training
 from ..federation import Federation
 from ..model_update.algorithm_state import AlgorithmState
-from ..notices import record_notice
-from ..storage.records import ALIVE, EXCLUDED, Notice, Round, RoundState, Run, RunState, Verdict, with_protection
+from ..storage.records import (
+    ALIVE,
+    EXCLUDED,
+    Round,
+    RoundState,
+    Run,
+    RunState,
+    Verdict,
+    get_model,
+    with_protection,
+)
 from ..studies.code import find_required_code
 from .buffer import list_buffered, list_training, make_training_work
 from .compression.patches import list_patches
@@ -27,7 +35,6 @@ from .peers import build_peers
 
 RECENT_RUNS = 20  # number of latest runs checked for missed releases
 UNWEIGHTED_ASSIGNMENTS = "secagg_assignment_changed"  # code of the notice after which assignments ask for no weights
-OMITTED_DEFAULTS = "secagg_defaults_omitted"  # code of the notice after which assignments lack stated_defaults
 
 _PHASE_BY_STATE = {RoundState.COLLECTING: Phase.TRAIN, RoundState.COMMITTED: Phase.EVALUATE}
 _GOSSIP_PHASE_BY_STATE = {
@@ -58,7 +65,7 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
         model_sha256=model_sha256,
         model_bytes=fed.blobs.path(model_sha256).stat().st_size,
         layout_sha256=fed.layout(run.initial_sha256 if round.mode.hides_model else model_sha256).digest,
-        training=_choose_training(fed, run),
+        training=choose_training(fed, run),
         cohort_size=_cohort_size(fed, run, round, phase),
         rounds=run.announced_rounds,
         deadline_seconds=cohort.deadline_seconds,
@@ -71,30 +78,6 @@ def build_assignment(fed: Federation, run: Run, round: Round, phase: Phase) -> A
     if assignment.examples_per_weight and fed.runs.has_notice(run.id, UNWEIGHTED_ASSIGNMENTS):
         assignment = replace(assignment, examples_per_weight=0)
     return fed.protection(round.protection).complete_assignment(round, assignment)
-
-
-def omit_defaults_for_older_sites(fed: Federation, run: Run, number: int, protection: Protection) -> None:
-    """Leave ``training.stated_defaults`` out from round ``number`` on, if a site's digest would not cover it.
-
-    Secure aggregation needs equal digests. Such a site cannot load a ported trainer, the only task that reads the key.
-    """
-    if protection == "none" or not run.plan.training.stated_defaults or fed.runs.has_notice(run.id, OMITTED_DEFAULTS):
-        return
-    sessions = filter(None, map(fed.sessions.get, fed.sessions.list_offering(run.plan.task)))
-    if older := [live.site for live in sessions if STATED_DEFAULTS not in live.hello.features]:
-        keys = ", ".join(f"training.{key}" for key in run.plan.training.stated_defaults)
-        text = (
-            f"because {', '.join(older)} runs an older foedus, a task from from_trainer or from_lightning would keep "
-            f"its own value of {keys}. Other tasks follow the plan"
-        )
-        record_notice(fed, run.id, Notice(OMITTED_DEFAULTS, text, "info"), number)
-
-
-def _choose_training(fed: Federation, run: Run) -> LocalTraining:
-    training = run.plan.training
-    if training.stated_defaults and fed.runs.has_notice(run.id, OMITTED_DEFAULTS):
-        return training.model_copy(update={"stated_defaults": ()})
-    return training
 
 
 def find_algorithm_state(fed: Federation, run: Run, round: Round) -> AlgorithmState | None:
@@ -246,8 +229,3 @@ def _list_pending_mixes(fed: Federation, run: Run, site: str) -> set[Work]:
         return set()
     parts = fed.participations.list_since(Work(run.id, 1, Phase.MIX), site=site, verdict=Verdict.ASKED)
     return {Work(run.id, number, Phase.MIX) for number, _ in parts}
-
-
-def get_model(round: Round, phase: Phase) -> str | None:
-    """Return the digest of the model that a phase trains from or evaluates."""
-    return round.model_sha256 if phase is Phase.EVALUATE else round.base_sha256

@@ -6,7 +6,7 @@ from typing import Protocol
 
 from ... import errors
 from ...errors import Objection
-from .released_wording import MODEL_REUSED, ROUND_FINISHED, parse_refusal
+from ..compat.refusals import MODEL_REUSED, ROUND_FINISHED, parse_refusal
 
 # A site answers the same request with these errors until someone changes the plan, the policy or the task.
 _PERMANENT_ERRORS = (

@@ -17,6 +17,8 @@ from ...protos.invitation import Invitation
 from ...protos.levels import CURRENT
 from ...protos.messages import PublishedRoster
 from ...protos.v1 import common_pb2, operations_pb2
+from ..compat.noise_seeds import require_noise_seeds
+from ..compat.whole_models import map_to_whole_digests
 from ..coordinators.analytics.analyses import describe_progress
 from ..coordinators.analytics.runner import QueryRunner
 from ..federation import Federation
@@ -24,7 +26,6 @@ from ..hosting.backup.rollback import require_watermarks
 from ..notices import check_metric
 from ..protection.committee.lost_members import release_replaced
 from ..rounds.suspension import disconnect_site
-from ..rounds.whole_models import map_to_whole_digests
 from ..run_files import fetch_models
 from ..runs import RunManager
 from ..storage.bases import fetch_model, list_portable_parts
@@ -42,7 +43,6 @@ from .authority import Authority
 from .extension import Extension, extend_run
 from .history import HistoryMethods
 from .permissions import PAUSED_BY_ADMINISTRATOR, owns_query, require_resumable
-from .resumption import require_noise_seeds
 from .review import review_run
 from .schemas import collect_schemas
 from .signatures import read_signature

@@ -31,8 +31,8 @@ from ...protos.messages import (
 )
 from ...protos.v1 import session_pb2, session_pb2_grpc
 from ...protos.wire import site_message_from_pb
+from ..compat.whole_models import adapt_assignment, translate_digest
 from ..rounds.uploads import UploadReceiver
-from ..rounds.whole_models import adapt_assignment, translate_digest
 from ..sessions import LiveSession
 from .access import AccessControl, Caller, Context, caller
 from .copies import refuse_copy, report_copy
@@ -156,10 +156,7 @@ async def _receive_hello(requests: AsyncIterator[session_pb2.SiteMessage]) -> He
 
 
 def is_compatible(mine: str, theirs: str) -> bool:
-    """Return whether a server accepts a site: of the same major version, and at most one minor version newer.
-
-    Features are negotiated in ``Hello``, never inferred from the version: release 0.2.0 reports "0.1.0".
-    """
+    """Return whether a server accepts a site: of the same major version, and at most one minor version newer."""
     try:
         (major, minor), (their_major, their_minor) = (map(int, v.split(".")[:2]) for v in (mine, theirs))
     except ValueError:

@@ -7,6 +7,7 @@ import hashlib
 import secrets
 import shutil
 from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -29,7 +30,7 @@ from ...privacy.submitters.statements import SignedStatement
 from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView
 from ...protos.incoming import Admit, receive_next
-from ...protos.levels import Parties
+from ...protos.levels import CURRENT, Parties, describe_fallback
 from ...protos.v1 import operations_pb2
 from ..compat.plans import find_submitter_level, require_approvable, require_private_coordinator
 from ..federation import Federation
@@ -112,6 +113,8 @@ async def receive_submission(
                 lineage=stored,
                 submitter=submitter,
                 waits_for_all=states_no_size(submitted.cohort) and "cohort.minimum" not in submission.stated,
+                level=spec.level,
+                must_upgrade=spec.must_upgrade,
             )
             fed.studies.save_tabular(run.id, header.tabular_json)
             fed.studies.save_labels(run.id, labels or layout.labels)  # an older client leaves them in the file
@@ -160,16 +163,20 @@ async def fit_to_model(
         submitter = signed.statement.submitter
         level = find_submitter_level(submission.plan, signed, client_level, Parties(levels).level)
         levels[submitter] = min(level, levels.get(submitter, level))  # a site may have the same name
-    spec = await asyncio.to_thread(
+    fit = partial(
         resolve,
         submission.submitted,
         submission.num_sites,
         layout,
         stated=submission.stated,
         calibrate=False,
-        levels=levels,
         all_connected=signed is not None or _are_connected(fed, submission.plan),  # a signed plan has settled this
     )
+    spec = await asyncio.to_thread(fit, levels=levels)
+    if spec.level < CURRENT:
+        with suppress(ConfigError):  # an upgrade would not help such a plan
+            if (await asyncio.to_thread(fit)).plan != spec.plan:
+                spec = replace(spec, must_upgrade=Parties(levels).outdated)
     if submission.plan.example_privacy is not None:  # it has no central DP, so it needs no calibration
         return spec
     return replace(spec, plan=submission.plan.model_copy(update={"evaluation": spec.plan.evaluation}))
@@ -181,7 +188,10 @@ def list_submission_notices(fed: Federation, spec: RunSpec, lineage: Lineage) ->
     sites = filter(plan.cohort.admits, fed.available(plan.task, peers=plan.gossip is not None))
     sessions = filter(None, map(fed.sessions.get, sites))
     lacking = check_site_features(plan, {session.site: session.hello for session in sessions})
-    return [*spec.recorded_notices, *lacking, *check_lineage(plan, lineage)]
+    notices = [*spec.recorded_notices, *lacking, *check_lineage(plan, lineage)]
+    if spec.must_upgrade:
+        notices.insert(0, Notice("level_fallback", describe_fallback(spec.level, spec.must_upgrade)))
+    return notices
 
 
 def require_model_size(fed: Federation, size: int) -> None:

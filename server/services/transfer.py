@@ -20,13 +20,13 @@ from ...protos.pace import ChunkSizer
 from ...protos.striping import TOKEN_KEY
 from ...protos.v1 import transfer_pb2
 from ...protos.wire import receipt_to_pb, upload_header_from_pb
+from ..compat.whole_models import find_stored_digest, may_need_whole_models, translate_digest
 from ..coordinators.gossip.relay import Relay
 from ..federation import Federation
 from ..flow_control.budget import TransferBudget
 from ..flow_control.transfers import UploadSource
 from ..rounds.assignments import find_broadcast, find_work_needing, find_work_with_patch, map_assigned_models
 from ..rounds.uploads import UploadReceiver
-from ..rounds.whole_models import find_stored_digest, may_need_whole_models, translate_digest
 from ..run_files import fetch_file, fetch_layout
 from ..storage.bases import list_portable_parts
 from ..storage.blobs import FileSlice

@@ -18,6 +18,7 @@ from ...core.protections import MODES, ProtectionMode
 from ...errors import Objection
 from ...plan import Cohort, Plan, Protection
 from ...privacy.secagg.planning.fallback import replace_mode
+from ...protos.levels import Level
 from ...protos.messages import Phase
 from .database import Row
 
@@ -81,6 +82,8 @@ class Run:
         submitter: Name of the operator who submitted it, or empty if an earlier release stored it.
         guesses_structure: Whether an earlier release stored it, so that it never gets an observed model structure.
         waits_for_all: Whether its author stated no cohort size. ``plan`` cannot tell, since fitting may set one.
+        level: The lowest level of its parties at submission, or None if that was not recorded.
+        must_upgrade: The parties because of which its plan has fallen back.
     """
 
     id: str
@@ -98,6 +101,8 @@ class Run:
     submitter: str = ""
     guesses_structure: bool = False
     waits_for_all: bool = False
+    level: Level | None = None
+    must_upgrade: tuple[str, ...] = ()
 
     @property
     def stated_plan(self) -> Plan:
@@ -273,6 +278,8 @@ def run_from(row: Row) -> Run:
         submitter=row["submitter"],
         guesses_structure=row["structure"] is None,
         waits_for_all=bool(row["waits_for_all"]),
+        level=Level(row["level"]) if row["level"] else None,
+        must_upgrade=tuple(json.loads(row["must_upgrade"])),
     )
 
 
@@ -320,3 +327,8 @@ def objections_from(row: Row) -> tuple[Objection, ...]:
     if not row["objections"] or row["verdict"] != Verdict.REFUSED:
         return ()
     return tuple(Objection(**fields) for fields in json.loads(row["objections"]))
+
+
+def get_model(round: Round, phase: Phase) -> str | None:
+    """Return the digest of the model that a phase trains from or evaluates."""
+    return round.model_sha256 if phase is Phase.EVALUATE else round.base_sha256

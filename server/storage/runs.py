@@ -5,13 +5,15 @@ Each state transition checks the current state in the same SQL statement, so a l
 
 from __future__ import annotations
 
+import json
 import secrets
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from ...core.clock import Clock
 from ...errors import RunStateError
 from ...plan import Plan
+from ...protos.levels import CURRENT, Level
 from .audit_log import append_event
 from .database import Connection, Store
 from .noise import forget_secrets
@@ -37,6 +39,8 @@ class RunRecords:
         submitter: str = "",
         *,
         waits_for_all: bool = False,
+        level: Level = CURRENT,
+        must_upgrade: Sequence[str] = (),
     ) -> Run:
         """Store a new run in the queued state, with a random id unless one is given. It keeps ``base_blobs`` in use."""
         id = id or secrets.token_hex(6)
@@ -46,8 +50,10 @@ class RunRecords:
                 "structure) VALUES (?, ?, 'queued', '', ?, ?, ?, ?, ?, '')",
                 (id, plan.name, plan.model_dump_json(), self.clock.now(), initial_sha256, lineage, submitter),
             )
-            if waits_for_all:
-                db.execute("UPDATE runs SET waits_for_all = 1 WHERE id = ?", (id,))
+            db.execute(
+                "UPDATE runs SET waits_for_all = ?, level = ?, must_upgrade = ? WHERE id = ?",
+                (int(waits_for_all), level.value, json.dumps(must_upgrade), id),
+            )
             db.executemany("INSERT INTO base_blobs VALUES (?, ?)", [(id, sha256) for sha256 in base_blobs])
             append_event(db, self.clock.now(), "run_created", {"run": id, "plan": plan.name})
         return self.find(id)

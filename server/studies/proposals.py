@@ -145,7 +145,8 @@ def _propose_run(fed: Federation, run: Run, sessions: list[LiveSession]) -> None
     @cache
     def describe() -> StudyProposal:
         tabular, signatures = fed.studies.find_tabular(run.id), fed.signatures.bundle(run.id)
-        return StudyProposal(run.id, text, False, 0, tabular, signatures, seats_server=_seats_server(fed))
+        proposal = StudyProposal(run.id, text, False, 0, tabular, signatures, seats_server=_seats_server(fed))
+        return replace(proposal, level=run.level or 0, must_upgrade=run.must_upgrade)
 
     def build(session: LiveSession) -> StudyProposal:
         proposal = replace(describe(), num_sites=len(list_sites() | {session.site}))

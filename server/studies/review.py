@@ -8,8 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from ...core.notice import Notice
-from ...core.review_rules import BUDGET_EXCEEDED, BUDGET_RESERVED, TASK_CRASHED
-from ...errors import Objection
+from ...core.review_rules import TASK_CRASHED
 from ...plan import Plan
 from ...planning.ported_training import TrainingChanges, build_notices
 from ...planning.rule_choice import is_party_to
@@ -17,6 +16,7 @@ from ...protos.features import describe_missing_features
 from ...protos.levels import Level
 from ...protos.messages import STUDY_APPROVAL, STUDY_REVIEW, ReviewRequest, StudyReview
 from ...protos.objections import hash_review
+from ..compat.refusals import upgrade_objection
 from ..federation import Federation
 from ..monitoring.refusals import group_sites
 from ..sessions import AskedReview, LiveSession
@@ -108,8 +108,7 @@ def _record_readiness(fed: Federation, session: LiveSession, review: StudyReview
     if not fed.runs.find(review.run).waits_for_all or fed.run_sites.has_started(review.run):
         # The site refuses its jobs instead, and the plan's quorum decides.
         return replace(review, objections=tuple(one for one in review.objections if one.rule != TASK_CRASHED))
-    if session.level < Level.V0_5:
-        review = replace(review, objections=tuple(map(_upgrade_objection, review.objections)))
+    review = replace(review, objections=tuple(upgrade_objection(one, session.level) for one in review.objections))
     readiness = ""
     if is_blocked(review):
         readiness = "blocked"
@@ -117,14 +116,6 @@ def _record_readiness(fed: Federation, session: LiveSession, review: StudyReview
         readiness = "ready"
     fed.studies.save_readiness(review.run, session.site, readiness)
     return review
-
-
-def _upgrade_objection(objection: Objection) -> Objection:
-    """A site of release 0.4.0 has one rule for a spent and a reserved budget. Assume the latter if it names a run."""
-    if objection.rule == BUDGET_EXCEEDED and " or reserved for " in objection.reason:
-        doubt = "the site's foedus is too old to tell whether stopping a run frees enough, so upgrade it first"
-        return replace(objection, rule=BUDGET_RESERVED, fix="; ".join(filter(None, (objection.fix, doubt))))
-    return objection
 
 
 def awaits_blocked_sites(fed: Federation, run: Run) -> bool:

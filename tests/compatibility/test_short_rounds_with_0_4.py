@@ -1,11 +1,11 @@
-"""A private run falls back to the schedule of release 0.4.0, and is verified, if any party has that release."""
+"""A private run falls back to what its oldest party supports, and is verified."""
 
 import json
-import time
 
 import pytest
 from foedus.errors import VersionMismatch
-from release import CURRENT, V0_4
+from foedus.protos.levels import LEVELS, Level
+from release import CURRENT, V0_4, V0_5
 from release_federation import Federation
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -31,24 +31,28 @@ privacy = { target_epsilon = 8 }
 """
 
 
+def set_up(federation, versions):
+    task = federation.folder / "task.py"
+    task.write_text(TASK)
+    if "server" in versions:
+        federation.start_released_server(versions["server"])
+    else:
+        federation.start_server()
+    for index in range(3):
+        federation.enrol(index, versions.get(f"site-{index}", CURRENT), task)
+        federation.start(index, versions.get(f"site-{index}", CURRENT))
+    federation.json("roster", "sign", "--yes", "--submitter", "operator")
+    federation.json("task", "init", f"{task}:task_for", federation.folder / "initial", "--with", "index=0")
+    federation.wait_for_sites(3)
+
+
 @pytest.mark.parametrize(("outdated", "rounds"), [("site-0", ""), ("operator", "rounds = 6"), ("server", "rounds = 6")])
 def test_the_run_takes_six_long_rounds(tmp_path, outdated, rounds):
     versions = {outdated: V0_4.export()}
-    task, plan = tmp_path / "task.py", tmp_path / "plan.toml"
-    task.write_text(TASK)
+    plan = tmp_path / "plan.toml"
     plan.write_text(PLAN)
     with Federation(tmp_path) as federation:
-        if outdated == "server":
-            federation.start_released_server(versions["server"])
-        else:
-            federation.start_server()
-        for index in range(3):
-            federation.enrol(index, versions.get(f"site-{index}", CURRENT), task)
-            federation.start(index, versions.get(f"site-{index}", CURRENT))
-        federation.json("roster", "sign", "--yes", "--submitter", "operator")
-        federation.json("task", "init", f"{task}:task_for", tmp_path / "initial", "--with", "index=0")
-        while sum(site.connected for site in federation.client.sites()) < 3:
-            time.sleep(0.1)
+        set_up(federation, versions)
         if outdated == "server":
             for evaluation in ("", "evaluation.every = 5"):
                 plan.write_text(PLAN + evaluation)
@@ -63,3 +67,23 @@ def test_the_run_takes_six_long_rounds(tmp_path, outdated, rounds):
         assert ("long_rounds" in {notice.code for notice in shown.notices}) == (not rounds)
         federation.operator_version = CURRENT
         assert federation.json("site", "studies", "show", shown.id, "--home", federation.home(0))["is_verified"]
+        fallback = federation.json("site", "studies", "show", shown.id, "--home", federation.home(1))["fallback"]
+        assert "foedus 0.4.0" in fallback
+        assert f"{outdated} must upgrade" in fallback
+
+
+@pytest.mark.parametrize("outdated", ["site-0", "operator", "server"])
+def test_a_party_of_0_5_gets_the_choices_of_its_level(tmp_path, outdated):
+    versions = {outdated: V0_5.export()}
+    plan = tmp_path / "plan.toml"
+    plan.write_text(PLAN.replace('"auto"', '"none"'))
+    with Federation(tmp_path) as federation:
+        set_up(federation, versions)
+        federation.operator_version = versions.get("operator", CURRENT)
+        shown = federation.finish(federation.json("run", "submit", plan)["id"])
+        assert json.loads(shown.plan_json)["aggregator"]["parameters"] == {"version": 2, "rounds": 31}
+        federation.operator_version = CURRENT
+        for index in (0, 1):
+            study = federation.json("site", "studies", "show", shown.id, "--home", federation.home(index))
+            assert study["is_verified"]
+        assert (f"{outdated} must upgrade" in study["fallback"]) == (LEVELS[Level.V0_5] != LEVELS[max(Level)])

@@ -14,12 +14,14 @@ from foedus.client_sdk.rounds.budget import open_ledger
 from foedus.plan import Plan
 from foedus.privacy.committee.protocol import descriptor
 from foedus.privacy.committee.protocol.descriptor import Stage
+from foedus.protos.levels import CURRENT, Level
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import operations
 from foedus.server.commands.report import render
 from foedus.server.commands.run_format import describe_run, format_run
+from foedus.server.compat.committee import describe_outdated
 from foedus.server.protection.committee import substitution
-from foedus.server.protection.committee.candidates import describe_missing_committee, describe_outdated
+from foedus.server.protection.committee.candidates import describe_missing_committee
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -97,6 +99,9 @@ async def test_only_a_party_to_the_run_causes_a_fallback(tmp_path, outdated, exc
         assert (plan.aggregator.name, "units" in plan.algorithm.options) == (rule, rule == "agreement")
         assert (f"needs a newer foedus at s{outdated}" in notices["rule_selected"].text) == (rule != "agreement")
         assert "signature_mismatch" not in notices
+        stored = world.fed.runs.find(run)
+        expected = (CURRENT, ()) if rule == "agreement" else (Level.V0_1, (f"s{outdated}",))
+        assert (stored.level, stored.must_upgrade) == expected
 
 
 async def test_a_site_with_only_version_1_neither_contributes_to_version_2_nor_computes_it(tmp_path):

@@ -907,19 +907,19 @@ MUTATIONS = {
         "SurveyStore.list_objections", "test_a_site_with_a_budget_waits_for_the_answer", "not survey.num_equal", "True"
     ),
     "split-by-public-draws": Mutation(
-        "legacy_splits._deal",
+        "secret_splits._deal",
         "test_the_split_is_secret_and_the_same_as_the_table_grows",
         "get_split_secret() + state",
         "state",
     ),
     "split-of-fixed-sizes": Mutation(
-        "legacy_splits._deal",
+        "secret_splits._deal",
         "test_records_are_assigned_independently",
         "np.searchsorted(draws[order], bounds)",
         "ends",
     ),
     "shuffle-with-public-seed": Mutation(
-        "legacy_splits._seed_secretly", "test_the_seed_is_secret_and_the_sets_stay_disjoint"
+        "secret_splits._seed_secretly", "test_the_seed_is_secret_and_the_sets_stay_disjoint"
     ),
     "shuffle-not-thinned": Mutation(
         "thin_units", "test_private_releases_use_the_thinned_sets", "not function.is_shuffle.has_found", "True"

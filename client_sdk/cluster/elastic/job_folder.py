@@ -24,7 +24,7 @@ from ...class_numbering import DeclaredNames
 from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
 from ...data_rules import DataRules, get_data_rules
-from ...legacy_splits import get_split_secret
+from ...splits import get_split_secret
 from ...task import DpSgdParameters
 
 log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from ....plan import LocalTraining
 from ...cluster_settings import ClusterSettings, ParallelLayout
 from ...config import TaskEntry
 from ...devices.choice import SiteDevice, is_left_to_site, resolve_auto
-from ...legacy_splits import set_split_secret
+from ...splits import set_split_secret
 from ...task import never_stop, no_report
 from ...task_source import load_task, require_code
 from ...tasks.placement import set_device

@@ -19,11 +19,12 @@ from ....privacy.analytics.steps import build_results, decode_step, omit_flow, r
 from ....privacy.events import Event
 from ....privacy.secagg.parameters.colluders import MIN_HONEST
 from ....protos.messages import Outcome, Release
+from ...compat.analytics import asks_site_without_flow
 from ...federation import Federation
 from ...rounds.shortfall import describe_silence, format_reasons
 from ...storage.queries import StoredQuery
 from ...storage.records import Verdict
-from .attempts import asks_site_without_flow, describe_unavailable, list_wanted, open_attempt
+from .attempts import describe_unavailable, list_wanted, open_attempt
 from .coordinator import compute_sum
 
 

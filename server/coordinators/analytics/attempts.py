@@ -10,7 +10,7 @@ from functools import partial
 from ....errors import TooFewSites
 from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.parameters.colluders import MIN_HONEST
-from ....protos.features import ANALYSES, RECORD_FLOW
+from ...compat.analytics import describe_outdated
 from ...federation import Federation
 from ...rounds.objections import is_permanent
 from ...rounds.shortfall import describe_attestation_refusals, describe_silence
@@ -20,8 +20,6 @@ from .approvals import wait_for_approvals
 from .descriptor import count_required_sites
 
 GATHER_SECONDS = 5.0  # the wait for disconnected sites when enough others are connected
-NEEDS_UPGRADE = "needs foedus 0.3.0 or later for analyses"
-NEEDS_NEWER_KEYS = "needs foedus 0.4.0 or later for where, derive, event_value and adjust_for_site"
 
 
 async def open_attempt(fed: Federation, stored: StoredQuery) -> StoredQuery:
@@ -49,20 +47,10 @@ def list_wanted(fed: Federation, stored: StoredQuery) -> set[str]:
     return set(fed.registry.active_sites() - fed.registry.hosts() if named is None else named)
 
 
-def asks_site_without_flow(fed: Federation, stored: StoredQuery) -> bool:
-    """Return whether the current attempt includes an older site, which rejects ``Step.flow``."""
-    asked = {one.site for one in fed.queries.asked(stored.id) if one.verdict is Verdict.ASKED}
-    older = {live.site for live in fed.sessions if RECORD_FLOW not in live.hello.features}
-    return bool(asked & older)
-
-
 def describe_unavailable(fed: Federation, stored: StoredQuery, sites: Collection[str]) -> dict[str, str]:
     """Return the reason for each of these sites that cannot be asked. A site that has refused has its own reason."""
     reasons = describe_silence(fed, {site for site in sites if fed.sessions.get(site) is None})
-    upgrade = NEEDS_UPGRADE
-    if stored.query.is_extended:
-        upgrade = NEEDS_NEWER_KEYS
-    reasons |= dict.fromkeys(_list_outdated(fed, stored) & {*sites}, upgrade)
+    reasons |= {site: reason for site, reason in describe_outdated(fed, stored).items() if site in sites}
     unlisted = {*sites} - {*reasons, *_list_eligible(fed, stored), *fed.secagg.list_blamed(stored.work)}
     return reasons | dict.fromkeys(unlisted, "not in the roster, or without records")
 
@@ -98,19 +86,11 @@ def _list_eligible(fed: Federation, stored: StoredQuery) -> list[str]:
     refusals = [asked for asked in fed.queries.asked(stored.id) if asked.verdict is Verdict.REFUSED]
     # Analyses need every site, so one that had a temporary error is asked again.
     refused = {one.site for one in refusals if not stored.query.analyses or is_permanent(one)}
-    excluded = fed.secagg.list_blamed(stored.work) | refused | fed.registry.hosts() | _list_outdated(fed, stored)
+    excluded = fed.secagg.list_blamed(stored.work) | refused | fed.registry.hosts()
+    excluded |= describe_outdated(fed, stored).keys()
     keys, named = fed.registry.signing_keys(), stored.cohort or stored.query.sites
     wanted = keys.keys() if named is None else keys.keys() & set(named)
     return sorted(site for site in wanted - excluded if site_id(keys[site]) in known)
-
-
-def _list_outdated(fed: Federation, stored: StoredQuery) -> set[str]:
-    if not stored.query.analyses:
-        return set()
-    needed = {ANALYSES}
-    if stored.query.is_extended:
-        needed.add(RECORD_FLOW)
-    return {live.site for live in fed.sessions if not needed <= live.hello.features}
 
 
 def _make_shortage_error(fed: Federation, stored: StoredQuery, number: int) -> TooFewSites:

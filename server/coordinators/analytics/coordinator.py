@@ -17,6 +17,7 @@ from ....privacy.secagg.server.state_machine import MaskingServer
 from ....privacy.secagg.server.unmasking import UnmaskedSum, recover_masks, unmask_sum
 from ....protos.messages import Outcome, Release, Work
 from ....protos.objections import NEW_COHORT
+from ...compat.analytics import asks_site_without_flow, describe_rules
 from ...federation import Federation
 from ...protection.session.phases import collect_phase, run_phases
 from ...protection.session.sessions import SecAggSession
@@ -26,15 +27,11 @@ from ...rounds.shortfall import format_reasons
 from ...storage.queries import StoredQuery
 from ...storage.records import Verdict
 from .assignments import build_query_request
-from .attempts import asks_site_without_flow, open_attempt
+from .attempts import open_attempt
 from .descriptor import build_query_descriptor
 
 MAX_ATTEMPTS = 2
 NOT_INCLUDED = "the query was answered without this site"
-OLDER_RULES = (
-    "older foedus at this site: it matches categories and person IDs by exact spelling, "
-    "and counts a cell of spaces as a value"
-)
 
 
 async def answer_query(fed: Federation, stored: StoredQuery) -> StoredQuery:
@@ -144,16 +141,10 @@ def _release_dropouts(fed: Federation, work: Work, session: SecAggSession) -> No
     remaining, masked = {session.names[id] for id in session.outgoing}, session.masked
     for asked in fed.queries.asked(work.run):
         if asked.verdict is Verdict.ASKED and asked.site in masked:
-            fed.queries.settle(work.run, asked.site, Verdict.ACCEPTED, reason=_describe_rules(fed, asked.site))
+            fed.queries.settle(work.run, asked.site, Verdict.ACCEPTED, reason=describe_rules(fed, asked.site))
         elif asked.verdict is Verdict.ASKED and asked.site not in remaining:
             fed.queries.settle(work.run, asked.site, Verdict.ABSENT, reason=NOT_INCLUDED)
             fed.sessions.send(asked.site, Release(work, Outcome.LATE, NOT_INCLUDED))
-
-
-def _describe_rules(fed: Federation, site: str) -> str:
-    """Return a caveat for an older site, which does not normalise table values and sends no ``secagg_version``."""
-    live = fed.sessions.get(site)
-    return OLDER_RULES if live is not None and not live.hello.secagg_version else ""
 
 
 async def _unmask(fed: Federation, work: Work, session: SecAggSession) -> UnmaskedSum:

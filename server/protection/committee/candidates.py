@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from ....errors import AccessDenied, ProtocolError
-from ....plan import AGREEMENT, AggregatorPlan
-from ....privacy.committee.limits import is_weighted
+from ....plan import AggregatorPlan
 from ....privacy.committee.protocol.descriptor import RoundDescriptor
 from ....privacy.committee.protocol.header import ContributionHeader
 from ....privacy.committee.roster import NUM_MEMBERS, Candidate, CommitteeRoster
 from ....privacy.peers.records import PeerRecord
+from ...compat.committee import is_outdated
 from ...federation import Federation
 from ...rounds.shortfall import describe_silence, format_reasons
 from .key_rotation import holds_key
-from .uploads import is_outdated
 
 INCOMPLETE = f"the committee needs {NUM_MEMBERS} candidates"
 
@@ -108,19 +107,3 @@ def describe_replacement(fed: Federation) -> str:
     # Other absent sites are named too, so that the seat does not go to one of them.
     options = " ".join(f"--replace {site}" for site in sorted(lost | (sites - serving)))
     return f"; if the loss is permanent, the holder of the roster key runs 'foedus roster sign {options}'"
-
-
-def describe_outdated(fed: Federation, sites: Collection[str], rule: AggregatorPlan) -> str:
-    """Name the sites that must upgrade to contribute, or return "" if there are none."""
-    outdated = ", ".join(sorted(site for site in sites if is_outdated(fed, site, rule)))
-    if outdated and rule.name == AGREEMENT:
-        return (
-            f"not eligible until they upgrade to a foedus with this version of the rule {AGREEMENT}: {outdated} "
-            '("robust" selects an earlier rule if they are connected at submission)'
-        )
-    if not (outdated and is_weighted(rule)):
-        return outdated and f"not eligible until they upgrade to a foedus with committee aggregation: {outdated}"
-    return (
-        f"not eligible until they upgrade to a foedus whose committee supports the geometric median, nnm and "
-        f'clip_norm: {outdated} (sites of release 0.2.0 can run aggregator.name = "trimmed-mean")'
-    )

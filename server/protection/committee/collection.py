@@ -24,6 +24,7 @@ from ....privacy.committee.protocol.job import CHECKED_VERSION
 from ....privacy.committee.protocol.output import combine_ranges
 from ....protos.messages import Phase, Work
 from ...collection import CollectionDecision, CollectionState
+from ...compat.committee import describe_outdated
 from ...federation import Federation
 from ...monitoring.notice_sources.ranges import check_ranges
 from ...notices import record_notice
@@ -41,7 +42,7 @@ from ..repeated_starts import (
     require_no_strict_site_exposed,
     warn_of_changed_cohort,
 )
-from .candidates import describe_missing_committee, describe_outdated
+from .candidates import describe_missing_committee
 from .lost_members import CommitteeLost, abort_round
 from .stages import (
     build_update_descriptor,

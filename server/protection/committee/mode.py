@@ -11,6 +11,7 @@ from ....planning.sampling import SampledCohort
 from ....privacy.committee.limits import count_replaceable, is_weighted, resolve_quorum
 from ....privacy.committee.protocol.descriptor import MAX_UPLOADS
 from ....protos.messages import Assignment, CommitteeOffer, Phase, UploadHeader
+from ...compat.committee import describe_outdated, is_outdated
 from ...model_update.aggregate import Aggregate
 from ...monitoring.notice_sources.ranges import check_missing, check_ranged
 from ...rounds.admission import Upload
@@ -19,12 +20,12 @@ from ...storage.records import Round, Run
 from ...storage.retries import list_culprits
 from ..interface import Attempt, CohortRequest, OnFailure, ServerProtection
 from ..roster import NOT_IN_ROSTER, describe_roster_gaps, list_roster_sites, require_in_roster
-from .candidates import describe_missing_committee, describe_outdated
+from .candidates import describe_missing_committee
 from .collection import collect_contributions, discard_uploads
 from .jobs import release_rounds
 from .lost_members import CommitteeLost, abort_round
 from .step import aggregate_by_committee
-from .uploads import Contribution, is_outdated
+from .uploads import Contribution
 
 
 class CommitteeProtection(ServerProtection):

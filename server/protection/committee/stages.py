@@ -27,6 +27,7 @@ from ....privacy.peers.records import SERVER_NAME, PeerRecord
 from ....privacy.secagg.crypto.signing import site_id
 from ....protos.config_digest import training_sha256
 from ....protos.messages import Assignment, Phase
+from ...compat.committee import find_lowest_version, is_outdated
 from ...federation import Federation
 from ...notices import record_notice
 from ...rounds.assignments import build_assignment, find_algorithm_state
@@ -38,7 +39,6 @@ from .candidates import find_record, list_records
 from .key_rotation import holds_key
 from .network import support_wide_area
 from .substitution import list_connected
-from .uploads import find_lowest_version, is_outdated
 
 _LATE = "it had no part in the ranges, which other sites require for a weighted rule"
 

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from ....errors import InvalidUpdate, ProtocolError, StaleRound
 from ....models.layout import Layout
-from ....plan import AggregatorPlan
-from ....privacy.committee.limits import is_weighted
 from ....privacy.committee.protocol.contribution import contribution_bytes
 from ....privacy.committee.protocol.header import ContributionHeader
 from ....privacy.committee.protocol.job import CHECKED_VERSION
 from ....privacy.secagg.crypto.signing import site_id
-from ....protos.features import find_rule_level
 from ....protos.messages import Receipt, UploadHeader
 from ...federation import Federation
 from ...rounds.admission import Upload
@@ -32,19 +29,6 @@ class Contribution(Upload):
     def record(self, verdict: Verdict) -> None:
         header = self.header
         self.fed.participations.settle(header.work, self.site, verdict, upload=header, contribution=header.masked)
-
-
-def find_lowest_version(rule: AggregatorPlan | None) -> int:
-    """Return the lowest version of the protocol that supports a rule, or any rule for None."""
-    return CHECKED_VERSION if rule is not None and is_weighted(rule) else 1
-
-
-def is_outdated(fed: Federation, site: str, rule: AggregatorPlan | None = None) -> bool:
-    """Return whether a connected site runs a release that cannot take part in committee rounds with this rule."""
-    if rule is not None and fed.sessions.get_level(site) < find_rule_level(rule):
-        return True
-    session = fed.sessions.get(site)
-    return session is not None and session.hello.committee_version < find_lowest_version(rule)
 
 
 def find_contribution_receipt(fed: Federation, part: Participation, header: UploadHeader) -> Receipt | None:

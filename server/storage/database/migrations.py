@@ -448,4 +448,8 @@ MIGRATIONS: tuple[str, ...] = (
     ALTER TABLE runs ADD COLUMN waits_for_all INTEGER NOT NULL DEFAULT 0;
     ALTER TABLE study_decisions ADD COLUMN readiness TEXT NOT NULL DEFAULT '';
     """,
+    """
+    ALTER TABLE runs ADD COLUMN level INTEGER;
+    ALTER TABLE runs ADD COLUMN must_upgrade TEXT NOT NULL DEFAULT '[]';
+    """,
 )

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 import torch
 from foedus import split_seed
-from foedus.client_sdk.legacy_splits import describe_legacy_splits, use_split_secret, warn_of_positional_splits
+from foedus.client_sdk.compat.secret_splits import describe_legacy_splits, warn_of_positional_splits
+from foedus.client_sdk.splits import use_split_secret
 from scipy.stats import binom, kstest
 from sklearn.model_selection import train_test_split
 from torch.utils.data import random_split

@@ -1,5 +1,6 @@
 """At a site that keeps the splits of release 0.4.0, a task's own shuffle is secret, and thinned under DP."""
 
+import cProfile
 import random
 from dataclasses import replace
 
@@ -7,7 +8,9 @@ import numpy as np
 import pytest
 import torch
 from foedus import TorchTask, TrainingJob
-from foedus.client_sdk.legacy_splits import MAX_OVERFLOW, find_rate, thin_sets, use_split_secret
+from foedus.client_sdk.compat import secret_splits
+from foedus.client_sdk.compat.secret_splits import MAX_OVERFLOW, find_rate, thin_sets
+from foedus.client_sdk.splits import use_split_secret
 from foedus.errors import ConfigError
 from foedus.plan import ExamplePrivacy, LocalTraining
 from scipy.stats import binom
@@ -138,3 +141,13 @@ def test_training_needs_no_held_out_set():
     task = TorchTask(name="t", model=list, loss=sum, train_data=lambda: [torch.rand(1)], test_data=fail)
     with use_split_secret(b"secret"):
         assert len(task.train_data()) == 1
+
+
+@pytest.mark.parametrize("secret", [b"", b"secret"])
+def test_only_a_site_with_a_secret_runs_the_secret_splits(secret):
+    task = make_task(cut(SHUFFLES[0]))
+    with use_split_secret(secret), cProfile.Profile() as profile:
+        task.train_privately(task.initial(0), PRIVATE)
+        task.test_data()
+    files = {getattr(call.code, "co_filename", "") for call in profile.getstats()}
+    assert (secret_splits.__file__ in files) == bool(secret)

@@ -13,7 +13,7 @@ from foedus.core.clock import ManualClock
 from foedus.errors import AccessDenied, ConfigError, PolicyRefused, RoundFailed, RunStateError
 from foedus.privacy.analytics.analyses.results import Result, Results
 from foedus.privacy.analytics.steps import run_analyses
-from foedus.protos.features import ANALYSES, RECORD_FLOW
+from foedus.protos.levels import Level
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.operator import analyse_query, ask_query, read_results, show_query
 from foedus.server.services.access import TokenBucket
@@ -169,7 +169,7 @@ async def test_later_sums_never_go_without_a_site_of_the_first(tmp_path):
 async def test_a_site_without_the_record_flow_answers_released_queries(tmp_path):
     async with analysis_trial(tmp_path) as trial, serving(trial.local, *trial.homes):
         live = trial.local.fed.sessions.get("site-2")
-        live.hello = replace(live.hello, features=live.hello.features - {RECORD_FLOW})
+        live.hello = replace(live.hello, level=Level.V0_3)
         results = await analyse_query(trial.local.operator(), make_query(LINEAR, LOGISTIC | {"event_value": True}))
         with pytest.raises(RoundFailed, match=r"site-2 \(needs foedus 0\.4\.0"):
             await analyse_query(trial.local.operator(), make_query(LINEAR | {"where": "age > 60"}))
@@ -195,7 +195,7 @@ async def test_a_noisy_subgroup_has_a_flow_within_its_epsilon(tmp_path):
 async def test_an_older_site_is_named(tmp_path):
     async with analysis_trial(tmp_path) as trial, serving(trial.local, *trial.homes):
         live = trial.local.fed.sessions.get("site-2")
-        live.hello = replace(live.hello, features=live.hello.features - {ANALYSES})
+        live.hello = replace(live.hello, level=Level.V0_2)
         with pytest.raises(RoundFailed, match=r"site-2 \(needs foedus 0\.3\.0"):
             await analyse_query(trial.local.operator(), make_query(LINEAR))
 

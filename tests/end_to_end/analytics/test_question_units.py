@@ -15,7 +15,7 @@ from foedus.privacy.analytics.counters import decode
 from foedus.privacy.analytics.flow_checks import check_units
 from foedus.privacy.analytics.sessions import build_query_event
 from foedus.privacy.analytics.steps import add_units_step
-from foedus.protos.features import RECORD_FLOW
+from foedus.protos.levels import Level
 from foedus.server.api.operator import ask_query
 from foedus.server.coordinators.analytics import coordinator
 from foedus.simulations.analytics import describe_session, draw_noise
@@ -74,7 +74,7 @@ async def test_real_sites_compare_their_units(tmp_path: Path, monkeypatch: pytes
             async def fail_with_older_site(*_values: Any, **_keys: Any) -> None:
                 monkeypatch.setattr(coordinator, "collect_phase", collect_phase)
                 live = trial.local.fed.sessions.get("site-2")
-                live.hello = replace(live.hello, features=live.hello.features - {RECORD_FLOW})
+                live.hello = replace(live.hello, level=Level.V0_3)
                 raise SecureSumFailed("the first attempt fails")
 
             collect_phase = coordinator.collect_phase

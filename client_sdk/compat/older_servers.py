@@ -10,18 +10,19 @@ from ...core.configuration import validate_json
 from ...errors import ConfigError, Objection
 from ...models.structure import find_structure
 from ...plan import Plan
+from ...protos.levels import LEVELS, Level
 from ...protos.messages import StudyProposal, StudyReview
 from ..approval import load_policy
 from ..isolation.call import Control
 from ..isolation.site_tasks import read_layout, refresh_task
 from ..policy import check_code, check_hours
-from .assessment import Assessor
+from ..review.assessment import Assessor
 
 
-def review_for_0_4(assessor: Assessor, proposal: StudyProposal, control: Control) -> StudyReview:
+def review_for_server(assessor: Assessor, level: Level, proposal: StudyProposal, control: Control) -> StudyReview:
     """Review a run, and object if it guesses the wrong head. A server of 0.4.0 ignores the structure in a review."""
     review = assessor.review_proposal(proposal, control)
-    if not review.structure:
+    if not review.structure or LEVELS[level].observes_structure:
         return review
     plan = validate_json(Plan, proposal.request_json, "the plan")
     layout = read_layout(refresh_task(assessor.tasks[plan.task]), control, plan.training)

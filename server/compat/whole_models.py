@@ -20,8 +20,7 @@ from ...protos.assignments import UPGRADE_TASK_FOR_BASE
 from ...protos.messages import Assignment, Work
 from ..federation import Federation
 from ..storage.bases import fetch_model, hash_whole, holds_base, scratch_files, write_whole
-from ..storage.records import Run
-from .assignments import get_model
+from ..storage.records import Run, get_model
 
 DIGESTS_KEPT = 256
 

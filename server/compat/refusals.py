@@ -6,9 +6,12 @@ No other module of the server reads the wording of a refusal.
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
+from ...core.review_rules import BUDGET_EXCEEDED, BUDGET_RESERVED
 from ...errors import Objection, Remedy
 from ...plan import DEFAULT_MIN_SITES
+from ...protos.levels import Level
 
 MODEL_REUSED = "policy/model-reused"
 ROUND_FINISHED = "round/finished"
@@ -49,3 +52,11 @@ def parse_refusal(code: str, reason: str) -> tuple[Objection, ...]:
     if found and int(found[1]) <= DEFAULT_MIN_SITES:
         return (Objection("sum/size", reason, remedy="sites", sites_needed=int(found[1]), code=code),)
     return ()
+
+
+def upgrade_objection(objection: Objection, level: Level) -> Objection:
+    """A site of release 0.4.0 has one rule for a spent and a reserved budget. Assume the latter if it names a run."""
+    if level < Level.V0_5 and objection.rule == BUDGET_EXCEEDED and " or reserved for " in objection.reason:
+        doubt = "the site's foedus is too old to tell whether stopping a run frees enough, so upgrade it first"
+        return replace(objection, rule=BUDGET_RESERVED, fix="; ".join(filter(None, (objection.fix, doubt))))
+    return objection
