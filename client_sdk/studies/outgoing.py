@@ -155,7 +155,7 @@ FIELDS: tuple[tuple[str, str, Topic], ...] = (
     # The session.
     ("Work", "run round phase", CONTROL),
     ("Hello", "version secagg_version committee_version keeps_watermarks reads_round_files describes_tasks", SETUP),
-    ("Hello", "features without_data device", SETUP),
+    ("Hello", "level features without_data device", SETUP),
     ("Hello", "peer_card committee_record committee_keys", KEYS),
     ("Hello", "unix_seconds watermarks", CONTROL),
     ("TaskOffer", "name code_sha256", SETUP),
