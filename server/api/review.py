@@ -67,6 +67,7 @@ def _build_request(plan: Plan, layout: Layout, sha256: str = "", num_bytes: int 
         plan_json=plan_json,
         stated_keys=stated,
         layout_json=layout.to_json(),
+        needs_scale=layout.needs_scale,
         model_sha256=sha256,
         model_bytes=num_bytes,
     )

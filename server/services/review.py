@@ -35,7 +35,8 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     """
     submission = await check_submission(fed, read_plan(request.plan_json), request.stated_keys)
     require_model_size(fed, request.model_bytes)
-    spec = await fit_to_model(fed, submission, Layout.from_json(request.layout_json))
+    layout = Layout.from_json(request.layout_json).with_needs_scale(request.needs_scale)
+    spec = await fit_to_model(fed, submission, layout)
     sha256 = request.model_sha256 and require_digest(request.model_sha256, "model_sha256")
     notices = [*list_plan_notices(spec.plan), *list_submission_notices(fed, spec, trace_lineage(fed, sha256))]
     answers = await ask_sites(fed, spec.plan, sha256)

@@ -156,7 +156,7 @@ async def fit_to_model(
     signed: SignedStatement | None = None,
     client_level: int = 0,
 ) -> RunSpec:
-    """Return what a run stores, or raise ConfigError. Only the notices and a tuned schedule depend on the layout."""
+    """Return what a run stores, or raise ConfigError. Only the notices and the schedule depend on the layout."""
     require_private_coordinator(fed, submission.plan)
     levels = list_levels(fed, submission.plan)
     if signed is not None:
@@ -177,9 +177,10 @@ async def fit_to_model(
         with suppress(ConfigError):  # an upgrade would not help such a plan
             if (await asyncio.to_thread(fit)).plan != spec.plan:
                 spec = replace(spec, must_upgrade=Parties(levels).outdated)
-    if submission.plan.example_privacy is not None:  # it has no central DP, so it needs no calibration
+    if submission.plan.example_privacy is not None or layout.needs_scale:  # without central DP, nothing is calibrated
         return spec
-    return replace(spec, plan=submission.plan.model_copy(update={"evaluation": spec.plan.evaluation}))
+    fitted = {"evaluation": spec.plan.evaluation, "training": spec.plan.training}
+    return replace(spec, plan=submission.plan.model_copy(update=fitted))
 
 
 def list_submission_notices(fed: Federation, spec: RunSpec, lineage: Lineage) -> list[Notice]:

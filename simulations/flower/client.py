@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from ...algorithms.scaling.measuring_round import HISTOGRAMS
 from ...algorithms.tuning.run_structure import require_right_guess, set_structure
 from ...client_sdk.algorithm.structure import read_structure
 from ...core.extras import explain_imports
@@ -109,7 +110,7 @@ def client_app(
         result = validate_result(replace(trained, metrics={}))
         metrics = _to_metric_record(trained.metrics, result.num_examples)
         content = RecordDict({"arrays": to_record(result.model, arrays), "metrics": metrics})
-        if result.extras:
+        if is_tuned or HISTOGRAMS in result.extras:
             content[EXTRAS] = pack_vectors(result.extras)
         if ALGORITHM in message.content and result.update_D is not None:
             content[UPDATE] = pack_vectors({UPDATE: result.update_D.astype("float32")})

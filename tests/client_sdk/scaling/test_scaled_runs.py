@@ -6,10 +6,12 @@ import foedus
 import numpy as np
 import pytest
 import raw_columns
+import tomlkit
 import torch
 from foedus.client_sdk.adaptation.engine import adapt
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
+from foedus.client_sdk.diagnostics.preview import preview
 from foedus.client_sdk.diagnostics.task_check import check_task
 from foedus.client_sdk.loading import load_tasks
 from foedus.errors import ConfigError
@@ -86,6 +88,8 @@ def test_federation_learns(name, tmp_path):
     policy["peers"] = {"*": "any"}
     tasks = make_tasks(3 if name == "private committee" else 4)
     with foedus.local_federation(tasks, policy=policy, folder=tmp_path / "homes") as federation:
+        with pytest.raises(ConfigError, match="cannot measure the columns"):
+            federation.client.review(NEEDING_A_SCALE["one round"], make_task())
         run = federation.client.wait(federation.client.submit(plan, make_task()))
         path = tmp_path / "model.safetensors"
         if "gossip" in name:
@@ -201,3 +205,17 @@ def test_task_check_warns_a_site_that_is_too_small():
     plan = Plan.model_validate({"name": "a", "task": "wards", "privacy": {"target_epsilon": 0.5}})
     findings = check_task(task, plan, task.initial(0), num_sites=4, seconds=1).findings
     assert any("may hide the scale of the 6 columns" in one.detail for one in findings)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_preview_names_the_histograms(tmp_path):
+    with foedus.local_federation(f"{raw_columns.__file__}:make_task", sites={"ward": {}}, folder=tmp_path / "homes"):
+        home = next(tmp_path.glob("homes/**/site.toml")).parent
+    plans = [None]
+    for name in ("masks", "private committee"):
+        plans.append(tmp_path / f"{name}.toml")
+        plans[-1].write_text(tomlkit.dumps({"name": "a", "task": "wards"} | REAL[name]))
+    for index, plan in enumerate(plans):
+        shown = preview(home, "wards", tmp_path / str(index), model=None, plan=plan, num_sites=5)
+        assert "histograms of its columns" in shown["holds"]

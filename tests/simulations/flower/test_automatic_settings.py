@@ -6,6 +6,7 @@ import pytest
 pytest.importorskip("flwr", reason="make flower installs it beside")
 
 import foedus
+import raw_columns
 from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAvg
 from foedus.client_sdk.dpsgd import mechanism
@@ -58,6 +59,15 @@ def test_engine_and_strategy_match_the_simulation(keys):
     result = strategy.start(grid, arrays_of(initial), strategy.plan.rounds)
     np.testing.assert_allclose(model_of(result.arrays).trainable_D, expected.model.trainable_D, atol=1e-4)
     assert not grid.errors
+
+
+@pytest.mark.parametrize("plan", [PLAN, {"rounds": 4, "training": {"steps": 10, "learning_rate": 0.3}}])
+def test_strategy_measures_the_columns(plan):
+    task = raw_columns.make_task()
+    strategy = FoedusStrategy.from_plan(plan, task, 3)
+    grid = make_grid(strategy.plan, list(raw_columns.make_tasks(3).values()))
+    result = strategy.start(grid, arrays_of(task.initial(0)), strategy.plan.rounds)
+    raw_columns.check_model(model_of(result.arrays, task.layout()), margin=0.1)
 
 
 @pytest.fixture
