@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from foedus.protos.levels import Level
 from query_federation import ages_of, query_trial, sexes_of
 from real_sites import serving
 from shell import Shell
@@ -36,7 +37,7 @@ async def test_answer_points_out_unmatched_values_coarse_quantiles_and_older_sit
     )
     async with query_trial(tmp_path, 5) as trial, serving(trial.local, *trial.homes):
         live = trial.local.fed.sessions.get("site-0")
-        live.hello = replace(live.hello, secagg_version=0)
+        live.hello = replace(live.hello, level=Level.V0_1)
         out, err = await Shell(tmp_path, trial.local.home.operator).run("analytics", "run", "q.toml")
     words = " ".join(out.split())
     assert r"(a\x1b\nb) is answered" in words
