@@ -61,7 +61,9 @@ def test_engine_and_strategy_match_the_simulation(keys):
     assert not grid.errors
 
 
-@pytest.mark.parametrize("plan", [PLAN, {"rounds": 4, "training": {"steps": 10, "learning_rate": 0.3}}])
+@pytest.mark.parametrize(
+    "plan", [PLAN | {"task": "wards"}, {"rounds": 4, "training": {"steps": 10, "learning_rate": 0.3}}]
+)
 def test_strategy_measures_the_columns(plan):
     task = raw_columns.make_task()
     strategy = FoedusStrategy.from_plan(plan, task, 3)
