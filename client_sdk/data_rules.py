@@ -1,6 +1,6 @@
 """A site's settings for a task's data, and the open questions about it.
 
-foedus acts on what is declared or proven. Where it can only guess, it asks the site's administrator.
+foedus acts on what is declared or proven. Where it can only guess, the approval page states a default and asks.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ class DataRules:
         equal_rows: The policy's answer to whether equal rows are copies.
         keeps_guesses: The task was approved under release 0.4.0, whose guesses apply while a question is open.
         is_inherited: It was approved under any release before 0.5.0, so a mere doubt must not stop it.
+        assumes_copies: The site's survey has made "copies" the default answer about equal rows.
     """
 
     equal_rows: EqualRows | None = None
     keeps_guesses: bool = False
     is_inherited: bool = False
+    assumes_copies: bool = False
 
     @property
     def tolerates_doubt(self) -> bool:

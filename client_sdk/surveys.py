@@ -13,16 +13,15 @@ from pydantic import TypeAdapter
 from ..core.class_names import Names
 from ..core.configuration import load
 from ..core.files import private_folder, storage_errors, write_private
-from ..errors import ConfigError, Corrupt, Objection
+from ..errors import ConfigError, Corrupt
 from .approval import load_policy
 from .config import SiteConfig
 from .data_rules import DataNotes, DataRules, use_data_rules
 from .home import SiteHome
 from .policy import Policy
 from .policy.current import open_policy
+from .policy.schema import ANY_CODE
 from .tasks.survey import DataSurvey
-
-OPEN_QUESTION = "data/equal-rows"
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +66,7 @@ class SurveyStore:
         """Return the survey of this version of a task, if there is one."""
         with suppress(OSError, ValueError):  # it can be repeated
             surveyed, survey = _SURVEY.validate_json(self._locate(task).read_bytes())
-            if surveyed == code_sha256:
+            if code_sha256 in (surveyed, ANY_CODE):
                 return survey
         return None
 
@@ -84,8 +83,13 @@ class SurveyStore:
         if task not in policy.tasks:
             return DataRules()
         inherited = self._read_inherited()
-        is_inherited = inherited.covers(policy, task)
-        return DataRules(policy.tasks[task].equal_rows, is_inherited and inherited.keeps_guesses, is_inherited)
+        approved = policy.tasks[task]
+        if inherited.covers(policy, task):
+            return DataRules(approved.equal_rows, inherited.keeps_guesses, is_inherited=True)
+        if not policy.limits_of(policy.dataset_of(task)).limited:
+            return DataRules(approved.equal_rows)
+        survey = self.read(task, approved.code_sha256) or DataSurvey()
+        return DataRules(approved.equal_rows, assumes_copies=survey.has_likely_copies)
 
     def describe(self, policy: Policy, task: str, code_sha256: str, labels: Names = ()) -> DataNotes:
         """Return the notes on a task's data for a run with these class names."""
@@ -98,26 +102,6 @@ class SurveyStore:
                 question = f"{warning} Is that intended? If not, fix it and run 'foedus site approve {arguments}'."
                 notes += DataNotes(questions=(question,))
         return notes
-
-    def list_objections(self, policy: Policy, task: str, code_sha256: str) -> list[Objection]:
-        """Return an objection while a budget is at stake, and nobody has said what the task's equal rows are."""
-        if not policy.limits_of(policy.dataset_of(task)).limited:
-            return []
-        survey = self.read(task, code_sha256)
-        if survey is None:
-            return []
-        if not survey.num_equal:
-            return []
-        rules = self.read_rules(policy, task)
-        if survey.equal_rows:
-            return []
-        if rules.equal_rows:
-            return []
-        if rules.is_inherited:
-            return []
-        reason = "the site's administrator has yet to say whether the task's equal rows are copies or patients"
-        fix = f"run 'foedus site approve {task} --equal-rows copies' at the site, or '--equal-rows patients'"
-        return [Objection(OPEN_QUESTION, reason, f"tasks.{task}.equal_rows", fix, remedy="approval")]
 
     def _read_inherited(self) -> _Inherited:
         if not self._inherited.exists():

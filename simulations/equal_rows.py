@@ -1,4 +1,4 @@
-"""The notice that a simulation gives where a site with a budget would ask about equal rows."""
+"""The notice that a simulation gives where a site with a budget would make an assumption about equal rows."""
 
 from __future__ import annotations
 
@@ -17,20 +17,22 @@ def report_equal_rows(plan: Plan, tasks: Mapping[str, Task]) -> list[Notice]:
     if plan.example_privacy is None and plan.evaluation.privacy is None:
         return []
     for site, task in tasks.items():
-        if count := _count_undeclared(task):
+        count, are_copies = _find_undeclared(task)
+        if count:
+            assumed = "copies" if are_copies else "patients"
             text = (
                 f"At {site}, the measurements of {count:,} of the rows equal those of an earlier row. The simulation "
                 "counts them as different patients; if they are copies, their ε is higher than stated. A site with a "
-                'budget will ask. Answer with equal_rows="patients" or equal_rows="copies" in the task.'
+                f'budget assumes {assumed}. Decide with equal_rows="patients" or equal_rows="copies" in the task.'
             )
             return [Notice("equal_rows", text)]
     return []
 
 
-def _count_undeclared(task: Task) -> int:
+def _find_undeclared(task: Task) -> tuple[int, bool]:
     torch_task = find_torch_task(task)
     if torch_task is None or torch_task.equal_rows is not None:
-        return 0
+        return 0, False
     with suppress(Exception):  # the site's first job reports the error
         return find_equal_rows(torch_task)
-    return 0
+    return 0, False

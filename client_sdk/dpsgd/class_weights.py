@@ -179,7 +179,7 @@ def _compare_norms(own_B: Tensor, reference_B: Tensor, plain_B: Tensor) -> Tenso
 
 @cache
 def _warn_of_ignored_weights() -> None:
-    reason = "DP-SGD ignores class weights that are not known to be public"
+    reason = "DP-SGD ignores class weights that the task's source counts from the data"
     hint = "write them as numbers, or give the task public_class_weights=True if they depend on no record"
     log_locally(log, "dp_sgd_class_weights_ignored", reason=reason, hint=hint)
 

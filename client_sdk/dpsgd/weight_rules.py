@@ -12,8 +12,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from ...core.parameters import current_parameters
-from ..data_rules import get_data_rules
 from ..source.callers import read_sources
 from .written_weights import WrittenWeights, read_written_weights
 
@@ -39,29 +37,27 @@ class WeightRules:
     seen: list[Tensor] | None = None
     model: Any = None
     trials: dict[str, Any] = field(default_factory=dict)
-    _written: dict[str, WrittenWeights] = field(default_factory=dict)
+    _written: dict[tuple[str, ...], WrittenWeights] = field(default_factory=dict)
 
     @property
     def written(self) -> WrittenWeights:
-        """The weights in the task's source, under the current plan."""
-        parameters = current_parameters()
-        key = repr(parameters)
-        if key not in self._written:
-            self._written[key] = read_written_weights(read_sources(self.files), parameters)
-        return self._written[key]
+        """The weights in the task's source."""
+        if self.files not in self._written:
+            self._written[self.files] = read_written_weights(tuple(read_sources(self.files)))
+        return self._written[self.files]
 
     def allows(self, weight: Tensor) -> bool:
-        """Return whether a loss may use these weights."""
-        if self.is_public or self.is_written(weight) or self._is_received(weight):
+        """Return whether a loss may use these weights. A source that counts some may still have others."""
+        if self.is_public or not self.written.counts:
             return True
-        return get_data_rules().tolerates_doubt and not self.written.counts
+        return self.is_written(weight) or self._is_received(weight)
 
     def is_written(self, weight: Tensor) -> bool:
         """Return whether the weights equal some in the task's source, up to rounding."""
-        values = np.array(weight.flatten().tolist())
+        values = np.unique(weight.flatten().tolist())
         tolerance = max(1e-6, torch.finfo(torch.result_type(weight, 1.0)).eps)
-        candidates = (one for one in self.written.values if len(one) in (1, len(values)))
-        return any((abs(values - one) <= tolerance * abs(one)).all() for one in candidates if np.isfinite(one).all())
+        candidates = (one for one in self.written.values if len(one) == len(values))
+        return any(np.allclose(values, one, rtol=tolerance, atol=0) for one in candidates)
 
     def _is_received(self, weight: Tensor) -> bool:
         """Return whether the tensor is a buffer that the global model overwrites."""

@@ -1,24 +1,20 @@
-"""Read the class weights that are written in a task's source, without running it.
+"""Look for class weights that a task's source counts from its data, without running it.
 
-The reading follows names, so it may find too many values or too few. Neither lets a record into the result, which
-depends only on the source and the plan.
+The reading follows names, so it proves nothing about the weights in which it finds no count.
 """
 
 from __future__ import annotations
 
 import ast
-import operator
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import islice, product
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 _ARGUMENTS = {  # the keyword and the position of each loss's class weights
     **dict.fromkeys(["cross_entropy", "nll_loss"], ("weight", 2)),
@@ -27,23 +23,25 @@ _ARGUMENTS = {  # the keyword and the position of each loss's class weights
     "BCEWithLogitsLoss": ("pos_weight", 4),
     "BinaryLoss": ("pos_weight", 0),
 }
-_CONVERSIONS = {"tensor", "as_tensor", "Tensor", "FloatTensor", "new_tensor", "from_numpy", "array", "asarray"}
-_COPIES = {"to", "type_as", "float", "double", "half", "cuda", "cpu", "clone", "detach", "view", "reshape"}
-_FUNCTIONS: dict[Any, Callable[..., Any]] = {
-    ast.Add: operator.add,
-    ast.Sub: operator.sub,
-    ast.Mult: operator.mul,
-    ast.Div: operator.truediv,
-    ast.Pow: np.float_power,
-    **{name: getattr(np, name) for name in ("sum", "mean", "min", "max", "sqrt", "log")},
-    "len": len,
-    "get": dict.get,
-    "values": lambda counts: list(counts.values()),
+_COPIES = {"tensor", "as_tensor", "Tensor", "FloatTensor", "from_numpy", "array", "asarray", "list", "values", "to"}
+_COPIES |= {"type_as", "float", "double", "half", "cuda", "cpu", "clone", "detach", "view", "reshape"}
+_OPERATORS: dict[type, np.ufunc] = {
+    ast.Add: np.add,
+    ast.Sub: np.subtract,
+    ast.Mult: np.multiply,
+    ast.Div: np.divide,
+    ast.Pow: np.power,
 }
-_COUNTING = re.compile(r"(bin|value_)?counts?|count_nonzero|Counter|unique|histc|compute_class_weight|sum|mean")
-_LENGTHS = ("len", "size", "shape", "numel")
-_UNKNOWN = object()
-_MAX_VALUES = 64
+_COUNTS = re.compile(r"(bin|value_)?counts?|count_nonzero|Counter|hist(c|ogram)|compute_class_weight")
+_REDUCTIONS: dict[str, Any] = {
+    "sum": np.sum,
+    "mean": np.mean,
+    **dict.fromkeys(["len", "size", "shape", "numel"], np.size),
+}
+_CLASSES = re.compile(r"classes|names|label2id|id2label|unique|\bset\(", re.IGNORECASE)  # their number is public
+_UNKNOWN = [np.nan]
+_MAX_NUMBERS = 4096
+_MAX_DEPTH = 64
 _MAX_STEPS = 10_000
 
 
@@ -52,28 +50,31 @@ class WrittenWeights:
     """The class weights that the source passes to loss functions.
 
     Attributes:
-        values: The weights that follow from numbers in the source and the plan, flattened.
-        has_others: Some weights have another origin.
-        counts: Some weights appear to be counted. This is a guess.
+        values: The distinct numbers of each tensor of weights that follows from the source alone.
+        has_others: Some weights have another origin than the source and the plan.
+        counts: Some weights depend on a count, a sum or a mean of values that are not in the source.
+        reads_plan: Some weights come from the plan's parameters.
     """
 
-    values: Sequence[NDArray[np.float64]]
+    values: Sequence[Sequence[float]]
     has_others: bool
     counts: bool
-
-
-def read_written_weights(sources: Iterable[bytes], parameters: Mapping[str, Any]) -> WrittenWeights:
-    """Evaluate the class weights in the sources, given the plan's ``[training.parameters]``."""
-    names = _read_names(tuple(sources))
-    written = _Evaluator(names, parameters).read()
-    if written.has_others:  # the server must not choose numbers with which counted weights are compared
-        return _Evaluator(names, {}).read()
-    return written
+    reads_plan: bool
 
 
 @lru_cache(maxsize=2)
-def _read_names(sources: tuple[bytes, ...]) -> _Names:
-    return _Names(sources)
+def read_written_weights(sources: tuple[bytes, ...]) -> WrittenWeights:
+    """Trace the class weights in the sources. The plan is left out, or the server could test guesses of a count."""
+    names = _Names(sources)
+    tracers = [_Tracer(names) for _ in names.weights]
+    with np.errstate(all="ignore"):
+        numbers = list(map(_Tracer.trace, tracers, names.weights))
+    return WrittenWeights(
+        values=[one for tracer in tracers for one in tracer.values],
+        has_others=any(np.isnan(one).any() for one in numbers),
+        counts=any(tracer.reduced - tracer.used for tracer in tracers),
+        reads_plan=any("current_parameters()" in text for tracer in tracers for text in tracer.used),
+    )
 
 
 class _Names:
@@ -105,7 +106,8 @@ class _Names:
             return self._bound[_name(node.func)].get(ast.Return, [])
         bound = self._bound[_name(node)]
         if isinstance(node, ast.Attribute):
-            return bound.get(ast.Attribute) or [one for values in bound.values() for one in values]
+            outer = [scope for scope in bound if not isinstance(scope, ast.FunctionDef | ast.Lambda)]
+            return bound.get(ast.Attribute) or [one for scope in outer for one in bound[scope]]
         return next((bound[scope] for scope in self._scopes.get(node, ()) if scope in bound), [])
 
     def _visit(self, node: ast.AST, scopes: tuple[Any, ...]) -> None:
@@ -118,7 +120,11 @@ class _Names:
                     self._bind(target, value, scopes[0])
             case ast.AnnAssign(target, _, ast.expr() as value):
                 self._bind(target, value, scopes[0])
-            case ast.AugAssign(target) | ast.For(target) | ast.comprehension(target):
+            case ast.For(target, value) | ast.comprehension(target, value):
+                self._bind(target, value, scopes[0])
+            case ast.Call(ast.Attribute(target, "append" | "extend" | "copy_"), [value]):
+                self._bind(target, ast.Expr(value), scopes[0])  # an unknown value that depends on this one
+            case ast.AugAssign(target):
                 self._bind(target, node, scopes[0])
             case ast.Return(ast.expr() as value):
                 self._bound[_name(scopes[0])][ast.Return].append(value)
@@ -141,7 +147,7 @@ class _Names:
                 for index, one in enumerate(targets):
                     self._bind(one, ast.Subscript(value, ast.Constant(index), ast.Load()), scope)
             case ast.Subscript(container):
-                self._bind(container, ast.Expr(value), scope)  # an unknown value that depends on this one
+                self._bind(container, value, scope)
 
     def _bind_arguments(self, function: ast.FunctionDef | ast.Lambda) -> None:
         name = _name(function)
@@ -162,110 +168,121 @@ class _Names:
         return passed
 
 
-class _Evaluator:
-    """Lists the values that an expression may have."""
+class _Tracer:
+    """Lists the numbers that can reach an expression, with NaN for those of unknown origin.
 
-    def __init__(self, names: _Names, parameters: Mapping[str, Any]) -> None:
+    Attributes:
+        reduced: The unknown operands of counts, sums, means and lengths.
+        used: The expressions that reach it whole. Dividing these by their own sum only normalises them.
+    """
+
+    def __init__(self, names: _Names) -> None:
+        self.values: list[list[float]] = []
+        self.reduced: set[str] = set()
+        self.used: set[str] = set()
         self._names = names
-        self._parameters = dict(parameters)
         self._active: list[ast.AST] = []
         self._steps = 0
-        self._counts = False
 
-    def read(self) -> WrittenWeights:
-        found = []
-        for node in self._names.weights:
-            self._steps = 0
-            found += [_call(_to_array, one) for one in self._evaluate(node) if one is not None]
-        values = [one for one in found if one is not _UNKNOWN]
-        return WrittenWeights(values, len(values) < len(found), self._counts)
-
-    def _evaluate(self, *alternatives: ast.AST) -> list[Any]:
+    def trace(self, *nodes: ast.AST, item: object = None) -> list[float]:
+        """Trace several expressions, or only one ``item`` of those that are written as a tuple, list or dict."""
         self._steps += 1
-        if self._steps > _MAX_STEPS or len(self._active) > _MAX_VALUES:
-            return [_UNKNOWN]
-        values = []
-        for node in alternatives:
+        if self._steps > _MAX_STEPS or len(self._active) > _MAX_DEPTH:
+            return _UNKNOWN
+        numbers = []
+        for node in nodes:
             if node not in self._active:  # as in ``weights = weights / 2``
                 self._active.append(node)
-                values += self._compute(node)
+                self.used.add(ast.unparse(node))
+                found = self._follow(node, item)
                 self._active.pop()
-        return values or [_UNKNOWN]
+                if found and np.isfinite(found).all() and all(map(self._passes_on, self._active)):
+                    self.values.append(sorted(set(found)))
+                numbers += found
+        return numbers if len(numbers) <= _MAX_NUMBERS else _UNKNOWN
 
-    def _compute(self, node: ast.AST) -> list[Any]:
+    def _passes_on(self, node: ast.AST) -> bool:
+        if isinstance(node, ast.Call):
+            return _name(node.func) in _COPIES or bool(self._names.look_up(node))
+        return isinstance(node, ast.Name | ast.Attribute | ast.IfExp)
+
+    def _follow(self, node: ast.AST, item: object) -> list[float]:
         match node:
+            case ast.Constant(None):
+                return []
             case ast.Constant(value):
-                return [value]
+                return [float(value) if isinstance(value, int | float) else 1.0]
             case ast.Attribute(value, "shape" | "size" as name):
-                self._counts |= self._appears_to_count(name, [value])
-            case ast.Name() | ast.Attribute():
-                return self._evaluate(*self._names.look_up(node) or ast.iter_child_nodes(node))
+                return self._reduce(name, value)
+            case ast.Name() | ast.Attribute() | ast.Call() if bound := self._names.look_up(node):
+                return self.trace(*bound, item=item) if set(bound) - set(self._active) else _UNKNOWN
             case ast.List(items) | ast.Tuple(items):
-                return self._apply(lambda *values: list(values), *items)
-            case ast.Dict(keys, items) if all(keys):
-                names = [getattr(key, "value", None) for key in keys]
-                return self._apply(lambda *values: dict(zip(names, values, strict=True)), *items)
-            case ast.Subscript(container, index):
-                return self._apply(operator.getitem, container, index)
-            case ast.IfExp(_, first, second):
-                return self._evaluate(first, second)
+                return self.trace(*[one for at, one in enumerate(items) if at == item] or items)
+            case ast.Dict(keys, items):
+                named = {getattr(key, "value", key): [one] for key, one in zip(keys, items, strict=True)}
+                return self.trace(*named.get(item, items))
+            case ast.Subscript(value, index):
+                return self.trace(value, item=getattr(index, "value", None))
+            case ast.Attribute(value) | ast.Starred(value) | ast.DictComp(_, value):
+                return self.trace(value)
+            case ast.ListComp(value, loops) | ast.GeneratorExp(value, loops):
+                return self.trace(value) + list(filter(np.isnan, self.trace(*(loop.iter for loop in loops))))
+            case ast.IfExp(test, first, second):
+                before = len(self.reduced)
+                self._trace_apart(test)
+                return self.trace(first, second, item=item) if len(self.reduced) == before else _UNKNOWN
             case ast.AugAssign(_, ast.Add(), ast.Constant(1)):
-                self._counts = True
-            case ast.BinOp(left, op, right) | ast.AugAssign(left, op, right) if type(op) in _FUNCTIONS:
-                return self._apply(_FUNCTIONS[type(op)], left, right)
-            case ast.For(_, items) | ast.comprehension(_, items):
-                return self._apply(lambda _: _UNKNOWN, items)
+                self.reduced.add("a count")
+            case ast.BinOp(ast.Call(ast.Attribute(attr="get"), [ast.Name(), _]), ast.Add(), ast.Constant(1)):
+                self.reduced.add("a count")
+            case ast.BinOp(left, op, right) | ast.AugAssign(left, op, right) if type(op) in _OPERATORS:
+                if isinstance(left, ast.List) or isinstance(right, ast.List):  # repetition or concatenation
+                    return self.trace(left, right)
+                return list(_OPERATORS[type(op)].outer(self.trace(left), self.trace(right)).flat)
             case ast.Call():
-                return self._compute_call(node)
-        return self._apply(lambda *_: _UNKNOWN, *ast.iter_child_nodes(node))
+                return self._follow_call(node)
+        self.trace(*ast.iter_child_nodes(node))
+        return _UNKNOWN
 
-    def _compute_call(self, node: ast.Call) -> list[Any]:
+    def _follow_call(self, node: ast.Call) -> list[float]:
         name = _name(node.func)
-        operands = list(node.args)
+        keywords = {one.arg: one.value for one in node.keywords if one.arg not in ("device", "dtype")}
+        operands = [*node.args, *keywords.values()]
+        if name == "new_tensor":
+            return self.trace(*operands)
         if isinstance(node.func, ast.Attribute) and _name(node.func.value) not in ("torch", "np", "numpy", "math"):
             operands.insert(0, node.func.value)
-        if name == "current_parameters":
-            return [self._parameters]
-        if name == "ones":
+        if name in ("current_parameters", "ones", "zeros", "range"):
             return [1.0]
-        if name == "full":
-            return self._evaluate(*node.args[1:2])
-        if name in _CONVERSIONS:
-            return self._apply(_to_array, *node.args[:1])
+        if name in _REDUCTIONS and operands:
+            return self._reduce(name, operands[0])
         if name in _COPIES:
-            return self._evaluate(*operands[:1])
-        if returned := self._names.look_up(node):
-            return self._evaluate(*returned)
-        values = self._apply(_FUNCTIONS.get(name, lambda *_: _UNKNOWN), *operands)
-        if (_COUNTING.fullmatch(name) or name in _LENGTHS) and any(one is _UNKNOWN for one in values):
-            self._counts |= self._appears_to_count(name, operands)
-        return values
+            return self.trace(*operands[:1])
+        numbers = self.trace(*operands)
+        if name in ("sqrt", "log"):
+            return list(getattr(np, name)(numbers))
+        if name in ("full", "get", "min", "max"):
+            return numbers
+        if _COUNTS.fullmatch(name) or "return_counts" in keywords:
+            self.reduced.add("a count")
+        return _UNKNOWN
 
-    def _appears_to_count(self, name: str, operands: Sequence[ast.AST]) -> bool:
-        """Return False for a length outside a quotient, and for a normalisation such as ``w / w.sum()``."""
-        formulas = [node for node in self._active if isinstance(node, ast.BinOp | ast.AugAssign)]
-        if name in _LENGTHS and not any(isinstance(formula.op, ast.Div) for formula in formulas):
-            return False
-        terms = set()
-        for formula in formulas:
-            terms |= {_name(term) for term in ast.iter_child_nodes(formula)}
-            formulas += [term for term in ast.iter_child_nodes(formula) if isinstance(term, ast.BinOp)]
-        return not any(_name(operand) in terms - {""} for operand in operands)
+    def _reduce(self, name: str, operand: ast.AST) -> list[float]:
+        numbers = self._trace_apart(operand)
+        if numbers and not np.isnan(numbers).any():
+            return [float(_REDUCTIONS[name](numbers))]
+        text = ast.unparse(operand).removesuffix(".values()")
+        is_in_quotient = any(isinstance(getattr(node, "op", None), ast.Div) for node in self._active)
+        if name in ("sum", "mean") or (is_in_quotient and not _CLASSES.search(text)):
+            self.reduced.add(text)
+        return _UNKNOWN
 
-    def _apply(self, function: Callable[..., Any], *operands: ast.AST) -> list[Any]:
-        choices = product(*map(self._evaluate, operands))
-        values = [_call(function, *choice) for choice in islice(choices, _MAX_VALUES)]
-        return values + [_UNKNOWN for _ in islice(choices, 1)]
-
-
-def _call(function: Callable[..., Any], *operands: Any) -> Any:
-    with suppress(Exception), np.errstate(all="ignore"):  # an operand is unknown, or of the wrong type
-        return function(*operands)
-    return _UNKNOWN
-
-
-def _to_array(value: Any) -> NDArray[np.float64]:
-    return np.array(value, np.float64).ravel()
+    def _trace_apart(self, node: ast.AST) -> list[float]:
+        """Trace an expression whose own values do not become weights."""
+        used = self.used.copy()
+        numbers = self.trace(node)
+        self.used = used
+        return numbers
 
 
 def _name(node: object) -> str:

@@ -1,7 +1,7 @@
 """Find the copies of a record in a dataset, as oversampling makes them. Together they are one privacy unit.
 
-Examples are copies if they come from the same stored row or file, or if they are equal and that is declared to make
-them copies. Each rule compares only two examples, so no record can regroup the others.
+Examples are copies if they come from the same stored row or file, or if they are equal and the task or the site takes
+equal rows for copies. Each rule compares only two examples, so no record can regroup the others.
 
 Shape suffixes: N examples, R records.
 """
@@ -24,11 +24,11 @@ from ..data_rules import EqualRows, get_data_rules
 from ..held_out.records import can_hash
 from .contents import UNKNOWN, Digests, hash_examples, list_leaves, list_raw_records, number_rows, renumber
 from .identifiers import Indices, People, list_members
-from .measurements import count_equal_measurements, guess_copies
+from .measurements import count_equal_measurements, guess_copies, resemble_copies
 
 log = logging.getLogger(__name__)
 
-RowRule: TypeAlias = EqualRows | Literal["guess"] | None  # without any, equal rows count as patients
+RowRule: TypeAlias = EqualRows | Literal["guess", "assumed"] | None  # without any, equal rows count as patients
 
 _NUM_PROBES = 16  # examples that show whether a dataset has changed
 _NUM_CACHED = 4
@@ -42,6 +42,8 @@ def choose_row_rule(declared: EqualRows | None) -> RowRule:
     answer = rules.equal_rows or declared
     if answer is None and rules.keeps_guesses:
         return "guess"
+    if answer is None and rules.assumes_copies:
+        return "assumed"
     return answer
 
 
@@ -68,10 +70,19 @@ class CopyFinder:
 
 def count_equal_rows(examples: Any, check: Callable[[], None]) -> int:
     """Return how many records repeat another's measurements without being its proven copy. No named file is opened."""
+    return count_equal_measurements(examples, *_hash_records(examples, check))
+
+
+def has_likely_copies(examples: Any, check: Callable[[], None]) -> bool:
+    """Return whether the rows that ``count_equal_rows`` finds look like copies."""
+    return resemble_copies(examples, *_hash_records(examples, check))
+
+
+def _hash_records(examples: Any, check: Callable[[], None]) -> tuple[Indices, Digests]:
     record_N, is_file_N = _number_records(examples, check)
     _, first_R = np.unique(record_N, return_index=True)
     first_R = first_R[~is_file_N[first_R]]
-    return count_equal_measurements(examples, first_R, _hash_if_possible(examples, first_R, check))
+    return first_R, _hash_if_possible(examples, first_R, check)
 
 
 def find_originals(examples: Any, check: Callable[[], None]) -> Indices:
@@ -100,7 +111,7 @@ def _probe(examples: Any, check: Callable[[], None], rule: RowRule) -> bytes:
 def _group(examples: Any, check: Callable[[], None], rule: RowRule) -> People | None:
     record_N, is_file_N = _number_records(examples, check)
     _, first_R = np.unique(record_N, return_index=True)
-    if rule == "copies":
+    if rule in ("copies", "assumed"):
         record_N = renumber(_match_equal(_hash_if_possible(examples, first_R, check))[record_N])
     elif rule == "guess" and not is_file_N.all():
         record_N = renumber(guess_copies(examples, first_R, _hash_if_possible(examples, first_R, check))[record_N])
@@ -113,7 +124,7 @@ def _group(examples: Any, check: Callable[[], None], rule: RowRule) -> People | 
         logging.WARNING,
         reason=f"{len(examples)} examples hold only {num_records} records. Under differential privacy a record and its "
         "copies count once, so oversampling has no effect",
-        hint="weight the classes in the loss instead; if these are different patients, set the task's person",
+        hint="weight the classes in the loss instead; if these are different patients, set equal_rows or person",
     )
     return People(range(num_records), list_members(record_N, num_records), record_N)
 

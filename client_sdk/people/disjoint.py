@@ -40,7 +40,7 @@ def fingerprint_records(training: Any, held_out: Any, check: Callable[[], None],
     if not len(contents):
         return digest
     keys = shorten(_drop_unknown(hash_examples(training, check))), shorten(contents)
-    if rule != "copies" and np.isin(*keys).any():
+    if rule not in ("copies", "assumed") and np.isin(*keys).any():
         keys = _number_equal_rows(training, held_out, check, rule) or keys
     if np.isin(*keys).any():
         return ""

@@ -1,6 +1,6 @@
 """Estimate whether examples are equal in real-valued measurements, which different patients rarely are.
 
-The estimate only prompts a question, except for a task that was approved under release 0.4.0.
+The estimate prompts a question and gives its default answer.
 
 Shape suffixes: N examples, D distinct contents, S sampled contents, F values of an example.
 """
@@ -23,6 +23,7 @@ _MAX_CATEGORIES = 16  # a column with more values is a measurement
 _MIN_DISTINCT = 0.95  # the share of different examples that their measurements must tell apart
 _MIN_DISTINCT_TO_ASK = 0.5
 _MIN_UNCOPIED = 0.1  # the share of contents that must have the fewest repeats
+_MIN_COPIED = 0.9  # the share of the equal rows that must look like copies
 _MARGIN_BITS, _MIN_MARGIN_BITS = 16, 6
 
 
@@ -63,6 +64,30 @@ def guess_copies(examples: Any, indices_N: Indices, digests_N: Digests) -> Indic
             margin = max(_MIN_MARGIN_BITS, _MARGIN_BITS / (counts_D[content] - 1))  # each further match is evidence
             is_copied_D[content] = _count_bits(values_F, sample_SF) >= math.log2(len(counts_D)) + margin
     return np.where(is_copied_D[content_N], first_D[content_N], own_N)
+
+
+def resemble_copies(examples: Any, indices_N: Indices, digests_N: Digests) -> bool:
+    """Return whether the equal examples look like oversampling or double entries, rather than imputed values."""
+    is_known_N = digests_N != UNKNOWN
+    _, first_D, counts_D = np.unique(digests_N[is_known_N], return_index=True, return_counts=True)
+    indices_D = indices_N[is_known_N][first_D]
+    repeats = counts_D[counts_D > 1] - 1
+    if not len(repeats) or repeats.max() > max(2, repeats.sum() / 2):  # one frequent row is a placeholder
+        return False
+    sample_SF = _read_sample(examples, np.r_[indices_D[counts_D > 1][: _NUM_SAMPLED // 2], indices_D[counts_D == 1]])
+    sample_SF = sample_SF[:, _find_measurements(sample_SF, _MAX_CATEGORIES, _MIN_DISTINCT)]
+    repeats = repeats[: _NUM_SAMPLED // 2]
+    num_copies = 0
+    for position, num_repeats in enumerate(repeats):
+        values_F = sample_SF[position]
+        is_equal_SF = np.delete(sample_SF == values_F, position, axis=0)
+        if is_equal_SF.all(axis=1).any():  # another patient has the same measurements
+            continue
+        is_own_F = is_equal_SF[: len(repeats) - 1].sum(axis=0) <= len(repeats) / 4  # the others are filled in
+        margin = max(_MIN_MARGIN_BITS, _MARGIN_BITS / num_repeats)
+        if _count_bits(values_F[is_own_F], sample_SF[:, is_own_F]) >= math.log2(len(counts_D)) + margin:
+            num_copies += num_repeats
+    return bool(num_copies >= _MIN_COPIED * repeats.sum())
 
 
 def _read_sample(examples: Any, indices_D: Indices) -> npt.NDArray[np.float32]:

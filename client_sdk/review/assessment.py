@@ -106,10 +106,9 @@ class Assessor:
             failure = read_notes(self.budgets.home, run).failure  # until this review has ended
             notes = ReviewNotes(traits, message.model_sha256, *rounds, changes, message.labels_json, failure)
             save_notes(self.budgets.home, run, notes)
-        if not any(one.scope == "study" for one in objections):
-            objections += self._check_data(task, policy, request, control)
         numbering = ""
         if not any(one.scope == "study" for one in objections):
+            task = self._survey_data(task, policy, request, control)
             self.budgets.studies.admit_code(run, task.code_sha256)
             task = replace(task, labels=parse_names(message.labels_json))
             numbering, conflicts = review_classes(self.budgets.home, task, request, message.best_numbering, control)
@@ -265,16 +264,14 @@ class Assessor:
             log_event(log, "task_not_described", logging.WARNING, error, task=plan.task)
             return traits
 
-    def _check_data(self, task: SiteTask, policy: Policy, request: RunRequest, control: Control) -> list[Objection]:
-        """Object to an open question. Only an approval repeats a survey, or a server could search for a record."""
+    def _survey_data(self, task: SiteTask, policy: Policy, request: RunRequest, control: Control) -> SiteTask:
+        """Return the task with its survey's defaults. Only an approval repeats it, or a server could find a record."""
         store = SurveyStore(self.budgets.home)
         plan = request.plan
-        if objections := store.list_objections(policy, plan.task, task.code_sha256):
-            return objections
         may_select_data = policy.approve_studies and plan.training.parameters and not request.rounds_trained
         if may_select_data or store.read(plan.task, task.code_sha256) is None:
             survey_now(self.budgets.home, policy, task, control, plan.training)
-        return store.list_objections(policy, plan.task, task.code_sha256)
+        return replace(task, rules=store.read_rules(policy, plan.task))
 
     def _check_consent(self, policy: Policy, run: str) -> list[Objection]:
         self.budgets.studies.request_consent(run)

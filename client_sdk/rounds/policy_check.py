@@ -18,7 +18,6 @@ from ..policy import PolicyRefusal, WorkRequest, check, check_shared_noise, read
 from ..policy.checks import check_code, check_hours, object_to_missing_roster_key, to_refusal
 from ..policy.schema import Policy
 from ..studies.gate import StudyGate
-from ..surveys import SurveyStore
 
 
 def get_protection(assignment: Assignment) -> Protection:
@@ -65,9 +64,6 @@ def check_assignment(
         gossips=assignment.peers is not None,
     )
     refusal = check(policy, request)
-    if refusal:
-        return refusal
-    refusal = to_refusal(SurveyStore(home).list_objections(policy, assignment.task, task.code_sha256))
     if refusal:
         return refusal
     if trains:

@@ -15,7 +15,6 @@ from ...errors import ConfigError, NotFound
 from ...protos.bounds import printable
 from ..approval import load_policy
 from ..home import SiteHome
-from ..surveys import SurveyStore
 from .entries import Decision, Verdict
 from .overview import Study, find_study, list_studies
 from .record import StudyRecord
@@ -43,10 +42,6 @@ def approve_study(
     if len(sha256) < MIN_DIGEST_LENGTH or not study.sha256.startswith(sha256.lower()):
         raise _make_changed_error(study.id, sha256)
     policy = load_policy(home, keep_copies=False)
-    # After an approval, the site's objection would tell the server that it has equal rows.
-    questions = SurveyStore(home).list_objections(policy, study.task, study.code_sha256)
-    if questions:
-        raise ConfigError(f"study {study.id} cannot be approved: {questions[0].reason}", hint=questions[0].fix)
     if study.exposures and not accept_exposure:
         raise ConfigError(
             f"study {study.id} needs your explicit consent. {' '.join(study.exposures.values())}",

@@ -14,7 +14,7 @@ from ..data_rules import DataNotes, EqualRows
 from ..held_out.records import resolve_subsets
 from ..held_out.seed import split_seed
 from ..legacy_splits import describe_legacy_splits
-from ..people.copies import RowRule, choose_row_rule, count_equal_rows
+from ..people.copies import choose_row_rule, count_equal_rows, has_likely_copies
 from ..task import Task, no_check, outline_evaluation
 from .class_notes import describe_numbering
 from .placement import find_torch_task
@@ -31,17 +31,41 @@ class DataSurvey:
         num_equal: The rows that repeat another's measurements, and may be its copies or other patients.
         equal_rows: What the task declares them to be.
         notes: Everything that depends on neither a run's class names nor the site's answer.
+        has_likely_copies: The equal rows look like copies, which a site with a budget then assumes.
     """
 
     num_equal: int = 0
     equal_rows: EqualRows | None = None
     classes: TaskClasses | None = None
     notes: DataNotes = field(default_factory=DataNotes)
+    has_likely_copies: bool = False
 
     def describe(self, task: str, labels: Names) -> DataNotes:
         """Return all notes for a run with these class names. ``task`` holds the arguments of ``site approve``."""
-        rows = _describe_equal_rows(task, self.num_equal, choose_row_rule(self.equal_rows))
+        rows = self._describe_equal_rows(task)
         return rows + describe_numbering(labels, self.classes) + self.notes
+
+    def _describe_equal_rows(self, task: str) -> DataNotes:
+        rule = choose_row_rule(self.equal_rows)
+        if not self.num_equal and rule != "assumed":
+            return DataNotes()
+        found = f"The measurements of {self.num_equal:,} of the rows equal those of an earlier row."
+        if rule == "copies":
+            return DataNotes(facts=(f"{found} They are declared to be its copies, and count as one record with it.",))
+        if rule == "patients":
+            return DataNotes(facts=(f"{found} They are declared to be different patients.",))
+        default = "They are assumed to be different patients. If they are copies, their ε is higher than stated."
+        if rule == "assumed":
+            default = "Equal rows are assumed to be copies, as from oversampling, and count as one record."
+        elif rule == "guess":
+            default = "Those that look like copies are assumed to be, and count as one record."
+        elif self.has_likely_copies:
+            default += " They look like copies, which a site with a budget assumes for a newly approved task."
+        answer = (
+            f"Confirm or change this with 'foedus site approve {task} --equal-rows copies' or '--equal-rows patients', "
+            'or with equal_rows="copies" or "patients" in the task.'
+        )
+        return DataNotes(questions=(f"{found} {default} {answer}",))
 
 
 def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private: bool = True) -> DataSurvey:
@@ -50,7 +74,7 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
     torch_task = find_torch_task(task)
     if torch_task is None or not is_private:
         return DataSurvey(classes=classes, notes=describe_legacy_splits())
-    num_equal = find_equal_rows(torch_task, check)
+    num_equal, are_copies = find_equal_rows(torch_task, check)
     notes = describe_legacy_splits()
     if not hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
         for describe in (
@@ -61,7 +85,7 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
             check()
             with suppress(Exception):  # the task need not support DP; if it must, its review reports the error
                 notes += describe()
-    return DataSurvey(num_equal, torch_task.equal_rows, classes, notes)
+    return DataSurvey(num_equal, torch_task.equal_rows, classes, notes, are_copies)
 
 
 def describe_metrics(task: Task) -> DataNotes:
@@ -101,8 +125,8 @@ def _probe_classes(task: Task) -> TaskClasses | None:
         return read_classes(task, probe=True)
 
 
-def find_equal_rows(task: TorchTask, check: Callable[[], None] = no_check) -> int:
-    """Call both data functions, and return ``DataSurvey.num_equal``."""
+def find_equal_rows(task: TorchTask, check: Callable[[], None] = no_check) -> tuple[int, bool]:
+    """Call both data functions, and return ``DataSurvey.num_equal`` and ``has_likely_copies``."""
     from torch.utils.data import ConcatDataset
 
     from .torch_data import TaskData
@@ -111,27 +135,12 @@ def find_equal_rows(task: TorchTask, check: Callable[[], None] = no_check) -> in
     with split_seed():  # a sampler draws
         opened = [TaskData(task).list_records(data()) for data in (task.train_data, task.test_data)]
     if task.person is not None:
-        return 0
+        return 0, False
     sets = [examples for examples in opened if examples is not None and len(examples)]
     indices = [set(resolve_subsets(examples)[1]) for examples in sets]
     if len(sets) == 2 and set.isdisjoint(*indices):  # parts of one table, which may each have one of two equal rows
-        return count_equal_rows(ConcatDataset(sets), check)  # type: ignore[arg-type]
-    return sum(count_equal_rows(examples, check) for examples in sets)
-
-
-def _describe_equal_rows(task: str, count: int, rule: RowRule) -> DataNotes:
-    if not count:
-        return DataNotes()
-    found = f"The measurements of {count:,} of the rows equal those of an earlier row."
-    if rule == "copies":
-        return DataNotes(facts=(f"{found} They are declared to be its copies, and count as one record with it.",))
-    if rule == "patients":
-        return DataNotes(facts=(f"{found} They are declared to be different patients.",))
-    question = f"{found} Are they copies, as from oversampling, or different patients, as with imputed values?"
-    if rule == "guess":
-        question += " Until you answer, the site keeps the guess of release 0.4.0."
-    answer = (
-        f"Answer with 'foedus site approve {task} --equal-rows copies' or '--equal-rows patients', "
-        'or with equal_rows="copies" or "patients" in the task.'
-    )
-    return DataNotes(questions=(f"{question} {answer}",))
+        sets = [ConcatDataset(sets)]  # type: ignore[arg-type]
+    counts = [count_equal_rows(examples, check) for examples in sets]
+    if not any(counts):
+        return 0, False
+    return sum(counts), has_likely_copies(sets[counts.index(max(counts))], check)

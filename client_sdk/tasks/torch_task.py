@@ -149,16 +149,16 @@ class TorchTask:
         labels: The class names of all sites, in the order of the model's outputs. By default they come from the model's
             ``id2label`` or from the dataset. A site compares them with the run's; ``labels=()`` turns that off.
         equal_rows: Whether equal examples are "copies" of one record, which differential privacy then counts once, or
-            different "patients". A site with a budget asks if it finds equal measurements. Unused with ``person``.
+            different "patients". A site with a budget has a default, which it states. Unused with ``person``.
         renumber_targets: What a site does if its class names have other numbers than the run's. True gives the targets
             the run's numbers. False keeps them, because the task's code aligns them. By default, the site renumbers
             only if it can prove that this is right, and otherwise objects. See docs/guides/class-names.md.
         mean_metrics: The names of all of the task's own metrics that are means over examples. Private evaluation omits
             the others. By default, foedus tests the metrics on synthetic examples.
-        public_class_weights: Declares that the loss's class weights depend on no record. DP-SGD asks for this unless
-            they are written in the task's source or the plan. If they are counted from the data, ε does not hold.
+        public_class_weights: Declares that the loss's class weights depend on no record. Without it, DP-SGD refuses
+            weights that the source counts, and warns of an unknown origin. If it is false, ε does not hold.
         clip_by_class: Whether DP-SGD clips the examples of lighter classes to less, which keeps the effect of class
-            weights. By default it does so if they weight the whole loss.
+            weights. By default it does so if they weight all or most of the loss.
         head: The path of the output layer, such as "classifier", for the automatic DP-SGD settings. It must be an
             ``nn.Linear`` with a bias. By default, foedus observes on synthetic examples which layer ends the model.
         source_files: The files in which DP-SGD looks for class weights. Those that create the task are added.

@@ -901,10 +901,13 @@ MUTATIONS = {
         "TaskEvaluation.open_units", "test_private_evaluation_reads_a_record_once", "records is not None", "False"
     ),
     "copied-contents-missed": Mutation(
-        "copies._group", "test_equal_contents_are_copies_only_if_declared", "rule == 'copies'", "False"
+        "copies._group", "test_equal_contents_are_copies_only_if_declared", "rule in ('copies', 'assumed')", "False"
     ),
-    "equal-rows-not-asked": Mutation(
-        "SurveyStore.list_objections", "test_a_site_with_a_budget_waits_for_the_answer", "not survey.num_equal", "True"
+    "likely-copies-counted-apart": Mutation(
+        "SurveyStore.read_rules",
+        "test_a_site_with_a_budget_assumes_copies_until_it_has_an_answer",
+        "survey.has_likely_copies",
+        "False",
     ),
     "split-by-public-draws": Mutation(
         "secret_splits._deal",
@@ -1031,10 +1034,10 @@ MUTATIONS = {
         "False",
     ),
     "counted-weights-compared-with-the-plan": Mutation(
-        "written_weights.read_written_weights",
+        "_Tracer._follow_call",
         "test_the_server_cannot_test_a_guess_of_a_count",
-        "written.has_others",
-        "False",
+        "[1.0]",
+        "[__import__('foedus').current_parameters()['w']]",
     ),
     "class-weights-cancel": Mutation(
         "ClassWeights.run",

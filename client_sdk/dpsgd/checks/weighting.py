@@ -1,4 +1,4 @@
-"""Check on synthetic examples that class weights are public, and whether they weight the whole loss.
+"""Find the class weights of a loss on synthetic examples, and check whether they weight the whole loss.
 
 The verdict holds for all examples of a round. If each batch had its own, one record could change the others' shares.
 """
@@ -19,6 +19,8 @@ from ...data_rules import DataNotes, get_data_rules
 from ...training.loading import Batches
 from ..failures import collect_failures, log_locally
 from ..losses import Losses
+from ..weight_rules import WeightRules
+from .doubts import note_doubts
 from .passes import Pass, open_passes, read_templates, trial_mode
 from .probe import Runner
 from .synthetic import FILLS
@@ -26,17 +28,22 @@ from .synthetic import FILLS
 log = logging.getLogger(__name__)
 
 _ROUNDING = 1e-4
+_MAX_SHOWN = 20  # weights on the approval page
 _LARGE_SHARE = 0.8  # with larger shares, as of images with many pixels, both answers train alike
 
 # The server sees these texts, so they quote no weight.
-_NOT_PUBLIC = (
-    "the class weights of the loss may be counted from the site's labels, and then ε would not hold",
+_COUNTED = (
+    "the task's source has class weights that are counted from the site's labels, so ε would not hold",
     "write them as numbers, as in torch.tensor([1.0, 19.0]); if they depend on no record, give the task "
     "public_class_weights=True",
 )
 _PER_BATCH = (
     "the class weights of example_losses are computed from the batch, so ε would not hold",
     "write them as numbers, as in torch.tensor([1.0, 19.0])",
+)
+_UNKNOWN_ORIGIN = (
+    "the class weights are assumed to depend on no record, and ε does not hold if they do",
+    "confirm this with public_class_weights=True in the task, or write them as numbers",
 )
 _NOT_WHOLE = (
     "the class weights may apply to only a part of the loss, so clipping either weakens them or biases the other part",
@@ -64,25 +71,26 @@ class _Trial:
 
 
 def require_usable_weights(runner: Runner, losses: Losses, data: Batches) -> None:
-    """Raise CannotLearn if the task has to answer a question about its class weights. Collective."""
+    """Raise CannotLearn if the class weights depend on the records, and warn of what is assumed. Collective."""
     trial = _run_trial(runner, losses, data)
-    questions = _list_questions(runner, losses, trial, tolerates_doubt=get_data_rules().tolerates_doubt)
-    if questions:
-        raise CannotLearn(questions[0][0], hint=questions[0][1])
+    if refusal := _find_refusal(runner, losses.weights, trial):
+        raise CannotLearn(refusal[0], hint=refusal[1])
+    note_doubts(*(f"{cause} ({fix})" for cause, fix in _list_questions(losses.weights, trial)))
 
 
 def describe_weights(runner: Runner, losses: Losses, data: Batches) -> DataNotes:
-    """Return what DP-SGD does with the class weights, or the open questions. ``runner`` has the task's own model."""
+    """Return the class weights, their effect on clipping, and what is assumed. ``runner`` has the task's own model."""
     trial = _run_trial(runner, losses, data)
-    questions = _list_questions(runner, losses, trial, tolerates_doubt=False)
-    clips_by_class = losses.weights.clips_by_class
-    if clips_by_class is None:
-        clips_by_class = trial.is_whole
-        if trial.weights and not trial.is_whole and get_data_rules().keeps_guesses and _NOT_WHOLE not in questions:
-            questions.append(_NOT_WHOLE)
-    if questions or not trial.weights:
-        return DataNotes(questions=tuple(f"Under DP-SGD, {cause}: {fix}." for cause, fix in questions))
-    return DataNotes(facts=(_BY_CLASS if clips_by_class else _ALIKE,))
+    if refusal := _find_refusal(runner, losses.weights, trial):
+        return DataNotes(questions=(f"DP-SGD refuses this task, because {refusal[0]}: {refusal[1]}.",))
+    questions = tuple(f"Under DP-SGD, {cause}: {fix}." for cause, fix in _list_questions(losses.weights, trial))
+    if not trial.weights and not questions:
+        return DataNotes()
+    fact = _BY_CLASS if _clips_by_class(losses.weights, trial) else _ALIKE
+    if trial.weights:
+        shown = dict.fromkeys(map(_format_weights, trial.weights))
+        fact = f"The loss has the class weights {' and '.join(shown)}. {fact}"
+    return DataNotes((fact,), questions)
 
 
 def settle_clipping(runner: Runner, losses: Losses, data: Batches) -> Losses:
@@ -90,39 +98,78 @@ def settle_clipping(runner: Runner, losses: Losses, data: Batches) -> Losses:
     rules = losses.weights
     if rules.clips_by_class is not None:
         return losses
-    clips_by_class = get_data_rules().keeps_guesses
-    if not clips_by_class and (rules.is_public or rules.written.values):
-        key = repr(current_parameters())
-        if runner.any(key not in rules.trials):  # the rehearsal ran in another process
-            _run_trial(runner, losses, data)
-        trial = rules.trials[key]
-        is_public = rules.is_public or all(map(rules.is_written, trial.weights))  # a task of 0.3.0 runs with others
-        clips_by_class = bool(is_public and trial.weights and trial.is_whole)
-        if trial.weights and not trial.is_whole:
-            log_locally(log, "dp_sgd_class_weights_partial", reason="the loss has unweighted terms", hint=_ALIKE)
+    key = repr(current_parameters())
+    if _expects_weights(rules) and runner.any(key not in rules.trials):  # the rehearsal ran in another process
+        _run_trial(runner, losses, data)
+    trial = rules.trials.get(key, _Trial([]))
+    clips_by_class = _clips_by_class(rules, trial)
+    if trial.weights and not trial.is_whole and not clips_by_class:
+        log_locally(log, "dp_sgd_class_weights_partial", reason="the loss has unweighted terms", hint=_ALIKE)
     return replace(losses, weights=replace(rules, clips_by_class=clips_by_class))
 
 
-def _list_questions(runner: Runner, losses: Losses, trial: _Trial, *, tolerates_doubt: bool) -> list[tuple[str, str]]:
-    rules = losses.weights
+def _find_refusal(runner: Runner, rules: WeightRules, trial: _Trial) -> tuple[str, str] | None:
     if trial.is_per_batch:
-        return [_PER_BATCH]
-    is_untried = trial.is_whole is None and not trial.weights  # only the source can tell
-    if tolerates_doubt:
-        is_doubtful = not all(map(replace(rules, model=runner.model).allows, trial.weights))
-        is_doubtful |= is_untried and rules.written.counts
-    else:
-        is_doubtful = not all(map(rules.is_written, trial.weights))
-        is_doubtful |= is_untried and rules.written.has_others
+        return _PER_BATCH
+    if rules.is_public:
+        return None
+    if get_data_rules().tolerates_doubt:  # otherwise a counted buffer is refused, as the initial model publishes it
+        rules = replace(rules, model=runner.model)
+    is_counted = not all(map(rules.allows, trial.weights))
+    if trial.is_whole is None and not trial.weights:  # only the source can tell
+        is_counted = rules.written.counts
+    return _COUNTED if runner.any(is_counted) else None
+
+
+def _list_questions(rules: WeightRules, trial: _Trial) -> list[tuple[str, str]]:
     questions = []
-    if runner.any(is_doubtful) and not rules.is_public:
-        questions.append(_NOT_PUBLIC)
-    is_undecided = trial.is_main and not trial.is_whole
-    if trial.is_whole is None:
-        is_undecided = bool(trial.weights or rules.written.values or rules.is_public)
-    if is_undecided and rules.clips_by_class is None and not tolerates_doubt:
+    if _has_unknown_origin(rules, trial):
+        questions.append(_UNKNOWN_ORIGIN)
+    is_open = _is_undecided(rules, trial)
+    if trial.weights and not trial.is_whole:
+        is_open |= _clips_by_class(rules, trial)
+    if is_open and rules.clips_by_class is None:
         questions.append(_NOT_WHOLE)
     return questions
+
+
+def _clips_by_class(rules: WeightRules, trial: _Trial) -> bool:
+    if rules.clips_by_class is not None:
+        return rules.clips_by_class
+    if get_data_rules().keeps_guesses:
+        return True
+    is_whole = bool(trial.weights and trial.is_whole)
+    if get_data_rules().is_inherited:  # it was approved when all examples were clipped alike
+        return is_whole and not _has_unknown_origin(rules, trial)
+    return is_whole or _is_undecided(rules, trial)
+
+
+def _has_unknown_origin(rules: WeightRules, trial: _Trial) -> bool:
+    if rules.is_public:
+        return False
+    if not trial.weights:
+        return rules.written.has_others and not rules.written.counts  # real records may reach another branch
+    if rules.written.reads_plan and not rules.written.has_others:
+        return False
+    return not all(map(rules.is_written, trial.weights))
+
+
+def _is_undecided(rules: WeightRules, trial: _Trial) -> bool:
+    """Return whether the weights apply to most of the loss but not all, or no synthetic values can tell."""
+    if trial.is_whole is None:
+        return bool(trial.weights) or _expects_weights(rules)
+    return trial.is_main and not trial.is_whole
+
+
+def _expects_weights(rules: WeightRules) -> bool:
+    return bool(rules.is_public or rules.written.values or rules.written.has_others)
+
+
+def _format_weights(weight: Tensor) -> str:
+    numbers = [f"{value:.4g}" for value in weight.flatten()[:_MAX_SHOWN].tolist()]
+    if weight.numel() > _MAX_SHOWN:
+        numbers.append("...")
+    return f"[{', '.join(numbers)}]"
 
 
 def _run_trial(runner: Runner, losses: Losses, data: Batches) -> _Trial:
@@ -147,7 +194,7 @@ def _run_trial(runner: Runner, losses: Losses, data: Batches) -> _Trial:
                     rest = run(load, factor=0.0)[0]
                 if full.sketch is not None:
                     pairs.append((full, rest))
-                if losses.example_losses is not None and runner.any(not all(map(rules.is_written, alone))):
+                if losses.example_losses is not None and runner.any(bool(alone)):
                     together = run(partial(source.make_batch, fill, range(4)), 4)[1]
                     trial.is_per_batch |= runner.any(_differ(alone, together))
             if pairs:

@@ -120,10 +120,15 @@ def test_weights_from_the_plan_are_public(load):
         assert_share(load("torch.tensor(foedus.current_parameters().get('w', 2.0))"), 1 / 7)
 
 
-def test_weights_from_a_file_need_a_declaration_or_an_earlier_approval(load):
-    with pytest.raises(CannotLearn, match="counted"):
-        clipped_sum(load(FROM_A_FILE))
-    assert_share(load(FROM_A_FILE, public_class_weights=True), 1 / 19)
+def test_weights_of_unknown_origin_train_and_only_the_site_sees_their_values(load):
+    task = load(FROM_A_FILE)
+    assert_share(task, 1 / 19)
+    notes = task.describe_class_weights()
+    assert "class weights [19]" in notes.facts[0]
+    assert "assumed to depend on no record" in notes.questions[0]
+    (warning,) = task.rehearsals.get_warnings(make_job())
+    assert "19" not in warning
+    assert not load(FROM_A_FILE, public_class_weights=True).describe_class_weights().questions
     with use_data_rules(APPROVED_EARLIER):
         assert_share(load(FROM_A_FILE), 1 / 19)
         assert load(FROM_A_FILE).describe_class_weights().questions
@@ -153,14 +158,18 @@ def test_only_weights_of_the_whole_loss_change_the_clipping(load, loss, share, o
     assert ("alike" in task.describe_class_weights().facts[0]) == (share == 1)
 
 
-def test_a_weighted_main_loss_with_another_term_asks(load):
+def test_a_weighted_main_loss_with_another_term_keeps_its_weights_and_asks(load):
     loss = "weighted + 0.01 * plain"
-    with pytest.raises(CannotLearn, match="part of the loss"):
-        clipped_sum(load(loss=loss))
+    assert_share(load(loss=loss), 1 / 19)
+    assert "part of the loss" in load(loss=loss).describe_class_weights().questions[0]
     assert_share(load(loss=loss, clip_by_class=True), 1 / 19)
     assert_share(load(loss=loss, clip_by_class=False), 1)
     with use_data_rules(APPROVED_EARLIER):
         assert_share(load(loss=loss), 1 / 19)
+
+
+def test_written_weights_train_beside_counted_ones_that_are_unused(load):
+    assert_share(load("counted if foedus.current_parameters().get('balance') else torch.tensor(0.875 / 0.125)"), 1 / 7)
 
 
 def test_a_task_without_weights_has_no_notes(load):
@@ -185,9 +194,12 @@ def test_weights_in_another_cell_of_a_notebook_are_found(monkeypatch):
 @pytest.mark.parametrize(
     "code",
     [
+        "w = torch.ones(len(classes))\nw[1] = 19",
+        "w = torch.tensor([0.95 / share for share in (0.95, 0.05)])",
         "w = torch.FloatTensor([1, 19]).to(device)",
         "P = 0.05\nw = torch.tensor([1.0, (1 - P) / P])",
-        "w = 1 / np.array([950, 50])\nw /= w.sum()\nw = 20 * torch.from_numpy(w).float()",
+        "v = 1 / np.array([950, 50])\nw = 20 * torch.from_numpy(v / v.sum()).float()",
+        "w = 1 / np.array([950, 50])\nw /= w.sum() / 20",
         "CONFIG = {'path': find(), 'w': [1] + [19]}\nw = torch.tensor(CONFIG['w'])",
         "class Config:\n    rare: float = 19\nw = torch.tensor([1, Config().rare])",
         "def get(rare=19):\n    return torch.tensor([1, rare])\nw = get()",
@@ -195,8 +207,8 @@ def test_weights_in_another_cell_of_a_notebook_are_found(monkeypatch):
     ],
 )
 def test_usual_ways_to_write_weights_are_read(code):
-    written = read_written_weights([f"{code}\nnn.CrossEntropyLoss(w)".encode()], {})
-    assert any(np.allclose(one, [1, 19]) for one in written.values)
+    written = read_written_weights((f"{code}\nnn.CrossEntropyLoss(w)".encode(),))
+    assert pytest.approx([1, 19]) in written.values
     assert not written.counts
 
 
@@ -210,13 +222,28 @@ def test_usual_ways_to_write_weights_are_read(code):
         ("w = torch.tensor([1, len(healthy) / len(ill)])", True),
         ("w = torch.tensor([1, (1 - y).sum() / y.sum()])", True),
         ("n = torch.zeros(2)\nfor label in y:\n    n[label] += 1\nw = 1 / n", True),
+        ("w = [1, 19] if y.mean() < 0.1 else [1, 2]", True),
+        ("w = []\nfor c in set(y):\n    w.append(1 / (y == c).sum())", True),
+        ("w = [1 / len(files[name]) for name in classes]", True),
+        ("_, n = np.unique(y, return_counts=True)\nw = 1 / n", True),
+        ("n = {}\nfor c in y:\n    n[c] = n.get(c, 0) + 1\nw = [1 / n[c] for c in n]", True),
+        ("y = []\nfor file in files:\n    y.append(1)\nw = 1 / sum(y)", True),
+        ("def load():\n    return y, 1 / y.mean()\n_, w = load()", True),
+        ("w = y.new_tensor([1, 1 / y.mean()]).to(y.device)", True),
+        ("n = json.load(file)['counts']\nw = [sum(n) / (len(n) * one) for one in n]", False),
+        ("w = np.loadtxt(path)\ntotal = w.sum()\nw = w / total", False),
+        ("w = torch.tensor(args.weights) / len(data.classes)", False),
+        ("def sample():\n    weights = 1 / y.bincount()\nw = torch.tensor(args.weights)", False),
+        ("def load():\n    return x - train.mean(), config.weights\n_, w = load()", False),
+        ("w = torch.tensor([1, float(os.environ['W'])], device=y.sum().device)", False),
         ("w = torch.load(path)\nw = w / w.sum() * len(w)", False),
         ("w = torch.tensor([settings[i] for i in range(len(classes))])", False),
     ],
 )
-def test_other_weights_have_no_written_value(code, counts):
-    written = read_written_weights([f"{code}\nnn.CrossEntropyLoss(w)".encode()], {})
-    assert (written.values, written.has_others, written.counts) == ([], True, counts)
+def test_counts_differ_from_settings(code, counts):
+    written = read_written_weights((f"{code}\nnn.CrossEntropyLoss(w)".encode(),))
+    assert (written.has_others, written.counts) == (True, counts)
+    assert [1, 19] not in written.values
 
 
 @pytest.mark.slow
@@ -246,4 +273,4 @@ def test_the_weight_of_one_finding_keeps_its_recall_and_the_risk_of_another():
 )
 def test_sizes_of_the_data_are_counts_and_written_ones_are_not(weight, counts):
     source = f"N = {{'a': 900, 'b': 100}}\nCrossEntropyLoss(weight=torch.tensor({weight}))"
-    assert read_written_weights([source.encode()], {}).counts == counts
+    assert read_written_weights((source.encode(),)).counts == counts

@@ -11,7 +11,7 @@ from foedus import TorchTask, TrainingJob, simulate
 from foedus.client_sdk.data_rules import DataRules, use_data_rules
 from foedus.client_sdk.held_out.records import hash_record
 from foedus.client_sdk.people.contents import hash_examples
-from foedus.client_sdk.people.copies import CopyFinder, count_equal_rows
+from foedus.client_sdk.people.copies import CopyFinder, count_equal_rows, has_likely_copies
 from foedus.client_sdk.task import no_check
 from foedus.client_sdk.tasks.survey import find_equal_rows
 from foedus.client_sdk.tasks.torch_dp_sgd import TaskDpSgd
@@ -90,7 +90,7 @@ def test_objects_are_compared_by_their_state(make):
     assert list_groups([(make(index), 0) for index in DRAWN], "copies") == EXPECTED
 
 
-@pytest.mark.parametrize("rule", [None, "patients", "copies"])
+@pytest.mark.parametrize("rule", [None, "patients", "copies", "assumed"])
 @pytest.mark.parametrize("odd", [(torch.zeros(6), 0), (X[30], object()), (X[0], 0), None])
 def test_one_record_does_not_regroup_the_others(rule, odd):
     rows = [(X[index], 0) for index in list(range(20)) * 3]
@@ -101,7 +101,7 @@ def test_one_record_does_not_regroup_the_others(rule, odd):
         return found.person_N[: len(rows)].tolist()
 
     assert number([*rows, odd]) == number(rows)
-    assert max(number(rows)) + 1 == (20 if rule == "copies" else 60)
+    assert max(number(rows)) + 1 == (20 if rule in ("copies", "assumed") else 60)
 
 
 def test_files_are_compared_by_name(tmp_path):
@@ -173,6 +173,32 @@ def test_categories_and_tokens_prompt_no_question():
     assert asks == [False, False, False, False, False, True, True, False]
 
 
+RESAMPLED = np.random.default_rng(0).integers([0, 190], [190, 200], size=(2000, 2)).ravel()
+
+
+@pytest.mark.parametrize("drawn", [[*range(200), 0], DRAWN, [*range(200), *[*range(10)] * 18], RESAMPLED])
+def test_double_entries_and_oversampling_look_like_copies(drawn):
+    assert has_likely_copies(TensorDataset(X[drawn], Y[drawn]), no_check)
+
+
+@pytest.mark.parametrize("num_imputed", [60, 800])
+@pytest.mark.parametrize("risk", [0, 0.03, 0.5])
+@pytest.mark.parametrize("known", ["nothing", "sex", "age"])
+def test_imputed_values_do_not_look_like_copies(num_imputed, risk, known):
+    rng = np.random.default_rng(0)
+    values = np.c_[rng.normal(size=(2000, 8)), rng.integers({"nothing": 1, "sex": 2, "age": 60}[known], size=2000)]
+    values[:num_imputed, :8] = values[:, :8].mean(0)
+    examples = TensorDataset(torch.from_numpy(values), torch.from_numpy(rng.random(2000) < risk))
+    assert count_equal_rows(examples, no_check)
+    assert not has_likely_copies(examples, no_check)
+
+
+def test_an_embedding_that_patients_with_different_outcomes_share_does_not_look_like_copies():
+    rng = np.random.default_rng(0)
+    examples = TensorDataset(X[rng.integers(100, size=3000)], torch.from_numpy(rng.random(3000) < 0.03))
+    assert not has_likely_copies(examples, no_check)
+
+
 def test_a_changed_dataset_is_read_again():
     find = CopyFinder()
     assert find(TensorDataset(torch.randn(218, 6), Y[DRAWN]), no_check, "copies") is None
@@ -237,7 +263,7 @@ def test_equal_rows_in_two_parts_of_a_table_overlap_only_as_copies(width):
     table = TensorDataset(X.repeat(1, width // 6)[[*range(200), 0]])
     parts = {"train_data": lambda: Subset(table, range(150)), "test_data": lambda: Subset(table, range(150, 201))}
     task = replace(make_task(()), **parts)
-    assert find_equal_rows(task) == 1
+    assert find_equal_rows(task) == (1, True)
     assert replace(task, equal_rows="patients").fingerprint_split(no_check)
     assert not replace(task, equal_rows="copies").fingerprint_split(no_check)
 

@@ -31,11 +31,11 @@ from foedus.client_sdk.studies.display import list_facts
 from foedus.client_sdk.studies.liaison import StudyLiaison
 from foedus.client_sdk.studies.overview import list_studies
 from foedus.client_sdk.studies.review_notes import remove_notes
-from foedus.client_sdk.surveys import SurveyStore
+from foedus.client_sdk.surveys import SurveyStore, read_site_rules
 from foedus.client_sdk.task import TrainingJob
 from foedus.core.clock import SystemClock
 from foedus.core.parameters import current_parameters
-from foedus.errors import BudgetExhausted, ConfigError, Corrupt
+from foedus.errors import BudgetExhausted, Corrupt
 from foedus.plan import Plan
 from foedus.planning.resolver import resolve
 from foedus.privacy.events import Gaussian, NoiselessRelease
@@ -530,15 +530,12 @@ def count_reserved_units(site):
 SAMPLED = {"steps": 1, "batch_size": 10}
 
 
-@pytest.mark.parametrize(("answer", "num_units"), [("copies", 60), ("patients", 100)])
-def test_a_site_with_a_budget_waits_for_the_answer(site, answer, num_units):
+@pytest.mark.parametrize(("answer", "num_units"), [(None, 60), ("copies", 60), ("patients", 100)])
+def test_a_site_with_a_budget_assumes_copies_until_it_has_an_answer(site, answer, num_units):
     site.configure(make_repeating_task())
     plan = with_noise(2.0, training=SAMPLED, evaluation={"every": 0})
-    review = site.review(plan)
-    assert [(one.rule, one.remedy) for one in review.objections] == [("data/equal-rows", "approval")]
-    assert "40" not in str(review.objections)
-    assert list_reserving(site.home) == []
-    declare_equal_rows(site.home, "risk", answer)
+    if answer:
+        declare_equal_rows(site.home, "risk", answer)
     assert site.review(plan).accepts
     assert count_reserved_units(site) == num_units
 
@@ -549,8 +546,8 @@ def test_the_question_comes_before_the_approval_and_stays_at_the_site(site):
     assert rules(site.review(make_plan())) == ["study/approval"]
     (study,) = list_studies(site.home)
     assert "40 of the rows" in dict(list_facts(study))["open question"]
-    with pytest.raises(ConfigError, match="copies or patients"):
-        approve_study(site.home, study.id, study.sha256)
+    assert "assumed to be copies" in study.questions[0]
+    assert approve_study(site.home, study.id, study.sha256).verdict == "approved"
     declare_equal_rows(site.home, "risk", "patients")
     (study,) = list_studies(site.home)
     assert not study.questions
@@ -566,7 +563,9 @@ def test_only_an_approved_plans_parameters_are_surveyed(site, approves):
     site.review(plan)
     (study,) = list_studies(site.home)
     approve_study(site.home, study.id, study.sha256)
-    assert ("data/equal-rows" in rules(site.review(plan))) == approves
+    assert site.review(plan).accepts
+    site.assessor.survey_tasks(NO_CONTROL)  # as after a restart
+    assert read_site_rules(site.home.path, "risk").assumes_copies == approves
 
 
 def test_later_records_prompt_the_question_only_at_the_next_start(site):
@@ -574,14 +573,16 @@ def test_later_records_prompt_the_question_only_at_the_next_start(site):
     site.assessor.survey_tasks(NO_CONTROL)
     site.configure(make_repeating_task())
     assert site.review(make_plan()).accepts
+    assert not list_studies(site.home)[0].questions
     site.assessor.survey_tasks(NO_CONTROL)
-    assert "data/equal-rows" in rules(site.review(make_plan()))
+    assert list_studies(site.home)[0].questions
 
 
 @pytest.mark.parametrize(("changes", "limits"), [({"equal_rows": "copies"}, {}), ({}, {"delta": 1e-5})])
-def test_nothing_waits_with_a_declaration_or_without_a_budget(site, changes, limits):
+def test_nothing_is_assumed_with_a_declaration_or_without_a_budget(site, changes, limits):
     site.configure(make_repeating_task(**changes), **limits)
     assert site.review(make_plan()).accepts
+    assert not list_studies(site.home)[0].questions
 
 
 @pytest.mark.parametrize("labels", [None, NAMES])
@@ -611,7 +612,7 @@ def test_a_task_of_an_earlier_release_keeps_its_result_until_the_answer(site, re
     assert count_reserved_units(site) == num_units
     assert "--equal-rows" in list_studies(site.home)[0].questions[0]
     write_policy(site.home, {"datasets": {"risk": {"max_epsilon": 8.0}}}, code_sha256=CODE)  # another approval
-    assert rules(site.review(plan, "r2")) == ["data/equal-rows"]
+    assert read_site_rules(site.home.path, "risk").assumes_copies
 
 
 @pytest.mark.parametrize("case", ["linear", "network", "local-noise", "started", "no-budget"])

@@ -1,4 +1,4 @@
-"""Strict sites ask about equal rows when they join, and the README's plan follows their answers."""
+"""Strict sites ask about equal rows when they join, and the README's plan follows the answer or the default."""
 
 import json
 import subprocess
@@ -10,7 +10,6 @@ from foedus.client_sdk.analytics.consent import select_profile
 from foedus.client_sdk.cluster_settings import ParallelLayout
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.task_source import load_task
-from foedus.errors import ConfigError
 from foedus.simulations.local import LocalFederation
 from reviewed_sites import README_PLAN, approve, find_study, list_charges, settle
 from safetensors.torch import load_file
@@ -77,13 +76,7 @@ def test_patients_with_imputed_values_keep_their_risk(tmp_path):
         federation.sign_roster()
         run = federation.client.submit(README_PLAN, load_task(entry, {}, tmp_path))
 
-        assert len(find_study(anna, run.id).questions) == 1
-        with pytest.raises(ConfigError, match="copies or patients"):
-            approve(anna, run.id)
-        answered = run_command(
-            tmp_path, "site", "approve", "risk", "--equal-rows", "patients", "--home", "anna", "--json"
-        )
-        assert json.loads(answered)["data"]["tasks"][0]["questions"] == []
+        assert "assumed to be different patients" in find_study(anna, run.id).questions[0]
         assert not any(map(list_charges, homes.values()))
         for home in homes.values():
             approve(home, run.id)
@@ -103,7 +96,10 @@ def test_the_ranks_of_a_cluster_follow_the_sites_answer(tmp_path):
     with LocalFederation(tmp_path) as federation:
         federation.start_server()
         federation.add_site("anna", entry, layout=ParallelLayout(dp=2))
-        run_command(tmp_path, "site", "approve", "risk", "--equal-rows", "copies", "--home", "anna")
+        answered = run_command(
+            tmp_path, "site", "approve", "risk", "--equal-rows", "copies", "--home", "anna", "--json"
+        )
+        assert json.loads(answered)["data"]["tasks"][0]["questions"] == []
         federation.start_site("anna")
         privacy = {"unit": "example", "noise_multiplier": 1.0}
         plan = {"rounds": 1, "training": {"steps": 1}, "privacy": privacy, "cohort": {"sites": ["anna"], "minimum": 1}}
