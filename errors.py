@@ -56,7 +56,6 @@ class FoedusError(Exception):
     If the message gives no cause, report it with the surrounding log.
 
     Attributes:
-        hint: A suggested fix, or "".
         objections: For a site's refusal, its causes in fields.
         exit_status: Exit status of a command that fails with this error.
         grpc_status: Name of the ``grpc.StatusCode`` that it is sent with.
@@ -66,11 +65,24 @@ class FoedusError(Exception):
     grpc_status: ClassVar[str] = "INTERNAL"
 
     objections: tuple[Objection, ...] = ()
+    _hint = ""
 
     def __init__(self, message: str, *, hint: str = "", objections: Iterable[Objection] = ()) -> None:
         super().__init__(message)
         self.hint = hint
         self.objections = tuple(objections)
+
+    @property
+    def hint(self) -> str:
+        """A suggested fix, or "". A traceback shows it as a note."""
+        return self._hint
+
+    @hint.setter
+    def hint(self, hint: str) -> None:
+        self.__notes__ = [note for note in getattr(self, "__notes__", ()) if note != self._hint]
+        self._hint = hint
+        if hint:
+            self.add_note(str(hint))
 
     @property
     def code(self) -> str:

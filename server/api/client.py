@@ -8,15 +8,15 @@ import os
 import re
 import tempfile
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Iterator, Mapping
-from contextlib import aclosing, closing, contextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping
+from contextlib import aclosing, closing, suppress
 from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar, overload, runtime_checkable
 
 from ...core.blocking import iterate_blocking, run_blocking
 from ...core.lookup import resolve_name
 from ...core.review_rules import NOTHING_SPENT
-from ...errors import ConfigError, ConnectionFailed, FoedusError, NotFound, PeerUntrusted, RoundFailed, VersionMismatch
+from ...errors import ConfigError, ConnectionFailed, NotFound, PeerUntrusted, RoundFailed, VersionMismatch
 from ...models.modelfile import Model, write_model
 from ...plan import Plan
 from ...planning.ported_training import adopt_best_metric, describe_ported
@@ -123,8 +123,7 @@ class Client:
 
     def call(self, request: Callable[[OperationsStub], Awaitable[T]]) -> T:
         """Return the result of ``request(stub)``, for gRPC calls that have no method of their own."""
-        with _show_hints():
-            return operator.ask(self.home, request)
+        return operator.ask(self.home, request)
 
     def submit(
         self,
@@ -157,7 +156,7 @@ class Client:
             LayoutMismatch: The checkpoint does not match the task.
             PolicyRefused: A site refuses a tabular plan's columns, or its budget does not cover the plan.
         """
-        with _show_hints(), tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
+        with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
             if (tabular := load_tabular_plan(plan)) is not None:
                 from .tabular import submit_tabular  # imports the server's plan checks
 
@@ -196,7 +195,7 @@ class Client:
         """
         from .review import review_plan, review_tabular  # imports the server's plan checks
 
-        with _show_hints(), tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
+        with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
             if (tabular := load_tabular_plan(plan)) is not None:
                 _require_no_model(model, skip)
                 return self.call(lambda stub: review_tabular(stub, tabular, wait_seconds=wait_seconds, warn=warn))
@@ -267,7 +266,7 @@ class Client:
         """
         from .evaluation import build_plan, inherit_settings, names_run, read_settings
 
-        with _show_hints(), tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
+        with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
             if isinstance(model, RunSummary) or names_run(model):
                 earlier = self.status(model if isinstance(model, RunSummary) else str(model))
                 settings = inherit_settings(earlier, task)
@@ -334,7 +333,7 @@ class Client:
             ConnectionFailed: The server did not come back in time.
         """
         id = self.resolve(run)
-        with _show_hints(), feed_trackers(trackers, lambda: self.show(id), warn) as notify:
+        with feed_trackers(trackers, lambda: self.show(id), warn) as notify:
             with closing(iterate_blocking(self._follow(id, reconnect_seconds, notify, warn))) as events:
                 yield from events
 
@@ -375,18 +374,17 @@ class Client:
                             shown.add(reason)
                             warn(f"run {event.run.id} is {reason}")
 
-        with _show_hints():
-            with feed_trackers(trackers, lambda: self.show(id), warn) as notify:
-                while True:  # another operator may extend or resume the run just after it ends
-                    run_blocking(follow(notify))
-                    if (result := self.show(id)).ended:
-                        break
-                    if timeout is not None:
-                        state = ": ".join(filter(None, (result.state, result.reason)))
-                        raise TimeoutError(
-                            f"run {result.id} has done {result.round} rounds after {timeout:g} s, and is {state}"
-                        )
-            raise_if_failed(result)
+        with feed_trackers(trackers, lambda: self.show(id), warn) as notify:
+            while True:  # another operator may extend or resume the run just after it ends
+                run_blocking(follow(notify))
+                if (result := self.show(id)).ended:
+                    break
+                if timeout is not None:
+                    state = ": ".join(filter(None, (result.state, result.reason)))
+                    raise TimeoutError(
+                        f"run {result.id} has done {result.round} rounds after {timeout:g} s, and is {state}"
+                    )
+        raise_if_failed(result)
         if result.reason:
             warn(f"run {result.id} finished: {result.reason}")
         return result
@@ -398,8 +396,7 @@ class Client:
             ExportFailed: A tracker failed. The others were still written.
         """
         result = self.show(run)
-        with _show_hints():
-            export(result, trackers)
+        export(result, trackers)
         return result
 
     def pause(self, run: RunSummary | str) -> RunSummary:
@@ -554,9 +551,8 @@ class Client:
             PolicyRefused: The query failed and a site's policy refused it.
             RoundFailed: The query failed for another reason.
         """
-        with _show_hints():
-            requested = load_query(query)
-            operator.require_questions(requested)
+        requested = load_query(query)
+        operator.require_questions(requested)
         answers = operator.read_answers(self._run_query(requested, warn))
         for warning in answers.warnings:
             warn(warning)
@@ -582,9 +578,8 @@ class Client:
             PolicyRefused: No analysis finished, and a site's policy refused the query.
             RoundFailed: No analysis finished, for another reason such as a missing site.
         """
-        with _show_hints():
-            requested = load_query(query)
-            return self.call(lambda stub: operator.analyse_query(stub, requested, note=warn, progress=progress))
+        requested = load_query(query)
+        return self.call(lambda stub: operator.analyse_query(stub, requested, note=warn, progress=progress))
 
     def run_query(
         self,
@@ -624,17 +619,16 @@ class Client:
     def _run_query(
         self, query: QuerySource, warn: Callable[[str], None], progress: Callable[[str], None] = log.info
     ) -> operations_pb2.Query:
-        with _show_hints():
-            requested = load_query(query)
-            message = self.call(lambda stub: operator.run_query(stub, requested, note=warn, progress=progress))
-            coarser = fit_quantiles(requested, (site.reason for site in message.sites))
-            if message.state == "failed" and coarser.digest != requested.digest:
-                warn(
-                    "without [noise], max_counters in the sites' policies allows only coarser quantiles; "
-                    "retrying the query at a lower resolution"
-                )
-                message = self.call(lambda stub: operator.run_query(stub, coarser, note=warn))
-            operator.require_answered(message)
+        requested = load_query(query)
+        message = self.call(lambda stub: operator.run_query(stub, requested, note=warn, progress=progress))
+        coarser = fit_quantiles(requested, (site.reason for site in message.sites))
+        if message.state == "failed" and coarser.digest != requested.digest:
+            warn(
+                "without [noise], max_counters in the sites' policies allows only coarser quantiles; "
+                "retrying the query at a lower resolution"
+            )
+            message = self.call(lambda stub: operator.run_query(stub, coarser, note=warn))
+        operator.require_answered(message)
         if requested.questions:  # the results of analyses hold this warning
             for warning in warn_of_undefined(requested):
                 warn(warning)
@@ -739,21 +733,9 @@ def _resolve(
     if re.fullmatch("[0-9a-f]{12}", item):
         return item
     names = {one.id: one.name for one in list_items()}
-    with _show_hints():
-        key = resolve_name(item, names, kind, strict=strict)
-        if re.fullmatch("[0-9a-f]*", key):  # the server also knows the queries that it no longer lists
-            return key
-        if any(id.startswith(key) for id in names):
-            return key
-        raise NotFound(f"no {kind} has the name or id {key[:64]!r}", hint=f"'{list_command}' lists them")
-
-
-@contextmanager
-def _show_hints() -> Iterator[None]:
-    """Add an error's hint to its traceback, since no command line prints it."""
-    try:
-        yield
-    except FoedusError as error:
-        if error.hint and error.hint not in getattr(error, "__notes__", ()):
-            error.add_note(error.hint)
-        raise
+    key = resolve_name(item, names, kind, strict=strict)
+    if re.fullmatch("[0-9a-f]*", key):  # the server also knows the queries that it no longer lists
+        return key
+    if any(id.startswith(key) for id in names):
+        return key
+    raise NotFound(f"no {kind} has the name or id {key[:64]!r}", hint=f"'{list_command}' lists them")

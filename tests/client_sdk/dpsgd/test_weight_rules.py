@@ -1,6 +1,7 @@
 """Class weights must be public, and change the clipping only if they weight the whole loss."""
 
 import linecache
+import traceback
 from dataclasses import replace
 
 import foedus
@@ -170,6 +171,12 @@ def test_a_weighted_main_loss_with_another_term_keeps_its_weights_and_asks(load)
 
 def test_written_weights_train_beside_counted_ones_that_are_unused(load):
     assert_share(load("counted if foedus.current_parameters().get('balance') else torch.tensor(0.875 / 0.125)"), 1 / 7)
+
+
+def test_the_traceback_of_a_simulation_shows_the_fix(load):
+    with pytest.raises(foedus.FoedusError) as caught:
+        foedus.simulate(load("counted"), sites=2, rounds=3, privacy={"target_epsilon": 8})
+    assert "public_class_weights=True" in "".join(traceback.format_exception_only(caught.value))
 
 
 def test_a_task_without_weights_has_no_notes(load):

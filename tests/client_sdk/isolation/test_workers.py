@@ -360,7 +360,7 @@ def test_an_import_error_is_shown_at_start_but_later_stays_in_the_log(new_bench,
     (tmp_path / "away").unlink()
     bench = new_bench(source=source, settings="worker_idle_seconds = 0")
     (tmp_path / "away").touch()
-    with pytest.raises(TaskFailed, match=r"^the task could not be loaded; see the site's log for details$"):
+    with pytest.raises(TaskFailed, match=r"(?m)^the task could not be loaded; see the site's log for details$"):
         bench.train()
     assert "patient Z" in logged(caplog)
 

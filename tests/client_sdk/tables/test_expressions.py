@@ -84,7 +84,7 @@ def test_common_mistake_is_explained(text, advice):
     ],
 )
 def test_wrong_type_is_explained_only_at_the_site(file, text, advice):
-    with pytest.raises(ConfigError, match=r"^an expression does not suit the table's columns$") as refused:
+    with pytest.raises(ConfigError, match=r"(?m)^an expression does not suit the table's columns$") as refused:
         read_table(file, ["x"], ReadOptions(derive={"x": text}))
     assert advice in refused.value.hint
 

@@ -108,7 +108,7 @@ async def test_site_is_not_told_where_a_lost_model_was_stored(tmp_path, database
         sha256, (key,) = deployed.fed.runs.find(run).initial_sha256, deployed.files.list_keys()
         deployed.files.client.delete([key])
         deployed.fed.blobs.path(sha256).unlink()
-        with pytest.raises(Corrupt, match=r"^a file that the server has stored is damaged or missing$"):
+        with pytest.raises(Corrupt, match=r"(?m)^a file that the server has stored is damaged or missing$"):
             await site.download(sha256)
         assert key in str([vars(record) for record in caplog.records])
 

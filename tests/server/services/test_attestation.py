@@ -204,7 +204,7 @@ async def test_another_boot_is_refused_whatever_the_site_reports(serve, machine)
     pcrs = compute_pcrs({**BOOT, 4: "boot loader 2"})
     async with serve(references=[{**REFERENCE, "pcrs": pcrs}]) as local:
         site = Site(local, machine)
-        with pytest.raises(AttestationFailed, match=f"unlike in 'current', PCR 4 is {compute_pcrs()[4][:12]}…$"):
+        with pytest.raises(AttestationFailed, match=f"(?m)unlike in 'current', PCR 4 is {compute_pcrs()[4][:12]}…$"):
             await site.finish(await site.answer())
         allowed = bytes.fromhex("".join(pcrs.values()))
         evidence = await site.answer()

@@ -96,7 +96,7 @@ def test_jobs_that_never_join_fail_the_task(queue):
 
 def test_rejection_does_not_quote_slurm_to_the_server(queue):
     queue.error = "invalid account oncology"
-    with pytest.raises(ConfigError, match=r"^Slurm rejected the job of task 't'$"):
+    with pytest.raises(ConfigError, match=r"(?m)^Slurm rejected the job of task 't'$"):
         queue.poll()
 
 

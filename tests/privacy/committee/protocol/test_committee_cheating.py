@@ -155,7 +155,7 @@ def test_a_false_output_or_report_is_attributed_to_its_sender(position):
     forged += [replace(run, outputs=run.outputs | {position: one}) for one in (flip(share, 0), share[:-8], share * 2)]
     forged.append(replace(run, reports={p: one for p, one in run.reports.items() if p != position}))
     for one in forged:
-        with pytest.raises(JobFailed, match=f"suspected: site-{position}$") as caught:
+        with pytest.raises(JobFailed, match=f"(?m)suspected: site-{position}$") as caught:
             case.combine(job, one)
         assert caught.value.suspects == {position}
 
