@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Collection, Iterable, Sequence
-from contextlib import suppress
 from fnmatch import fnmatchcase
 from typing import Any, Literal
 
 from ...core.name_lookup import nearest
+from ...core.trials import suppress_rejection
 from ...errors import ConfigError
 from ...models.layout import Layout, Role, names
 
@@ -147,7 +147,7 @@ def _find_last_called(task: Any, module: Any, layers: Sequence[Any]) -> Any:
     called: list[Any] = []
     for layer in layers:
         layer.register_forward_hook(lambda layer, *_: called.append(layer))
-    with suppress(Exception):
+    with suppress_rejection():
         task.run_on_zeros(module.eval())
         return called[-1]
     return None

@@ -15,6 +15,7 @@ import numpy as np
 
 from ...core.counts.layout import COUNTED_NAMES, CountLayout, Counts
 from ...core.counts.predictions import CountedMetrics, Predictions
+from ...core.memory import is_out_of_memory
 from ...core.metric_direction import GLOBAL_PREFIX
 from ...core.metrics import flatten_metrics
 from ...core.parameters import use_parameters
@@ -327,7 +328,14 @@ def _observe_predictions(outline: EvaluationOutline, evaluation: Evaluation) -> 
         return ObservedPredictions()
     if evaluation.privacy is None or not COUNTED_NAMES.isdisjoint(evaluation.privacy.bounds):
         return ObservedPredictions()
-    return outline.find_predictions()
+    try:
+        return outline.find_predictions()
+    except Exception as error:
+        if not is_out_of_memory(error):
+            raise
+        # The evaluation is charged already, and its single examples may still fit.
+        log.warning("the evaluation has no pooled metrics, as a trial ran out of memory: give the task PooledMetrics")
+        return ObservedPredictions()
 
 
 def _outline_accuracy(outline: EvaluationOutline, observed: ObservedPredictions) -> EvaluationOutline | None:

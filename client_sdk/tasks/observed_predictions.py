@@ -21,6 +21,7 @@ from torch.overrides import TorchFunctionMode
 
 from ...core.counts.layout import MAX_CURVES
 from ...core.counts.predictions import CountedMetrics
+from ...core.trials import suppress_rejection
 from ...errors import CannotLearn
 from ..cluster_settings import Precision
 from ..dpsgd.checks.index_bounds import check_indices
@@ -83,7 +84,7 @@ class LossObserver(TorchFunctionMode):
 
     def attach(self, metrics: Mapping[str, float], copies: int) -> Mapping[str, float]:
         """Return an example's metrics with its prediction, if the call on its ``copies`` has shown one."""
-        with suppress(Exception):  # the metrics stand without it
+        with suppress(Exception):  # a failure would reveal this record
             if pooled := self.describe(copies):
                 scores, labels = (one.reshape(copies, -1)[:1] for one in self.read())
                 return CountedMetrics(metrics, pooled.layout, [pooled.reduce(scores, labels)])
@@ -142,7 +143,7 @@ def find_pooled_metrics(task: Any, module: nn.Module, data: Batches) -> PooledMe
     ):
         for template in read_templates(replace(data, examples=distinct_examples(data))):
             for fill, source in product(_FILLS, template.list_sources()):
-                with suppress(Exception):  # the task may reject these values, or the shapes of a malformed record
+                with suppress_rejection():  # the task may reject these values, or the shapes of a malformed record
                     return _LossProbe(loss, module, source, fill, data.device, task.precision).run()
     return None
 
@@ -192,7 +193,7 @@ class _LossProbe:
         if _are_equal(after, before[labels]) or not _are_equal(after, read(fields)[labels]):
             return False
         for marker in (-1, math.nan):  # of a missing label, which the task may replace and mask afterwards
-            with suppress(Exception):
+            with suppress_rejection():
                 if self._masks_labels(labels, unseen, marker):
                     return False
         return not self._masks_labels(labels)

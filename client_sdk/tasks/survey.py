@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 from ...core.class_names import Names, get_run_labels, replace_labels
+from ...errors import ConfigError
 from ..class_numbering import TaskClasses, choose_labels, read_classes
 from ..data_rules import DataNotes, EqualRows
 from ..held_out.records import resolve_subsets
@@ -77,14 +77,19 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
     num_equal, are_copies = find_equal_rows(torch_task, check)
     notes = describe_legacy_splits()
     if not hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
-        for describe in (
-            torch_task.describe_class_weights,
-            partial(describe_metrics, task),
-            partial(describe_predictions, task),
+        for subject, describe in (
+            ("class weights", torch_task.describe_class_weights),
+            ("metrics", partial(describe_metrics, task)),
+            ("predictions", partial(describe_predictions, task)),
         ):
             check()
-            with suppress(Exception):  # the task need not support DP; if it must, its review reports the error
+            try:
                 notes += describe()
+            except ConfigError:  # the task need not support DP; if it must, its review reports the error
+                continue
+            except Exception as error:  # noqa: BLE001  (the other notes still hold)
+                fact = f"The {subject} could not be examined ({type(error).__name__}). Run 'foedus site doctor'."
+                notes += DataNotes(facts=(fact,))
     return DataSurvey(num_equal, torch_task.equal_rows, classes, notes, are_copies)
 
 

@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.utils.data import ConcatDataset
 
 from ...core.class_names import Names, get_run_labels, locate_names
+from ...core.trials import suppress_rejection
 from ..class_numbering import ENCODED, MAPPING, STATED, DeclaredNames, StoredNames, TaskClasses
 from ..held_out.seed import SPLIT_SEED
 from ..training.batch_types import to_device
@@ -51,7 +52,7 @@ class TargetProbe:
         return replace(classes, sets=tuple(results), can_renumber=can_renumber)
 
     def _count(self, data: Any, stored: StoredNames) -> StoredNames:
-        with suppress(Exception):  # not every dataset lists its targets
+        with suppress_rejection():  # not every dataset lists its targets
             targets_N = list_targets(self.open_set(data).examples)
             if targets_N.ndim == 1:
                 counts = [int(np.sum(targets_N == number)) for number in range(len(stored.names))]
@@ -112,11 +113,11 @@ class TargetProbe:
         num_classes = len(get_run_labels()) or classes.declared.num_classes
         if len(stored.names) >= num_classes:
             return False
-        with isolated_randomness(SPLIT_SEED, CPU), suppress(Exception):
+        with isolated_randomness(SPLIT_SEED, CPU), suppress_rejection():
             batches = self.open_set(data)
             size = len(batches.examples)
             for index in range(size - 1, -1, -1 - size // TARGETS_CHECKED):  # folders are sorted, so the last counts
-                with suppress(Exception):
+                with suppress_rejection():
                     batch = batches.collate([batches.examples[index]])
                     targets = batch[locate_targets(batch)]
                     if ((targets >= len(stored.names)) & (targets < num_classes)).any():
@@ -141,7 +142,7 @@ def _get_labels(declared: DeclaredNames) -> Names:
 
 def _read_inputs(batches: Batches) -> Any:
     for index in range(1, BATCHES_TRIED):
-        with suppress(Exception):
+        with suppress_rejection():
             return batches.examples[index][0]
     return batches.examples[0][0]
 
@@ -157,10 +158,10 @@ def _can_renumber(batches: Batches, num_classes: int) -> bool:
     """Return whether the targets of these batches can be found. An empty set has none to change."""
     if has_ready_batches(batches):
         return False
-    with isolated_randomness(SPLIT_SEED, CPU), suppress(Exception):
+    with isolated_randomness(SPLIT_SEED, CPU), suppress_rejection():
         draws = list(itertools.islice(batches.draws(), BATCHES_TRIED))
         for draw in draws:
-            with suppress(Exception):
+            with suppress_rejection():
                 renumber_batch(batches.load(draw), range(num_classes))
                 return True
         return not draws

@@ -12,6 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from ...core.class_names import Names, are_indices, are_placeholders, get_run_labels, locate_names, validate_names
+from ...core.trials import suppress_rejection
 from ...errors import ConfigError
 from ..class_numbering import ANSWER, CONFLICT, ENCODED, DeclaredNames, StoredNames, apply_declarations, compare_set
 from ..data_rules import get_data_rules
@@ -65,7 +66,7 @@ def read_sets(declared: DeclaredNames, *functions: Callable[[], Any]) -> list[tu
     """Return the result of each data function that gives a set, with its names."""
     sets = []
     for function in functions:
-        with suppress(Exception, SystemExit):  # an operator may have no data, and at a site the job reports the error
+        with suppress_rejection(), suppress(SystemExit):  # an operator may have no data; a site's job reports that
             if (data := function()) is not None:
                 sets.append((data, _read_names(data, declared)))
     return sets

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from ....core.trials import suppress_rejection
 from ....errors import CannotLearn
 from ...training.batch_types import to_device
 from ...training.loading import CPU
@@ -83,6 +83,6 @@ def _compute_loss(passes: Passes, load: Callable[[], Any]) -> float:
     """Return the loss without dropout, or NaN if the task raises. The model keeps what the pass writes."""
     device = passes.data.device
     seed_everything(0, CPU)
-    with suppress(Exception), passes.runner.context(0, device), torch.no_grad(), Noiseless():
+    with suppress_rejection(), passes.runner.context(0, device), torch.no_grad(), Noiseless():
         return float(passes.runner.forward(passes.losses, to_device(load(), device), 1).sum())
     return math.nan

@@ -87,6 +87,16 @@ def test_ignored_labels_are_not_counted_and_each_example_runs_once():
     assert len(calls) == len(LABELS)
 
 
+def test_a_lack_of_memory_is_not_taken_for_a_lack_of_predictions():
+    def loss(*_):
+        raise torch.OutOfMemoryError
+
+    task = make_task(loss)
+    with pytest.raises(torch.OutOfMemoryError):
+        find(task, task.fresh())
+    assert "predictions could not be examined (OutOfMemoryError)" in survey_task(task).notes.facts[-1]
+
+
 def test_the_survey_lists_the_counts_or_gives_the_fix():
     assert "noisy counts: a confusion matrix" in survey_task(make_task(ACCEPTED["module"][1])).notes.facts[-1]
     assert "metrics=PooledMetrics" in survey_task(make_task(REJECTED["two-losses"])).notes.facts[-1]
