@@ -88,7 +88,9 @@ class SurveyStore:
             return DataRules(approved.equal_rows, inherited.keeps_guesses, is_inherited=True)
         if not policy.limits_of(policy.dataset_of(task)).limited:
             return DataRules(approved.equal_rows)
-        survey = self.read(task, approved.code_sha256) or DataSurvey()
+        survey = self.read(task, approved.code_sha256)
+        if survey is None:
+            return DataRules(approved.equal_rows)
         return DataRules(approved.equal_rows, assumes_copies=survey.has_likely_copies)
 
     def describe(self, policy: Policy, task: str, code_sha256: str, labels: Names = ()) -> DataNotes:
