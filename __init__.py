@@ -60,7 +60,6 @@ if TYPE_CHECKING:
     from .client_sdk.held_out.seed import split_seed
     from .client_sdk.people.split import split_records
     from .client_sdk.results import fetch_site_model
-    from .client_sdk.scaling.layer import Standardize
     from .client_sdk.site import Site
     from .client_sdk.tabular.scoring import predict
     from .client_sdk.task import LocalResult, TrainingJob
@@ -75,6 +74,7 @@ if TYPE_CHECKING:
     from .client_sdk.tasks.sklearn_task import sklearn_task
     from .client_sdk.tasks.torch_task import TorchTask
     from .client_sdk.training.conversion import needs_weights
+    from .client_sdk.training.standardize import Standardize
     from .core.parameters import current_parameters
     from .errors import FoedusError
     from .server.api.client import connect
@@ -95,7 +95,7 @@ _HOMES = {
     "MlflowTracker": ".server.trackers",
     "PooledMetrics": ".client_sdk.tasks.pooled_metrics",
     "Site": ".client_sdk.site",
-    "Standardize": ".client_sdk.scaling.layer",
+    "Standardize": ".client_sdk.training.standardize",
     "TensorBoardTracker": ".server.trackers",
     "TorchTask": ".client_sdk.tasks.torch_task",
     "TrainingJob": ".client_sdk.task",

@@ -183,4 +183,4 @@ def _limit_outliers(values_C: Floats, shares_C: Floats) -> tuple[Floats, Floats]
 def _find_quantiles(values_C: Floats, shares_C: Floats, levels: list[float]) -> Floats:
     order_C = np.argsort(values_C)
     cumulative_C = np.cumsum(shares_C[order_C])
-    return values_C[order_C[np.searchsorted(cumulative_C, np.array(levels) * cumulative_C[-1])]]
+    return np.asarray(values_C[order_C[np.searchsorted(cumulative_C, np.array(levels) * cumulative_C[-1])]])

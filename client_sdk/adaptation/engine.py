@@ -72,7 +72,7 @@ def _add_own_scale(task: Task, initial: Model) -> Model:
     torch_task = find_torch_task(task)
     if torch_task is None or not initial.layout.needs_scale:
         return initial
-    from ..scaling.measurement import fit_own_scale  # needs PyTorch
+    from ..tasks.torch_columns import fit_own_scale  # needs PyTorch
 
     return fit_own_scale(torch_task, initial)
 

@@ -37,7 +37,6 @@ from ..dpsgd.physical_batch import CPU_BATCH_SIZE
 from ..dpsgd.tuning.step import RoundTuning
 from ..frozen import build_frozen, with_own_base
 from ..home import SiteHome
-from ..scaling.measurement import train_or_measure
 from ..task import (
     DpSgdParameters,
     EvaluationOutline,
@@ -52,6 +51,7 @@ from ..task import (
 )
 from ..tasks.means.torch_means import find_means, find_predictions
 from ..tasks.recipe import apply_settings, require_separate_records
+from ..tasks.torch_columns import train_or_measure
 from ..tasks.torch_task import TorchTask
 from ..training.datasets import Data
 from ..training.loading import CPU

@@ -13,7 +13,6 @@ from ...models.modelfile import Model
 from ..algorithm.optimizer_state import KeptOptimizer
 from ..algorithm.runner import with_proximal_term
 from ..dpsgd.units import plan_people
-from ..scaling.measurement import train_or_measure
 from ..task import DpSgdParameters, LocalResult, TrainingJob
 from ..training.checkpoint import Checkpoint
 from ..training.conversion import module_to_model
@@ -30,6 +29,7 @@ from ..training.trainer import (
 )
 from ..training.update import Updater
 from .recipe import apply_schedule
+from .torch_columns import train_or_measure
 from .torch_data import TaskData
 from .torch_dp_sgd import TaskDpSgd
 

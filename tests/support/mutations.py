@@ -53,13 +53,13 @@ MUTATIONS = {
         "test_a_budget_refuses_metrics_from_buffers_that_distributed_dp_leaves_exact",
     ),
     "histograms-without-bound": Mutation(
-        "scaling.measurement._release",
+        "torch_columns._release",
         "test_a_person_changes_the_sum_by_at_most_one_and_gets_the_charged_noise",
         "_normalise(",
         "(",
     ),
     "histograms-without-noise": Mutation(
-        "scaling.measurement._add_noise",
+        "torch_columns._add_noise",
         "test_a_person_changes_the_sum_by_at_most_one_and_gets_the_charged_noise",
         "noisy_FH.numpy()",
         "sum_FH",

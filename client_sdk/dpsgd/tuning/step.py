@@ -18,8 +18,8 @@ from ....algorithms.tuning.recipe import divide_sensitivity
 from ....algorithms.tuning.statistics import Floats, count_statistics
 from ....models.layout import Layout
 from ....models.structure import Layer, Structure, find_structure
-from ...scaling.layer import substitute_outputs
 from ...task import DpSgdParameters, TrainingJob
+from ...training.standardize import substitute_outputs
 from ..clipping import ClipGroup
 from .centring import CentredLayer, centre_layers
 from .measurement import SampleSummer, measure, sum_statistics

@@ -95,7 +95,7 @@ def substitute_outputs(model: nn.Module) -> None:
     def substitute(layer: Standardize, args: tuple[Any, ...], kwargs: dict[str, Any], output: Tensor) -> Tensor:
         (input,) = (*args, *kwargs.values())
         # The phases depend only on their own row. In float64, the rounding of a batch does not change them.
-        values = input.double().nan_to_num(0, 0, 0)
+        values: Tensor = input.double().nan_to_num(0, 0, 0)
         phases = 1000 * values.asinh().sum(layer.dim, keepdim=True) * torch.ones_like(values).cumsum(layer.dim)
         return (math.sqrt(2) * phases.sin() * (values != 0)).to(output.dtype)
 

@@ -33,11 +33,11 @@ from ..task import DpSgdParameters, LocalResult, TrainingJob
 from ..training.batch_types import to_device
 from ..training.loading import Batches
 from ..training.rng import isolated_randomness
+from ..training.standardize import Standardize, list_layers, read_rows
 from ..training.trainer import module_mode
-from .layer import Standardize, list_layers, read_rows
 
 if TYPE_CHECKING:
-    from ..tasks.torch_task import TorchTask
+    from .torch_task import TorchTask
 
 _Encode = Callable[[Any], Floats]
 

@@ -1,1 +1,0 @@
-"""The layer ``foedus.Standardize``, and the measurement of its columns at a site."""
