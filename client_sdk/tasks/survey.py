@@ -13,8 +13,8 @@ from ..class_numbering import TaskClasses, choose_labels, read_classes
 from ..data_rules import DataNotes, EqualRows
 from ..held_out.records import resolve_subsets
 from ..held_out.seed import split_seed
-from ..legacy_splits import describe_legacy_splits
 from ..people.copies import choose_row_rule, count_equal_rows, has_likely_copies
+from ..splits import describe_splits
 from ..task import Task, no_check, outline_evaluation
 from .class_notes import describe_numbering
 from .placement import find_torch_task
@@ -73,9 +73,9 @@ def survey_task(task: Task, check: Callable[[], None] = no_check, *, is_private:
     classes = _probe_classes(task)
     torch_task = find_torch_task(task)
     if torch_task is None or not is_private:
-        return DataSurvey(classes=classes, notes=describe_legacy_splits())
+        return DataSurvey(classes=classes, notes=describe_splits())
     num_equal, are_copies = find_equal_rows(torch_task, check)
-    notes = describe_legacy_splits()
+    notes = describe_splits()
     if not hasattr(task, "ranks"):  # a cluster's model may not run in one process, so only its review asks
         for subject, describe in (
             ("class weights", torch_task.describe_class_weights),

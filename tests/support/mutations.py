@@ -386,6 +386,12 @@ MUTATIONS = {
     "committee-downgrade": Mutation(
         "checks.require_unchecked_round", "test_claim_of_an_old_release_does_not_strip_a_strict_site"
     ),
+    "committee-downgrade-under-dp-sgd": Mutation(
+        "checks.require_unchecked_round",
+        "test_dp_sgd_is_no_consent_to_protocol_1",
+        "not site_limits.needs_dp_sgd",
+        "not site_limits.needs_dp_sgd or site_limits.dp_sgd_replaces_consent(forecast_epsilon())",
+    ),
     "unchecked-noise-step": Mutation(
         "checks.require_same_work",
         "test_descriptor_must_name_the_sites_own_work",
