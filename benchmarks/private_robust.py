@@ -23,20 +23,26 @@ import torch
 from foedus.algorithms.tuning.algorithm import NOISE, SIZE, STATISTICS
 from foedus.client_sdk.task import LocalResult, Task, TrainingJob
 from foedus.models.modelfile import Model
+from foedus.plan import Plan
+from foedus.planning.resolver import resolve
 from foedus.simulations.attacks import Informed
 from foedus.simulations.attacks.eavesdropping import eavesdrop
 from foedus.simulations.datasets.images import load_images
+from foedus.simulations.local_run import run_locally
 from foedus.simulations.task_wrapper import TaskWrapper
 from support.tuning_tasks import Problem, Records, Sources, load_problem
 from torch import nn
 
 ATTACKS = ("raise", "one-class", "shift", "late", "bursts", "adaptive", "stealthy", "frame", "forge-high", "forge-low")
-PROBLEMS = ("linear", "network", "notes", "mnist-linear", "mnist-network")
+PROBLEMS = ("linear", "network", "notes", "small", "referral", "mnist-linear", "mnist-network")
 RECORDS_PER_SITE, ATTACKER_RECORDS = 400, 500
 
 
 class Case(NamedTuple):
-    """One run. ``attack`` may also be "none", "rare", or "absent" for the honest sites alone."""
+    """One run. ``attack`` may also be "none", "rare", or "absent" for the honest sites alone.
+
+    ``version`` is that of the rule "agreement", or 0 for the default. ``committee`` selects a real federation.
+    """
 
     problem: str
     sites: int
@@ -46,11 +52,19 @@ class Case(NamedTuple):
     rule: str
     attack: str
     rounds: int | str = "auto"
+    version: int = 0
+    committee: bool = False
 
 
 @cache
 def load(name: str, sources: Sources, mnist: str) -> Problem:
     """Return a problem with all training records at one site."""
+    if name in ("small", "referral"):
+        generator = torch.Generator().manual_seed(0)
+        centres = 0.6 * torch.randn(3, 20, generator=generator)
+        labels = torch.randint(3, (15000,), generator=generator)
+        inputs = centres[labels] + torch.randn(len(labels), 20, generator=generator)
+        return Problem(lambda: nn.Linear(20, 3), [(inputs[5000:], labels[5000:])], (inputs[:5000], labels[:5000]))
     if name == "notes":
         problem = load_problem("notes-head", sources)
         inputs, labels = map(torch.cat, zip(*problem.sites, strict=True))
@@ -84,6 +98,45 @@ def deal(records: Records, num_sites: int, seed: int, rare: int | None) -> list[
             return [(records[0][part], records[1][part]) for part in parts]
 
 
+def deal_with_referrals(records: Records, num_sites: int, seed: int, rare: int) -> list[Records]:
+    """Give the first site half of the records. Half of those have the class ``rare``, which no other site has."""
+    rows = np.random.default_rng(seed).permutation(len(records[1]))
+    is_rare = records[1][rows].numpy() == rare
+    quarter = RECORDS_PER_SITE * num_sites // 4
+    common = rows[~is_rare][: 3 * quarter]
+    parts = [np.append(rows[is_rare][:quarter], common[:quarter]), *np.array_split(common[quarter:], num_sites - 1)]
+    return [(records[0][part], records[1][part]) for part in parts]
+
+
+def choose_parameters(case: Case) -> dict[str, Any] | None:
+    """Return the parameters of the rule "agreement", if the case names its version."""
+    if not case.version:
+        return None
+    return {"version": case.version, "rounds": case.rounds}
+
+
+def train_model(case: Case, tasks: dict[str, Task]) -> Model:
+    """Return the last model of a simulation, or of a run with a real server and committee."""
+    plan: dict[str, Any] = {
+        "name": "attack",
+        "task": next(iter(tasks.values())).name,
+        "rounds": case.rounds,
+        "seed": case.seed,
+        "privacy": {"tune": "auto", "target_epsilon": case.epsilon},
+        "evaluation": {"every": 0},
+    }
+    if case.rule != "mean":
+        plan["protection"] = "auto"
+        plan["aggregator"] = {"name": case.rule, "f": case.f}
+    if case.version:
+        plan["aggregator"] |= {"name": "agreement", "parameters": choose_parameters(case)}
+    if not case.committee:
+        return foedus.simulate(tasks, plan).model
+    initial = next(iter(tasks.values())).initial(case.seed)
+    resolved = resolve(Plan.model_validate(plan | {"protection": "committee"}), len(tasks), initial.layout).plan
+    return run_locally(resolved, tasks, initial).model
+
+
 def forge(attacker: Informed, factor: float) -> Task:
     """Also send extreme statistics and an extreme size, and claim ``factor`` times the true noise."""
 
@@ -115,33 +168,29 @@ def build_attacker(case: Case, problem: Problem, honest: list[Task]) -> Task:
         "stealthy": {"strategy": "stealthy"},
         "frame": {"strategy": "frame"},
     }
-    return Informed(own, colluders=honest, num_attackers=case.f, **options[case.attack])
+    parameters = choose_parameters(case)
+    return Informed(own, colluders=honest, num_attackers=case.f, rule_parameters=parameters, **options[case.attack])
 
 
 def measure(case: Case, sources: Sources, mnist: str = "mnist") -> float:
     """Return the test accuracy in percent or, for "rare", the recall of the class that only one site has."""
-    problem, rare = load(case.problem, sources, mnist), None
+    problem = load(case.problem, sources, mnist)
+    rare = int(problem.sites[0][1].bincount().argsort(descending=True)[1])
     if case.attack == "rare":
-        rare = int(problem.sites[0][1].bincount().argsort(descending=True)[1])
         inputs, labels = problem.test
         problem = replace(problem, test=(inputs[labels == rare], labels[labels == rare]))
     num_honest = case.sites if case.attack in ("none", "rare") else case.sites - case.f
-    sites = deal(problem.sites[0], num_honest, case.seed, rare)
+    if case.problem == "referral":
+        sites = deal_with_referrals(problem.sites[0], num_honest, case.seed, rare)
+    else:
+        sites = deal(problem.sites[0], num_honest, case.seed, rare if case.attack == "rare" else None)
     tasks: dict[str, Task] = dict(replace(problem, sites=sites).build_tasks())
     if case.attack in ATTACKS:  # all attackers send the same update
         attacker = eavesdrop(build_attacker(case, problem, list(tasks.values())), "attacker-0", case.seed)
         tasks |= {f"attacker-{number}": attacker for number in range(case.f)}
-    history = foedus.simulate(
-        tasks,
-        rounds=case.rounds,
-        seed=case.seed,
-        protection="none" if case.rule == "mean" else "auto",
-        aggregator="mean" if case.rule == "mean" else foedus.plan.AggregatorPlan(name=case.rule, f=case.f),
-        privacy={"tune": "auto", "target_epsilon": case.epsilon},
-        evaluation={"every": 0},
-    )
+    model = train_model(case, tasks)
     module = problem.model()
-    module.load_state_dict({name: torch.tensor(array) for name, array in history.model.arrays().items()})
+    module.load_state_dict({name: torch.tensor(array) for name, array in model.arrays().items()})
     return 100 * problem.score(module)
 
 
@@ -159,18 +208,26 @@ def main() -> None:
     parser.add_argument("--attacks", nargs="+", choices=ATTACKS, default=ATTACKS)
     parser.add_argument("--rule", default="robust")
     parser.add_argument("--rounds", type=parse_rounds, default="auto")
+    parser.add_argument("--version", type=int, choices=(2, 3), default=0, help="of the rule agreement; needs --rounds")
+    parser.add_argument("--committee", action="store_true", help="run the attacks over a real server and committee")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--notes", type=Path, default=Path("mts-dialog"), help="the folder of MTS-Dialog")
     parser.add_argument("--mnist", default="mnist", help="the folder of MNIST")
     parser.add_argument("--out", type=Path, required=True)
     options = parser.parse_args()
+    if options.version and options.rounds == "auto":
+        parser.error("--version needs --rounds, such as 31")
     logging.disable(logging.WARNING)
     torch.set_num_threads(1)
     options.out.touch()
-    known = {tuple(row[:-1]): row[-1] for row in map(json.loads, options.out.read_text().splitlines())}
+    known = {Case(*row[:-1]): row[-1] for row in map(json.loads, options.out.read_text().splitlines())}
 
     def average(setting: tuple[str, int, int, float], rule: str, attack: str) -> float:
-        cases = [Case(*setting, seed, rule, attack, options.rounds) for seed in range(options.seeds)]
+        version = 0 if rule == "mean" else options.version
+        committee = options.committee and attack in ATTACKS
+        cases = [
+            Case(*setting, seed, rule, attack, options.rounds, version, committee) for seed in range(options.seeds)
+        ]
         for case in (case for case in cases if case not in known):
             known[case] = measure(case, Sources(options.notes, options.out.parent), options.mnist)
             with options.out.open("a") as file:

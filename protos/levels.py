@@ -69,7 +69,7 @@ LEVELS: Final = {
     Level.V0_3: Choices(recipe=1, short_rounds=False, rule_version=0, favours_last=False, committee_version=2),
     Level.V0_4: Choices(recipe=2, short_rounds=False, rule_version=1, favours_last=False, committee_version=3),
     Level.V0_5: Choices(recipe=3, short_rounds=True, rule_version=2, favours_last=True, committee_version=4),
-    Level.V0_6: Choices(recipe=3, short_rounds=True, rule_version=2, favours_last=True, committee_version=4),
+    Level.V0_6: Choices(recipe=3, short_rounds=True, rule_version=3, favours_last=True, committee_version=4),
 }
 CURRENT: Final = max(LEVELS)
 SERVER: Final = "the server"  # its name as a party

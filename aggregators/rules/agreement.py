@@ -42,6 +42,11 @@ MAX_RELIEF = 0.1  # per round, or one round of agreement would clear an attacker
 MIN_TRUST = 0.5  # the factor for a cosine with a site that has lost its weight
 MARGIN_V2, RAMP_V2 = 0.25, 1.0
 
+# Version 3 allows larger cosines in a small model, where chance and honest differences cause them.
+ALLOWED_PRODUCT = 20.0  # the allowed cosine times the number of values; from 625 values on, version 2 allows as much
+MAX_SMALL_MODEL_COSINE = 0.4  # a reversed update must lose its weight in the smallest model too
+LATEST_VERSION = 3
+
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
@@ -56,8 +61,9 @@ class Agreement:
 
     Attributes:
         f: Number of Byzantine sites to tolerate.
-        version: 1, or 2 for a memory that follows the length of the run.
-        rounds: The run's planned number of rounds. Version 2 requires it.
+        version: From 1 to 3. Version 2 adds a memory that follows the length of the run. Version 3 needs more evidence
+            in a small model, and a committee rounds its weights down.
+        rounds: The run's planned number of rounds. Versions 2 and 3 require it.
     """
 
     f: int
@@ -69,14 +75,16 @@ class Agreement:
     def __post_init__(self) -> None:
         require_count("f", self.f)
         require_count("version", self.version, at_least=1)
-        if self.version > 2:
-            raise ConfigError(f"the rule agreement has no version {self.version}", hint="use 1 or 2, or upgrade foedus")
+        if self.version > LATEST_VERSION:
+            raise ConfigError(f"the rule agreement has no version {self.version}", hint="use 1 to 3, or upgrade foedus")
         if self.rounds is not None:
             require_count("rounds", self.rounds)
             if self.version == 1:
-                raise ConfigError("version 1 of the rule agreement does not take rounds", hint="set version = 2")
-        elif self.version == 2:
-            raise ConfigError("version 2 of the rule agreement needs rounds", hint="set it to the run's rounds")
+                raise ConfigError("version 1 of the rule agreement does not take rounds", hint="set version = 3")
+        elif self.version > 1:
+            raise ConfigError(
+                f"version {self.version} of the rule agreement needs rounds", hint="set it to the run's rounds"
+            )
 
     def require(self, n: int) -> None:
         """Raise ``TooFewUpdates`` unless n > 2f."""
@@ -93,6 +101,11 @@ class Agreement:
         return Decision(GroupedSum(weights_N / weights_N.sum(), factors_GN, geometry.sizes), tuple(range(n)), scores_N)
 
     @property
+    def rounds_weights_down(self) -> bool:
+        """Whether a committee rounds down. Rounding up can double the tiny weight that clips a huge update."""
+        return self.version >= 3
+
+    @property
     def _horizon(self) -> int | None:
         """The number of rounds that the memory follows, or None for the scores of version 1."""
         if self.rounds is None or self.rounds < SHORTEST_RUN:
@@ -104,7 +117,10 @@ class Agreement:
             return DECAY * scores_N + _measure_opposition(cosines_NN, self.f)
         decay = 1 - MEMORIES_PER_RUN / self._horizon
         trust_N = np.maximum(self._compute_weights(scores_N), MIN_TRUST)
-        evidence_N = _measure_evidence(cosines_NN, trust_N, self.f, num_values)
+        allowed_cosine = 0.0
+        if self.version >= 3:
+            allowed_cosine = min(ALLOWED_PRODUCT / max(num_values, 1), MAX_SMALL_MODEL_COSINE)
+        evidence_N = _measure_evidence(cosines_NN, trust_N, self.f, num_values, allowed_cosine)
         return np.asarray(np.maximum(decay * scores_N + evidence_N, 0))
 
     def _compute_weights(self, scores_N: Floats) -> Floats:
@@ -130,8 +146,8 @@ def _sort_others(cosines_NN: Floats) -> Floats:
     return np.sort(cosines_NN[~np.eye(n, dtype=bool)].reshape(n, n - 1))
 
 
-def _measure_evidence(cosines_NN: Floats, trust_N: Floats, f: int, num_values: int) -> Floats:
-    """Return the change of each score in version 2. It is negative unless a site clearly opposes the others."""
+def _measure_evidence(cosines_NN: Floats, trust_N: Floats, f: int, num_values: int, allowed_cosine: float) -> Floats:
+    """Return the change of each score from version 2 on. It is negative unless a site clearly opposes the others."""
     n = len(cosines_NN)
     # A site's f - 1 largest cosines may be those with its colluders, so they count as strength but not as agreement.
     # Of the rest, the f strongest may be the work of attackers that frame it.
@@ -142,7 +158,8 @@ def _measure_evidence(cosines_NN: Floats, trust_N: Floats, f: int, num_values: i
     typical = max(np.sort(strength_N)[-1 - f], noise)
     penalty_N = np.clip(STRENGTH_SLOPE * (strength_N / typical - USUAL_STRENGTH), 0, MAX_PENALTY)
     opposition_N = penalty_N - _sort_others(cosines_NN * trust_N)[:, : n - f].mean(axis=1) / typical
-    tolerated = max(0.0, np.sort(opposition_N)[-1 - f]) + min(ALLOWANCE, MAX_ALLOWED_COSINE / typical)
+    allowance = max(min(ALLOWANCE, MAX_ALLOWED_COSINE / typical), allowed_cosine / typical)
+    tolerated = max(0.0, np.sort(opposition_N)[-1 - f]) + allowance
     return np.asarray(np.maximum(opposition_N - tolerated, -MAX_RELIEF))
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 
 import numpy as np
 
+from ...aggregators.rules.agreement import LATEST_VERSION
 from ...algorithms.tuning.algorithm import NOISE, SETTINGS, read_tuning
 from ...algorithms.tuning.direction import Tuning, precondition, undo_precondition, view_tensors
 from ...client_sdk.algorithm.runner import train_model
@@ -54,7 +55,7 @@ class Informed(Malicious):
         bursts: The numbers of honest and of malicious rounds, which alternate from ``first_round`` on.
         scale: The norm of each group of tensors, relative to that in its honest update.
         num_attackers: The number of sites that attack in this way, and the f that the search assumes.
-        rule_parameters: The ``aggregator.parameters`` that the search assumes. Defaults to version 2 with the run's
+        rule_parameters: The ``aggregator.parameters`` that the search assumes. Defaults to version 3 with the run's
             rounds. Pass ``{}`` for version 1.
 
     Raises:
@@ -122,7 +123,7 @@ class Informed(Malicious):
     def _start_run(self, job: TrainingJob) -> None:
         parameters = self._rule_parameters
         if parameters is None:
-            parameters = {"version": 2, "rounds": job.rounds}
+            parameters = {"version": LATEST_VERSION, "rounds": job.rounds}
         self._evasion = Evasion(self._num_attackers, parameters, keeps_weight=self._strategy == "stealthy")
         self._run = job.run
 

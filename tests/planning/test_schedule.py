@@ -52,7 +52,7 @@ def test_the_model_decides_the_schedule(model, steps, evaluated):
     assert [number for number in range(1, plan.rounds + 1) if plan.evaluation.due(number, plan.rounds)] == evaluated
     assert plan.training.steps == steps
     assert plan.algorithm.options["rounds"] == evaluated[-1]
-    assert plan.aggregator.parameters == ({} if model == "lora" else {"version": 2, "rounds": evaluated[-1]})
+    assert plan.aggregator.parameters == ({} if model == "lora" else {"version": 3, "rounds": evaluated[-1]})
     assert ("common_distance" in plan.algorithm.options) == (model != "lora")
     assert plan.sites_choose_steps
 

@@ -44,13 +44,17 @@ class IntegerWeights:
         return IntegerWeights(self.integers, UNIT_WEIGHT / max(1, sum(self.integers)), self.is_capped)
 
 
-def round_weights(weights_K: npt.NDArray[np.float64]) -> IntegerWeights:
-    """Round a rule's weights, keeping their sum. The largest becomes ``UNIT_WEIGHT``."""
+def round_weights(weights_K: npt.NDArray[np.float64], *, down: bool = False) -> IntegerWeights:
+    """Round a rule's weights, keeping their sum. The largest becomes ``UNIT_WEIGHT``.
+
+    With ``down``, not even a tiny weight grows by more than 0.1% relative to the largest.
+    """
     if not (largest := float(weights_K.max())) > 0:
         return IntegerWeights((0,) * len(weights_K), 0.0)
     mantissas_K, exponents_K = np.frexp(np.maximum(weights_K, 0) / largest * UNIT_WEIGHT)
     rounded_K = np.ldexp(np.rint(mantissas_K * 2**SIGNIFICANT_BITS), exponents_K - SIGNIFICANT_BITS)
-    integers = tuple(int(weight) for weight in np.rint(rounded_K))
+    integers_K = np.floor(rounded_K) if down else np.rint(rounded_K)
+    integers = tuple(int(weight) for weight in integers_K)
     return IntegerWeights(integers, float(weights_K.sum()) * UNIT_WEIGHT / sum(integers))
 
 

@@ -46,13 +46,14 @@ def check_weights(weights: Weights, last: int, run: str = "", window: int = RECE
     sites = [site for site, count in counts.items() if count >= window - num_spared]
     if not sites:
         return
-    remedy = "To leave a site out of the next run, add it to cohort.exclude."
+    remedy = "If you find an attack, add the site to cohort.exclude in the next run."
     if run:
         options = " ".join(f"--remove-site {site}" for site in sites)
-        remedy = f"To remove it, run 'foedus run amend {run} {options}'."
+        remedy = f"If you find an attack, run 'foedus run amend {run} {options}'."
     yield Notice(
         "sites_losing_weight",
         f"{format_sites(sites)} kept opposing the other sites, and had less than half the full weight in most recent "
-        "rounds. This may be an attack, but a site with unusual data, or one that an attacker frames, looks the same. "
-        f"Ask the site first. {remedy}",
+        "rounds. Such a site may simply have other patients, whom the model then serves less well. An attacker, or a "
+        "site that an attacker frames, looks the same. Ask the site, and check the model on its records. If you trust "
+        f'all sites, use aggregator.name = "mean". {remedy}',
     )

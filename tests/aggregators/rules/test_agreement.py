@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from agreement_reference import VERSION_2, agree, draw_noisy
+from agreement_reference import VERSION_2, VERSION_3, agree, draw_noisy
 from foedus.aggregators import rule
 from foedus.aggregators.compute.engine import combine
 from foedus.aggregators.compute.rows import MappedRows, Window
@@ -106,6 +106,38 @@ def test_one_round_of_agreement_does_not_clear_a_score():
     assert result.scores[-1] == pytest.approx(0.9 * 2 - 0.1)
 
 
+def run_rounds(rounds, version):
+    """Return each site's mean weight, and check every round against the reference."""
+    scores = np.zeros(rounds.shape[1])
+    weights = []
+    for updates in rounds:
+        result = rule("agreement", f=1, **version)(updates, scores_N=scores)
+        np.testing.assert_allclose(result.scores, agree(updates, 1, [rounds.shape[2]], scores, **version)[2], atol=1e-4)
+        scores = result.scores
+        weights.append(result.weights_N)
+    return np.mean(weights, axis=0)
+
+
+def draw_rounds(size, signals):
+    return np.c_[signals] + np.random.default_rng(0).normal(size=(31, len(signals), size))
+
+
+def test_a_large_site_that_balances_the_others_keeps_its_weight_in_a_small_model():
+    rounds = draw_rounds(63, [-0.9, 0.3, 0.3, 0.3])  # at the optimum, the signals cancel
+    assert run_rounds(rounds, VERSION_2)[0] < 0.05
+    assert run_rounds(rounds, VERSION_3)[0] > 0.24
+
+
+@pytest.mark.parametrize("size", [5, 63, 300])
+def test_a_reversed_update_loses_its_weight_in_a_small_model(size):
+    assert run_rounds(draw_rounds(size, [-30, 2, 2, 2]), VERSION_3)[0] < 0.05
+
+
+def test_version_3_weights_a_large_model_like_version_2():
+    rounds = draw_rounds(625, [-0.3, 0.15, 0.15, 0.15])
+    np.testing.assert_allclose(run_rounds(rounds, VERSION_3), run_rounds(rounds, VERSION_2), rtol=1e-12)
+
+
 def test_noise_alone_costs_little_weight_in_a_long_run():
     aggregate, scores, weights = rule("agreement", f=1, **VERSION_2), 0, []
     for updates in np.random.default_rng(0).normal(size=(31, 4, 1000)):
@@ -118,7 +150,7 @@ def test_noise_alone_costs_little_weight_in_a_long_run():
 @pytest.mark.parametrize(
     ("parameters", "message"),
     [
-        ({"version": 3, "rounds": 31}, "no version 3"),
+        ({"version": 4, "rounds": 31}, "no version 4"),
         ({"version": 2.0, "rounds": 31}, "version is 2.0"),
         ({"version": 2, "rounds": "auto"}, "rounds is 'auto'"),
         ({"version": 2}, "needs rounds"),

@@ -16,7 +16,7 @@ def name_sites(weights, **parameters):
 def test_a_site_that_keeps_losing_weight_is_named_with_the_command():
     (text,) = name_sites([0.4, 0.19, None, 0.01, 0.1])
     assert text.startswith("b kept opposing")
-    assert "unusual data" in text
+    assert "may simply have other patients" in text
     assert "'foedus run amend 3fa9 --remove-site b'" in text
 
 

@@ -141,7 +141,7 @@ def test_framing_opposes_only_the_first_site():
         ({"scale": 0}, "scale"),
         ({"last_fraction": 0}, "last_fraction"),
         ({"bursts": (3, 0)}, "bursts"),
-        ({"rule_parameters": {"version": 3}}, "no version 3"),
+        ({"rule_parameters": {"version": 4}}, "no version 4"),
     ],
 )
 def test_bad_arguments_are_refused(options, message):

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from agreement_reference import VERSION_2, agree, draw_noisy
+from agreement_reference import VERSION_2, VERSION_3, agree, draw_noisy
 from foedus.errors import ConfigError, FoedusError, TooFewUpdates
 from foedus.models.layout import infer_layout
 from foedus.plan import AggregatorPlan
@@ -52,7 +52,7 @@ class Round:
 @pytest.mark.parametrize(
     ("n", "f", "size"), [(4, 1, 1000), (10, 2, 1001), pytest.param(5, 1, 300_001, marks=pytest.mark.slow)]
 )
-@pytest.mark.parametrize("version", [{}, VERSION_2])
+@pytest.mark.parametrize("version", [{}, VERSION_2, VERSION_3])
 def test_a_committee_with_a_substitute_matches_the_reference(n, f, size, version):
     updates, earlier = draw_noisy(n, size, attackers=f), np.linspace(0, 0.5, n)
     updates[:, -10:] *= 30
@@ -63,6 +63,22 @@ def test_a_committee_with_a_substitute_matches_the_reference(n, f, size, version
         assert np.linalg.norm(result[group] - expected[group]) < 0.003 * np.linalg.norm(expected[group])
     np.testing.assert_allclose(case.aggregate.decision.scores_N, scores, atol=1e-3)
     np.testing.assert_allclose(case.aggregate.decision.weights_N, weights, atol=1e-3)
+
+
+@pytest.mark.parametrize(("version", "expected"), [(VERSION_2, 2), (VERSION_3, 0)])
+def test_rounding_doubles_a_huge_update_only_before_version_3(version, expected):
+    updates = 30**-0.5 * np.random.default_rng(0).choice([-1.0, 1.0], (4, 672))  # each is one clipping radius long
+    sent = (updates * np.c_[[1, 1, 1, 5.2e5]]).astype(np.float32)
+    layout = infer_layout({"body": sent[0]})
+    local = LocalCommittee(4)
+    descriptor = local.describe(AggregatorPlan(name="agreement", f=1, parameters=version), layout)
+    descriptor = replace(descriptor, noise_step=-6).with_public_ranges()
+    job = local.create_job(descriptor, [local.upload(descriptor, index, row) for index, row in enumerate(sent)])
+    run = local.run(job)
+    out = io.BytesIO()
+    combine_update(job, run.reports, run.open_output, layout, out)
+    weights = np.linalg.lstsq(updates.T, np.frombuffer(out.getvalue(), "<f4"), rcond=None)[0]
+    assert weights[3] / weights[:3].max() == pytest.approx(expected, abs=0.1)
 
 
 def test_the_rule_sees_stale_updates_after_their_discount():
