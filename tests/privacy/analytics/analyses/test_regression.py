@@ -301,7 +301,7 @@ FAILURES = [
 
 @pytest.mark.parametrize(("name", "change", "message"), FAILURES)
 def test_data_without_a_valid_estimate_get_a_diagnosis(name, change, message):
-    with pytest.raises(AnalysisFailed, match=message) as caught:
+    with pytest.raises(AnalysisFailed, match=f"(?m){message}") as caught:
         run(make(name, "age", "stage", "smokes"), draw(**change(draw())))
     assert caught.value.hint
 
