@@ -38,7 +38,8 @@ _REDUCTIONS: dict[str, Any] = {
     "mean": np.mean,
     **dict.fromkeys(["len", "size", "shape", "numel"], np.size),
 }
-_CLASSES = re.compile(r"classes|names|label2id|id2label|unique|\bset\(", re.IGNORECASE)  # their number is public
+# Lists of the classes, whose number is public.
+_CLASSES = re.compile(r"(\w+_)?classes_?|((class|label|target)_?)?names|label2id|id2label|unique|set", re.IGNORECASE)
 _UNKNOWN = [np.nan]
 _MAX_NUMBERS = 4096
 _MAX_DEPTH = 64
@@ -273,7 +274,8 @@ class _Tracer:
             return [float(_REDUCTIONS[name](numbers))]
         text = ast.unparse(operand).removesuffix(".values()")
         is_in_quotient = any(isinstance(getattr(node, "op", None), ast.Div) for node in self._active)
-        if name in ("sum", "mean") or (is_in_quotient and not _CLASSES.search(text)):
+        lists_classes = _CLASSES.fullmatch(_name(getattr(operand, "func", operand)))
+        if name in ("sum", "mean") or (is_in_quotient and not lists_classes):
             self.reduced.add(text)
         return _UNKNOWN
 

@@ -85,10 +85,10 @@ def _survey(home: SiteHome, policy: Policy, task: SiteTask, control: Control, tr
         log_event(log, "data_not_surveyed", task=name, reason=type(error).__name__)
         return False
     earlier = store.read(name, task.code_sha256)
-    if earlier is not None and not survey.num_equal:  # a running plan's parameters may have made the copies
-        survey = replace(survey, has_likely_copies=earlier.has_likely_copies)
+    if earlier is not None and earlier.has_likely_copies:  # a study may have been approved on that assumption
+        survey = replace(survey, has_likely_copies=True)
     if earlier is not None and training is not None:  # one plan's parameters must not close another's question
-        are_copies = earlier.has_likely_copies if earlier.num_equal else survey.has_likely_copies  # as on the page
-        survey = replace(earlier, num_equal=max(earlier.num_equal, survey.num_equal), has_likely_copies=are_copies)
+        num_equal = max(earlier.num_equal, survey.num_equal)
+        survey = replace(earlier, num_equal=num_equal, has_likely_copies=survey.has_likely_copies)
     store.save(name, task.code_sha256, survey)
     return True

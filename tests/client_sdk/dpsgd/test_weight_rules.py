@@ -232,6 +232,8 @@ def test_usual_ways_to_write_weights_are_read(code):
         ("w = [1, 19] if y.mean() < 0.1 else [1, 2]", True),
         ("w = []\nfor c in set(y):\n    w.append(1 / (y == c).sum())", True),
         ("w = [1 / len(files[name]) for name in classes]", True),
+        ("w = torch.tensor([1, len(neg_filenames) / len(pos_filenames)])", True),
+        ("w = [1 / len(df[df.y == classes[i]]) for i in range(2)]", True),
         ("_, n = np.unique(y, return_counts=True)\nw = 1 / n", True),
         ("n = {}\nfor c in y:\n    n[c] = n.get(c, 0) + 1\nw = [1 / n[c] for c in n]", True),
         ("y = []\nfor file in files:\n    y.append(1)\nw = 1 / sum(y)", True),
