@@ -163,7 +163,7 @@ class PrivateTraining:
 
     def forecast_events(self, latest: tuple[Event, ...]) -> list[Event]:
         """Return events that cost as much as all rounds together, given those of the latest round."""
-        if self.measures(1):
+        if self.privacy is not None and self.measures(1):
             return [PoissonSampledGaussian(noise_multiplier=self.whole_noise, sampling_probability=1.0, steps=1)]
         return [self_compose(event, self.num_training_rounds) for event in latest]
 

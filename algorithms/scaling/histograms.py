@@ -42,6 +42,7 @@ NUM_BINS = _FINE.start + _FINE.size
 
 _CERTAIN, _SIGNIFICANT, _LIKELY, _PLAUSIBLE = 6.5, 5.0, 3.0, 1.5  # in deviations of the noise
 _SECOND_MODE, _TAIL = 0.25, 0.01  # the least counts, relative to the fullest bin, of a distant and an adjacent bin
+_STRAY = 30.0  # times the median distance from a common value
 _CLIPPED, _IGNORED = 1.5, 5.0  # the distances of such values from the outer deciles, in interdecile ranges
 
 
@@ -83,7 +84,21 @@ def _estimate_column(counts_H: Floats, noise: float) -> tuple[float, float]:
     for coarser, finer in ((_COARSE, _MIDDLE), (_MIDDLE, _FINE)):
         shares_C = _refine(cells_C // finer.width, shares_C, finer.read(counts_H), noise / finer.weight, coarser.width)
     values_C = signs_C * 4.0 ** ((cells_C + 0.5) / _COARSE.width - 0.5 + _LOWEST_POWER)
-    return _summarise(np.concatenate([[0.0, 1.0], values_C]), np.concatenate([flags_B, shares_C]))
+    unexplained_B = coarse_B.copy()
+    unexplained_B[bins] -= shares_C.reshape(-1, _COARSE.width).sum(axis=1)
+    values_C = np.concatenate([[0.0, 1.0], values_C])
+    shares_C = np.concatenate([flags_B, shares_C])
+    if not shares_C.any():
+        return 0.0, 0.0
+    if shares_C.max() < 0.5 * shares_C.sum():
+        values_C, shares_C = _limit_outliers(values_C, shares_C)
+        centre = float(np.average(values_C, weights=shares_C))
+        return centre, _measure_distance(values_C, shares_C, centre)
+    # Beside a common value, such as a detection limit, the small and distant bins are what the column is about.
+    is_real_B = unexplained_B > max(_CERTAIN * noise / _COARSE.weight, _TAIL * shares_C.sum())
+    powers_B = 4.0 ** (np.arange(_NUM_POWERS) + _LOWEST_POWER)
+    values_C = np.concatenate([values_C, powers_B, -powers_B])
+    return _summarise_around_mode(values_C, np.concatenate([shares_C, unexplained_B * is_real_B]))
 
 
 def _select_magnitudes(scores_B: Floats, *, has_flags: bool) -> Mask:
@@ -150,20 +165,18 @@ def _select_cluster(scores_B: Floats) -> Mask:
     return is_kept_B
 
 
-def _summarise(values_C: Floats, shares_C: Floats) -> tuple[float, float]:
-    """Return the centre and the scale of a distribution, without its outliers."""
-    if not shares_C.any():
-        return 0.0, 0.0
+def _summarise_around_mode(values_C: Floats, shares_C: Floats) -> tuple[float, float]:
+    """Return the mean of a column whose values are mostly equal, and the typical distance of the others.
+
+    The standard deviation would make the others huge, and a rare flag would use up its record's clip norm.
+    """
     mode = shares_C.argmax()
-    if shares_C[mode] < 0.5 * shares_C.sum():
-        values_C, shares_C = _limit_outliers(values_C, shares_C)
-        centre = float(np.average(values_C, weights=shares_C))
-        return centre, _measure_distance(values_C, shares_C, centre)
-    # Most values are equal. The standard deviation would make the rest huge, and a rare flag would use up a clip norm.
     others_C = np.where(np.arange(len(shares_C)) == mode, 0.0, shares_C)
     common = float(values_C[mode])
     if not others_C.any():
         return common, max(1.0, 0.003 * abs(common))
+    distances_C = np.abs(values_C - common)
+    others_C *= distances_C <= _STRAY * _find_quantiles(distances_C, others_C, [0.5])[0]
     values_C, others_C = _limit_outliers(values_C, others_C)
     centre = float(np.average([common, *values_C], weights=[shares_C[mode], *others_C]))
     return centre, _measure_distance(values_C, others_C, common) or 1.0

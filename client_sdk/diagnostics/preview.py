@@ -357,7 +357,7 @@ def _compute_training_charge(budgets: PrivacyBudgets, use: Use, task: str, plan:
     charge = _compute_charge(budgets, use)
     if plan.example_privacy is None or charge["epsilon"] is None:
         return charge
-    total = charge["run_epsilon"] = budgets.forecast_run_epsilon(task, RUN, plan.rounds, use, plan.example_privacy)
+    total = charge["run_epsilon"] = budgets.forecast_run_epsilon(task, RUN, plan.rounds, use, plan)
     if not select_private_training(plan).trains(1):
         charge["says"] += f"; round 1 only measures and sends a zero update, and all rounds cost ε = {total:.3g}"
     return charge

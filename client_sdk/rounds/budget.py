@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
 from ...algorithms.personalised import find_personal
-from ...algorithms.private_training.selection import select_private_training
+from ...algorithms.private_training.selection import RunSettings, select_private_training
 from ...core.logs import log_event
 from ...core.parameters import list_statistics
 from ...core.protections import MODES
@@ -224,10 +224,16 @@ class PrivacyBudgets:
             raise SiteVeto("this evaluation was charged but did not finish, so the site saves its ε for the later ones")
 
     def forecast_run_epsilon(
-        self, task: str, run: str, rounds: int, planned: Use | None = None, privacy: ExamplePrivacy | None = None
+        self,
+        task: str,
+        run: str,
+        rounds: int,
+        planned: Use | None = None,
+        privacy: RunSettings | ExamplePrivacy | None = None,
     ) -> float:
         """Return the ε of a run's training: the forecast for ``rounds`` rounds, or more if already charged.
 
+        ``privacy`` is the run's plan or assignment, since its schedule affects the forecast.
         ``planned`` is a training that is not charged yet. The result is infinite if there is no training at all.
         """
         policy = self.policy

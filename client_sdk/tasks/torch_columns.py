@@ -7,7 +7,7 @@ Shape suffixes: F columns, H bins.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -81,13 +81,15 @@ def _release(
     if event is None:
         raise AssertionError("this round was not charged for histograms")
     people = task.find_units(data.examples, data.check)
-    require_charged(terms, job, len(data.examples if people is None else people))
+    units: Any = np.arange(len(data.examples))[:, None]
+    if people is not None:
+        units = people.examples
+    require_charged(terms, job, len(units))
     secret = fresh_secret()
     failures = FailureLog()
     for unit in PoissonSampler(terms.num_examples, event.sampling_probability, fresh_secret()).draw():
         data.check()
-        examples = np.array([unit]) if people is None else np.asarray(people.examples[unit])
-        parts = micro_batches(data, examples, 1, secret, job.seed, secret_seeds=True)
+        parts = micro_batches(data, units[unit], 1, secret, job.seed, secret_seeds=True)
         sum_FH += _normalise(sum(_encode_parts(parts, encode, data.device, failures), np.zeros_like(sum_FH)))
     return _add_noise(sum_FH, event, event.sampling_probability * terms.num_examples), terms.num_examples
 
@@ -129,30 +131,28 @@ def _add_noise(sum_FH: Floats, event: PoissonSampledGaussian, expected: float) -
     return np.asarray(noisy_FH.numpy().ravel() / expected, np.float32)
 
 
-class _AllSeen(BaseException):
-    """Ends a forward pass once every layer has had its input. A task's ``except Exception`` lets it through."""
-
-
 @contextmanager
 def _open_encoder(task: TorchTask, model: Model) -> Iterator[_Encode]:
     """Yield a function that returns the histograms of what the task's loss passes to the layers for a batch."""
     module = task.load_module(model)
     layers = list_layers(module)
-    seen: dict[nn.Module, Floats] = {}
+    seen: dict[nn.Module, list[Floats]] = {}
 
     def record(layer: Standardize, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        seen[layer] = encode_rows(read_rows(layer, *args, **kwargs))
-        if len(seen) == len(layers):
-            raise _AllSeen
+        seen.setdefault(layer, []).append(read_rows(layer, *args, **kwargs).copy())  # a loop may call it at each step
 
     def encode(batch: Any) -> Floats:
         seen.clear()
         try:
-            with suppress(_AllSeen):
+            with torch.no_grad():
                 task.loss(module, batch)
+        except Exception:
+            if len(seen) < len(layers):  # otherwise the loss may merely need gradients, or more than one example
+                raise
         finally:
             state.restore()
-        return np.concatenate([seen.get(one, np.zeros((one.num_features, NUM_BINS))) for one in layers])
+        inputs = (seen.get(layer, [np.zeros((0, layer.num_features))]) for layer in layers)
+        return np.concatenate([encode_rows(np.concatenate(calls)) for calls in inputs])
 
     with ExitStack() as stack, module_mode(module, training=False), isolated_randomness(0, task.checked_device):
         stack.enter_context(force_eager())

@@ -62,6 +62,11 @@ class Standardize(nn.Module):
     def forward(self, input: Tensor) -> Tensor:
         """Return the standardised values, in the layer's dtype."""
         _require_columns(self, input)
+        if self.foedus_scale.element_size() < 4:
+            raise ConfigError(
+                f"Standardize has the dtype {self.foedus_scale.dtype}, which cannot hold raw columns",
+                hint='keep the model in float32, and give the task precision="bf16" or "fp16"',
+            )
         shape = (-1,) + (1,) * (input.ndim - 1 - self.dim % input.ndim)
         centre = self.center.reshape(shape)
         scale = torch.where(self.scale > 0, self.scale, 1).reshape(shape)

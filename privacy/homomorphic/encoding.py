@@ -31,7 +31,7 @@ _LIMB: Final = 2.0**40  # buffers and counters can be far larger than weights, s
 
 def count_ciphertexts(layout: Layout) -> int:
     """Return the number of ciphertexts that hold a model and its weight."""
-    num_words = layout.num_trainable + 2 * (layout.num_buffers + layout.num_counters) + 1
+    num_words = layout.num_trainable + 2 * (layout.num_sent_buffers + layout.num_counters) + 1
     return -(-num_words // NUM_SLOTS)
 
 
@@ -63,12 +63,13 @@ def decode_mean(initial: Model, total_W: Words) -> Model:
         Corrupt: The total weight is not positive.
     """
     layout = initial.layout
-    num_buffers = layout.num_buffers + layout.num_counters
+    num_buffers = layout.num_sent_buffers + layout.num_counters
     total_D, high_B, low_B, rest = np.split(total_W, np.cumsum([layout.num_trainable, num_buffers, num_buffers]))
     if rest[0] <= 0:
         raise Corrupt("the sites' weights in the encrypted model do not sum to a positive number")
     divisor = float(rest[0]) * _SCALE
-    buffers, counters = np.split((high_B * _LIMB + low_B) / divisor, [layout.num_buffers])
+    buffers, counters = np.split((high_B * _LIMB + low_B) / divisor, [layout.num_sent_buffers])
+    buffers = np.pad(buffers, (0, initial.scale.size))
     return replace(
         initial,
         trainable_D=(initial.trainable_D + total_D / divisor).astype(np.float32),
@@ -78,4 +79,4 @@ def decode_mean(initial: Model, total_W: Words) -> Model:
 
 
 def _join_buffers(model: Model) -> Floats:
-    return np.concatenate([model.buffers_B, model.counters_C], dtype=np.float64)
+    return np.concatenate([model.buffers_B[: model.layout.num_sent_buffers], model.counters_C], dtype=np.float64)

@@ -8,15 +8,18 @@ import pytest
 import raw_columns
 import tomlkit
 import torch
+from foedus.algorithms.extras import build_update_layout
 from foedus.client_sdk.adaptation.engine import adapt
 from foedus.client_sdk.cluster_settings import ClusterSettings, ParallelLayout
 from foedus.client_sdk.config import TaskEntry
 from foedus.client_sdk.diagnostics.preview import preview
 from foedus.client_sdk.diagnostics.task_check import check_task
 from foedus.client_sdk.loading import load_tasks
+from foedus.client_sdk.tasks.torch_columns import fit_own_scale
 from foedus.errors import ConfigError
 from foedus.models.modelfile import ModelFile
 from foedus.plan import Plan
+from foedus.privacy.homomorphic.encoding import count_ciphertexts
 from foedus.simulations.task_wrapper import TaskWrapper
 from raw_columns import QUICKSTART, check_model, check_scale, draw, make_task, make_tasks
 from torch import nn
@@ -130,6 +133,19 @@ def test_columns_without_values_pause_the_run():
     empty = TensorDataset(torch.full((20, 6), np.nan), torch.arange(20) % 2)
     history = foedus.simulate(make_tasks(3, train_data=lambda: empty), **PLAIN)
     assert "run_paused_scale_alarm" in [notice.code for notice in history.notices]
+
+
+def test_every_call_of_a_layer_counts():
+    def loss(model, batch):
+        model(torch.full_like(batch[0], np.nan))  # a padded first step
+        return raw_columns.losses(model, batch).mean()
+
+    check_scale(fit_own_scale(make_task(loss=loss), make_task().initial(0)))
+
+
+def test_server_expects_as_many_ciphertexts_as_a_site_sends():
+    layout = make_task(model=lambda: nn.Sequential(foedus.Standardize(9000), nn.Linear(9000, 1))).layout()
+    assert count_ciphertexts(layout) == count_ciphertexts(build_update_layout(None, layout))
 
 
 class Monitor(nn.Module):

@@ -202,9 +202,7 @@ class Contributor:
         def forecast_epsilon() -> float | None:
             if assignment.privacy is None:
                 return None
-            return self.budgets.forecast_run_epsilon(
-                task, assignment.work.run, assignment.rounds, planned, assignment.privacy
-            )
+            return self.budgets.forecast_run_epsilon(task, assignment.work.run, assignment.rounds, planned, assignment)
 
         if assignment.committee is not None and assignment.committee.version >= CHECKED_VERSION:
             shape = RoundShape(descriptor.aggregator, descriptor.min_updates, assignment.cohort_size, roster_size)

@@ -100,7 +100,7 @@ def begin_preview(round: PreviewRound) -> CommitteePreview:
     shape = RoundShape(plan.aggregator, outline.quorum, num_sites, outline.num_sites)
 
     def forecast_epsilon() -> float | None:
-        return budgets.forecast_run_epsilon(task, planned.run, plan.rounds, planned, dp_sgd) if dp_sgd else None
+        return budgets.forecast_run_epsilon(task, planned.run, plan.rounds, planned, plan) if dp_sgd else None
 
     limits = checks.choose_limits(policy, task, shape, None, forecast_epsilon)
     allows_repeats = policy.allows_repeats(task if dp_sgd else None)

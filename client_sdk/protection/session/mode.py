@@ -103,9 +103,7 @@ class SessionProtection(SiteProtection):
         if find_limits(epsilon=math.inf) == find_limits(epsilon=0.0):
             return math.inf
         planned, forecast = None if update else await self._plan_use(job), self._budgets.forecast_run_epsilon
-        return await asyncio.to_thread(
-            forecast, assignment.task, job.work.run, assignment.rounds, planned, assignment.privacy
-        )
+        return await asyncio.to_thread(forecast, assignment.task, job.work.run, assignment.rounds, planned, assignment)
 
     async def _mask(self, job: Job, payload: UploadPayload) -> UploadPayload:
         """Mask an update once the other sites' shares have arrived. The result is the same within a session."""

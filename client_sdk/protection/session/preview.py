@@ -59,9 +59,7 @@ class SessionPreview:
             weight = compute_weight(update.result.num_examples, plan.secure.examples_per_weight)
         dp_sgd, epsilon = plan.example_privacy is not None, math.inf
         if dp_sgd:
-            epsilon = round.budgets.forecast_run_epsilon(
-                round.task, round.use.run, plan.rounds, round.use, plan.example_privacy
-            )
+            epsilon = round.budgets.forecast_run_epsilon(round.task, round.use.run, plan.rounds, round.use, plan)
         limits = round.policy.for_training(
             round.task,
             Mode[plan.protection.upper()],

@@ -65,3 +65,26 @@ def test_one_of_three_sites_cannot_ruin_the_median(attack):
 def test_noise_alone_gives_no_scale():
     noise = np.random.default_rng(0).normal(0, 0.1, encode_rows(np.zeros((1, 100))).shape)
     assert (estimate_columns(noise)[1] == 0).mean() > 0.95
+
+
+@pytest.mark.parametrize("noise", [0, 0.002])
+@pytest.mark.parametrize(
+    ("common", "others", "num_stray"),
+    [
+        (0, np.ones(50), 10),
+        (1, np.full(60, 2), 10),
+        (-1, np.linspace(1, 400, 180), 0),
+        (0.01, np.linspace(1, 9, 150), 0),
+    ],
+    ids=["flag", "code", "never", "detection limit"],
+)
+def test_column_with_a_common_value_is_scaled_by_the_others(common, others, num_stray, noise):
+    column = np.concatenate([np.full(1000 - len(others), common), others, np.full(num_stray, 999.0)])
+    counts = encode_rows(column[:, None])
+    _, (scale,) = estimate_columns(counts + np.random.default_rng(0).normal(0, noise, counts.shape))
+    assert scale == pytest.approx(np.sqrt(np.mean((others - common) ** 2)), rel=0.5)
+
+
+def test_half_precision_is_refused():
+    with pytest.raises(ConfigError, match="cannot hold raw columns"):
+        foedus.Standardize(1).half()(torch.ones(1, 1))
