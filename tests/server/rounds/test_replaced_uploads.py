@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 from foedus.errors import StaleRound
+from foedus.plan import LocalTraining
 from foedus.protos.messages import Receipt, UploadHeader
 from foedus.server.protection.plain.mode import PlainProtection
 from foedus.server.rounds import uploads
@@ -54,14 +55,25 @@ def fed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr("foedus.server.protection.plain.uploads.scan_upload", lambda *_: None)
     monkeypatch.setattr(uploads, "limit_report", lambda _, header: header)
     plan = SimpleNamespace(
-        protection="none", gossip=None, upload_compression=None, adapts_uploads=False, algorithm=None
+        training=LocalTraining(steps=1),
+        protection="none",
+        gossip=None,
+        upload_compression=None,
+        adapts_uploads=False,
+        algorithm=None,
     )
     part, fed = SimpleNamespace(verdict=Verdict.ASKED), Mock(inbox=Inbox(tmp_path, SlowFiles()))
     fed.participations.find.return_value = part
     fed.participations.settle = lambda *args, upload, **_: vars(part).update(verdict=args[2], sha256=upload.sha256)
     fed.rounds.find.return_value = Mock(protection="none", state=RoundState.COLLECTING, base_sha256="0" * 64)
     fed.runs.find.return_value = Mock(plan=plan, state=Mock(terminal=False))
-    fed.layout.return_value = SimpleNamespace(digest="0" * 64, update_bytes=len(VALID))
+    fed.layout.return_value = SimpleNamespace(
+        digest="0" * 64,
+        update_bytes=len(VALID),
+        needs_scale=False,
+        num_columns=0,
+        with_needs_scale=lambda _: fed.layout(),
+    )
     fed.protection.return_value = PlainProtection(fed)
     return fed
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from foedus.errors import AccessDenied, DiskFull
+from foedus.plan import LocalTraining
 from foedus.privacy.secagg.crypto.signing import Kind, SignedMessage
 from foedus.privacy.secagg.frozen.client.share_files import ANSWER
 from foedus.privacy.secagg.frozen.server.share_reconstruction import reconstruct_sums
@@ -26,7 +27,9 @@ from out_of_band_sessions import apart_server, files_of, short_messages
 from shared_sums import shared
 
 WORK = Work("spring", 3, Phase.TRAIN)
-LAYOUT = SimpleNamespace(digest="0" * 64, update_bytes=1000)
+LAYOUT = SimpleNamespace(
+    digest="0" * 64, update_bytes=1000, needs_scale=False, num_columns=0, with_needs_scale=lambda _: LAYOUT
+)
 
 
 class Server:
@@ -35,7 +38,12 @@ class Server:
     def __init__(self, folder: Path, protection: str, sums: Any = None) -> None:
         self.inbox, self.held = Inbox(folder), []
         plan = SimpleNamespace(
-            protection=protection, gossip=None, upload_compression=None, adapts_uploads=False, algorithm=None
+            training=LocalTraining(steps=1),
+            protection=protection,
+            gossip=None,
+            upload_compression=None,
+            adapts_uploads=False,
+            algorithm=None,
         )
         run = SimpleNamespace(id="spring", plan=plan, initial_sha256="", state=SimpleNamespace(terminal=False))
         round = SimpleNamespace(
