@@ -185,6 +185,7 @@ ELSEWHERE = {
     "coordinator": "simulations/virtual/test_run_sites.py",
     "protection": "server/protection/committee/test_auto_protection.py",
     "cohort.same_code": "end_to_end/site/test_site_code.py",
+    "training.measured_columns": "client_sdk/rounds/test_tuned_forecast.py",
     "split.cut": "client_sdk/split_learning/test_split_site.py",
     "split.head": "client_sdk/split_learning/test_split_site.py",
     "split.worker": "server/split_learning/test_split_relay.py",
