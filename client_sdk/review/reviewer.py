@@ -15,12 +15,12 @@ from ...errors import ConfigError, FoedusError, NotFound, Objection, PolicyRefus
 from ...protos.levels import CURRENT, Level
 from ...protos.messages import Phase, Refusal, ReviewRequest, SiteMessage, StudyProposal, StudyReview, Work
 from ...protos.objections import hash_review, list_refusing
-from ..compat.older_servers import find_obstacle_at_0_3, review_for_server
 from ..isolation.call import Control, Interrupted
 from ..isolation.failures import redact_error
 from ..rounds.task_thread import run_task_code
 from ..studies.review_notes import remove_notes
 from .assessment import Assessor
+from .older_servers import find_obstacle_at_0_3, review_for_server
 
 log = logging.getLogger(__name__)
 

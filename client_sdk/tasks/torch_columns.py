@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
@@ -35,15 +35,17 @@ from ..training.loading import Batches
 from ..training.rng import isolated_randomness
 from ..training.standardize import Standardize, list_layers, read_rows
 from ..training.trainer import module_mode
-
-if TYPE_CHECKING:
-    from .torch_task import TorchTask
+from .torch_interface import TaskInterface
 
 _Encode = Callable[[Any], Floats]
 
 
 def train_or_measure(
-    task: TorchTask, received: Model, job: TrainingJob, terms: DpSgdParameters | None, train: Callable[[], LocalResult]
+    task: TaskInterface,
+    received: Model,
+    job: TrainingJob,
+    terms: DpSgdParameters | None,
+    train: Callable[[], LocalResult],
 ) -> LocalResult:
     """Call ``train``, unless the round measures the columns. It is then called only to measure gradients."""
     if not measures_columns(job.training, job.round):
@@ -57,7 +59,7 @@ def train_or_measure(
     return replace(result, extras={**result.extras, HISTOGRAMS: histograms})
 
 
-def fit_own_scale(task: TorchTask, model: Model) -> Model:
+def fit_own_scale(task: TaskInterface, model: Model) -> Model:
     """Give a model that lacks a scale that of the task's training set, without noise, for training alone."""
     with _open_encoder(task, model) as encode:
         batches = islice(task.batches(task.train_data(), 256, task.checked_device).with_sizes(), MAX_UNITS)
@@ -66,7 +68,7 @@ def fit_own_scale(task: TorchTask, model: Model) -> Model:
 
 
 def _release(
-    task: TorchTask, model: Model, job: TrainingJob, terms: DpSgdParameters | None, data: Batches, encode: _Encode
+    task: TaskInterface, model: Model, job: TrainingJob, terms: DpSgdParameters | None, data: Batches, encode: _Encode
 ) -> tuple[Vector, int]:
     """Return the noisy mean histograms, and the size that the site reports."""
     sum_FH = _make_zeros(model)
@@ -132,7 +134,7 @@ def _add_noise(sum_FH: Floats, event: PoissonSampledGaussian, expected: float) -
 
 
 @contextmanager
-def _open_encoder(task: TorchTask, model: Model) -> Iterator[_Encode]:
+def _open_encoder(task: TaskInterface, model: Model) -> Iterator[_Encode]:
     """Yield a function that returns the histograms of what the task's loss passes to the layers for a batch."""
     module = task.load_module(model)
     layers = list_layers(module)

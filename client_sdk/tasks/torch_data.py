@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 import torch
 
@@ -39,17 +38,15 @@ from ..training.workers import WorkerOptions
 from .pooled_metrics import PooledMetrics
 from .target_probe import TargetProbe
 from .torch_classes import find_table, read_sets, renumber
+from .torch_interface import TaskInterface
 from .torch_split import fingerprint_people, hash_sample, list_records
-
-if TYPE_CHECKING:
-    from .torch_task import TorchTask
 
 
 @dataclass(frozen=True, slots=True)
 class TaskData:
     """The datasets of a task. It calls the task's public methods, which a subclass may override."""
 
-    task: TorchTask
+    task: TaskInterface
 
     def batches(self, data: Data, batch_size: int, device: torch.device, seed: int) -> Batches:
         batches = self._open_batches(data, batch_size, device, seed)

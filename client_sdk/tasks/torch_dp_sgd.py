@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from typing import TYPE_CHECKING
 
 import torch
 from torch import nn
@@ -41,17 +40,15 @@ from ..training.trainer import (
     Batches,
 )
 from .recipe import apply_settings
+from .torch_interface import TaskInterface
 from .torch_rehearsal import take_step
-
-if TYPE_CHECKING:
-    from .torch_task import TorchTask
 
 
 @dataclass(frozen=True, slots=True)
 class TaskDpSgd:
     """The private training of a task. It calls the task's public methods, which a subclass may override."""
 
-    task: TorchTask
+    task: TaskInterface
 
     def calibrate(self, job: TrainingJob) -> DpSgdParameters:
         if job.privacy is None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import torch
 from torch.utils.data import Subset
@@ -28,17 +28,15 @@ from .means.torch_means import find_means, find_predictions
 from .pooled_metrics import PooledMetrics
 from .recipe import require_separate_records
 from .torch_evaluation import Evaluator
+from .torch_interface import TaskInterface
 from .torch_rehearsal import rehearse_evaluation
-
-if TYPE_CHECKING:
-    from .torch_task import TorchTask
 
 
 @dataclass(frozen=True, slots=True)
 class TaskEvaluation:
     """The evaluation of a task. It calls the task's public methods, which a subclass may override."""
 
-    task: TorchTask
+    task: TaskInterface
 
     def evaluate(self, model: Model, check: Callable[[], None]) -> Measurement:
         self.task.layout()  # as in training, the model function is the first that may draw a split and cache it

@@ -64,13 +64,12 @@ from .torch_data import TaskData
 from .torch_dp_sgd import TaskDpSgd
 from .torch_evaluation import Evaluator
 from .torch_held_out import TaskEvaluation
+from .torch_interface import Train as Train
 from .torch_training import TaskTraining
 
 BUILD_SEED = SPLIT_SEED  # wherever no job supplies a seed; a split that the model function draws is then the same
 
 TensorStyle = Literal["colwise", "rowwise", "sequence", "vocabulary", "colwise_gather_output", "rowwise_split_input"]
-
-Train = Callable[[nn.Module, Any, TrainingJob], tuple[int, Mapping[Any, Any]]]
 
 
 def no_test_data() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from ...algorithms.private_training.selection import select_private_training
 from ...core.metrics import flatten_metrics
@@ -32,16 +31,14 @@ from .recipe import apply_schedule
 from .torch_columns import train_or_measure
 from .torch_data import TaskData
 from .torch_dp_sgd import TaskDpSgd
-
-if TYPE_CHECKING:
-    from .torch_task import TorchTask, Train
+from .torch_interface import TaskInterface, Train
 
 
 @dataclass(frozen=True, slots=True)
 class TaskTraining:
     """The training loop of a task. It calls the task's public methods, which a subclass may override."""
 
-    task: TorchTask
+    task: TaskInterface
 
     def run(self, received: Model, job: TrainingJob, terms: DpSgdParameters | None) -> LocalResult:
         """Train with the built-in loop, which uses DP-SGD if there are ``terms``."""

@@ -12,7 +12,6 @@ import pytest
 import torch
 from class_folders import NAMES, ImageFolder, build_task
 from foedus.client_sdk.analytics.consent import declare_equal_rows
-from foedus.client_sdk.compat.older_servers import find_obstacle_at_0_3
 from foedus.client_sdk.config import LedgerSettings
 from foedus.client_sdk.home import SiteHome
 from foedus.client_sdk.isolation.call import NO_CONTROL
@@ -23,6 +22,7 @@ from foedus.client_sdk.ledger.settings import DatasetSettings
 from foedus.client_sdk.ledger.witness import Link
 from foedus.client_sdk.loading import InstalledTask
 from foedus.client_sdk.review.assessment import Assessor
+from foedus.client_sdk.review.older_servers import find_obstacle_at_0_3
 from foedus.client_sdk.review.reviewer import Reviewer
 from foedus.client_sdk.rounds.budget import PrivacyBudgets, open_ledger
 from foedus.client_sdk.storage.outbox import Outbox

@@ -16,7 +16,7 @@ from ..approval import load_policy
 from ..isolation.call import Control
 from ..isolation.site_tasks import read_layout, refresh_task
 from ..policy import check_code, check_hours
-from ..review.assessment import Assessor
+from .assessment import Assessor
 
 
 def review_for_server(assessor: Assessor, level: Level, proposal: StudyProposal, control: Control) -> StudyReview:
