@@ -57,7 +57,7 @@ def explain_for_card(epsilon: float | None, delta: float, plan: Mapping[str, Any
 
 
 def _has_gaussian_noise(plan: Mapping[str, Any]) -> bool:
-    """Noise that is added within a secure sum is discrete, as in the statistics of a tabular plan."""
+    """Noise that is added under secure aggregation is discrete, as in the statistics of a tabular plan."""
     if not _runs_task_code(plan):
         return False
     if (plan.get("privacy") or {}).get("noise") == "shared":

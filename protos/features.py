@@ -1,4 +1,4 @@
-"""What a plan needs at the sites: a level, and optional features, which they list in ``Hello.features``."""
+"""The level and the optional features that a plan requires. Sites list their features in ``Hello.features``."""
 
 from __future__ import annotations
 

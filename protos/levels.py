@@ -29,7 +29,7 @@ class Level(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Choices:
-    """What a level selects.
+    """The settings and protocol versions of a level.
 
     Attributes:
         recipe: Version of the automatic DP-SGD settings. Version 2 adds unequal steps and updates in units of the
@@ -125,7 +125,7 @@ class Parties:
 
     @property
     def choices(self) -> Choices:
-        """What the run's level selects."""
+        """The settings and protocol versions of the run's level."""
         return LEVELS[self.level]
 
     @property

@@ -1,4 +1,4 @@
-"""What a ``TorchTask`` keeps between calls."""
+"""Cached state of a ``TorchTask``."""
 
 from __future__ import annotations
 

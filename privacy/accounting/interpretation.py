@@ -1,4 +1,4 @@
-"""What an (ε, δ) guarantee implies for membership inference, and for a record that is changed instead of blanked.
+"""Bounds on membership inference and on the ε of a replaced record, given an (ε, δ) guarantee.
 
 ``is_gaussian`` means that all releases are Gaussian mechanisms, with or without Poisson sampling. The bounds for that
 case are derived in docs/design/privacy-accounting.md. The others hold for every mechanism.

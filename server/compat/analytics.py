@@ -1,4 +1,4 @@
-"""What older sites lack in queries and analyses."""
+"""Checks for query and analysis features that older sites do not support."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an operator's client must infer from the answers of an older server."""
+"""Detection of an older server's capabilities from its replies to an operator's client."""
 
 from __future__ import annotations
 
