@@ -42,7 +42,7 @@ class TensorParallelDropout(TorchFunctionMode):
     ) -> None:
         super().__init__()
         self._dims, self._block = dims, block
-        self._rank, self._size = (rank, size) if seen is None else (0, 1)
+        self._rank, self._size = rank, size
         self._seen, self._whole = seen, whole
         self._latest: DropoutKey = (-1, -1)
 
@@ -76,13 +76,17 @@ class TensorParallelDropout(TorchFunctionMode):
             differing = [dim for dim, (local_size, whole) in enumerate(pairs) if local_size != whole]
             if differing:
                 self._dims[key] = differing[0]
+            elif tensor.dim():  # draw as for the unsharded model: PyTorch's mask would depend on the strides
+                return self._dims.get(key, 0)
         return self._dims.get(key)
 
     def _draw_mask(self, like: Tensor, dim: int, p: float) -> Tensor:
         shape, local_size = list(like.shape), like.shape[dim]
-        shape[dim] *= self._size
+        is_sharded = self._latest in self._dims
+        if is_sharded:
+            shape[dim] *= self._size
         whole = F.dropout(torch.ones(shape, dtype=like.dtype, device=like.device), p, True)
-        return whole.narrow(dim, self._rank * local_size, local_size).clone()
+        return whole.narrow(dim, self._rank * local_size, local_size).clone() if is_sharded else whole
 
     def _attention(
         self,

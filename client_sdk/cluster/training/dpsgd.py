@@ -140,6 +140,7 @@ class RankRunner(Runner):
             raise AssertionError("DP-SGD with a pipeline should have been rejected earlier")
         super().__init__(model.parts[0])
         self._engine, self._mesh = model.engine, model.mesh
+        self.rank = dist.get_rank()
         self.is_sharded = model.mesh.layout.tp > 1 or model.mesh.layout.shard
         if not self.is_sharded:  # a whole model draws as in one process, and hooks would keep encoders from the cache
             self._engine.randomness.remove_hooks()

@@ -35,6 +35,7 @@ SEE_TRACEBACK = "the traceback is in the site's log, and in the output of 'foedu
 
 _NUM_READ, _MAX_SCHEMAS = 16, 4
 _SKETCH_SIZE = 251  # a prime, so that rows which sum to zero do not cancel
+_RANK_SHIFT = 97
 _UNCLIPPED = ClipBound(1e30)
 
 
@@ -148,7 +149,9 @@ class Passes:
         if self.runner.any(outcome.sketch is None):
             outcome.sketch = None
         elif outcome.sketch is not None:
-            outcome.sketch = self.runner.sum(outcome.sketch)
+            # Without the shift, shards would cancel, as the two rows of a softmax's gradient do.
+            shift = _RANK_SHIFT * self.runner.rank if self.runner.is_sharded else 0
+            outcome.sketch = self.runner.sum(outcome.sketch.roll(shift))
         return outcome
 
     def _watch(self, outcome: Pass, *, exact: bool, trace: bool) -> Losses:

@@ -48,6 +48,7 @@ class Runner:
     """Runs a model in one process. A cluster overrides the methods with collective ones."""
 
     is_sharded = False
+    rank = 0
 
     def __init__(self, model: nn.Module) -> None:
         self.model = model
