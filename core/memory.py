@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import re
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -18,6 +19,11 @@ REUSED_BLOCK_BYTES = 32 << 20  # larger allocations are mapped one by one; glibc
 SPARE_BYTES = 32 << 20  # free memory that the heap may keep for reuse
 BUSY_SPARE_BYTES = 512 << 20  # the same during ``keep_freed_memory``
 YOUNG_OBJECTS = 10_000  # net allocations between garbage collections
+
+# cuBLAS, cuDNN and the driver allocate outside PyTorch's allocator, and raise a plain RuntimeError.
+_OUT_OF_MEMORY = re.compile(
+    r"can't allocate memory|(CUDA|HIP)( driver)? error: out of memory|(CU|HIP)[A-Z_]+_ALLOC(ATION)?_FAILED"
+)
 
 _heap_is_shared = threading.Event()
 
@@ -78,8 +84,9 @@ def disable_thread_cache(environment: Mapping[str, str]) -> dict[str, str]:
 
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether an error of Python or PyTorch reports a lack of host or device memory."""
-    kind = type(error).__name__
-    return isinstance(error, MemoryError) or kind == "OutOfMemoryError" or "can't allocate memory" in str(error)
+    if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":
+        return True
+    return _OUT_OF_MEMORY.search(str(error)) is not None
 
 
 def trim_heap() -> None:

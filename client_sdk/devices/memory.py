@@ -9,6 +9,10 @@ from pathlib import Path
 import psutil
 import torch
 
+# The files of a cgroup's limit and usage, and the prefix of the statistics that include its descendants.
+_VERSION_1 = ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_")
+_VERSION_2 = ("memory.max", "memory.current", "")
+
 
 def free_bytes(device: torch.device) -> float:
     """Return the free GPU memory, or for a CPU the available host memory that all local ranks share."""
@@ -19,18 +23,30 @@ def free_bytes(device: torch.device) -> float:
 
 
 def cgroup_free_bytes(root: Path = Path("/")) -> float:
-    """Return the memory left under this process's cgroup v2 limits, as in a container or a Slurm job, or infinity."""
+    """Return the memory left under this process's cgroup limits, as in a container or a Slurm job, or infinity."""
     try:
         lines = (root / "proc/self/cgroup").read_text().splitlines()
     except OSError:
         return math.inf
-    own = Path(next((line.removeprefix("0::/") for line in lines if line.startswith("0::/")), ""))
     free = math.inf
-    for group in (own, *own.parents):
-        folder = root / "sys/fs/cgroup" / group
+    for line in lines:
+        _, controllers, own = line.split(":", 2)
+        if not controllers:
+            free = min(free, _read_free_bytes(root / "sys/fs/cgroup", own, _VERSION_2))
+        elif "memory" in controllers.split(","):
+            free = min(free, _read_free_bytes(root / "sys/fs/cgroup/memory", own, _VERSION_1))
+    return free
+
+
+def _read_free_bytes(mount: Path, own: str, names: tuple[str, str, str]) -> float:
+    """Return the least free memory of a group and its ancestors. A container may see its own group as the root."""
+    *files, prefix = names
+    path = Path(own.lstrip("/"))
+    free = math.inf
+    for group in (path, *path.parents):
         with suppress(OSError, ValueError, KeyError):  # a group without a limit has no such file, or "max" in it
-            limit, used = (int((folder / name).read_text()) for name in ("memory.max", "memory.current"))
-            statistics = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
-            page_cache = int(statistics["inactive_file"]) + int(statistics["active_file"])
+            limit, used = (int((mount / group / name).read_text()) for name in files)
+            statistics = dict(line.split() for line in (mount / group / "memory.stat").read_text().splitlines())
+            page_cache = int(statistics[f"{prefix}inactive_file"]) + int(statistics[f"{prefix}active_file"])
             free = min(free, max(0, limit - used + page_cache))
     return free

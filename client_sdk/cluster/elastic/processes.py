@@ -88,16 +88,22 @@ class RankProcesses:
 
 
 def count_usable_cpus(root: Path = Path("/")) -> int:
-    """Return the number of CPUs that this process may use, given its affinity (Slurm) and cgroup v2 quotas."""
+    """Return the number of CPUs that this process may use, given its affinity (Slurm) and cgroup quotas."""
     limits = [len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1]
     with suppress(OSError):
         for line in (root / "proc/self/cgroup").read_text().splitlines():
-            if line.startswith("0::/"):
-                group = Path(line.removeprefix("0::/"))
-                for folder in (group, *group.parents):
-                    with suppress(OSError, ValueError):  # the file is missing, or the quota is "max"
-                        quota, period = (root / "sys/fs/cgroup" / folder / "cpu.max").read_text().split()
-                        limits.append(math.ceil(int(quota) / int(period)))
+            _, controllers, own = line.split(":", 2)
+            if controllers and "cpu" not in controllers.split(","):
+                continue
+            mount, names = root / "sys/fs/cgroup", ["cpu.max"]
+            if controllers:  # cgroup v1
+                mount, names = mount / "cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+            group = Path(own.lstrip("/"))
+            for folder in (group, *group.parents):
+                with suppress(OSError, ValueError):  # the file is missing, or the quota is "max"
+                    quota, period = map(int, " ".join((mount / folder / name).read_text() for name in names).split())
+                    if quota > 0:
+                        limits.append(math.ceil(quota / period))
     return min(limits)
 
 

@@ -10,6 +10,7 @@ from typing import TypeVar
 import torch
 import torch.distributed as dist
 
+from ....core.memory import is_out_of_memory
 from ..monitor.breakdown import host_barrier
 
 REPEATS = 3
@@ -52,10 +53,8 @@ def _attempt(action: Callable[[], T]) -> T | None:
     """Return the action's result, or None if it runs out of memory."""
     try:
         return action()
-    except (torch.OutOfMemoryError, MemoryError):
-        return None
-    except RuntimeError as error:
-        if "can't allocate memory" in str(error):  # torch's CPU allocator raises a plain RuntimeError
+    except (RuntimeError, MemoryError) as error:
+        if is_out_of_memory(error):
             return None
         raise
 
