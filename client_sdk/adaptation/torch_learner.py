@@ -30,7 +30,7 @@ from ..task import TrainingJob, no_check
 from ..tasks.observed_predictions import find_pooled_metrics
 from ..tasks.pooled_metrics import PooledMetrics
 from ..tasks.torch_evaluation import Evaluator
-from ..tasks.torch_pass import _copy_batch
+from ..tasks.torch_pass import copy_batch
 from ..tasks.torch_task import TorchTask, derive_task
 from ..training.batch_types import batch_leaves
 from ..training.datasets import distinct_examples, list_draws
@@ -128,7 +128,7 @@ class TorchLearner:
         task = self._task
         metrics = self._metrics[held_out]
         if metrics is not None and metrics.kind != "regression":
-            collector.add(group, metrics, *(metrics.predict or predict)(module, _copy_batch(batch)))
+            collector.add(group, metrics, *(metrics.predict or predict)(module, copy_batch(batch)))
         loss = task.evaluation_loss if held_out and task.evaluation_loss else task.loss
         try:
             return float(skip_empty_means(loss, module, batch))

@@ -23,6 +23,7 @@ from torch.overrides import TorchFunctionMode
 from ..data_rules import get_data_rules
 from .failures import log_locally
 from .per_sample_gradients import DenseGradient, PerSampleGradient
+from .vmap.group import ExampleGroup, get_group
 from .weight_rules import get_weight_rules
 
 log = logging.getLogger(__name__)
@@ -82,7 +83,14 @@ class _Targets:
     coefficients: Tensor | None = None
 
     def note_use(self, grad: Tensor) -> None:
-        self.coefficients = _to_plain(grad).detach().to(self.weights.dtype) / self.num_averaged
+        grad = _to_plain(grad).detach().to(self.weights.dtype)
+        self.coefficients = grad[(..., *[None] * (self.weights.dim() - grad.dim()))] / self.num_averaged
+
+    def unwrap(self, group: ExampleGroup) -> _Targets:
+        """Return the targets of a call under ``vmap``, with one row per example."""
+        values = (self.weights, self.lightest, self.heaviest, self.counted, self.divisor, self.num_averaged)
+        tensors = (value.expand(self.weights.shape) for value in values if isinstance(value, Tensor))
+        return _Targets(*map(group.unwrap, tensors))
 
     def summarise(self, size: int) -> Tensor:
         """Return the squared norms of each example's weights, of a reference and of weights of 1, [3, B].
@@ -150,8 +158,17 @@ class ClassWeights(TorchFunctionMode):
             with torch.autograd.graph.saved_tensors_hooks(Tensor.detach, Tensor.detach):
                 return loss * rules.factor
         if rules.clips_by_class and loss.requires_grad and targets.weights.numel():
-            loss.register_hook(targets.note_use)  # type: ignore[no-untyped-call]
-            self._calls.append(targets)
+            return self._watch(loss, targets)
+        return loss
+
+    def _watch(self, loss: Tensor, targets: _Targets) -> Tensor:
+        group = get_group()
+        if group is not None and group.is_mapping:
+            targets = targets.unwrap(group)
+            with group.suspend():
+                return group.wrap(self._watch(group.unwrap(loss).clone(), targets))
+        loss.register_hook(targets.note_use)  # type: ignore[no-untyped-call]
+        self._calls.append(targets)
         return loss
 
     def summarise(self, size: int) -> dict[str, PerSampleGradient]:
@@ -192,7 +209,7 @@ def _weigh_classes(target: Tensor, weight_C: Tensor, kwargs: Mapping[str, Any]) 
         counted = torch.ones_like(weights, dtype=torch.bool)
     else:
         counted = target != kwargs["ignore_index"]
-        weights = torch.take(weight_C, torch.where(counted, target, 0).long())
+        weights = weight_C.gather(0, torch.where(counted, target, 0).long().flatten()).view(target.shape)
     heaviest = weight_C.max()
     if len(weight_C) > 2:
         heaviest = _limit_weights(weight_C).max()

@@ -16,6 +16,7 @@ from torch.overrides import TorchFunctionMode
 
 from ..training.trainer import Loss
 from .hooks import force_eager
+from .vmap.group import get_group, is_batched
 
 _DIVISIONS = {"div", "div_", "divide", "true_divide", "__truediv__"}
 _SUMS = {"add", "add_", "sub", "sub_", "__rsub__", "neg", "sum", "mean", "stack", "cat"}
@@ -40,6 +41,7 @@ class _EmptyMeans(TorchFunctionMode):
 
     def __init__(self) -> None:
         super().__init__()
+        self._group = get_group()
         self._remainders: dict[int, tuple[Tensor, Tensor]] = {}  # the first tensor keeps its ID in use
 
     def find_remainder(self, value: Any) -> Any:
@@ -52,12 +54,16 @@ class _EmptyMeans(TorchFunctionMode):
         name = getattr(func, "__name__", "")
         if not args or "out" in kwargs or (name not in _LINEAR and "reduction" not in kwargs):
             return func(*args, **kwargs)
+        if self._group is not None and not self._group.is_mapping:
+            return func(*args, **kwargs)
         operands = args
         if name == "div_" and _is_term(args[0]):
             operands = (args[0].clone(), *args[1:])
         remainder = None
         if name in _LINEAR and self._remainders:
             remainder = self._follow(func, args, kwargs)
+        if self._group is not None and name in _DIVISIONS:
+            args = _mask_numerator(name, args, kwargs)
         result = func(*args, **kwargs)
         with torch._C.DisableTorchFunction():
             if not _is_term(result) or not _may_be_nan(result):
@@ -104,6 +110,15 @@ def _find_empty(name: str, args: Any, kwargs: Mapping[str, Any]) -> Tensor | Non
     return None
 
 
+def _mask_numerator(name: str, args: Any, kwargs: Mapping[str, Any]) -> Any:
+    """Keep the gradient of 0 / 0 from its numerator under ``vmap``, whose tensors take no hooks."""
+    is_empty = _find_empty(name, args, kwargs)
+    if is_empty is None or not args[0].requires_grad:
+        return args
+    fill = Tensor.masked_fill_ if name == "div_" else Tensor.masked_fill
+    return fill(args[0], is_empty, 0), *args[1:]
+
+
 def _is_term(value: Any) -> bool:
     return type(value) is Tensor and value.dim() <= 1 and value.is_floating_point() and not value.is_sparse
 
@@ -111,9 +126,11 @@ def _is_term(value: Any) -> bool:
 def _may_be_nan(term: Tensor) -> bool:
     if not term.is_cpu or term.numel() != 1:
         return True
+    if get_group() is not None and is_batched(term):
+        return bool(torch._C._functorch.get_unwrapped(term).isnan().any())
     try:
         return math.isnan(term.reshape(1).tolist()[0])  # unlike item(), trace_value_reads does not see this
-    except RuntimeError:  # under vmap
+    except RuntimeError:  # under the task's own vmap
         return False
 
 

@@ -12,10 +12,10 @@ import numpy as np
 from ..training.loading import Batches, Load, Prefetcher
 from ..training.schedule import Indices, step_seed
 from .failures import FailureLog
-from .hooks import UnbatchableError
 from .ranks import Ranks
 from .sampling import MicroBatch, PoissonSampler, list_loads
 from .units import EMPTY_GROUP, UnitClipper
+from .vmap.group import divide_group
 
 CHECK_SECONDS = 5.0
 
@@ -32,6 +32,7 @@ class Share:
         secret_seeds: See ``micro_batches``.
         is_fixed: Whether a unit always goes to the same replica, whose cache then holds it. Otherwise the sample is
             divided evenly. All ranks must agree, or a unit could count twice.
+        vmap: See ``micro_batches``.
     """
 
     units: UnitClipper
@@ -40,6 +41,7 @@ class Share:
     seed: int
     secret_seeds: bool
     is_fixed: bool
+    vmap: bool
 
     def select(self, sample: Indices) -> Indices:
         """Return this replica's units."""
@@ -54,7 +56,7 @@ class Share:
     def list_loads(self, step: int, examples: Indices) -> list[Load[list[MicroBatch]]]:
         """Return the loads of some examples, one per physical batch."""
         seed = step_seed(self.seed, step)
-        return list_loads(examples, self.units.limit, self.secret, seed, secret_seeds=self.secret_seeds)
+        return list_loads(examples, self.units.limit, self.secret, seed, secret_seeds=self.secret_seeds, vmap=self.vmap)
 
 
 class Feed:
@@ -101,12 +103,12 @@ class Feed:
 
     def _retry_alone(self, step: int, part: MicroBatch, error: Exception) -> Iterator[MicroBatch]:
         if part.size == 1:
-            self._failures.add(part, error)
+            if part.seeds:  # an example leaves vmap only if it fails there alone, so no other example has a say
+                yield replace(part, seeds=())
+            else:
+                self._failures.add(part, error)
             return
-        num_chunks = 2  # halving finds a faulty example in a few passes
-        if isinstance(error, UnbatchableError):
-            num_chunks = part.size
-        for chunk in np.array_split(np.array(part.members), num_chunks):
+        for chunk in map(np.array, divide_group(part.members, error)):
             for parts in self._failures.drop_unloaded(load(self._data) for load in self._share.list_loads(step, chunk)):
                 yield from parts
 

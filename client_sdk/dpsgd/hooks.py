@@ -26,15 +26,12 @@ from .frozen_linear import LINEAR_FUNCTIONS, FrozenLinears
 from .layer_rules import LayerCall, WeightRule, match_rules, validate_norm_layers
 from .per_sample_gradients import DenseGradient, PerSampleGradient, sum_gradients
 from .provenance import Origin, Provenance, list_inputs
+from .vmap.group import UnbatchableError as UnbatchableError
 
 _HALF = (torch.float16, torch.bfloat16)
 _QUERIES = frozenset({"__get__", "size", "dim", "numel", "__len__", "is_floating_point", "is_contiguous", "__hash__"})
 
 Receive = Callable[[Tensor], None]
-
-
-class UnbatchableError(Exception):
-    """The gradients of a batch cannot be attributed to its examples. Each example can still be clipped alone."""
 
 
 class LayerView(Protocol):
@@ -102,7 +99,7 @@ def capture_gradients(
             validate_norm_layers(model)
         except ConfigError as error:
             raise UnbatchableError(str(error)) from error
-    capture = _Capture(model, size, view, frozen_linears or FrozenLinears())
+    capture = Capture(model, size, view, frozen_linears or FrozenLinears())
     with ExitStack() as stack:
         stack.enter_context(force_eager())
         for module in filter(view.swaps_parameters, model.modules()):
@@ -134,7 +131,7 @@ class _Tap(torch.autograd.Function):
     """
 
     @staticmethod
-    def forward(ctx: Any, value: Tensor, _anchor: Tensor, capture: _Capture, receive: Receive, upstream: Any) -> Tensor:
+    def forward(ctx: Any, value: Tensor, _anchor: Tensor, capture: Capture, receive: Receive, upstream: Any) -> Tensor:
         ctx.capture, ctx.receive, ctx.upstream = capture, receive, upstream
         return value.detach()  # not a view, so later in-place operations are allowed
 
@@ -146,7 +143,7 @@ class _Tap(torch.autograd.Function):
         return grads[0], None, None, None, None
 
 
-class _Capture(TorchFunctionMode):
+class Capture(TorchFunctionMode):
     """The taps of one forward pass, and the gradients that they collect."""
 
     def __init__(self, model: nn.Module, size: int, view: LayerView, frozen_linears: FrozenLinears) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-import torch
 from torch import Tensor
 
+from ...core.memory import is_out_of_memory
 from ..training.attention_masks import keep_attention_masks
 from ..training.trainer import Loss
 from .empty_means import skip_empty_means
@@ -77,7 +77,7 @@ class Losses:
         try:
             value = skip_empty_means(self.loss, model, batch)
         except (ValueError, IndexError, RuntimeError) as error:
-            fatal = NEEDS_BATCH in str(error) or isinstance(error, torch.cuda.OutOfMemoryError)
+            fatal = NEEDS_BATCH in str(error) or is_out_of_memory(error)
             if fatal or size != 1 or len(group_by_shape([batch, batch])) > 1:
                 raise
             release_frames(error)

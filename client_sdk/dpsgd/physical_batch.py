@@ -11,7 +11,8 @@ import math
 import sys
 import weakref
 from bisect import bisect_left
-from dataclasses import dataclass, replace
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any
 
@@ -39,6 +40,10 @@ from .clipping import ClipBound
 from .losses import Losses
 from .model_state import ModelState, local_values
 from .sampling import micro_batches
+from .vmap.clipper import VmapClipper
+from .vmap.forward import forward_apart
+from .vmap.group import open_group
+from .vmap.stacks import stack
 
 CPU_BATCH_SIZE = 512  # a larger physical batch loses more time to page faults than it saves in calls
 _GPU_SHARE = 0.5  # of the spare memory; the rest is for longer records, kernels' workspaces and the measurement
@@ -46,10 +51,8 @@ _HOST_SHARE = 0.25  # a fragmented heap can be more than twice as large as its t
 _NUM_READ = 16  # the examples that the clipping probe runs in a round
 
 
-def choose_limit(losses: Losses, at_once: int | None, device: torch.device) -> int:
+def choose_limit(at_once: int | None, device: torch.device) -> int:
     """Return the largest physical batch size, if memory allows it."""
-    if losses.example_losses is None:
-        return 1
     if at_once:
         return at_once
     return CPU_BATCH_SIZE if device.type == "cpu" else sys.maxsize
@@ -81,44 +84,73 @@ class BatchSearch:
     local_ranks: int = 1
     optimizer_bytes: int = 0
     size: int | None = None
+    _clipper: Clipper = field(init=False)
 
     def run(self, single: Any) -> None:
         """Set ``size``, given a synthetic batch of one. Raise CannotLearn if one example does not fit."""
         single = self._imitate_largest(single)
-        limit = choose_limit(self.losses, self.at_once, self.data.device)
+        limit = choose_limit(self.at_once, self.data.device)
+        if self.runner.is_sharded and self.losses.example_losses is None:
+            limit = 1
+        for clipper in self._list_clippers(limit):
+            self._clipper = clipper
+            if type(clipper) is SingleExampleClipper:
+                limit = 1
+            if self._search(single, limit):
+                return
+
+    def _list_clippers(self, limit: int) -> Iterator[Clipper]:
+        """Yield the clippers in the order in which training prefers them."""
+        model = self.runner.model
+        if self.losses.example_losses is not None or self.runner.is_sharded:
+            yield self.runner.build_clipper(model)
+        if not self.runner.is_sharded:
+            if limit > 1:
+                yield VmapClipper(model)
+            yield SingleExampleClipper(model)
+
+    def _search(self, single: Any, limit: int) -> bool:
+        """Set ``size`` for the current clipper, and return whether that clipper supports the task."""
         free = self._find_free_bytes()
         first = self._measure(single, 1)
         if first is None:
-            return
+            return False
         spare = free - self._count_state_bytes() - first
         if self.runner.any(spare < 0 and spare + self._find_swap_bytes() < 0):
+            if isinstance(self._clipper, VmapClipper):  # plain autograd may need less
+                self.size = 1
+                return False
             raise explain_machine_fault(MemoryError(f"{free / 1e6:.0f} MB are free"))
         spare -= min(self._count_optional_bytes(), spare / 2)
         share = _GPU_SHARE if self.data.device.type == "cuda" else _HOST_SHARE
-        size = self._grow(single, limit, first, first + share * max(0, spare), free)
-        if size < limit:
-            self.size = size
+        size, is_supported = self._grow(single, limit, first, first + share * max(0, spare), free)
+        if limit > 1:
+            self.size = size if size < limit else None
+        return is_supported
 
-    def _grow(self, single: Any, limit: int, peak: float, budget: float, free: float) -> int:
-        """Return the largest size found whose pass stays within ``budget``. One example takes ``peak`` bytes."""
+    def _grow(self, single: Any, limit: int, peak: float, budget: float, free: float) -> tuple[int, bool]:
+        """Return the largest size found whose pass stays within ``budget``, and False if a batch raised.
+
+        One example takes ``peak`` bytes.
+        """
         size = 1
         per_example = 0.0
         largest_sample = self._estimate_largest_sample()
         while True:
             predicted = self._agree(size * budget / peak, limit)
             if size >= min(limit, largest_sample):
-                return max(size, predicted)
+                return max(size, predicted), True
             # The prediction is too low if much of the memory does not grow with the batch, as the gradient's does not.
             larger = min(max(predicted, math.ceil(1.5 * size)), limit, largest_sample)
             if self.runner.any(peak + per_example * (larger - size) > budget or peak * larger / size > free):
-                return max(size, predicted)
+                return max(size, predicted), True
             measured = self._measure(single, larger)
             if measured is None:
-                return max(size, predicted)
+                return max(size, predicted), False
             if measured == math.inf:
                 limit = larger // 2
             elif self.runner.any(measured > budget):
-                return size
+                return size, True
             else:
                 per_example = (measured - peak) / (larger - size)
                 size = larger
@@ -128,16 +160,12 @@ class BatchSearch:
         """Return the peak bytes of a pass, infinity if it runs out of memory, or None if it fails otherwise."""
         self.data.check()
         runner, losses, device = self.runner, self.losses, self.data.device
-        clipper: Clipper = runner.build_clipper(runner.model)
-        if losses.example_losses is None and not runner.is_sharded:
-            clipper = SingleExampleClipper(runner.model)
         state = ModelState(runner.model, losses.loss, losses.example_losses)
         peak: float | None = None
         try:
             _reserved = torch.empty(self._count_state_bytes(), dtype=torch.uint8, device=device)
             with runner.context(0, device), torch.enable_grad(), MemoryMeter(device) as meter:
-                batch = to_device(stack_copies([single] * size), device)
-                clipper(lambda: runner.forward(losses, batch, size), size, ClipBound(1.0))
+                self._clip(single, size)
             peak = max(1, meter.peak_bytes)
         except Exception as error:  # the clipping probe diagnoses tasks that cannot be batched
             if is_out_of_memory(error):
@@ -149,12 +177,22 @@ class BatchSearch:
             return math.inf
         return None if runner.any(peak is None) else peak
 
+    def _clip(self, single: Any, size: int) -> None:
+        runner, losses, device = self.runner, self.losses, self.data.device
+        if isinstance(self._clipper, VmapClipper):
+            batch = stack([single] * size) if size > 1 else single
+            with open_group(size):
+                self._clipper(lambda: forward_apart(runner, losses, batch, [0] * size, device), size, ClipBound(1.0))
+        else:
+            batch = to_device(stack_copies([single] * size), device)
+            self._clipper(lambda: runner.forward(losses, batch, size), size, ClipBound(1.0))
+
     def _imitate_largest(self, single: Any) -> Any:
         """Return a synthetic batch of one with the shapes of the largest of a few examples."""
         examples: Any = self.data.examples
         indices = np.array(list(islice(spread_indices(len(examples), _NUM_READ), _NUM_READ)))
-        sizes = torch.tensor([_count_bytes(part.batch) for part in micro_batches(self.data, indices, 1, b"", 0)])
-        excess = self.runner.sum(sizes - _count_bytes(single))
+        sizes = torch.tensor([count_bytes(part.batch) for part in micro_batches(self.data, indices, 1, b"", 0)])
+        excess = self.runner.sum(sizes - count_bytes(single))
         if excess.max() <= 0:
             return single
         largest = torch.utils.data.Subset(examples, [int(indices[int(excess.argmax())])])
@@ -242,5 +280,6 @@ class MemoryMeter(TorchDispatchMode):
         return {storage for storage in storages if storage.device.type == self._device.type}
 
 
-def _count_bytes(batch: Any) -> int:
+def count_bytes(batch: Any) -> int:
+    """Return the size of the tensors in a batch."""
     return sum(leaf.numel() * leaf.itemsize for leaf in batch_leaves(batch) if isinstance(leaf, Tensor))

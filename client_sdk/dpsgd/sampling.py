@@ -3,14 +3,15 @@
 Every example is collated alone, so padding and mixup in a collate function see no other example.
 
 Random numbers need the same care. If all examples drew from one stream whose seed the server knows, adding an example
-would shift the dropout masks of all later ones. A single example's forward pass is therefore seeded from its own
-contents. Loading and batched forward passes use secret seeds, which make the draws independent of position.
+would shift the dropout masks of all later ones. An example's forward pass is therefore seeded from its own contents.
+Loading and the forward passes of ghost clipping use secret seeds, which make the draws independent of position.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -24,11 +25,14 @@ from ...core.memory import is_out_of_memory
 from ...errors import ConfigError
 from ...privacy.mechanisms.poisson import PoissonSampler as PoissonSampler
 from ..training.batch_types import batch_leaves, batch_structure, map_batch
-from ..training.loading import Load
-from ..training.rng import seed_everything
+from ..training.examples import read_example
+from ..training.loading import CPU, Load
+from ..training.rng import read_generators, seed_everything
 from ..training.schedule import Indices
 from ..training.trainer import Batches
 from .stacking import gather_batch, is_stacking, stack_examples
+from .vmap.group import is_dense
+from .vmap.stacks import list_stackable, stack
 
 
 def split_batch(indices: NDArray[np.int64], most: int) -> list[NDArray[np.int64]]:
@@ -43,6 +47,8 @@ class MicroBatch:
     """A collated batch, its number of examples, the seed for its forward pass, and the index of each example.
 
     If ``error`` is set, it describes what a single example raised when it was loaded, and there is no batch.
+
+    A micro-batch for ``vmap`` has the ``seeds`` of all its examples. If there are several, it stacks their batches.
     """
 
     batch: Any
@@ -50,10 +56,18 @@ class MicroBatch:
     seed: int
     members: Sequence[int] = ()
     error: str = ""
+    seeds: Sequence[int] = ()
 
 
 def micro_batches(
-    data: Batches, indices: Indices, limit: int, secret: bytes, seed: int, *, secret_seeds: bool = False
+    data: Batches,
+    indices: Indices,
+    limit: int,
+    secret: bytes,
+    seed: int,
+    *,
+    secret_seeds: bool = False,
+    vmap: bool = False,
 ) -> Iterator[MicroBatch]:
     """Yield the examples in batches of equal shape, on the host. This reseeds the process's generators.
 
@@ -67,52 +81,98 @@ def micro_batches(
         seed: a public number that differs from step to step.
         secret_seeds: use secret seeds for single examples too. A task that may be batched needs this: whether it is
             batched can depend on the data, and must not change the distribution of its dropout masks.
+        vmap: yield micro-batches for ``vmap``.
     """
-    host = replace(data, device=torch.device("cpu"), batched_reads="never")  # __getitems__ may mix examples
-
-    def derive(purpose: str, index: int, size: int = 32) -> int:
-        label = f"foedus/dp-sgd/{purpose}/{seed}/{index}".encode()
-        return int.from_bytes(hashlib.blake2b(label, key=secret, digest_size=size).digest())
-
-    def load(index: int) -> MicroBatch:
-        seed_everything(derive("data", index, 8), data.device)
-        try:
-            batch = host.batch([index])
-            own_seed = derive("model", index) if limit > 1 or secret_seeds else _hash_contents(batch, seed)
-        except Exception as error:
-            if is_out_of_memory(error):
-                raise
-            return MicroBatch(None, 0, 0, [index], f"{type(error).__name__}: {error}")
-        return MicroBatch(batch, 1, own_seed, [index])
-
+    host = replace(data, device=CPU, batched_reads="never")  # __getitems__ may mix examples
+    loader = _Loader(host, data.device, secret, seed, secret_seeds or (limit > 1 and not vmap), vmap)
     for part in split_batch(indices, limit):
+        yield from loader.load(part)
+
+
+@dataclass(frozen=True, slots=True)
+class _Loader:
+    """Loads the physical batches of one step. An example gets the same values and seed in any of them."""
+
+    host: Batches
+    device: torch.device
+    secret: bytes
+    seed: int
+    secret_seeds: bool
+    vmap: bool
+
+    def load(self, part: Indices) -> Iterator[MicroBatch]:
         members = part.tolist()
-        if len(members) > 1 and is_stacking(data.collate):
-            batch = gather_batch(host, part)
-            if batch is None:
-                seed_everything(derive("data", members[0]), data.device)
-                batch = stack_examples(host, members)
-            if batch is not None:
-                yield MicroBatch(batch, len(members), derive("model", members[0]), members)
-                continue
-        loaded = [load(index) for index in members]
-        yield from (single for single in loaded if single.error)
-        singles = [single for single in loaded if not single.error]
-        for places in _list_equal_shapes([single.batch for single in singles]):
+        is_stacked = len(members) > 1 and is_stacking(self.host.collate)
+        batch = gather_batch(self.host, part) if is_stacked else None
+        if batch is None and is_stacked:
+            batch = stack_examples(self.host, self._call_seeded(partial(read_example, self.host.examples), members))
+        if batch is not None and not self.vmap:
+            yield self._describe(batch, members)
+        elif batch is not None and all(map(is_dense, batch_leaves(batch))):
+            yield self._describe(map_batch(lambda leaf: leaf[:, None], batch), members)
+        else:
+            yield from self._collate_each(members)
+
+    def _collate_each(self, members: list[int]) -> Iterator[MicroBatch]:
+        singles, indices = [], []
+        for index, single in zip(members, self._call_seeded(lambda one: self.host.batch([one]), members), strict=True):
+            if isinstance(single, Exception):
+                yield MicroBatch(None, 0, 0, [index], f"{type(single).__name__}: {single}")
+            else:
+                singles.append(single)
+                indices.append(index)
+        for places in list_stackable(singles) if self.vmap else _list_equal_shapes(singles):
+            join = stack if self.vmap and len(places) > 1 else concatenate
             group = [singles[place] for place in places]
-            batch, own = concatenate([one.batch for one in group]), [one.members[0] for one in group]
-            yield MicroBatch(batch, len(own), group[0].seed, own)
+            yield self._describe(join(group), [indices[place] for place in places], group)
+
+    def _call_seeded(self, function: Callable[[int], Any], members: list[int]) -> list[Any]:
+        """Return each example's result or error under its own seed. Seeding is slow, and skipped if nothing draws."""
+
+        def attempt(index: int) -> Any:
+            try:
+                return function(index)
+            except Exception as error:
+                if is_out_of_memory(error):
+                    raise
+                return error.with_traceback(None)
+
+        first, *others = members
+        seed_everything(self._derive("data", first, 8), self.device)
+        if not others:
+            return [attempt(first)]
+        before = read_generators()
+        results = [attempt(first)]
+        if read_generators() == before:
+            unseeded = list(map(attempt, others))
+            if read_generators() == before:
+                return results + unseeded
+        for index in others:
+            seed_everything(self._derive("data", index, 8), self.device)
+            results.append(attempt(index))
+        return results
+
+    def _describe(self, batch: Any, members: list[int], singles: Sequence[Any] = ()) -> MicroBatch:
+        if self.secret_seeds:
+            seeds = [self._derive("model", index) for index in (members if self.vmap else members[:1])]
+        elif all(map(is_dense, batch_leaves(batch))):
+            seeds = _hash_contents(batch, len(members), self.seed)
+        else:
+            seeds = [_hash_contents(single, 1, self.seed)[0] for single in singles]
+        return MicroBatch(batch, len(members), seeds[0], members, seeds=seeds if self.vmap else ())
+
+    def _derive(self, purpose: str, index: int, size: int = 32) -> int:
+        label = f"foedus/dp-sgd/{purpose}/{self.seed}/{index}".encode()
+        return int.from_bytes(hashlib.blake2b(label, key=self.secret, digest_size=size).digest())
 
 
-def list_loads(
-    indices: Indices, limit: int, secret: bytes, seed: int, *, secret_seeds: bool
-) -> list[Load[list[MicroBatch]]]:
+def list_loads(indices: Indices, limit: int, secret: bytes, seed: int, **options: bool) -> list[Load[list[MicroBatch]]]:
     """Divide the work of ``micro_batches`` into loads for a ``Prefetcher``, one per physical batch."""
-    return [partial(_load, part, limit, secret, seed, secret_seeds) for part in split_batch(indices, limit)]
+    return [partial(_load, part, limit, secret, seed, **options) for part in split_batch(indices, limit)]
 
 
-def _load(part: Indices, limit: int, secret: bytes, seed: int, secret_seeds: bool, data: Batches) -> list[MicroBatch]:
-    return list(micro_batches(data, part, limit, secret, seed, secret_seeds=secret_seeds))
+def _load(part: Indices, limit: int, secret: bytes, seed: int, data: Batches, **options: bool) -> list[MicroBatch]:
+    return list(micro_batches(data, part, limit, secret, seed, **options))
 
 
 def group_by_shape(singles: Sequence[Any]) -> list[list[Any]]:
@@ -138,14 +198,22 @@ def concatenate(group: Sequence[Any]) -> Any:
     return map_batch(lambda *leaves: None if leaves[0] is None else torch.cat(leaves), *group)
 
 
-def _hash_contents(batch: Any, seed: int) -> int:
-    """Derive a seed from the batch. Contents of other types are skipped, which is safe: equal seeds leak nothing."""
-    digest = hashlib.sha256(str(seed).encode())
-    for leaf in batch_leaves(batch if batch_structure(batch) else [batch, getattr(batch, "__dict__", None)]):
-        if isinstance(leaf, Tensor) and leaf.layout == torch.strided and not leaf.is_nested:
-            digest.update((leaf.float() if leaf.dtype == torch.bfloat16 else leaf).numpy(force=True).tobytes())
-        elif isinstance(leaf, np.ndarray) and not leaf.dtype.hasobject:
-            digest.update(leaf.tobytes())
-        elif isinstance(leaf, (str, bytes, int, float)):
-            digest.update(repr(leaf).encode())
-    return int.from_bytes(digest.digest()[:8])
+def _hash_contents(batch: Any, size: int, seed: int) -> list[int]:
+    """Derive each example's seed from a batch of one or a stack of tensors. Skipping a value is safe."""
+    digests = [hashlib.sha256(b"%d" % seed) for _ in range(size)]
+    leaves = batch_leaves(batch if batch_structure(batch) else [batch, getattr(batch, "__dict__", None)])
+    for leaf in leaves:
+        with suppress(TypeError, RuntimeError):  # numpy lacks some dtypes
+            contents = memoryview(_to_bytes(leaf))
+            length = len(contents) // size
+            for row, digest in enumerate(digests):
+                digest.update(contents[row * length : (row + 1) * length])
+    return [int.from_bytes(digest.digest()[:8]) for digest in digests]
+
+
+def _to_bytes(leaf: Any) -> bytes:
+    if isinstance(leaf, Tensor) and leaf.layout == torch.strided and not leaf.is_nested:
+        leaf = (leaf.float() if leaf.dtype == torch.bfloat16 else leaf).numpy(force=True)
+    if isinstance(leaf, np.ndarray) and not leaf.dtype.hasobject:
+        return leaf.tobytes()
+    return repr(leaf).encode() if isinstance(leaf, str | bytes | int | float) else b""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Mapping
 from typing import Any
 
 import numpy as np
@@ -12,7 +12,6 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset, default_colla
 
 from ..people.columns import CollateWithoutPerson, remove_person
 from ..training.class_numbers import RenumberingCollate, renumber_batch
-from ..training.examples import read_examples
 from ..training.loading import Batches, Collate
 from ..training.schedule import Indices
 
@@ -26,10 +25,9 @@ def is_stacking(collate: Collate) -> bool:
     return collate in _STACKING
 
 
-def stack_examples(data: Batches, indices: Sequence[int]) -> Any:
-    """Read each example and collate them. Return None if one raises, or would change the dtype of the others."""
+def stack_examples(data: Batches, examples: list[Any]) -> Any:
+    """Collate examples. Return None if one is an error, raises, or would change the dtype of the others."""
     try:
-        examples = read_examples(data.examples, indices, "never")
         if len(set(map(_list_types, examples))) > 1:
             return None
         return data.collate(examples)
@@ -112,8 +110,10 @@ def _is_dense(tensor: Any) -> bool:
 
 
 def _list_types(example: Any) -> Hashable:
+    if type(example) is Tensor:
+        return example.dtype
     if isinstance(example, (tuple, list)):
-        return tuple(map(_list_types, example))
+        return type(example), *map(_list_types, example)
     if isinstance(example, Mapping):
         return tuple((key, _list_types(value)) for key, value in example.items())
     kind: object = getattr(example, "dtype", type(example))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import nullcontext
 from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 
@@ -19,7 +20,7 @@ from ..training.spectral_norm import current_spectral_norms
 from ..training.trainer import Batches, Loss, closing_steps, module_mode
 from .accumulator import accumulate
 from .checks.probe import Runner
-from .clipper import Clipper, trainable_parameters
+from .clipper import Clipper, SingleExampleClipper, trainable_parameters
 from .clipping import ClipBound, ClippedSums
 from .feed import Feed, Share
 from .losses import Losses
@@ -31,6 +32,9 @@ from .rehearsal import try_example
 from .sampling import MicroBatch
 from .tuning.step import RoundTuning
 from .units import UnitClipper
+from .vmap.clipper import VmapClipper
+from .vmap.forward import forward_apart
+from .vmap.group import open_group
 from .weight_rules import WeightRules
 
 _Clip = Callable[[UnitClipper, MicroBatch, ClipBound], ClippedSums]
@@ -48,7 +52,7 @@ class DpSgd:
         module: The model. Its initial state must be known to the server, hence free of private data.
         data: The training set, which is the same on all ranks.
         loss: Scalar loss of a batch.
-        losses: One loss per example, used instead of ``loss``. Without it, examples are processed one at a time.
+        losses: One loss per example, used instead of ``loss``. Ghost clipping needs it.
         terms: The DP-SGD parameters that were charged to the ledger.
         clipper: Computes sums of clipped gradients.
         at_once: Largest physical batch. By default it is ``CPU_BATCH_SIZE`` on a CPU, and unlimited on a GPU.
@@ -197,13 +201,15 @@ class DpSgd:
     def _clip(self, units: UnitClipper, part: MicroBatch, bound: ClipBound) -> ClippedSums:
         if not part.members:
             return units.close(bound)
-        with self._runner.context(part.seed, self.data.device):
+        with self._runner.context(part.seed, self.data.device), open_group(part.size) if part.seeds else nullcontext():
             return units.add(part, partial(self._compute_losses, part), bound)
 
     def _compute_losses(self, part: MicroBatch) -> Tensor:
         if part.error:  # raised within the pass, so that replicas in lockstep abandon it together
             raise ValueError(part.error)
         runner = self.cache or self._runner
+        if isinstance(self.clipper, SingleExampleClipper):
+            return forward_apart(runner, self._losses, part.batch, part.seeds or [part.seed], self.data.device)
         losses = runner.forward(self._losses, to_device(part.batch, self.data.device), max(1, part.size))
         if not part.size:
             return losses * 0
@@ -222,11 +228,14 @@ class DpSgd:
             self.seed,
             secret_seeds=self.losses is not None,
             is_fixed=self._runner.any(self.cache is not None),
+            vmap=isinstance(self.clipper, VmapClipper),
         )
         return Feed(self.data, share)
 
     def _choose_limit(self) -> int:
-        limit = choose_limit(self._losses, self.at_once, self.data.device)
+        if self.losses is None and not isinstance(self.clipper, VmapClipper):
+            return 1
+        limit = choose_limit(self.at_once, self.data.device)
         if self.people and not self.at_once:  # one person may have more examples than fit in memory
             return min(limit, self.terms.batch_size)
         return limit

@@ -23,14 +23,17 @@ from ..dpsgd.empty_means import skip_empty_means
 from ..dpsgd.losses import NEEDS_BATCH
 from ..dpsgd.model_state import ModelState
 from ..dpsgd.unpadded import evaluate_unpadded
+from ..losses import predict
 from ..task import Measurement, evaluates_unpadded
 from ..training.datasets import distinct_examples
 from ..training.precision import autocast
 from ..training.rng import isolated_randomness
 from ..training.trainer import Batches, Loss, module_mode, sum_losses
 from .batchwise_metrics import BatchwiseMetrics
+from .mapped_evaluation import MappedEvaluation
 from .observed_predictions import LossObserver
-from .torch_pass import SEED, DivisionFailed, EvaluationPass, Metrics, PassResult, Replicas
+from .pooled_metrics import PooledMetrics
+from .torch_pass import SEED, DivisionFailed, EvaluationPass, Metrics, PassResult, Replicas, copy_batch
 
 log = logging.getLogger(__name__)
 
@@ -111,7 +114,7 @@ class Evaluator:
         evaluation = SeparateEvaluation(self, module, batches, log_first_errors())
 
         def evaluate_each() -> Iterator[Mapping[str, float]]:
-            yield from map(evaluation.evaluate, range(len(evaluation.examples)))
+            yield from evaluation.evaluate_all()
             evaluation.verify()
 
         return evaluate_each()
@@ -186,6 +189,42 @@ class SeparateEvaluation:
         self.evaluator, self.examples = evaluator, distinct_examples(batches)
         self._module, self._batches, self._on_error = module, batches, on_error
         self._state = ModelState(module, evaluator.loss, evaluator.metrics)
+
+    def evaluate_all(self) -> Iterator[Mapping[str, float]]:
+        """Yield the metrics of each example. A task's own metric functions return Python numbers, so they run alone."""
+        loss, metrics, batches = self.evaluator.loss, self.evaluator.metrics, self._batches
+        pooled = metrics if type(metrics) is PooledMetrics and metrics.extra is None else None
+        if loss is None or metrics is not pooled or batches.batch_size == 1:
+            yield from map(self.evaluate, range(len(self.examples)))
+            return
+        data = Batches(self.examples, batches.batch_size, batches.collate, batches.device)
+        forward = partial(self._predict, loss, pooled)
+        for index, result in enumerate(MappedEvaluation(forward, data, self._state.restore)):
+            measured = None
+            with suppress(Exception):  # the example's own pass logs the error
+                measured = result and self._summarise(loss, pooled, *result)
+            yield measured or self.evaluate(index)
+
+    def _predict(self, loss: Loss, pooled: PooledMetrics | None, single: Any) -> tuple[Tensor, Any]:
+        """Return an example's loss, and its prediction or else the calls of PyTorch's loss functions."""
+        module, precision = self._module, self.evaluator.precision
+        with module_mode(module, training=False), autocast(precision, self._batches.device), _separate_evaluation():
+            if pooled is not None:
+                return loss(module, copy_batch(single)), (pooled.predict or predict)(module, single)
+            observer = LossObserver(loss)
+            return observer(module, single), observer.calls
+
+    def _summarise(
+        self, loss: Loss, pooled: PooledMetrics | None, value: Tensor, prediction: Any
+    ) -> Mapping[str, float] | None:
+        total = float(value)
+        if math.isnan(total):  # it may have a term that averages over nothing
+            return None
+        if pooled is not None:
+            return self.evaluator._summarise(PassResult(total, 1, pooled.compute(*prediction))).metrics
+        observer = LossObserver(loss)
+        observer.calls = prediction
+        return observer.attach({"loss": total}, 1)
 
     def evaluate(self, index: int) -> Mapping[str, float]:
         """Return the metrics of an example, or none if it raises."""

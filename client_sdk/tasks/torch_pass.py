@@ -183,14 +183,14 @@ class EvaluationPass:
                 elif replicas.share_weights:  # the others need this replica's shards
                     with self._seed(-1):
                         spare = spare or next(replace(share, share=slice(1)).with_sizes())
-                    function(0, _copy_batch(spare[0]), spare[1])
+                    function(0, copy_batch(spare[0]), spare[1])
         return replicas.gather(results)
 
     def _record_loss(self, number: int, batch: Any, cache: CallCache) -> float:
         if self.loss is None:
             return 0.0
         with cache.record():
-            return self._compute_loss(number, _copy_batch(batch))
+            return self._compute_loss(number, copy_batch(batch))
 
     def _compute_loss(self, number: int, batch: Any) -> float:
         if self.loss is None:
@@ -230,7 +230,7 @@ def _add_up(losses: list[tuple[float, int]], metrics: Mapping[Any, Any]) -> Pass
     return PassResult(sum(value * size for value, size in losses), sum(size for _, size in losses), metrics)
 
 
-def _copy_batch(batch: Any) -> Any:
+def copy_batch(batch: Any) -> Any:
     """Copy a batch for the loss, which may modify it."""
 
     def copy_leaf(leaf: Any) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import random
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -78,6 +78,18 @@ class HostRandomState:
         algorithm, keys, *rest = self.numpy_state
         np.random.set_state((algorithm, np.frombuffer(keys, np.uint32).tolist(), *rest))  # an array is slower here
         random.setstate(self.python_state)
+
+
+def read_python_generators() -> Hashable:
+    """Return a value that changes with every draw from ``random`` or ``numpy.random``."""
+    _, keys, *position = np.random.get_state(legacy=True)
+    return random.getstate(), np.asarray(keys).tobytes(), *position
+
+
+def read_generators() -> Hashable:
+    """Return a value that changes with every draw from a global generator, on any device."""
+    states = (generator.get_state() for generator in (torch.default_generator, *torch.cuda.default_generators))
+    return read_python_generators(), *(state.numpy().tobytes() for state in states)
 
 
 def seed_everything(seed: int, device: torch.device) -> None:

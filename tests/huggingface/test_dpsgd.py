@@ -60,10 +60,10 @@ def test_batched(name, caplog):
 
 
 @pytest.mark.parametrize("name", hf.NAMES)
-def test_one_at_a_time_with_the_model_s_own_loss(name, caplog):
+def test_vmap_with_the_model_s_own_loss(name, caplog):
     error, path = step_error(private_task(name, declared=False), caplog)
     assert error < tolerance(name)
-    assert path == "one example at a time"
+    assert path == "vmap"
 
 
 def opt(**settings):

@@ -1019,7 +1019,7 @@ MUTATIONS = {
         "class_weights.read_shares", "test_no_share_exceeds_the_clip_norm", ".clamp(MIN_SHARE, 1.0)", ""
     ),
     "share-from-another-example": Mutation(
-        "_Capture._run_weighted_loss",
+        "Capture._run_weighted_loss",
         "test_shares_are_not_taken_from_reordered_examples",
         "args[0].requires_grad",
         "False",

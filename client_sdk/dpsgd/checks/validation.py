@@ -1,6 +1,6 @@
-"""Task validation before DP-SGD, and the choice between batched and single-example clipping.
+"""Task validation before DP-SGD, and the choice among ghost clipping, ``vmap`` and one example at a time.
 
-Only the site's task can permit batched clipping. A probe on a few examples can disprove their independence but never
+Only the site's task can permit ghost clipping. A probe on a few examples can disprove their independence but never
 establish it, so it can only withdraw that permission.
 """
 
@@ -21,9 +21,13 @@ from ..clipper import Clipper, GhostClipper, SingleExampleClipper
 from ..failures import log_locally
 from ..losses import Losses
 from ..model_state import has_statistics
+from ..vmap.clipper import VmapClipper
 from .probe import Probe, Runner, open_probe
+from .vmap_trial import find_vmap_obstacle
 
 log = logging.getLogger(__name__)
+
+BATCHED, VMAP, LOOP = "batched", "vmap", "one example at a time"
 
 _INDEPENDENT_LAYERS = frozenset(
     {nn.Sequential, nn.Identity, nn.Flatten, nn.Linear, nn.Embedding, nn.Conv1d, nn.Conv2d, nn.Conv3d}
@@ -41,11 +45,15 @@ class ClippingPath:
         build: makes the clipper for a model.
         at_once: the largest number of examples in one forward pass; None for the default of ``DpSgd``.
         writes_frozen: whether the forward pass writes frozen parameters.
+        name: ``BATCHED``, ``VMAP`` or ``LOOP``.
+        reason: why the task takes this path.
     """
 
     build: Callable[[nn.Module], Clipper]
     at_once: int | None
     writes_frozen: bool
+    name: str = BATCHED
+    reason: str = ""
 
 
 def infer_example_losses(losses: Losses, model: Callable[[], nn.Module]) -> Losses:
@@ -79,48 +87,50 @@ def choose_path(
         if probe.is_usable:
             _warn_of_changes(model, probe, losses)
             probe.require_repeatable()
-        build, at_once = _choose_clipper(runner, probe, losses, at_once)
-        path = ClippingPath(build, at_once, probe.writes_frozen)
+        else:  # failing would reveal it, and a server can cause it with the frozen weights
+            _log(
+                "dp_sgd_no_usable_example",
+                logging.ERROR,
+                reason="every example that was tried raises or has no finite loss, so DP-SGD may train on noise alone",
+                hint="stop the site before it spends more of its budget, and run 'foedus task check'",
+            )
+        path = _choose_clipper(runner, probe, data, losses, at_once)
+    is_slow = path.name == LOOP and at_once != 1
+    _log("dp_sgd_path_chosen", logging.WARNING if is_slow else logging.INFO, path=path.name, reason=path.reason)
     del probe
     trim_heap()  # the probe's copies would add to the peak of the first step
     return path
 
 
-def _choose_clipper(
-    runner: Runner, probe: Probe, losses: Losses, at_once: int | None
-) -> tuple[Callable[[nn.Module], Clipper], int | None]:
-    alone = runner.build_clipper if runner.is_sharded else SingleExampleClipper
-    if not probe.is_usable:  # failing would reveal it, and a server can cause it with the frozen weights
-        _log(
-            "dp_sgd_no_usable_example",
-            logging.ERROR,
-            reason="every example that was tried raises or has no finite loss, so DP-SGD may train on noise alone",
-            hint="stop the site before it spends more of its budget, and run 'foedus task check'",
-        )
-        return alone, 1
+def _choose_clipper(runner: Runner, probe: Probe, data: Batches, losses: Losses, at_once: int | None) -> ClippingPath:
+    reason = _find_ghost_obstacle(runner, probe, losses)
+    writes_frozen = probe.writes_frozen
+    if at_once == 1:
+        build = SingleExampleClipper if reason and not runner.is_sharded else runner.build_clipper
+        return ClippingPath(build, 1, writes_frozen, LOOP, "examples_at_once or the free memory allows no more")
+    if reason is None:
+        return ClippingPath(runner.build_clipper, at_once, writes_frozen, BATCHED, "independence is known or declared")
+    if runner.is_sharded:
+        return ClippingPath(runner.build_clipper, 1, writes_frozen, LOOP, f"the model is sharded, and {reason}")
+    obstacle = find_vmap_obstacle(runner, losses, data, probe.state)
+    if runner.any(obstacle is not None):
+        return ClippingPath(SingleExampleClipper, 1, writes_frozen, LOOP, obstacle or "vmap fails on another rank")
+    return ClippingPath(VmapClipper, at_once, writes_frozen, VMAP, reason)
+
+
+def _find_ghost_obstacle(runner: Runner, probe: Probe, losses: Losses) -> str | None:
+    if not probe.is_usable:
+        return "no example that was tried has a finite loss"
     if losses.example_losses is None:
         if runner.is_sharded:
             probe.require_clippable()
-        _log_path(
-            "one example at a time",
-            "the task does not declare that its examples are independent",
-            hint="for the faster batched path, give the task example_losses (see foedus.client_sdk.losses)",
-        )
-        return alone, 1
+        return "the task has no example_losses"
     try:
-        obstacle = probe.find_batching_obstacle()
+        return probe.find_batching_obstacle()
     except ConfigError as error:
         if runner.is_sharded:
             raise
-        _log_path("one example at a time", str(error), logging.WARNING, hint=error.hint)
-        return alone, 1
-    if obstacle:
-        hint = "for the faster batched path, keep examples in order along the first dimension and do not mix them"
-        _log_path("one example at a time", obstacle, logging.WARNING, hint=hint)
-        # Keep the clipper: for independent examples the sum then does not depend on the probe's outcome.
-        return runner.build_clipper, 1
-    _log_path("one example at a time" if at_once == 1 else "batched", "independence is known or declared")
-    return runner.build_clipper, at_once
+        return str(error)
 
 
 def build_clipper(model: nn.Module, _privacy: ExamplePrivacy | None = None) -> Clipper:
@@ -157,10 +167,6 @@ def _warn_of_changes(model: nn.Module, probe: Probe, losses: Losses) -> None:
             "long and short texts count equally, and mixup or in-batch negatives do nothing",
             hint="define the loss per example, for instance with foedus.client_sdk.losses",
         )
-
-
-def _log_path(path: str, reason: str, level: int = logging.INFO, hint: str | None = None) -> None:
-    _log("dp_sgd_path_chosen", level, path=path, reason=reason, **({"hint": hint} if hint else {}))
 
 
 def _log(event: str, level: int = logging.WARNING, **fields: str) -> None:

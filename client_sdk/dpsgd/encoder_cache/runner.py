@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -25,10 +25,12 @@ from ...training.rng import isolated_randomness
 from ...training.trainer import Batches, module_mode
 from ..checks.digests import UncacheableError, hash_module, hash_rows
 from ..checks.probe import Runner
-from ..checks.validation import ClippingPath
+from ..checks.validation import BATCHED, ClippingPath
 from ..losses import Losses
 from ..model_state import ModelState, frozen_statistics
+from ..provenance import list_tensors
 from ..sampling import concatenate
+from ..vmap.group import ExampleGroup, get_group
 from .calls import Inputs, call_checked, intercept, unobserved
 from .selection import Signatures, list_candidates, select_encoders
 from .store import OutputStore
@@ -51,7 +53,7 @@ def cache_encoders(
         store: The task's outputs from earlier jobs.
         settings: Whatever else the task's code can read that differs between jobs.
     """
-    model, batched = runner.model, path.at_once != 1
+    model, batched = runner.model, path.name == BATCHED
     if runner.is_sharded:  # a rank that skipped an encoder would leave the others waiting in its collectives
         return None
     # From a GPU, copying and hashing the inputs would take about as long as the encoder does.
@@ -109,9 +111,10 @@ class _CachingRunner(Runner):
         self._runner, self._encoders = runner, encoders
 
     def forward(self, losses: Losses, batch: Any, size: int) -> Tensor:
+        group = get_group()
         try:
             with unobserved():
-                examples = hash_rows(batch, size)
+                examples = hash_rows(batch, size) if group is None else _hash_group(group, batch)
         except UncacheableError:
             return self._runner.forward(losses, batch, size)
         calls: Counter[nn.Module] = Counter()
@@ -119,8 +122,9 @@ class _CachingRunner(Runner):
         def call(encoder: _Encoder, inputs: Inputs) -> Any:
             calls[encoder.module] += 1
             context = repr((calls[encoder.module], torch.is_autocast_enabled("cpu"), torch.get_autocast_dtype("cpu")))
+            keys = [example + context.encode() for example in examples]
             with suppress(Exception):  # an error of the encoder's own is raised again below
-                return encoder.call(inputs, [example + context.encode() for example in examples])
+                return encoder.call(inputs, keys) if group is None else encoder.call_each(group, inputs, keys)
             return encoder.module.forward(*inputs[0], **inputs[1])
 
         with intercept({encoder.module: partial(call, encoder) for encoder in self._encoders}):
@@ -141,7 +145,7 @@ class _Encoder:
     _state: ModelState | None = None
     _digest: bytes = b""
 
-    def call(self, inputs: Inputs, examples: Sequence[bytes]) -> Any:
+    def call(self, inputs: Inputs, examples: Sequence[bytes], on_impure: Callable[[], None] = lambda: None) -> Any:
         """Return a new copy of the output for a batch. The module runs only on the examples that are not cached.
 
         Raises:
@@ -163,6 +167,7 @@ class _Encoder:
         if missing:
             output, is_pure = call_checked(self.module, self._state, subset, len(missing))
             if not is_pure:
+                on_impure()
                 if subset is inputs:
                     return output
                 raise UncacheableError
@@ -171,6 +176,21 @@ class _Encoder:
                     rows[index] = _copy(output, slice(number, number + 1) if len(missing) > 1 else None)
                 self.store.add({keys[index]: rows[index] for index in missing})
         return _copy(rows[0]) if size == 1 else _join_rows(rows, inputs)
+
+    def call_each(self, group: ExampleGroup, inputs: Inputs, examples: Sequence[bytes]) -> Any:
+        """Return the output under ``vmap``. The module runs alone on each example that is not cached."""
+        remaining = iter(examples)
+
+        def call(own: Inputs) -> Any:
+            return self.call(own, [next(remaining)], on_impure=partial(group.refuse, "a frozen module has effects"))
+
+        return group.call_each("a frozen module", call, [inputs])
+
+
+def _hash_group(group: ExampleGroup, batch: Any) -> list[bytes]:
+    """Return a digest of each example's tensors."""
+    with group.suspend():
+        return [hash_rows(own)[0] for own in group.unbind(list_tensors(batch_leaves(batch)))]
 
 
 def _copy(value: Any, rows: slice | None = None) -> Any:

@@ -60,7 +60,6 @@ def test_a_broken_machine_is_refused_before_the_charge(switch, fault):
 @pytest.mark.parametrize(
     ("owner", "name", "job", "person"),
     [
-        (LinearGradient, "squared_norms", JOB, False),
         (LinearGradient, "materialise", JOB, True),
         (measurement, "encode_record", TUNED, False),
     ],
@@ -69,6 +68,13 @@ def test_the_rehearsal_takes_the_path_of_training(monkeypatch, owner, name, job,
     monkeypatch.setattr(owner, name, fail)
     with pytest.raises(CannotLearn, match="fails on this machine"):
         breaking_task.task(person=person).private_terms(job)
+
+
+def test_a_machine_without_ghost_norms_trains_one_example_at_a_time(monkeypatch):
+    start = breaking_task.task().initial(0)
+    expected = breaking_task.task().train_privately(start, JOB).model.trainable_D
+    monkeypatch.setattr(LinearGradient, "squared_norms", fail)
+    assert breaking_task.task().train_privately(start, JOB).model.trainable_D == pytest.approx(expected, abs=1e-4)
 
 
 def test_the_rehearsal_has_the_precision_of_training():

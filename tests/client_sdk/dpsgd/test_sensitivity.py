@@ -310,7 +310,7 @@ def test_added_person_does_not_shift_dropout_masks():
 @pytest.mark.parametrize("clipper", ["foedus", "hooks", "functorch", "ghost"])
 def test_plan_cannot_force_batches(clipper, logged):
     check_bound(make_task(LAYERS["mixup"]), 2, clipper=clipper)
-    assert all(fields["path"] == "one example at a time" and "example_losses" in fields["hint"] for fields in logged())
+    assert all(fields["path"] == "vmap" for fields in logged())
     check_bound(make_task(example_losses=PER_EXAMPLE), 2, clipper=clipper)
     assert logged()[-1]["path"] == "batched"
 
@@ -344,7 +344,7 @@ def test_weights_from_the_server_cannot_hide_mixing_from_the_probe(logged):
         return model
 
     clipped_sum(replace(task, model=zeroed), draw_records())
-    assert logged()[0]["path"] == "one example at a time"
+    assert logged()[0]["path"] == "vmap"
 
 
 def test_weights_with_a_domain_are_probed_as_they_are(logged):
@@ -426,7 +426,7 @@ def test_stock_layers_with_a_built_in_loss_are_batched_unless_hooked(logged):
         task = make_task(model=partial(model, hooked), loss=ClassificationLoss(), collate=default_collate)
         records = draw_records()[::2]
         assert distance(clipped_sum(task, records), reference(task, records, task.loss)) < 1e-4
-    assert [fields["path"] for fields in logged()] == ["batched", "one example at a time"]
+    assert [fields["path"] for fields in logged()] == ["batched", "vmap"]
 
 
 def test_loss_that_squeezes_the_batch_dimension_trains():

@@ -44,7 +44,7 @@ class Site:
     def uses_batches(self, model, at_once=None):
         self.batch_sizes.clear()
         data = Batches(list(self.rows), 4, default_collate, CPU)
-        return choose_path(model, data, self.losses, at_once).at_once != 1
+        return choose_path(model, data, self.losses, at_once).name == "batched"
 
 
 def test_new_trainable_weights_need_no_new_comparison():

@@ -1,0 +1,1 @@
+"""The default path of DP-SGD: ``torch.func.vmap`` over the loss of one example."""

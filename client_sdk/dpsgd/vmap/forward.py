@@ -1,0 +1,35 @@
+"""The forward pass of examples that are kept apart, under ``vmap`` or alone."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ...training.batch_types import to_device
+from ..checks.probe import Runner
+from ..losses import Losses
+from .group import get_group
+from .randomness import ExampleRandomness
+from .stacks import stack
+
+
+def forward_apart(runner: Runner, losses: Losses, batch: Any, seeds: Sequence[int], device: torch.device) -> Tensor:
+    """Return the loss that each example has alone, [B].
+
+    ``batch`` is a batch of one, or a stack of several, which needs an open group. Each example has one of ``seeds``.
+    """
+
+    def compute(single: Any) -> Tensor:
+        with ExampleRandomness(seeds):
+            return runner.forward(losses, single, 1).reshape(())
+
+    group = get_group()
+    if group is None:
+        return compute(to_device(batch, device))[None]
+    if group.size == 1:
+        batch = stack([batch])
+    losses_B: Tensor = group.map(compute, to_device(batch, device))
+    return losses_B

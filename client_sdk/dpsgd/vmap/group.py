@@ -1,0 +1,235 @@
+"""Run code that was written for one example on a group of examples, under ``torch.func.vmap``.
+
+The code sees *batched* tensors, which have the shapes of one example, so it cannot address another. Python values are
+common to the group. The pass therefore ends as soon as the examples would differ in a value, a shape or an error.
+
+Only the forward pass is mapped. Autograd works on the unwrapped tensors, whose suffix B marks one row per example.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor
+from torch._functorch.pyfunctorch import temporarily_pop_interpreter_stack
+
+from ....core.memory import is_out_of_memory
+from ...training.batch_types import batch_leaves, batch_structure, map_batch
+from ...training.rng import read_generators, read_python_generators
+
+_functorch: Any = torch._C._functorch
+_current: ContextVar[ExampleGroup | None] = ContextVar("foedus_example_group", default=None)
+
+
+class UnbatchableError(Exception):
+    """The examples cannot be kept apart in one pass. Each of them can still run alone."""
+
+
+class DivergenceError(Exception):
+    """The examples of a group take different courses. ``parts`` holds the rows of those that have agreed so far."""
+
+    def __init__(self, answers: Sequence[Hashable]) -> None:
+        super().__init__("the examples take different courses")
+        rows: dict[Hashable, list[int]] = {}
+        for row, answer in enumerate(answers):
+            rows.setdefault(answer, []).append(row)
+        self.parts = list(rows.values())
+
+
+class _Abandoned(BaseException):
+    """Ends a pass. A task's ``except Exception`` must not catch it."""
+
+
+def divide_group(members: Sequence[int], error: Exception) -> list[Sequence[int]]:
+    """Return the smaller groups that replace one of several examples whose pass has raised."""
+    if isinstance(error, DivergenceError):
+        return [[members[row] for row in rows] for rows in error.parts]
+    if isinstance(error, UnbatchableError):
+        return [[member] for member in members]
+    middle = (len(members) + 1) // 2  # halving finds a faulty example in a few passes
+    return [members[:middle], members[middle:]]
+
+
+def get_group() -> ExampleGroup | None:
+    """Return the group of the current pass, or None if the pass does not use ``vmap``."""
+    return _current.get()
+
+
+def is_batched(value: Any) -> bool:
+    """Return whether a value is a tensor that ``vmap`` holds separately for each example."""
+    return isinstance(value, Tensor) and _functorch.is_batchedtensor(value)
+
+
+@contextmanager
+def open_group(size: int) -> Iterator[ExampleGroup]:
+    """Make the pass in the block use ``vmap`` on ``size`` examples."""
+    group = ExampleGroup(size)
+    token = _current.set(group)
+    try:
+        yield group
+    finally:
+        _current.reset(token)
+
+
+class ExampleGroup:
+    """The examples of one pass.
+
+    Attributes:
+        size: Their number.
+        is_mapping: Whether the running code is under the group's ``vmap``.
+    """
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.is_mapping = False
+        self._level = 0
+        self._failures: list[Exception] = []
+
+    def map(self, function: Callable[[Any], Any], stacked: Any) -> Any:
+        """Call ``function`` as if on each of the stacked batches of one, and stack the tensors that it returns.
+
+        Raises:
+            DivergenceError: the group has to be divided.
+            UnbatchableError: the function does not work under ``vmap`` for at least one example.
+        """
+
+        def run(marker: Tensor) -> Any:
+            self._level = _functorch.maybe_get_level(marker)
+            batch = map_batch(self._wrap_input, stacked)
+            self.is_mapping = True
+            try:
+                return function(batch)
+            finally:
+                self.is_mapping = False
+
+        _functorch._set_vmap_fallback_warning_enabled(False)
+        before = read_python_generators()
+        try:
+            result = torch.func.vmap(run, randomness="error")(torch.empty(self.size))
+        except (_Abandoned, Exception):
+            if not self._failures:
+                raise
+        if self._failures:  # even if the task has caught the exception and carried on
+            raise self._failures.pop(0)
+        if read_python_generators() != before:
+            raise UnbatchableError("the model or the loss draws from random or numpy.random instead of torch")
+        return result
+
+    def abandon(self, error: Exception) -> NoReturn:
+        """End the pass, and make ``map`` raise the error."""
+        self._failures.append(error)
+        raise _Abandoned
+
+    def refuse(self, reason: str) -> NoReturn:
+        """End the pass with an UnbatchableError."""
+        self.abandon(UnbatchableError(reason))
+
+    def require_agreement(self, answers: Sequence[Hashable]) -> None:
+        """End the pass unless all examples have the same answer."""
+        if len(set(answers)) > 1:
+            self.abandon(DivergenceError(answers))
+
+    def require_innermost(self) -> None:
+        """End the pass if the task has started a transform of its own."""
+        if _functorch.maybe_current_level() != self._level:
+            self.refuse("the model or the loss uses torch.func or a custom autograd.Function")
+
+    def wrap(self, values_B: Tensor) -> Tensor:
+        """Return the batched tensor in which each example sees its own row."""
+        batched: Tensor = _functorch._add_batch_dim(values_B, 0, self._level)
+        return batched
+
+    def unwrap(self, tensor: Tensor) -> Tensor:
+        """Return a view with one row per example. A tensor that is not batched is expanded."""
+        values_B: Tensor = _functorch._remove_batch_dim(tensor, self._level, self.size, 0)
+        return values_B
+
+    @contextmanager
+    def suspend(self) -> Iterator[None]:
+        """Leave ``vmap`` for a block that works on unwrapped tensors."""
+        self.require_innermost()
+        self.is_mapping = False
+        try:
+            with temporarily_pop_interpreter_stack():
+                yield
+        finally:
+            self.is_mapping = True
+
+    def unbind(self, values: Any) -> list[Any]:
+        """Return nested values as each example sees them."""
+        rows = {id(leaf): self.unwrap(leaf).unbind() for leaf in batch_leaves(values) if is_batched(leaf)}
+
+        def select(row: int) -> Any:
+            return map_batch(lambda leaf: rows[id(leaf)][row] if id(leaf) in rows else leaf, values)
+
+        return list(map(select, range(self.size)))
+
+    def call_each(self, name: str, function: Callable[..., Any], arguments: Sequence[Any]) -> Any:
+        """Call a function without side effects on each example alone, and return its results as batched tensors.
+
+        An error reaches the caller only if every example raises it.
+        """
+        with self.suspend():
+            before = read_generators()
+            results = [self._attempt(function, own) for own in self.unbind(arguments)]
+            if read_generators() != before:
+                self.refuse(f"{name} draws random numbers")
+            self.require_agreement(list(map(_describe, results)))
+            if isinstance(results[0], Exception):
+                raise results[0]
+            return map_batch(self._join, *results)
+
+    def _attempt(self, function: Callable[..., Any], arguments: Sequence[Any]) -> Any:
+        try:
+            return function(*arguments)
+        except Exception as error:  # noqa: BLE001  (call_each compares and raises it)
+            if is_out_of_memory(error):
+                self.abandon(error)
+            return error.with_traceback(None)
+
+    def _join(self, *leaves: Any) -> Any:
+        if is_dense(leaves[0]):
+            return self.wrap(torch.stack(leaves))
+        if not isinstance(leaves[0], int | float | None):
+            self.refuse(f"the model or the loss converts a tensor to {type(leaves[0]).__name__}")
+        return leaves[0]
+
+    def _wrap_input(self, leaf: Any) -> Any:
+        if isinstance(leaf, Tensor):
+            return self.wrap(leaf)
+        if isinstance(leaf, str):
+            return _UnreadText(self)
+        return leaf
+
+
+class _UnreadText:
+    """Replaces a string of the batch, such as a file name. The pass ends if the task reads it."""
+
+    def __init__(self, group: ExampleGroup) -> None:
+        self._group = group
+
+    def _refuse(self, *_arguments: Any) -> NoReturn:
+        self._group.refuse("the model or the loss reads a string of the batch")
+
+    def __getattr__(self, name: str) -> Any:
+        getattr("", name)  # hasattr() must answer as for a string
+        self._refuse()
+
+    __class__ = str  # type: ignore[assignment]
+    __eq__ = __lt__ = __le__ = __gt__ = __ge__ = __hash__ = __repr__ = __format__ = _refuse
+    __len__ = __iter__ = __getitem__ = __add__ = __radd__ = __int__ = __float__ = _refuse
+
+
+def is_dense(value: Any) -> bool:
+    """Return whether a value is an ordinary tensor, which loses nothing when it is stacked."""
+    return type(value) is Tensor and value.layout == torch.strided and not (value.is_nested or value.is_quantized)
+
+
+def _describe(result: Any) -> Hashable:
+    """Return all that Python code can learn from a result without reading a tensor."""
+    leaves = ((leaf.shape, leaf.dtype) if is_dense(leaf) else repr(leaf) for leaf in batch_leaves(result))
+    return batch_structure(result), *leaves

@@ -1,0 +1,42 @@
+"""Stack batches of one along a new first dimension, which ``vmap`` removes again."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ...training.batch_types import batch_leaves, batch_structure, map_batch
+from .group import UnbatchableError, is_dense
+
+
+def list_stackable(singles: Sequence[Any]) -> list[list[int]]:
+    """Return the places of the batches that differ only in their tensors' values and their strings."""
+    groups: dict[Hashable, list[int]] = {}
+    for place, single in enumerate(singles):
+        key = (batch_structure(single), *map(_describe, batch_leaves(single)))
+        groups.setdefault(place if None in key[1:] else key, []).append(place)
+    return list(groups.values())
+
+
+def stack(singles: Sequence[Any]) -> Any:
+    """Copy one group of ``list_stackable`` into a stack. Raise UnbatchableError for a value of an unknown type."""
+    return map_batch(_stack_leaves, *singles)
+
+
+def _stack_leaves(*leaves: Any) -> Any:
+    if _describe(leaves[0]) is None:
+        raise UnbatchableError(f"the batch holds a {type(leaves[0]).__name__} that is not a plain, dense tensor")
+    return torch.stack(leaves) if isinstance(leaves[0], Tensor) else leaves[0]
+
+
+def _describe(leaf: Any) -> Hashable | None:
+    if is_dense(leaf):
+        return leaf.shape, leaf.dtype, leaf.device
+    if isinstance(leaf, str):
+        return "any string"
+    if leaf is None or type(leaf) in (bool, int, float):
+        return repr(leaf)
+    return None

@@ -1,0 +1,85 @@
+"""Run the forward passes of private evaluation under ``vmap``. Each example gets the result that it gets alone."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..dpsgd.hooks import force_eager
+from ..dpsgd.physical_batch import MemoryMeter, count_bytes
+from ..dpsgd.vmap.group import divide_group, open_group
+from ..dpsgd.vmap.operations import MappedOperations
+from ..dpsgd.vmap.stacks import list_stackable, stack
+from ..training.batch_types import to_device
+from ..training.loading import CPU, Batches
+from ..training.rng import isolated_randomness, seed_everything
+from .torch_pass import SEED
+
+MAX_BYTES = 64 << 20  # of the loaded examples, and of the activations of one pass
+
+
+class MappedEvaluation:
+    """Applies ``function`` to each example's batch of one. ``restore`` undoes what it writes to the model."""
+
+    def __init__(self, function: Callable[[Any], Any], data: Batches, restore: Callable[[], None]) -> None:
+        self._function = function
+        self._data = data
+        self._restore = restore
+
+    def __iter__(self) -> Iterator[Any]:
+        """Yield each example's nested results on the host, or None if it fails alone under ``vmap``."""
+        start = 0
+        while start < len(self._data.examples):
+            results: dict[int, Any] = {}
+            with isolated_randomness(SEED, self._data.device), torch.no_grad(), force_eager():
+                singles = self._load(start)
+                for first, *others in list_stackable(singles):
+                    with MemoryMeter(self._data.device) as meter:
+                        results |= self._run(singles, [first])
+                    size = max(1, MAX_BYTES // max(1, meter.peak_bytes)) if first in results else 1
+                    for offset in range(0, len(others), size):
+                        results |= self._run(singles, others[offset : offset + size])
+            yield from map(results.get, range(len(singles)))
+            start += len(singles)
+
+    def _load(self, start: int) -> list[Any]:
+        """Return the next batches of one, with None for an example that raises."""
+        singles: list[Any] = []
+        num_bytes = 0
+        for index in range(start, len(self._data.examples))[: self._data.batch_size]:
+            singles.append(None)
+            seed_everything(SEED, CPU)
+            with suppress(Exception):
+                singles[-1] = self._data.load([index])
+            num_bytes += count_bytes(singles[-1])
+            if num_bytes > MAX_BYTES:
+                break
+        return singles
+
+    def _run(self, singles: Sequence[Any], places: Sequence[int]) -> dict[int, Any]:
+        if singles[places[0]] is None:
+            return {}
+        try:
+            return dict(zip(places, self._map([singles[place] for place in places]), strict=True))
+        except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
+            parts = divide_group(places, error) if len(places) > 1 else []
+        finally:
+            self._restore()
+        return {place: result for part in parts for place, result in self._run(singles, part).items()}
+
+    def _map(self, singles: Sequence[Any]) -> list[Any]:
+        results: list[Any] = []
+
+        def collect(single: Any) -> Tensor:
+            with MappedOperations(group):
+                values = self._function(single)
+            results.extend(group.unbind(to_device(values, CPU)))
+            return torch.zeros(())
+
+        with open_group(len(singles)) as group:
+            group.map(collect, to_device(stack(singles), self._data.device))
+        return results

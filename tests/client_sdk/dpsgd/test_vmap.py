@@ -1,0 +1,299 @@
+"""Under ``vmap``, each example gets the gradient that it gets alone, whatever else is in its group."""
+
+import random
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+from foedus import PooledMetrics, TorchTask
+from foedus.client_sdk.dpsgd.checks.validation import choose_path
+from foedus.client_sdk.dpsgd.clipper import SingleExampleClipper
+from foedus.client_sdk.dpsgd.losses import Losses
+from foedus.client_sdk.dpsgd.physical_batch import MemoryMeter
+from foedus.client_sdk.dpsgd.sampling import micro_batches
+from foedus.client_sdk.dpsgd.step import DpSgd
+from foedus.client_sdk.dpsgd.vmap.clipper import VmapClipper
+from foedus.client_sdk.dpsgd.vmap.randomness import ExampleRandomness
+from foedus.client_sdk.people.identifiers import group_by_person
+from foedus.client_sdk.task import DpSgdParameters
+from foedus.client_sdk.tasks.torch_evaluation import Evaluator, SeparateEvaluation
+from foedus.client_sdk.training.loading import CPU, Batches
+from foedus.client_sdk.training.rng import isolated_randomness
+from foedus.plan import ExamplePrivacy
+from torch import nn
+from torch.nn import functional as F  # noqa: N812
+from torch.nn.utils.rnn import pack_padded_sequence
+from torch.utils.checkpoint import checkpoint
+from torch.utils.data import default_collate
+
+COUNT, CLIP = 9, 0.7
+WEIGHTS = torch.tensor([1.0, 2.0, 9.0])
+
+
+class Network(nn.Module):
+    def __init__(self, layer=nn.Identity):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.layer, self.head = nn.Linear(4, 4), layer(), nn.Linear(4, 3)
+        self.register_buffer("mean", torch.zeros(4))
+        self.register_buffer("variance", torch.ones(4))
+
+    def forward(self, x, change=None):
+        return self.head((change or self.layer)(self.first(x)).tanh().mean(1))
+
+
+def draw_records():
+    inputs = torch.randn(COUNT, 5, 4, generator=torch.Generator().manual_seed(1))
+    return [(x, index % 3) for index, x in enumerate(inputs)]
+
+
+def sum_clipped(model, loss, clipper=VmapClipper, records=None, at_once=None, people=None):
+    """Return the clipped sum of all records, and the number of calls of the loss."""
+    calls, records = [], records or draw_records()
+    units = len(people or records)
+    terms = DpSgdParameters(ExamplePrivacy(noise_multiplier=1.0, clip_norm=CLIP), units, units, 1, 1.0)
+
+    def counted(model, batch):
+        calls.append(None)
+        return loss(model, *batch)
+
+    data = Batches(records, units, default_collate, CPU)
+    sums = DpSgd(model, data, counted, None, terms, clipper(model), at_once, people=people).sum_first_step()
+    return torch.cat([value.flatten() for value in sums.values()]), len(calls)
+
+
+def compare_with_loop(model, loss, **options):
+    expected, _ = sum_clipped(model, loss, SingleExampleClipper, **options)
+    found, num_calls = sum_clipped(model, loss, **options)
+    assert expected.norm() > 0.05
+    torch.testing.assert_close(found, expected, atol=1e-5, rtol=0)
+    return num_calls
+
+
+def plain(model, x, y, *_others):
+    return F.cross_entropy(model(x), y)
+
+
+def with_hidden(change):
+    return lambda model, x, y: F.cross_entropy(model(x, partial(change, model)), y)
+
+
+def with_term(term):
+    return lambda model, x, y: plain(model, x, y) + term(model(x), y)
+
+
+def catch_everything(model, x, y):
+    try:
+        return F.cross_entropy(model(x), y + 1)  # the last class is out of range
+    except BaseException:  # noqa: BLE001
+        return model(x).square().mean()
+
+
+def raise_by_chance(model, x, y):
+    assert F.dropout(x)[0, 0, 0] != 0
+    return plain(model, F.dropout(x), y)
+
+
+def fill_new_tensor(_model, hidden):
+    filled = torch.zeros(hidden.shape)
+    filled[:, 1:] = hidden[:, :-1]
+    filled[filled < 0] = 0.1
+    return filled
+
+
+def update_statistics(model, hidden):
+    F.batch_norm(hidden[0], model.mean, model.variance, training=True)
+    return hidden + 9 * model.mean
+
+
+def remember_rare(model, x, y):
+    if y == 2:
+        model.mean += x[0, 0]
+    return plain(model, x + model.mean, y)
+
+
+# Each loss with the most passes that it may take.
+MAPPED = {
+    "mixes the batch": (with_hidden(lambda _, h: h + h.mean(0) + h.roll(1, 0)), 1),
+    "hardest example": (lambda m, x, y: F.cross_entropy(m(x), y, reduction="none").max(), 1),
+    "0 / 0": (with_term(lambda out, y: (out[:, 0] * (y == 1)).sum() / (y == 1).sum()), 1),
+    "0 / 0 in place": (with_term(lambda out, y: (out[:, 0] * (y == 1)).sum().div_((y == 1).sum())), 1),
+    "ignored label": (with_term(lambda out, y: F.cross_entropy(out, y, ignore_index=1, label_smoothing=0.1)), 1),
+    "empty selection": (with_term(lambda out, y: out[y == 1].square().mean()), 3),
+    "not finite": (lambda m, x, y: plain(m, x / y, y), 1),
+    "class weights": (lambda m, x, y: F.cross_entropy(m(x), y, WEIGHTS), 1),
+    "positive weights": (
+        lambda m, x, y: F.binary_cross_entropy_with_logits(m(x), F.one_hot(y, 3).float(), pos_weight=WEIGHTS),
+        1,
+    ),
+    "weight penalty": (lambda m, x, y: plain(m, x, y) + sum(p.flatten().square().sum() for p in m.parameters()), 1),
+    "tied weight": (with_hidden(lambda m, h: h @ m.first.weight.T), 1),
+    "new tensor": (with_hidden(fill_new_tensor), 1),
+    "squeeze": (lambda m, x, y: F.binary_cross_entropy_with_logits(m(x)[:, :1].squeeze(), y / 2), 2),
+    "branch": (lambda m, x, y: plain(m, x, y) * [1, -1, 0.1][y.item()], 4),
+    "caught error": (catch_everything, 3),
+    "dropout": (with_hidden(lambda _, h: F.dropout1d(F.dropout(h, inplace=True))), 1),
+    "noise": (with_hidden(lambda _, h: torch.distributions.Normal(h, 1).rsample() + torch.randn_like(h)), 1),
+    "random branch": (with_hidden(lambda _, h: F.dropout(h) if torch.rand([]) < 0.5 else -h), 3),
+}
+FAILING = {
+    "label out of range": lambda m, x, y: plain(m, x, y - 1),
+    "class out of range": lambda m, x, y: (m(x) - F.one_hot(y + 1, 3)).square().sum(),
+    "row out of range": lambda m, x, y: plain(m, x + F.embedding(y + 1, 2 * m.head.weight), y),
+    "probability out of range": lambda m, x, y: F.binary_cross_entropy(m(x)[:, 0].sigmoid(), y.float()),
+    "raises by chance": raise_by_chance,
+    "writes a buffer for one class": remember_rare,
+    "random for one class": lambda m, x, y: plain(m, x * (random.random() if y else 1), y),
+}
+# Each loss with a part of the reason.
+LOOPED = {
+    "random": (with_hidden(lambda _, h: h * random.random()), "random"),
+    "numpy": (with_hidden(lambda _, h: h * np.random.rand()), "numpy.random"),
+    "permutation": (with_hidden(lambda _, h: h[..., torch.randperm(4)]), "randperm"),
+    "buffer": (with_hidden(lambda m, h: h + m.mean.add_(h.detach()[0, 0])), "buffer"),
+    "statistics": (with_hidden(update_statistics), "buffer"),
+    "logging": (with_term(lambda out, _: 0 * out.sum().item()), "item()"),
+    "checkpoint": (lambda m, x, y: checkpoint(plain, m, x, y, use_reentrant=False), "checkpointing"),
+}
+
+
+@pytest.mark.parametrize("name", MAPPED)
+def test_a_group_takes_few_passes_and_matches_the_loop(name):
+    loss, most_calls = MAPPED[name]
+    assert compare_with_loop(Network(), loss) <= most_calls
+
+
+@pytest.mark.parametrize("name", FAILING)
+def test_an_example_that_leaves_its_group_changes_no_other(name):
+    compare_with_loop(Network(), FAILING[name])
+
+
+@pytest.mark.parametrize("name", LOOPED)
+def test_the_loop_is_explained_and_does_not_depend_on_the_trial(name):
+    loss, reason = LOOPED[name]
+    compare_with_loop(Network(), loss)
+    data = Batches(draw_records(), 1, default_collate, CPU)
+    path = choose_path(Network(), data, Losses(lambda model, batch: loss(model, *batch), None), None)
+    assert (path.at_once, reason in path.reason) == (1, True), path.reason
+
+
+def run_packed(model, hidden):
+    return model.layer(pack_padded_sequence(hidden, torch.tensor([3]), batch_first=True))[1].transpose(0, 1)
+
+
+RECURRENT = with_hidden(lambda m, h: m.layer(h)[0])
+LAYERS = {
+    "attention": (partial(nn.TransformerEncoderLayer, 4, 2, 8, batch_first=True), plain),
+    "fused attention": (
+        partial(nn.TransformerEncoderLayer, 4, 2, 8, dropout=0, batch_first=True),
+        with_hidden(lambda m, h: m.layer(h, src_key_padding_mask=h[..., 0] > 0.5)),
+    ),
+    "spectral norm": (lambda: nn.utils.parametrizations.spectral_norm(nn.Conv1d(5, 5, 1)), plain),
+    "lstm": (partial(nn.LSTM, 4, 2, 2, batch_first=True, bidirectional=True), RECURRENT),
+    "gru with dropout": (partial(nn.GRU, 4, 4, 2, batch_first=True, dropout=0.3), RECURRENT),
+    "packed gru": (partial(nn.GRU, 4, 4, bias=False), with_hidden(run_packed)),
+}
+
+
+@pytest.mark.parametrize("name", LAYERS)
+def test_layers_take_one_pass(name):
+    layer, loss = LAYERS[name]
+    assert compare_with_loop(Network(layer), loss) == 1
+
+
+@pytest.mark.parametrize("name", ["class weights", "random branch"])
+def test_people_match_the_loop(name):
+    compare_with_loop(Network(), MAPPED[name][0], people=group_by_person([0, 1, 0, 2, 2, 2, 3, 0, 4]), at_once=4)
+
+
+def test_strings_cost_time_only_if_the_loss_reads_them():
+    records = [(*record, f"scan-{index % 2}") for index, record in enumerate(draw_records())]
+    assert compare_with_loop(Network(nn.Dropout), plain, records=records) == 1
+    compare_with_loop(Network(), lambda m, x, y, names: plain(m, x, y) * (names[0] == "scan-1"), records=records)
+
+
+def test_memory_follows_the_physical_batch_and_not_the_size_of_a_table():
+    model, peaks = Network(partial(nn.Embedding, 20_000, 4)), []
+    for at_once, num_passes in ((6, 6), (36, 1)):
+        with MemoryMeter(CPU) as meter:
+            _, num_calls = sum_clipped(
+                model, lambda m, x, y: m.head(x + m.layer(y)).sum(), records=draw_records() * 4, at_once=at_once
+            )
+        assert num_calls == num_passes
+        peaks.append(meter.peak_bytes)
+    assert peaks[1] < 1.2 * peaks[0]
+
+
+def test_augmentation_does_not_depend_on_the_group():
+    class Augmented:
+        def __getitem__(self, index):
+            return torch.rand(2) + random.random() if index % 2 else torch.zeros(2)
+
+    data = Batches(Augmented(), 1, default_collate, CPU)
+    with isolated_randomness(0, CPU):
+        (group,), singles = (list(micro_batches(data, np.arange(6), size, b"s", 0, vmap=True)) for size in (6, 1))
+    assert torch.equal(group.batch, torch.stack([single.batch for single in singles]))
+    assert group.seeds == [single.seed for single in singles]
+
+
+def test_random_numbers_have_their_distributions_and_are_uncorrelated():
+    draws = []
+    for seed in (1, 2):
+        with ExampleRandomness([seed]):
+            ones = torch.ones(100_000)
+            draws += [(F.dropout(ones, 0.2) - 1) / 0.5, torch.randn(100_000), (torch.rand_like(ones) - 0.5) * 12**0.5]
+            draws.append((ones.clone().bernoulli_(0.1) - 0.1) / 0.3)
+    rows = torch.stack(draws + [draw.roll(lag) for draw in draws for lag in (1, 2)])
+    assert rows.mean(1).abs().max() < 0.015
+    assert (rows.cov() - torch.eye(len(rows))).abs().max() < 0.03
+
+
+def test_replaced_layers_equal_those_of_pytorch():
+    torch.manual_seed(0)
+    query, key, value, mask = *torch.randn(3, 1, 4, 5, 6), torch.ones(5, 5).tril(-1).bool()
+    lstm, inputs = nn.LSTM(6, 3, 2, bidirectional=True), query[0]
+
+    def run(p):
+        attend = partial(F.scaled_dot_product_attention, query, dropout_p=p)
+        grouped = attend(key[:, :2], value[:, :2], is_causal=True, scale=0.2, enable_gqa=True)
+        return attend(key, value, mask), attend(key, value, mask.float()), grouped, lstm(inputs)
+
+    with ExampleRandomness([1]):
+        found = run(1e-12)
+    torch.testing.assert_close(found, run(0.0))
+
+
+def test_a_task_can_repeat_or_seed_its_draws():
+    with isolated_randomness(0, CPU), ExampleRandomness([1]):
+        with torch.random.fork_rng(devices=[]):
+            first = torch.rand(5)
+        assert torch.equal(torch.rand(5), first)
+        torch.manual_seed(7)
+        assert torch.equal(torch.rand(5), torch.rand(5, generator=torch.Generator().manual_seed(7)))
+
+
+@pytest.mark.parametrize("reentrant", [False, True])
+def test_a_checkpoint_recomputes_the_same_dropout_mask(reentrant):
+    ones = torch.ones(50, requires_grad=True)
+    with ExampleRandomness([1]):
+        dropped = checkpoint(F.dropout, ones, use_reentrant=reentrant)
+    dropped.sum().backward()
+    assert torch.equal(ones.grad, dropped)
+
+
+@pytest.mark.parametrize("metrics", [None, PooledMetrics("multiclass", 3)], ids=["loss", "pooled"])
+@pytest.mark.parametrize("name", ["mixes the batch", "0 / 0", "label out of range", "writes a buffer for one class"])
+def test_private_evaluation_matches_the_loop(name, metrics):
+    calls, loss = [], FAILING.get(name) or MAPPED[name][0]
+    task = TorchTask(
+        name="t", model=Network, loss=lambda m, b: calls.append(None) or loss(m, *b), train_data=list, metrics=metrics
+    )
+    evaluator, data = Evaluator.for_task(task), Batches(draw_records(), COUNT, default_collate, CPU)
+    found = list(evaluator.evaluate_separately(Network(), data))
+    assert name != "mixes the batch" or len(calls) == 2
+    loop = SeparateEvaluation(evaluator, Network(), replace(data, batch_size=1), lambda *_: None)
+    for own, expected in zip(found, map(loop.evaluate, range(COUNT)), strict=True):
+        assert type(own) is type(expected)
+        assert dict(own) == pytest.approx(dict(expected), abs=1e-5, nan_ok=True)
