@@ -49,7 +49,7 @@ _CLIPPED_TOTAL, _CLIPPED_COUNT = 12 / 13, 5 / 13
 _SCALE = 1 << 40  # fixed-point steps per unit of a metric's total
 _WORD = 1 << 48  # a total takes two words of this size, and 10,000 sites' words fit 64 bits
 _COUNTERS_PER_METRIC = 3  # example count, and the high and low word of the total
-_COUNTS_SHARE = 0.75  # of the squared sensitivity; a ratio of counts is noisier than a mean
+COUNTS_SHARE = 0.75  # of the squared sensitivity; a ratio of counts is noisier than a mean
 # Shares of a run's 1 / noise_multiplier² under ``evaluation.favour_last``: the first, all between, and the last.
 _SHARES = (0.1, 0.1, 0.8)
 _SHARES_OF_FEW = {1: (0.1, 0.1, 1.0), 2: (0.15, 0.1, 0.85)}  # by number of evaluations; an extension adds some between
@@ -129,12 +129,12 @@ def list_mean_bounds(privacy: EvaluationPrivacy, layout: CountLayout | None) -> 
 
 def sensitivity(privacy: EvaluationPrivacy, layout: CountLayout | None = None) -> float:
     """Return the largest L2 norm of one example's contribution to ``sum_clipped``."""
-    return math.sqrt((len(list_mean_bounds(privacy, layout)) + 1) / (1 - _COUNTS_SHARE if layout else 1))
+    return math.sqrt((len(list_mean_bounds(privacy, layout)) + 1) / (1 - COUNTS_SHARE if layout else 1))
 
 
 def compute_count_noise(evaluation: Evaluation, rounds: int, layout: CountLayout) -> npt.NDArray[np.float64]:
     """Return the standard deviation of the noise that one site adds to each counter."""
-    return calibrate(evaluation, rounds).noise_multiplier / math.sqrt(_COUNTS_SHARE) / compute_weights(layout)
+    return calibrate(evaluation, rounds).noise_multiplier / math.sqrt(COUNTS_SHARE) / compute_weights(layout)
 
 
 def compute_total_noise(privacy: EvaluationPrivacy) -> dict[str, float]:
@@ -143,7 +143,7 @@ def compute_total_noise(privacy: EvaluationPrivacy) -> dict[str, float]:
     The noise of the count adds to it, most for a mean near a bound. This takes the mean to be at a quarter.
     """
     bounds = {name: one for name, one in privacy.bounds.items() if name not in COUNTED_NAMES}
-    share = 1.0 if len(bounds) == len(privacy.bounds) else 1 - _COUNTS_SHARE
+    share = 1.0 if len(bounds) == len(privacy.bounds) else 1 - COUNTS_SHARE
     deviation = (privacy.noise_multiplier or 0.0) * math.sqrt((len(bounds) + 1) / share) * math.hypot(1, 0.5)
     return {name: deviation * (high - low) / 2 for name, (low, high) in bounds.items()}
 
@@ -185,7 +185,7 @@ def sum_clipped(
         clipped_M += [_find_side(example, name, low, high) for name, (low, high) in bounds.items()]
     kept_M = np.array([total / _STEPS for total in totals_M]) - (1 - _CLIPPED_TOTAL) * clipped_M
     means = [skipped * norm, counted, *kept_M, *missing_M, *(_CLIPPED_COUNT * clipped_M)]
-    return np.asarray(np.concatenate([means, counts_K * norm * math.sqrt(_COUNTS_SHARE)]) + people)
+    return np.asarray(np.concatenate([means, counts_K * norm * math.sqrt(COUNTS_SHARE)]) + people)
 
 
 def release_means(
@@ -272,7 +272,7 @@ def release_metrics(
         warn_dropped([name], OMISSION_REASONS[code])
     if layout is None:
         return NoisyEvaluation(count, means, omitted=omitted)
-    scale_K = norm * math.sqrt(_COUNTS_SHARE) * compute_weights(layout)
+    scale_K = norm * math.sqrt(COUNTS_SHARE) * compute_weights(layout)
     steps_K = np.clip(np.rint(counts_K / scale_K * NOISY_STEPS), 1 - MAX_COUNT, MAX_COUNT - 1)
     counts = Counts(layout, steps_K.astype(np.int64))
     own = summarise(layout, counts.to_floats(), deviation / scale_K).metrics

@@ -18,7 +18,6 @@ from ..core.counts.regression import MAGNITUDES_B, MOMENT_WEIGHTS_5, RegressionS
 from .mechanisms import gaussian
 
 _NUM_BISECTIONS = 20  # they find the median to four digits
-_WIDTH = 1.6  # of the clipping range on each side, in root mean square distances from the median
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,13 +58,10 @@ def release_regression(
     centred_2N = np.stack([outputs_N, targets_N]) - _find_median(sums, targets_N)
     distances_B = sums.release(_bin_magnitudes(np.abs(centred_2N).max(axis=0)), regression.WIDTH_SHARE)
     end = regression.count_filled_bins(distances_B, noise_multiplier / math.sqrt(regression.WIDTH_SHARE))
-    width = _WIDTH * math.sqrt(distances_B[:end].clip(min=0) @ MAGNITUDES_B[:end] ** 2 / count)
+    width = regression.WIDTH * math.sqrt(distances_B[:end].clip(min=0) @ MAGNITUDES_B[:end] ** 2 / count)
     if width <= 0:
         return RegressionSums(noise_multiplier, errors_B, np.zeros(5))
-    outputs_N, targets_N = (centred_2N / width).clip(-1, 1)
-    gains_N = targets_N**2 - (targets_N - outputs_N) ** 2
-    columns = np.ones(len(rows)), targets_N, targets_N**2, (1 + gains_N) / 2, np.minimum(gains_N**2, 1)
-    moments_5 = sums.release(np.column_stack(columns) * MOMENT_WEIGHTS_5, regression.MOMENTS_SHARE)
+    moments_5 = sums.release(regression.list_moments(centred_2N / width) * MOMENT_WEIGHTS_5, regression.MOMENTS_SHARE)
     return RegressionSums(noise_multiplier, errors_B, moments_5 / MOMENT_WEIGHTS_5)
 
 

@@ -63,6 +63,7 @@ class Reporter:
             "rounds": [self._describe_round(round) for round in history.rounds],
             "notices": [asdict(notice) for notice in history.notices],
             "privacy": history.privacy,
+            "sites": [{"site": site, "num_counted": 0} for site in self._sizes],
             "initial_sha256": "initial",
             "best_sha256": "",  # a simulation returns only the last model
         }

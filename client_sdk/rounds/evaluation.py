@@ -13,8 +13,9 @@ from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 
-from ...core.counts.layout import COUNTED_NAMES, CountLayout, Counts
+from ...core.counts.layout import COUNTED_NAMES, R2, CountLayout, Counts
 from ...core.counts.predictions import CountedMetrics, Predictions
+from ...core.counts.regression import sum_exactly
 from ...core.memory import is_out_of_memory
 from ...core.metric_direction import GLOBAL_PREFIX
 from ...core.metrics import flatten_metrics
@@ -24,6 +25,7 @@ from ...models.modelfile import Model
 from ...models.site_state import SiteState
 from ...plan import AlgorithmPlan, Evaluation
 from ...privacy.evaluation import (
+    COUNTS_SHARE,
     NOT_A_MEAN,
     TOO_FEW,
     Contribution,
@@ -246,7 +248,7 @@ def evaluate_task(
                 rounds=rounds,
             )
             is_regression = declared is not None and declared.kind == "regression"
-            if is_final and is_regression and not evaluation.is_pooled:  # each site has its own range
+            if is_final and is_regression:
                 measured = _release_regression(evaluated, evaluation, names, event, outline, observed)
             else:
                 is_first = origin is not None and evaluation.count(origin.round) == 1
@@ -255,7 +257,10 @@ def evaluate_task(
                 )
         else:
             outline, event = outline_evaluation(task), calibrate(evaluation, rounds)
-            measured = _release(models.evaluate_units(units), evaluation, event, declared, outline)
+            if R2 in evaluation.privacy.bounds and declared is not None and declared.kind == "regression":
+                measured = _release_planned_regression(list(models.evaluate_units(units)), evaluation, event, outline)
+            else:
+                measured = _release(models.evaluate_units(units), evaluation, event, declared, outline)
         is_private = dp_sgd or evaluation.privacy is not None
         overlaps = history is not None and check_overlap(task, history, check) and not is_private
     return replace(validate_measurement(measured, (evaluation.metric, *evaluation.metrics)), overlaps=overlaps)
@@ -374,11 +379,26 @@ def _release_regression(
     first = Gaussian(noise_multiplier=event.noise_multiplier / math.sqrt(1 - _REGRESSION_SHARE))
     range_share = FINAL_RANGE_SHARE / (1 - _REGRESSION_SHARE)
     means = _release_default(units, evaluation, names, first, None, outline, is_final=True, final_share=range_share)
+    multiplier = event.noise_multiplier / math.sqrt(_REGRESSION_SHARE)
+    sums = release_regression(units, max(1, means.num_examples), multiplier, is_swapped=observed.is_swapped)
+    if evaluation.is_pooled:  # the sum needs counters from every site
+        return replace(means, counts=sums.to_counts().to_text())
     if not means.num_examples:
         return means
-    multiplier = event.noise_multiplier / math.sqrt(_REGRESSION_SHARE)
-    sums = release_regression(units, means.num_examples, multiplier, is_swapped=observed.is_swapped)
     return replace(means, counts=sums.to_text())
+
+
+def _release_planned_regression(
+    units: Sequence[Sequence[Mapping[str, float]]], evaluation: Evaluation, event: Gaussian, outline: EvaluationOutline
+) -> Measurement:
+    """Release the plan's means and the statistics of a regression, which take the share of a classifier's counts."""
+    assert evaluation.privacy is not None  # noqa: S101  (exact metrics take another path)
+    bounds = {name: one for name, one in evaluation.privacy.bounds.items() if name != R2}
+    of_means = evaluation.model_copy(update={"privacy": evaluation.privacy.model_copy(update={"bounds": bounds})})
+    first = Gaussian(noise_multiplier=event.noise_multiplier / math.sqrt(1 - COUNTS_SHARE))
+    means = _release(units, of_means, first, None, outline)
+    sums = release_regression(units, means.num_examples, event.noise_multiplier / math.sqrt(COUNTS_SHARE))
+    return replace(means, counts=sums.to_counts().to_text())
 
 
 def _attach_counts(measured: Measurement, declared: CountLayout | None, evaluation: Evaluation) -> Measurement:
@@ -397,7 +417,19 @@ def _attach_counts(measured: Measurement, declared: CountLayout | None, evaluati
         and (layout := select_layout(declared, evaluation))
     ):
         counts = Counts(layout, np.zeros(layout.size, np.int64)).to_text()
+    counts = counts or _encode_exact_regression(measured, declared, evaluation)
     return Measurement(num_examples=measured.num_examples, metrics=metrics, counts=counts)
+
+
+def _encode_exact_regression(measured: Measurement, declared: CountLayout | None, evaluation: Evaluation) -> str:
+    if evaluation.is_pooled and R2 not in evaluation.pooled_metrics:
+        return ""
+    pairs = measured.metrics.list_pairs() if isinstance(measured.metrics, CountedMetrics) else []
+    is_regression = declared is not None and declared.kind == "regression"
+    adds_zeros = is_regression and evaluation.is_pooled and not measured.num_examples
+    if pairs or adds_zeros:
+        return sum_exactly(pairs).to_counts().to_text()
+    return ""
 
 
 def _log_bias(

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 
-from ...core.counts.layout import CountLayout
+from ...core.counts.layout import R2, CountLayout
 from ...core.metric_direction import GLOBAL_PREFIX, infer_goal
 from ...plan import Evaluation, EvaluationPrivacy, Plan
 from ...privacy.evaluation import compute_share, count_releases, select_layout
@@ -61,7 +61,7 @@ def list_default_metrics(
         round: The evaluated round, of a run of ``rounds`` rounds.
     """
     assert evaluation.privacy is not None  # noqa: S101  (see above)
-    names = set(evaluation.privacy.bounds)
+    names = set(evaluation.privacy.bounds) - {R2}  # the last evaluation gives it anyway
     if is_final and declared is not None:
         names.update(_list_final(declared))
     if evaluation.is_pooled:  # all sites of a masked sum have the same means

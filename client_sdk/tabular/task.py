@@ -143,6 +143,8 @@ class TabularTask:
         pooled = _find_pooled_metrics(model)
         if means and pooled.kind != "regression":
             means = means | pooled.compute(outputs_RO, targets_R)
+        elif means:
+            means = pooled.compute(outputs_RO, targets_R).with_values(means)
         return Measurement(num_examples=len(targets_R), metrics=means)
 
     def describe_counts(self, model: Model) -> CountLayout | None:

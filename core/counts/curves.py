@@ -49,6 +49,13 @@ class Curve:
         counts_2B = np.add.reduceat(counts[:, 0], [0, *starts_E], axis=1)
         return Curve(counts_2B, np.zeros(2), _list_limits(fine[starts_E]))
 
+    @staticmethod
+    def read_fine(sketch: Floats) -> Curve:
+        """Return the filled bins of a sketch's first row."""
+        limits_B2 = _list_limits(list_sketch_edges(sketch.shape[-1])[1:])
+        is_filled_B = sketch[:, 0].any(axis=0)
+        return Curve(sketch[:, 0, is_filled_B], np.zeros(2), limits_B2[is_filled_B])
+
     def trim(self) -> Curve:
         """Drop the outer bins that hold only noise. This reads the sum of both classes, so it favours neither."""
         kept = np.flatnonzero(self.counts_2B.any(axis=0)).tolist()

@@ -25,8 +25,10 @@ Kind = Literal["binary", "multiclass", "multilabel", "segmentation", "multilabel
 CLASSIFICATION_METRICS = ("accuracy", "precision", "recall", "specificity", "f1", "auc", "ece")
 SEGMENTATION_METRICS = ("dice", "iou", "precision", "recall")
 REGRESSION_METRICS = ("mae", "mse")  # means over examples, which need no counts
+R2 = "clipped_r2"  # a protected evaluation releases the statistics of a regression under this name
+NUM_REGRESSION_COUNTERS = 78
 # Accuracy is a mean over examples, so a protected evaluation releases it without counts.
-COUNTED_METRICS = frozenset({*CLASSIFICATION_METRICS, *SEGMENTATION_METRICS} - {"accuracy"})
+COUNTED_METRICS = frozenset({*CLASSIFICATION_METRICS, *SEGMENTATION_METRICS, R2} - {"accuracy"})
 
 MAX_CLASSES = 30_000
 MAX_CURVES = 64  # classes up to which the AUC is computed
@@ -103,6 +105,8 @@ class CountLayout:
         "totals" holds the numbers of predictions, of entirely correct ones and of those with a NaN score. A row of
         "calibration" holds a bin's negatives, its positives, and their summed distances from the bin's centre.
         """
+        if self.kind == "regression":
+            return {"table": (NUM_REGRESSION_COUNTERS,)}
         shapes: dict[str, tuple[int, ...]] = {"table": (self.num_classes, self.num_classes if self.has_matrix else 4)}
         if not self.noisy:
             shapes["totals"] = (3,)
@@ -138,7 +142,8 @@ class CountLayout:
     def describe(self) -> str:
         """Say what the counts reveal, for the site's data steward."""
         if self.kind == "regression":
-            return "noisy counts: a histogram of the errors, and sums of the clipped targets and errors"
+            sums = "sums of the clipped targets and errors"
+            return f"noisy counts: a histogram of the errors, and {sums}" if self.noisy else f"exact counts: {sums}"
         parts = ["a confusion matrix" if self.has_matrix else "the correct and wrong predictions of each class"]
         parts += ["outcomes by predicted probability"] if self.calibration else []
         if self.ranks:
@@ -160,6 +165,8 @@ class CountLayout:
         layout = CountLayout(
             cast("Kind", match[1]), num_classes, bool(ranks), bool(calibration), bool(noisy), num_models
         )
+        if replace(layout, noisy=False) == REGRESSION:
+            return layout
         if (
             not (1 if layout.is_multilabel else 2) <= num_classes <= (2 if layout.kind == "binary" else MAX_CLASSES)
             or (ranks and num_classes > MAX_CURVES)
@@ -170,7 +177,7 @@ class CountLayout:
         return layout
 
 
-REGRESSION = CountLayout("regression", 1)  # it has no counters; see core/counts/regression.py
+REGRESSION = CountLayout("regression", 1)  # see core/counts/regression.py
 COUNTED_NAMES = frozenset(prefix + name for prefix in ("", GLOBAL_PREFIX) for name in COUNTED_METRICS)
 
 
@@ -208,6 +215,8 @@ class Counts:
     def validate(self) -> None:
         """Raise ProtocolError if exact counts are negative, or if their sections cover different predictions."""
         layout = self.layout
+        if layout.kind == "regression":
+            return
         for sections in () if layout.noisy else layout.split(self.values_K.astype(np.float64)):
             tallies = {name: one[:, :2] if name == "calibration" else one for name, one in sections.items()}
             if any(one.min() < 0 for one in tallies.values()):

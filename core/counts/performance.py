@@ -17,6 +17,7 @@ from .intervals import Interval, average_intervals, estimate_rate
 from .layout import MAX_CURVES, NUM_CALIBRATION_BINS, OFFSET_STEPS, CountLayout
 from .predictions import tabulate_matrix
 from .ranks import Floats, compute_sketch_auc
+from .risks import estimate_excess_loss, estimate_rate_ratio, estimate_slope
 
 TP, FP, FN, TN = range(4)
 
@@ -24,6 +25,7 @@ TP, FP, FN, TN = range(4)
 _RATES = {"recall": (TP, [FN]), "specificity": (TN, [FP]), "precision": (TP, [FP]), "iou": (TP, [FP, FN])}
 _MIN_GROUP = 20  # examples behind a point of the calibration curve
 _MIN_GROUP_DEVIATIONS = 5  # the same in standard deviations of its noise
+_MIN_CLASS_DEVIATIONS = 3  # a class with a smaller noisy count may have no example
 
 
 class Performance:
@@ -52,6 +54,11 @@ class Performance:
         return range(self.layout.kind in ("binary", "segmentation"), self.layout.num_classes)
 
     @cached_property
+    def present(self) -> list[int]:
+        """The classes of a macro AUC."""
+        return list_present(self.layout, self._sections["table"], self._noise["table"])
+
+    @cached_property
     def curves(self) -> dict[int, Curve]:
         """The histograms of the scores by class, if there are any."""
         if not self.layout.ranks:
@@ -61,7 +68,7 @@ class Performance:
 
     @cached_property
     def _fits(self) -> dict[int, Fit]:
-        return {index: denoise(curve) for index, curve in self.curves.items()}
+        return {index: denoise(curve) for index, curve in self.curves.items() if index in self.present}
 
     @cached_property
     def _aucs(self) -> dict[int, Interval | None]:
@@ -115,6 +122,7 @@ class Performance:
         rows = []
         for index in sorted(sorted(self.indices, key=lambda index: -counts_C[index])[:MAX_CURVES]):
             row: dict[str, Any] = {"index": index, "count": max(0.0, float(counts_C[index] / self._scale))}
+            row["share"] = min(1.0, max(0.0, float(counts_C[index] / max(1.0, self.table_C4[index].sum()))))
             for name, metric in names.items():
                 if metric in self.layout.metrics and (found := self.estimate_class(metric, index)):
                     row[name] = found.to_json()
@@ -139,6 +147,20 @@ class Performance:
         total = Curve(counts_2B, len(curves) * curves[0].noise_2, curves[0].limits_B2).trim()
         return _group_bins(total.counts_2B, total.noise_2, to_probability(total.limits_B2.mean(axis=1)))
 
+    def assess_risks(self) -> dict[str, dict[str, float]]:
+        """Return the "excess_loss" and, with two classes, the "rate_ratio" and "slope", as far as they are known."""
+        if self.layout.is_multilabel and self.layout.num_classes > 1:
+            return {}
+        curves = []
+        if self.layout.noisy:
+            curves = [curve.trim() for curve in self.curves.values()]
+        elif self.layout.calibration:  # otherwise the scores may be margins
+            curves = [Curve.read_fine(self._scale * sketch) for sketch in self._sections.get("ranks", ())]
+        found = {"excess_loss": estimate_excess_loss(curves)}
+        if len(curves) == 1:
+            found |= {"rate_ratio": estimate_rate_ratio(curves[0]), "slope": estimate_slope(curves[0])}
+        return {name: interval.to_json() for name, interval in found.items() if interval}
+
     def to_json(self, metrics: Mapping[str, float], *, is_detailed: bool) -> dict[str, Any]:
         """Return the intervals of the pooled ``metrics`` and, if ``is_detailed``, the classes and the calibration."""
         intervals = {}
@@ -152,7 +174,23 @@ class Performance:
         result: dict[str, Any] = {"kind": self.layout.kind, "metrics": intervals}
         if is_detailed:
             result |= {"classes": self.list_classes(), "calibration": self.list_calibration()}
+            result["risks"] = self.assess_risks()
         return result
+
+
+def list_present(layout: CountLayout, table: Floats, deviation: Floats) -> list[int]:
+    """Return the classes whose positives and negatives stand out from the noise, or all if none does.
+
+    This reads the table, whose noise is independent of that of the ROC curves, and so does not bias their AUCs.
+    """
+    indices = list(range(layout.kind == "binary", layout.num_classes))
+    if not layout.noisy:
+        return indices
+    table_C4, noise_C4 = _tabulate(layout, table, deviation)
+    is_present_C = np.ones(layout.num_classes, bool)
+    for cells in ([TP, FN], [TN, FP]):
+        is_present_C &= table_C4[:, cells].sum(axis=1) > _MIN_CLASS_DEVIATIONS * np.sqrt(noise_C4[:, cells].sum(axis=1))
+    return [index for index in indices if is_present_C[index]] or indices
 
 
 def _count_predictions(layout: CountLayout, table: Floats) -> float:

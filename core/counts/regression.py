@@ -1,19 +1,19 @@
-"""The noisy statistics of a regression, and the pooled metrics that follow from them.
+"""The statistics of a regression, and the pooled metrics that follow from them.
 
-Shape suffixes: B bins, S sites, G candidate values.
+Shape suffixes: B bins, S sites, G candidate values, N examples.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
 from ...errors import ProtocolError
 from .intervals import CANDIDATES_G, Interval, Z, invert_test
-from .layout import MAX_COUNT
+from .layout import MAX_COUNT, R2, REGRESSION, Counts
 from .ranks import Floats
 from .skill import Skill
 
@@ -22,7 +22,9 @@ MAGNITUDES_B: Floats = np.append(0.0, 2.0 ** np.arange(-30, 41))
 # Shares of 1 / noise_multiplier², which adds up when Gaussian mechanisms are composed.
 ERRORS_SHARE, CENTRE_SHARE, WIDTH_SHARE, MOMENTS_SHARE = 0.25, 0.15, 0.1, 0.5
 MOMENT_WEIGHTS_5: Floats = np.sqrt([0.27, 0.04, 0.1, 0.55, 0.04])  # a unit vector
+WIDTH = 1.6  # of the clipping range on each side, in root mean square distances from its centre
 
+_STEPS = 1 << 16  # fixed-point steps per unit of a counter
 _SIGNIFICANT = 4.0  # noise standard deviations of three adjacent bins
 _FILLED = 2.0  # the same for one bin next to them
 _SQUARE_EXCESS = 1.08  # dividing a value between two bins adds 0 to 12.5% to its square
@@ -31,10 +33,10 @@ _SQUARE_ERROR = 0.02  # the relative error that remains
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RegressionSums:
-    """One site's noisy statistics.
+    """The statistics of one site, or their sum over sites.
 
     Attributes:
-        noise_multiplier: The cost of all of them together.
+        noise_multiplier: The cost of all of them together, or 0 if they are exact.
         errors_B: A histogram of the absolute errors over ``MAGNITUDES_B``.
         moments_5: The sums of 1, y, y², (1 + gain) / 2 and min(gain², 1), where gain = y² - (y - prediction)². Targets
             and predictions are clipped to one range and mapped to [-1, 1]. All are 0 if the noise hides that range.
@@ -45,12 +47,36 @@ class RegressionSums:
     moments_5: Floats
 
     def to_text(self) -> str:
-        """Encode the statistics, which take the place of a site's counts."""
+        """Encode the statistics in the form that servers of release 0.5.0 read."""
         return PREFIX + " ".join(f"{value:.8g}" for value in (self.noise_multiplier, *self.errors_B, *self.moments_5))
+
+    def to_counts(self) -> Counts:
+        """Return counters that can be added over sites. The moments move to the site's mean, which a sum would hide."""
+        count, targets, squares, shifted, gain_squares = self.moments_5.tolist()
+        moments_5 = np.zeros(5)
+        if count >= 1:
+            noise = (self.noise_multiplier / MOMENT_WEIGHTS_5[1]) ** 2 / MOMENTS_SHARE
+            mean_square = min(1.0, (targets / count) ** 2)
+            offset = max(0.0, count * mean_square - noise / count)
+            offset_variance = 4 * mean_square * (noise + max(0.0, squares))
+            moments_5[:] = count, 0, squares - offset, shifted - offset / 2, gain_squares + offset_variance
+        values = _STEPS * np.array([self.noise_multiplier**2, *self.errors_B, *moments_5])
+        layout = replace(REGRESSION, noisy=self.noise_multiplier > 0)
+        return Counts(layout, np.rint(values).clip(1 - MAX_COUNT, MAX_COUNT - 1).astype(np.int64))
+
+    @staticmethod
+    def from_counts(counts: Counts) -> RegressionSums:
+        """Decode ``to_counts``, or a sum of its results. Raise ProtocolError for other counts."""
+        if counts.layout.kind != "regression":
+            raise ProtocolError("the counts are not those of a regression")
+        values = counts.values_K / _STEPS
+        return RegressionSums(math.sqrt(max(0.0, values[0])), values[1:-5], values[-5:])
 
     @staticmethod
     def from_text(text: str) -> RegressionSums:
-        """Decode ``to_text``. Raise ProtocolError if the text is malformed."""
+        """Decode ``to_text``, or the text of ``to_counts``. Raise ProtocolError if it is malformed."""
+        if not text.startswith(PREFIX):
+            return RegressionSums.from_counts(Counts.from_text(text))
         try:
             values = np.array(text.removeprefix(PREFIX).split(), np.float64).reshape(1 + len(MAGNITUDES_B) + 5)
         except ValueError:
@@ -58,6 +84,25 @@ class RegressionSums:
         if not (np.abs(values) < MAX_COUNT).all():
             raise ProtocolError("a regression's statistic exceeds 2⁴⁸")
         return RegressionSums(float(values[0]), values[1:-5], values[-5:])
+
+
+def list_moments(scaled_2N: Floats) -> Floats:
+    """Clip predictions and targets to [-1, 1], and return each example's terms of ``moments_5``."""
+    outputs_N, targets_N = scaled_2N.clip(-1, 1)
+    gains_N = targets_N**2 - (targets_N - outputs_N) ** 2
+    return np.column_stack([np.ones_like(gains_N), targets_N, targets_N**2, (1 + gains_N) / 2, (gains_N**2).clip(0, 1)])
+
+
+def sum_exactly(pairs: Collection[Floats]) -> RegressionSums:
+    """Return the moments of predictions and their targets without noise. Exact metrics need no histogram."""
+    largest = MAGNITUDES_B[-1]
+    pairs_2N = np.nan_to_num(np.reshape(list(pairs), (-1, 2)), nan=largest).clip(-largest, largest).T
+    moments_5 = np.zeros(5)
+    if pairs and np.ptp(pairs_2N[1]):
+        centred_2N = pairs_2N - np.median(pairs_2N[1])
+        width = WIDTH * math.sqrt(np.square(centred_2N).max(axis=0).mean())
+        moments_5 = list_moments(centred_2N / width).sum(axis=0)
+    return RegressionSums(0.0, np.zeros_like(MAGNITUDES_B), moments_5)
 
 
 def count_filled_bins(counts_B: Floats, deviation: float) -> int:
@@ -119,4 +164,4 @@ def assess_r2(sites: Collection[RegressionSums]) -> Skill | None:
     variance_G += (1 - r2_G) ** 2 * (4 * means_S**2 @ (noise_5S[1] + squares_S.clip(min=0)))
     variance_G += max(0.0, gain_squares_S.sum()) + r2_G.clip(max=0) ** 2 * total
     found = invert_test((1 + gain / total) / 2, gain - r2_G * total, variance_G)
-    return Skill("clipped_r2", Interval(2 * found.value - 1, 2 * found.low - 1, 2 * found.high - 1), 0.0)
+    return Skill(R2, Interval(2 * found.value - 1, 2 * found.low - 1, 2 * found.high - 1), 0.0)

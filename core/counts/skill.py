@@ -61,7 +61,7 @@ def _compare(pooled: Performance, sites: Collection[Performance]) -> Iterator[Sk
     if not pooled.layout.ranks:
         metric, estimate = "balanced_accuracy", pooled.average(_balance(pooled, index) for index in pooled.indices)
     if estimate:
-        shuffled = np.mean([_shuffle_auc(pooled, sites, index) for index in pooled.indices])
+        shuffled = np.mean([_shuffle_auc(pooled, sites, index) for index in pooled.present])
         yield Skill(metric, estimate, CHANCE, float(shuffled))
     yield from _compare_accuracy(pooled, sites)
 

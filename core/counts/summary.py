@@ -11,6 +11,7 @@ import numpy as np
 
 from .curves import Curve, denoise
 from .layout import MAX_CURVES, NUM_CALIBRATION_BINS, OFFSET_STEPS, CountLayout
+from .performance import list_present
 from .predictions import tabulate_matrix
 from .ranks import Floats, compute_sketch_auc, measure_ties
 
@@ -74,6 +75,9 @@ def _summarise_model(layout: CountLayout, sections: Sections, noise: Sections) -
     if layout.ranks:
         pairs = zip(sections["ranks"], noise["ranks"], strict=True)
         rates["auc"], ties_C = np.array([_compute_auc(layout, *pair) for pair in pairs]).T
+        if layout.kind != "binary":
+            present = list_present(layout, sections["table"], noise["table"])
+            rates["auc"][np.setdiff1d(range(layout.num_classes), present)] = math.nan
         metrics["auc"] = average_defined(rates["auc"])
     if layout.calibration:
         metrics["ece"], tables["calibration"] = _calibrate(sections["calibration"], float(noise["calibration"][0, 0]))

@@ -11,6 +11,11 @@ Json = Mapping[str, Any]
 
 MAX_THRESHOLDS = 9
 SELF_REPORTED = "The metrics are self-reported by the sites, and have not been verified independently."
+_RISKS = {
+    "rate_ratio": ("Predicted over observed rate", "1"),
+    "slope": ("Slope", "1"),
+    "excess_loss": ("Log loss minus a constant's", "below 0"),
+}
 _RATES = {
     "sensitivity": "Sensitivity",
     "specificity": "Specificity",
@@ -104,10 +109,17 @@ def tabulate_thresholds(row: Json, heading: str = "Threshold") -> Table:
 
 
 def list_details(performance: Json, labels: Sequence[str]) -> list[Table]:
-    """Return the table of the classes and, for two classes, that of the positive one's thresholds."""
+    """Return the tables of the classes, of the positive class's thresholds and of the calibration."""
     tables, classes = [tabulate_rates(performance, labels)], performance.get("classes", ())
     if performance.get("kind") == "binary":
         tables += map(tabulate_thresholds, classes)
     elif performance.get("kind") == "multiclass" and len(classes) == 2:
         tables.append(tabulate_thresholds(classes[1], f"Threshold for {name_class(classes[1], labels)}"))
-    return tables
+    return [*tables, tabulate_risks(performance)]
+
+
+def tabulate_risks(performance: Json) -> Table:
+    """Return a row for each measure of calibration that is known."""
+    risks = performance.get("risks", {})
+    rows = [(label, format_estimate(risks[name]), ideal) for name, (label, ideal) in _RISKS.items() if name in risks]
+    return Table(("Calibration", "Value", "Ideal"), rows)

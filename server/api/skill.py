@@ -12,6 +12,7 @@ Finding = Literal["better", "no_better", "unclear", "unknown"]
 LEAST_SHARE = 0.1  # of the possible gain over a constant; for an AUC, that is 0.55
 USEFUL_SHARE = 0.2  # an interval that reaches this allows a useful model
 MOSTLY = 0.5  # the sensitivity below which a class is mostly missed
+RARE_SHARE = 1 / 3  # the true risk of a rarer outcome is mostly below 0.5, even among its cases
 _MAX_MISSED_HIGH = 0.75  # a class whose interval reaches further has too few examples to tell
 _LEAST_DICE = 0.3  # the counts do not show how well one fixed mask would do
 
@@ -29,6 +30,23 @@ def format_interval(interval: Json) -> str:
     return "{value:.3g} ({low:.3g} to {high:.3g})".format(**interval)
 
 
+def has_excess_loss(round: Json) -> bool:
+    """Return whether the log loss of a round's model is clearly above that of a constant."""
+    return bool(get_performance(round).get("risks", {}).get("excess_loss", {}).get("low", 0) > 0)
+
+
+def has_rare_outcome(round: Json) -> bool:
+    """Return whether one of two classes is so rare that the AUC says more than the accuracy."""
+    performance = get_performance(round)
+    if performance.get("kind") != "binary" or performance.get("skill", {}).get("metric") != "auc":
+        return False
+    return any(map(_is_rare, performance.get("classes", ())))
+
+
+def _is_rare(row: Json) -> bool:
+    return not RARE_SHARE <= row.get("share", 0.5) <= 1 - RARE_SHARE
+
+
 def compare_with_constant(round: Json) -> tuple[Finding, str]:
     """Return whether a round's model is better than a constant predictor, and a sentence that says so."""
     skill = get_performance(round).get("skill")
@@ -41,15 +59,24 @@ def compare_with_constant(round: Json) -> tuple[Finding, str]:
     if skill["constant"] < skill["low"] <= skill.get("baseline", skill["constant"]):
         rival = "one constant per site"
         figures += f", but {skill['baseline']:.2f} comes from the sites' case mixes alone"
-    if lacking := get_performance(round).get("lacking_sites"):
-        figures += f", without the examples of {_join(lacking)}"
+    if skill["metric"] == "clipped_r2":
+        figures += " for each site's mean"
+    unranked = [
+        _name_class(round, row["index"]) for row in get_performance(round).get("classes", ()) if "auc" not in row
+    ]
+    if unranked and skill["metric"] == "auc":
+        figures += f", without {_join(unranked)} (too few examples)"
     if skill.get("deciding_site"):
         figures += f", which depends on the figures of {skill['deciding_site']}"
     claims = {
-        "better": f"It is better than {rival}",
+        "better": f"The model is better than {rival}",
         "no_better": f"The model is little or no better than {rival}",
         "unclear": f"The evaluation cannot tell whether the model is better than {rival}",
     }
+    if skill["metric"] == "auc":
+        claims["better"] = "The model ranks better than chance"
+    elif has_excess_loss(round):
+        claims["better"] = "The model classifies better than chance"
     return finding, f"{claims[finding]}: {figures}."
 
 
@@ -71,14 +98,22 @@ def describe_missed(round: Json) -> tuple[tuple[str, ...], list[str]]:
     """Return the names of the classes that a round's model mostly misses, and sentences about them."""
     performance = get_performance(round)
     rows = [row for row in performance.get("classes", ()) if "sensitivity" in row]
-    rates = {row["index"]: row["sensitivity"] for row in rows}
     is_binary = performance.get("kind") == "binary" and bool(rows)
+    if is_binary and _only_needs_threshold(rows[0]):
+        return (), _suggest_threshold(rows[0]) or ["One class is rare, so choose a threshold other than 0.5."]
+    sentences = []
+    if performance.get("kind") == "multilabel":
+        rare = [row for row in rows if _only_needs_threshold(row) and row["sensitivity"]["value"] < MOSTLY]
+        rows = [row for row in rows if row not in rare]
+        if rare:
+            sentences.append(
+                f"Use a threshold below 0.5 for {_join([_name_class(round, row['index']) for row in rare])}."
+            )
+    rates = {row["index"]: row["sensitivity"] for row in rows}
     if is_binary and "specificity" in rows[0]:
         rates[0] = rows[0]["specificity"]
-    labels = dict(enumerate((round.get("pooled") or {}).get("labels", ())))
-    low = {labels.get(index, f"class {index}"): rate for index, rate in rates.items() if rate["value"] < MOSTLY}
+    low = {_name_class(round, index): rate for index, rate in rates.items() if rate["value"] < MOSTLY}
     missed = sorted((name for name in low if low[name]["high"] < _MAX_MISSED_HIGH), key=lambda name: low[name]["high"])
-    sentences = []
     if certain := [name for name in missed if low[name]["high"] < MOSTLY]:
         sentences.append(f"It mostly misses {_join(certain)}.")
     if doubtful := [name for name in missed if name not in certain]:
@@ -90,6 +125,15 @@ def describe_missed(round: Json) -> tuple[tuple[str, ...], list[str]]:
     if unknown := [name for name in low if name not in missed]:
         sentences.append(f"There are too few examples to tell whether it finds {_join(unknown)}.")
     return tuple(missed), sentences
+
+
+def _name_class(round: Json, index: int) -> str:
+    return str(dict(enumerate(round["pooled"].get("labels", ()))).get(index, f"class {index}"))
+
+
+def _only_needs_threshold(row: Json) -> bool:
+    """Return whether a rare outcome is ranked better than chance, so that a suitable threshold finds it."""
+    return _is_rare(row) and row.get("auc", {}).get("low", 0) > 0.5
 
 
 def _suggest_threshold(row: Json) -> list[str]:

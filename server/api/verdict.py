@@ -6,7 +6,7 @@ The result depends only on the first and the last evaluation, and on that of the
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from statistics import NormalDist
 from typing import Any
@@ -16,8 +16,16 @@ from ...core.output import rank_metrics
 from ...core.parameters import STATISTICS
 from ...core.site_names import format_sites
 from ...plan import Evaluation
+from .calibration import judge_calibration
 from .gain import Estimate, Json, Threshold, allows_gain, find_sign, has_gain, map_evaluators, read_estimate
-from .skill import compare_with_constant, describe_missed, format_interval, get_performance
+from .skill import (
+    compare_with_constant,
+    describe_missed,
+    format_interval,
+    get_performance,
+    has_excess_loss,
+    has_rare_outcome,
+)
 
 MAIN_THRESHOLD = Threshold(num_errors=2.0, share=0.01)  # for the last model's main metric
 FURTHER_SHARE = 0.1  # any other comparison is a second chance, and needs a larger gain
@@ -57,7 +65,12 @@ class RunVerdict:
         epsilon: The site-level ε, or else the sites' highest training ε. None if it is unknown or unbounded.
         privacy: The ε spent in words. ``Run.privacy`` has the full statement.
         beats_constant: Whether the model is better than a constant predictor, or None if the metrics cannot tell.
-        missed_classes: The classes of which the model finds less than half of the examples.
+            It is also None for a model that ranks better than chance, but has a higher log loss than a constant.
+        missed_classes: The classes of which the model finds less than half of the examples. A rare outcome that only
+            needs another threshold is not listed.
+        calibrated: Whether the predicted probabilities match the observed rates, or None if the metrics cannot tell.
+        missing_sites: The sites of the run that the figures do not cover.
+        failing_sites: The sites at which the model is clearly of no use. Masked metrics cannot show them.
     """
 
     status: str
@@ -72,6 +85,9 @@ class RunVerdict:
     privacy: str = ""
     beats_constant: bool | None = None
     missed_classes: tuple[str, ...] = ()
+    calibrated: bool | None = None
+    missing_sites: tuple[str, ...] = ()
+    failing_sites: tuple[str, ...] = ()
 
     @property
     def usable(self) -> bool:
@@ -81,21 +97,30 @@ class RunVerdict:
     @property
     def label(self) -> str:
         """The status in a few words."""
-        if self.usable and self.missed_classes:
-            return f"{_STYLES[self.status][0]}, but misses a class"
+        if self.usable and self._flaw:
+            return f"{_STYLES[self.status][0]}, but {self._flaw}"
         return _STYLES[self.status][0]
+
+    @property
+    def _flaw(self) -> str:
+        flaws = {
+            "fails at a site": self.failing_sites,
+            "misses a class": self.missed_classes,
+            "miscalibrated": self.calibrated is False,
+        }
+        return next((text for text, applies in flaws.items() if applies), "")
 
     @property
     def tone(self) -> str:
         """The colour in which to show the status: "good", "warn" or "bad"."""
-        has_flaw = bool(self.missed_classes) or self.beats_constant is False
+        has_flaw = bool(self._flaw) or self.beats_constant is False
         if self.usable and has_flaw:
             return "warn"
         return _STYLES[self.status][1]
 
     def to_json(self) -> dict[str, Any]:
         """Return the value of "verdict" in the output of ``--json``."""
-        lists = {"sites": list(self.sites), "missed_classes": list(self.missed_classes)}
+        lists = {name: list(value) for name, value in vars(self).items() if isinstance(value, tuple)}
         return asdict(self) | lists | {"usable": self.usable}
 
 
@@ -134,9 +159,9 @@ def _decide_result(run: Json) -> RunVerdict:
     baseline = _name_baseline(run, first)
     if last["number"] >= run["round"]:
         if _has_improved(run, first, last):
-            return _confirm(run, first, last, "improved", f"The last model is better than {baseline}")
+            return _confirm(run, first, last, "improved", _claim_gain(run, first, last))
         if _beats_random_start(run, first, last):
-            return _build(run, last, last, "improved", "The last model is better than chance")
+            return _build(run, last, last, "improved", "On the held-out records")
     best = first
     if run["best_sha256"]:
         best = next((round for round in evaluated if round["model_sha256"] == run["best_sha256"]), first)
@@ -146,6 +171,14 @@ def _decide_result(run: Json) -> RunVerdict:
         claim = f"The last model shows no gain, but that of round {best['number']} is better than {baseline}"
         return _confirm(run, first, best, "best_only", claim)
     return _build(run, first, last, *_explain_no_gain(run, first, last))
+
+
+def _claim_gain(run: Json, first: Json, last: Json) -> str:
+    """Without a comparison with a constant, a lower loss need not mean a useful model."""
+    baseline = _name_baseline(run, first)
+    if "skill" not in get_performance(last) and has_gain(run, first, last, "loss", MAIN_THRESHOLD):
+        return f"The last model has a lower loss than {baseline}"
+    return f"The last model is better than {baseline}"
 
 
 def _has_improved(run: Json, first: Json, last: Json) -> bool:
@@ -291,24 +324,28 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
     baseline, compared = "", {}
     if first is not later:
         baseline, compared = kind, {name: before[name] for name in metrics if name in before}
-    values: list[str] = []
-    for name in metrics:
-        text = _format_metric(run, later, name)
-        if name in compared:
-            text = f"{_format_metric(run, first, name)} → {text}"
-        elif values and name == get_performance(later).get("skill", {}).get("metric"):
-            continue  # the comparison with a constant gives it
-        values.append(f"{name} {text}")
-    intervals = get_performance(later).get("metrics", {})
-    for name in sorted({"accuracy", "mae"}.intersection(intervals).difference(metrics)):
-        values.append(f"{name} {format_interval(intervals[name])}")
-    sentences = [f"{claim}: {', '.join(values)}."]
+    values = _list_values(run, first, later, metrics, compared)
+    sentences = []
+    if values:
+        sentences.append(f"{claim}: {', '.join(values)}.")
+    elif status != "improved":
+        sentences.append(f"{claim}.")
     finding, comparison = compare_with_constant(later)
     missed, remarks = describe_missed(later)
-    if finding in ("no_better", "unclear"):
-        sentences = [comparison, *remarks, *sentences]
-    elif get_performance(later):  # a run of an earlier release keeps its text
-        sentences += [comparison, *remarks]
+    calibrated, calibration = judge_calibration(later)
+    if finding == "no_better":  # recalibrating would not help
+        calibration = []
+    has_skill_only = first is later and finding == "better" and status == "improved"
+    if finding in ("no_better", "unclear") or has_rare_outcome(later) or has_skill_only:
+        sentences = [comparison, *remarks, *calibration, *sentences]
+    elif get_performance(later):
+        sentences += [comparison, *remarks, *calibration]
+    missing = _list_missing_sites(run, later)
+    failing = get_performance(later).get("failing_sites", {})
+    sentences = [*_describe_gaps(later, missing, failing), *sentences]
+    beats_constant = {"better": True, "no_better": False}.get(finding)
+    if beats_constant and has_excess_loss(later):
+        beats_constant = None
     if (status, finding) == ("inconclusive", "no_better"):
         status = "not_improved"
     if map_evaluators(first).keys() != map_evaluators(later).keys():
@@ -324,9 +361,52 @@ def _build(run: Json, first: Json, later: Json, status: str, claim: str) -> RunV
         metrics=metrics,
         baseline=baseline,
         baseline_metrics=compared,
-        beats_constant={"better": True, "no_better": False}.get(finding),
+        beats_constant=beats_constant,
         missed_classes=missed,
+        calibrated=calibrated,
+        missing_sites=missing,
+        failing_sites=tuple(failing),
     )
+
+
+def _list_values(run: Json, first: Json, later: Json, names: Collection[str], compared: Collection[str]) -> list[str]:
+    """Format the metrics of ``later``. Those in ``compared`` begin with their first value."""
+    performance = get_performance(later)
+    omitted = {performance.get("skill", {}).get("metric")}.difference(compared)  # the comparison gives it
+    if has_rare_outcome(later):
+        omitted.add("accuracy")
+    values = []
+    for name in [name for name in names if name not in omitted]:
+        text = _format_metric(run, later, name)
+        if name in compared:
+            text = f"{_format_metric(run, first, name)} → {text}"
+        values.append(f"{name} {text}")
+    intervals = performance.get("metrics", {})
+    for name in sorted({"accuracy", "mae"}.intersection(intervals).difference(names, omitted)):
+        values.append(f"{name} {format_interval(intervals[name])}")
+    return values
+
+
+def _list_missing_sites(run: Json, round: Json) -> tuple[str, ...]:
+    """Return the sites of a run that a round's figures do not cover. Masks hide whether a site had any example."""
+    evaluators = map_evaluators(round)
+    missing = {
+        *get_performance(round).get("lacking_sites", ()),
+        *(round.get("pooled") or {}).get("private_by_site", ()),
+    }
+    if evaluators:
+        covered = {site for site, part in evaluators.items() if has_model_metrics(part["metrics"])} or set(evaluators)
+        missing |= {one["site"] for one in (*round["participations"], *run.get("sites", ()))} - covered
+    return tuple(sorted(missing))
+
+
+def _describe_gaps(round: Json, missing: Collection[str], failing: Json) -> Iterator[str]:
+    if missing:
+        yield f"The figures do not cover {format_sites(missing)}."
+    if failing:
+        worst = min(failing.values(), key=lambda interval: interval["high"])
+        figure = f"{get_performance(round)['skill']['metric']} {format_interval(worst)}"
+        yield f"The model fails at {format_sites(failing)}: {figure}{' at worst' * (len(failing) > 1)}."
 
 
 def _format_metric(run: Json, round: Json, name: str) -> str:

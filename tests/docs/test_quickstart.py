@@ -167,7 +167,7 @@ def test_the_page_works(reader, restarts):
     assert "from round" not in adapted
     assert not reader.remaining
     assert restarts or "warning" not in output
-    assert "The last model is better than" in output
+    assert "run finished: improved" in output
 
     run = foedus.connect(reader.folder / "ada").show("study")
     assert (run.plan["protection"], run.plan["aggregator"]["name"]) == ("committee", "agreement")

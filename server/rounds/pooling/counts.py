@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from ....core.counts.layout import CountLayout, Counts
+from ....core.counts.layout import R2, CountLayout, Counts
 from ....core.counts.performance import Performance
 from ....core.counts.ranks import Floats
 from ....core.counts.regression import RegressionSums
@@ -52,7 +52,7 @@ def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str]
     """Pool the unmasked counts in ``texts``, which the sites with examples must send in one layout."""
     sizes = {site: num_examples for site, num_examples, _ in reports if num_examples}
     layout, lacking = choose_layout(plan.evaluation, {site: texts.get(site, "") for site in sizes})
-    if layout is None:
+    if layout is None or layout.kind == "regression":
         return _pool_regression(plan, sizes, texts)
     total_K, squares = np.zeros(layout.size), 0.0
     deviation_K, sites = _find_site_noise(plan, layout), {}
@@ -83,6 +83,10 @@ def pool_reports(plan: Plan, reports: Sequence[Report], texts: Mapping[str, str]
 
 def pool_sum(plan: Plan, counts: Counts, num_sites: int, num_examples: int = 0, round: int = 0) -> Pooling:
     """Compute the metrics of securely aggregated counts."""
+    if counts.layout.kind == "regression":
+        return _report_regression(
+            plan, assess_sums(plan, {"": RegressionSums.from_counts(counts)}, max(1, num_examples)), ""
+        )
     try:
         counts.validate()
     except ProtocolError as error:
@@ -98,10 +102,13 @@ def choose_layout(evaluation: Evaluation, texts: Mapping[str, str]) -> tuple[Cou
     for site, text in sorted(texts.items()):
         with suppress(ProtocolError):
             layout = CountLayout.from_text(text)
-            if layout == select_layout(layout, evaluation):
+            if layout.kind == "regression" or layout == select_layout(layout, evaluation):
                 layouts[site] = layout
     chosen = next((layout for layout, _ in Counter(layouts.values()).most_common(1)), None)
-    return chosen, {site for site in texts if chosen is not None and layouts.get(site) != chosen}
+    lacking = {site for site in texts if chosen is not None and layouts.get(site) != chosen}
+    if lacking and chosen and chosen.kind == "regression":  # sites of earlier releases send none, and means need none
+        return None, set()
+    return chosen, lacking
 
 
 def _pool_regression(plan: Plan, sizes: Mapping[str, int], texts: Mapping[str, str]) -> Pooling:
@@ -109,15 +116,25 @@ def _pool_regression(plan: Plan, sizes: Mapping[str, int], texts: Mapping[str, s
     for site in sizes:
         with suppress(ProtocolError):
             sites[site] = RegressionSums.from_text(texts.get(site, ""))
-    if not sites or plan.evaluation.privacy is None:
-        return Pooling()
     lacking = sizes.keys() - sites.keys()
+    if not sites or (lacking and plan.evaluation.privacy is None):
+        return Pooling()
     if lacking and not _accepts_part(plan, len(lacking), len(sizes)):
         return Pooling(notices=(notices.warn_of_lacking(plan, lacking),))
     performance = assess_sums(plan, sites, sum(sizes[site] for site in sites))
     if lacking:
         return _report_part(plan, performance, lacking)
-    return Pooling(details={"metrics": [], "performance": performance})
+    return _report_regression(plan, performance, POOLED_PREFIX if uses_median(plan) else "")
+
+
+def _report_regression(plan: Plan, performance: Mapping[str, Any], prefix: str) -> Pooling:
+    """Return the performance of a regression, with R² as a metric if the plan names it."""
+    privacy = plan.evaluation.privacy
+    named = privacy.bounds if privacy else plan.evaluation.pooled_metrics
+    metrics = {}
+    if R2 in named and "skill" in performance:
+        metrics[prefix + R2] = performance["skill"]["value"]
+    return Pooling(metrics, {"metrics": list(metrics), "performance": performance}, counted=frozenset([R2]))
 
 
 def _accepts_part(plan: Plan, num_lacking: int, num_sites: int) -> bool:

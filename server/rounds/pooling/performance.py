@@ -21,6 +21,8 @@ from ..sampling import uses_median, weighted_mean
 Json = Mapping[str, Any]
 
 MAX_SITES = 10  # the largest ones, whose own counts are examined; a site's influence grows with its counts
+MAX_JUDGED_SITES = 50  # among more, some would seem to fail by chance
+_FAILING_SHARE = 0.2  # of the possible gain over a constant; for an AUC, that is 0.6
 _CONFIRMING_MARGIN = 0.65  # without any one site, a gain must remain significant at a one-sided level of 10%
 _CONTRADICTING_MARGIN = 1.5
 
@@ -38,16 +40,21 @@ def assess_counts(
         result["skill"] = skill.to_json()
         if is_detailed and uses_median(plan):
             result["skill"]["deciding_site"] = _find_deciding_site(skill, pooled, sites)
+        if is_detailed and len(sites) <= MAX_JUDGED_SITES:
+            result["failing_sites"] = _find_failing(skill, {name: assess_skill(one) for name, one in sites.items()})
     return result
 
 
 def assess_sums(plan: Plan, sites: Mapping[str, RegressionSums], count: int) -> dict[str, Any]:
     """Return the performance that follows from the statistics of a regression."""
     metrics = {name: one.to_json() for name, one in estimate_regression_errors(sites.values(), count).items()}
-    result: dict[str, Any] = {"kind": "regression", "num_examples": count, "noisy": True, "metrics": metrics}
+    result: dict[str, Any] = {"kind": "regression", "num_examples": count, "metrics": metrics}
+    result["noisy"] = plan.evaluation.privacy is not None
     if skill := assess_r2(sites.values()):
         metrics[skill.metric] = skill.estimate.to_json()
         result["skill"] = skill.to_json()
+        if len(sites) <= MAX_JUDGED_SITES:
+            result["failing_sites"] = _find_failing(skill, {name: assess_r2([one]) for name, one in sites.items()})
         if uses_median(plan) and len(sites) > 1:
             for name in sorted(sites, key=lambda name: -np.abs(sites[name].moments_5).sum())[:MAX_SITES]:
                 if _ends_otherwise(skill, assess_r2([one for one in sites.values() if one is not sites[name]])):
@@ -95,6 +102,15 @@ def add_means(
     if "accuracy" in intervals:  # the mean has less noise than the table, and may be the task's own
         metrics["accuracy"] = intervals["accuracy"]
     return result | {"performance": known | {"metrics": metrics}}
+
+
+def _find_failing(skill: Skill, sites: Mapping[str, Skill | None]) -> dict[str, dict[str, float]]:
+    """Return the sites whose intervals rule out both a useful gain and half of the pooled one."""
+    if skill.margin <= 1 or skill.metric == "accuracy":  # a site with one class has an unbeatable majority
+        return {}
+    gain = min(_FAILING_SHARE * (1 - skill.constant), (skill.estimate.value - skill.constant) / 2)
+    own = {name: one.estimate for name, one in sites.items() if one and one.metric == skill.metric}
+    return {name: one.to_json() for name, one in own.items() if one.high < skill.constant + gain}
 
 
 def _find_deciding_site(skill: Skill, pooled: Performance, sites: Mapping[str, Performance]) -> str:

@@ -7,10 +7,11 @@ import numpy as np
 import pytest
 import torch
 from dp_accounting import get_sigma_gaussian
-from foedus import ArrayTask, PooledMetrics, TorchTask, sklearn_task
+from foedus import ArrayTask, PooledMetrics, TorchTask, simulate, sklearn_task
 from foedus.client_sdk.rounds.evaluation import evaluate_task
 from foedus.client_sdk.rounds.private_metrics import add_default_privacy
-from foedus.core.counts.regression import PREFIX, RegressionSums
+from foedus.core.counts.layout import Counts
+from foedus.core.counts.regression import PREFIX, RegressionSums, assess_r2
 from foedus.errors import ProtocolError
 from foedus.plan import Evaluation, EvaluationPrivacy, Plan
 from foedus.privacy.evaluation_regression import release_regression
@@ -22,6 +23,7 @@ from torch.nn import functional as F  # noqa: N812
 
 REGRESSION = PooledMetrics("regression")
 PLAN = Plan.model_validate({"name": "toy", "task": "toy", "rounds": 1, "training": {"steps": 1}})
+PLANNED = {"metric": "mae", "privacy": {"bounds": {"mae": [0, 4], "clipped_r2": [-1, 1]}, "noise_multiplier": 0.6}}
 SIGNAL, NOISE = np.random.default_rng(0).normal(size=(2, 300))
 
 
@@ -89,6 +91,10 @@ def test_all_releases_of_a_regression_together_have_the_charged_noise(monkeypatc
     monkeypatch.setattr(gaussian, "deviation", lambda *given: multipliers.append(given[0]) or deviation(*given))
     measure(array_task(SIGNAL, NOISE))
     assert sum(one**-2 for one in multipliers) ** -0.5 == pytest.approx(get_sigma_gaussian(8, 1e-5), rel=0.002)
+    multipliers.clear()
+    task = array_task(SIGNAL, NOISE)
+    evaluate_task(task, task.initial(0), Evaluation(**PLANNED), 1)
+    assert sum(one**-2 for one in multipliers) ** -0.5 == pytest.approx(0.6)
 
 
 @pytest.mark.parametrize("value", [0.0, 5.0, -1e30, math.inf, math.nan])
@@ -100,11 +106,38 @@ def test_a_person_moves_each_sum_by_at_most_one(monkeypatch, value):
     assert np.max(norms) <= 1 + 1e-9
 
 
-def test_only_the_last_unmasked_private_evaluation_sends_the_statistics():
+def test_interim_evaluations_and_exact_masked_means_send_no_statistics():
     task = array_task(SIGNAL, NOISE)
-    assert not evaluate_task(task, task.initial(0), None, 1).counts
     assert not measure(task, is_final=False).counts
-    assert not measure(task, protection="masks").counts
+    assert not evaluate_task(task, task.initial(0), Evaluation(protection="masks"), 1).counts
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {},
+        {"evaluation": {"protection": "masks", "metric": "mae", "metrics": ["clipped_r2"]}},
+        {"evaluation": PLANNED},
+        {"evaluation": PLANNED | {"protection": "masks"}},
+    ],
+)
+@pytest.mark.parametrize("slope", [0, 1])
+def test_every_regression_is_compared_with_each_sites_mean(keys, slope):
+    sites = {f"s{mean}": array_task(mean + slope * SIGNAL, mean + SIGNAL + NOISE / 2) for mean in (0, 5, 90)}
+    history = simulate(sites, rounds=1, training={"steps": 1}, **keys)
+    skill = history.rounds[-1].pooled["performance"]["skill"]
+    assert skill["value"] == pytest.approx(reference.r2_score(SIGNAL + NOISE / 2, slope * SIGNAL), abs=0.08)
+    assert history.verdict.beats_constant is bool(slope)
+
+
+def test_poor_centres_do_not_let_the_mean_pass_in_a_masked_sum(monkeypatch):
+    parts = []
+    for centre in (60, 180):
+        monkeypatch.setattr("foedus.privacy.evaluation_regression._find_median", lambda *_, centre=centre: centre)
+        found = measure(array_task(np.full(300, 120), 120 + 15 * NOISE), protection="masks")
+        parts.append(Counts.from_text(found.counts))
+    total = Counts(parts[0].layout, parts[0].values_K + parts[1].values_K)
+    assert assess_r2([RegressionSums.from_counts(total)]).estimate.low < 0
 
 
 @pytest.mark.parametrize("text", ["", "1 2", "x " * 78, "nan " * 78, "1e99 " * 78])

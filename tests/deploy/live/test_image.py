@@ -72,7 +72,7 @@ def test_the_trial_trains_the_quickstarts_model(image, shell):
         wait_until(lambda site=site: "waiting" in shell(f"docker compose exec {site} foedus site studies --home ."))
     verdict = shell(finish)
     print(verdict)
-    assert "The last model is better than" in verdict
+    assert "run finished: improved" in verdict
 
     summary = run_python(
         shell,

@@ -118,7 +118,7 @@ class Federation:
         self.north.run(MOUNT_STORAGE)
 
     def check_result(self):
-        assert "The last model is better than" in self.admin.read()
+        assert "run finished: improved" in self.admin.read()
         run = json.loads(self.admin.run("foedus run show study --operator admin --json"))["data"]
         assert (run["plan"]["protection"], run["plan"]["aggregator"]["name"]) == ("committee", "agreement")
         counted = {site["site"]: site["num_counted"] for site in run["sites"]}

@@ -48,7 +48,7 @@ def judge(*outcomes):
 def test_a_site_without_counts_does_not_prevent_the_comparison_with_a_constant(counted, shift, status):
     verdict = judge(evaluate(1, [0.9] * 4), evaluate(6, [0.3] * 4, counted=counted, shift=shift))
     assert verdict.status == status
-    assert ("without the examples of d" in verdict.result) == (counted == "abc")
+    assert verdict.result.startswith("The figures do not cover d.") == (counted == "abc")
 
 
 @pytest.mark.parametrize(("round", "status"), [(3, "inconclusive"), (6, "improved")])

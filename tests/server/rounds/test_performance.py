@@ -9,13 +9,15 @@ from foedus.core.counts.intervals import estimate_mean, estimate_rate
 from foedus.core.counts.layout import MAX_COUNT, NOISY_STEPS, Counts
 from foedus.core.counts.performance import Performance
 from foedus.core.counts.skill import assess_skill
+from foedus.core.counts.summary import summarise
 from foedus.plan import Plan
 from foedus.privacy.evaluation import compute_count_noise
 from foedus.server.api.verdict import decide_verdict
 from foedus.server.rounds.pooling.outcome import combine_reports
 from scipy.special import expit
 from scipy.stats import binomtest, norm
-from sklearn.metrics import recall_score, roc_auc_score
+from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import log_loss, recall_score, roc_auc_score
 
 BINARY = PooledMetrics("binary")
 NOISY = BINARY.layout.restrict(["auc"], noisy=True)
@@ -70,6 +72,9 @@ def test_intervals_cover_the_truth(shift):
     for name, true in truths.items():
         intervals = [one.estimate(name) for one in found]
         assert np.mean([one.low <= true <= one.high for one in intervals]) > 0.92
+    for name, true in {"rate_ratio": 1, "slope": 1}.items() if shift else ():
+        intervals = [risks[name] for one in found[:100] if name in (risks := one.assess_risks())]
+        assert np.mean([one["low"] <= true <= one["high"] for one in intervals]) > 0.9
     approved = np.mean([assess_skill(one).margin > 1 for one in found])
     assert approved > 0.85 if shift else approved < 0.05
 
@@ -105,9 +110,56 @@ def test_a_lower_loss_is_not_enough(shift, size, status, beats):
 
 
 def test_a_missed_class_is_named_with_a_better_threshold():
-    verdict = judge(EXACT, evaluate(EXACT, [draw(np.random.default_rng(0), 4000)]), ["benign", "malignant"])
+    scores, labels = draw(np.random.default_rng(0), 4000, prevalence=0.5)
+    verdict = judge(EXACT, evaluate(EXACT, [(scores - 2.1, labels)]), ["benign", "malignant"])
     assert (verdict.usable, verdict.tone, verdict.missed_classes) == (True, "warn", ("malignant",))
     assert "A threshold of 0.11 would give" in verdict.result
+
+
+@pytest.mark.parametrize("plan", [EXACT, ROBUST])
+def test_a_good_model_of_a_rare_outcome_is_judged_by_its_auc(plan):
+    verdict = judge(plan, evaluate(plan, [draw(np.random.default_rng(0), 8000, prevalence=0.02)]))
+    assert (verdict.tone, verdict.calibrated) == ("good", True)
+    assert verdict.result.startswith("The model ranks better than chance: auc")
+    assert "would give sensitivity" in verdict.result
+    assert "accuracy" not in verdict.result
+
+
+@pytest.mark.parametrize("plan", [EXACT, ROBUST])
+@pytest.mark.parametrize(
+    ("factor", "offset", "beats"), [(1, -0.6, True), (0.5, -1, True), (4, 7, None), (1, 2.2, None)]
+)
+def test_calibration_is_judged_apart_from_ranking(plan, factor, offset, beats):
+    scores, labels = draw(np.random.default_rng(0), 6000)
+    scores = factor * scores + offset
+    outcome = evaluate(plan, [(scores, labels)])
+    wanted = {
+        "rate_ratio": expit(scores).mean() / labels.mean(),
+        "slope": LogisticRegression(C=1e9).fit(scores[:, None], labels).coef_[0, 0],
+        "excess_loss": log_loss(labels, expit(scores)) - log_loss(labels, np.full(6000, labels.mean())),
+    }
+    found = {name: one["value"] for name, one in outcome.pooled["performance"]["risks"].items()}
+    assert found == pytest.approx(wanted, rel=0.01 if plan is EXACT else 0.3)
+    verdict = judge(plan, outcome)
+    assert (verdict.label, verdict.beats_constant) == ("improved, but miscalibrated", beats)
+
+
+def test_a_site_at_which_the_model_fails_comes_first():
+    rng = np.random.default_rng(0)
+    verdict = judge(EXACT, evaluate(EXACT, [draw(rng, 4000), draw(rng, 1500, 0), draw(rng, 30)]))
+    assert (verdict.failing_sites, verdict.tone) == (("site1",), "warn")
+    assert verdict.result.startswith("The model fails at site1: auc")
+
+
+def test_a_class_without_examples_stays_out_of_the_private_auc():
+    rng, pooled = np.random.default_rng(0), PooledMetrics("multiclass", 3)
+    labels, layout = rng.integers(2, size=400), pooled.layout.restrict(["auc"], noisy=True)
+    exact = pooled.compute(rng.normal(3 * np.eye(3)[labels]), labels)
+    deviation = compute_count_noise(ROBUST.evaluation, 2, layout)
+    for counts in rng.normal(exact.count(layout), deviation, (20, layout.size)):
+        interval = Performance(layout, counts, deviation, 400).estimate("auc")
+        found = [interval.value, summarise(layout, counts, deviation).metrics["auc"]]
+        assert found == pytest.approx([exact["auc"]] * 2, abs=0.03)
 
 
 def test_recognising_the_site_is_no_skill():
