@@ -1,4 +1,4 @@
-"""Self-contained HTML report of a run, without scripts: outcome and privacy statement first, digests last."""
+"""Self-contained HTML report of a run, without scripts: the result and its plots first, settings and digests last."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class _SiteRow(NamedTuple):
 def render(run: Mapping[str, Any], *, preface: str = "") -> str:
     """Render the report from the output of ``foedus run show --json``, escaping all text.
 
-    ``preface`` stands below the title. It is escaped too, unless it is a ``markupsafe.Markup``.
+    ``preface`` follows the result. It is escaped too, unless it is a ``markupsafe.Markup``.
     """
     plan, rounds, environment = run["plan"], run["rounds"], make_environment(__package__, also=pages.__name__)
     metric = plan["evaluation"]["metric"]

@@ -26,6 +26,7 @@ def lay_out_performance(pooled: tables.Json, run_labels: Sequence[str] = ()) -> 
         "note": f"{tables.describe_intervals(performance)} {tables.SELF_REPORTED}",
         "metrics": tables.tabulate_metrics(tables.list_estimates(performance)),
         "classes": tables.tabulate_rates(performance, labels),
+        "risks": tables.tabulate_risks(performance),
         "is_noisy": performance.get("noisy", False),
         "curves": curves,
         "calibration": rates and plot_calibration(rates, "Calibration", "", "Predicted probability", "Observed rate"),
