@@ -18,11 +18,11 @@ from ...planning.tabular.model import read_class_names
 from ..tabular.task import TabularTask
 from ..task import Task
 from ..tasks.placement import find_torch_task
-from .calibration import recalibrate
+from .candidates import Candidates
 from .choice import choose
 from .metrics import measure_decisions, resample, to_interval
-from .recipe import Fit, Progress, fine_tune, refit, search, split_people
-from .report import ALONE, FEDERATED, FINE_TUNED, RECALIBRATED, SiteComparison, SiteEvaluation
+from .recipe import Fit, Progress, refit, search, split_people
+from .report import ALONE, FEDERATED, RECALIBRATED, SiteComparison, SiteEvaluation
 from .scores import Learner, Scores, deal_groups
 from .tabular_learner import TabularLearner
 
@@ -83,7 +83,8 @@ def train_alone(task: Task, initial: Model, *, seed: int = 0) -> Model:
         learner = open_learner(task, initial)
         initial = _add_own_scale(task, initial)
         split = split_people(learner.list_people(held_out=False), seed)
-        return refit(learner, search(learner, initial, split, seed, no_progress), split, seed, no_progress)
+        fit = search(learner, initial, split, seed, no_progress)
+        return refit(learner, fit, split.everything, seed, no_progress) or fit.model
 
 
 def adapt(
@@ -95,37 +96,32 @@ def adapt(
     positive: str | None = None,
     seed: int = 0,
     progress: Progress = no_progress,
+    max_trainings: int | None = None,
 ) -> Adaptation:
     """Adapt a model; see ``adapt_site_model``. Training alone starts from ``initial``, by default the task's own."""
-
-    def report(start: float, share: float) -> Progress:
-        return lambda done: progress(start + share * done)
-
     with use_labels(federated.layout.labels):
         learner = open_learner(task, federated)
         if initial is not None:
             federated.layout.require(initial.layout, "the initial model")
         initial = replace(initial or learner.build_initial(seed), layout=federated.layout, frozen=federated.frozen)
         initial = _add_own_scale(task, initial)
-        split = split_people(learner.list_people(held_out=False), seed)
-        fits = {FEDERATED: Fit(federated, learner.score(federated, split.validation))}
+        candidates = Candidates(learner, federated, initial, seed, progress, max_trainings)
+        fits = candidates.fits
         if sensitivity is not None:  # refuse before any training
             _find_threshold(fits[FEDERATED], sensitivity, positive)
-        recalibrated = recalibrate(learner, federated, split.calibration)
-        if recalibrated is not None:
-            fits[RECALIBRATED] = Fit(recalibrated, learner.score(recalibrated, split.validation))
-        start = recalibrated or federated
-        fits[FINE_TUNED] = fine_tune(learner, start, initial, split, seed, report(0, 0.58))
-        fits[ALONE] = search(learner, initial, split, seed, report(0.58, 0.3))
-        chosen = choose({name: fit.scores for name, fit in fits.items()})
+        candidates.tune()
+        chosen = choose(candidates.cross_validate())
         models = {name: fit.model for name, fit in fits.items()}
         thresholds = {}
         if sensitivity is None:
-            models[FINE_TUNED] = refit(learner, fits[FINE_TUNED], split, seed, report(0.88, 0.05))
-            models[ALONE] = refit(learner, fits[ALONE], split, seed, report(0.93, 0.05))
+            models = candidates.fit_all_records()
         else:  # a threshold holds only for a model that has not been trained on the records that set it
             thresholds = {name: _find_threshold(fit, sensitivity, positive) for name, fit in fits.items()}
         comparison = _compare(task, learner, models, chosen, thresholds)
+    if ALONE not in models:
+        comparison.notes.append(
+            f"No model was trained, because that takes at least {candidates.min_trainings} trainings here."
+        )
     progress(1)
     return Adaptation(models, comparison)
 

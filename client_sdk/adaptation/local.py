@@ -17,6 +17,7 @@ from ...models.card import ModelCard, tabulate_classes, write_card
 from ...models.interchange.checkpoint import is_foedus_model
 from ...models.modelfile import NOT_PRIVATE, Model, ModelFile, write_model
 from ...planning.tabular import TASK_NAME
+from ...planning.tabular.card import describe_tabular_model
 from ...planning.tabular.model import PREPROCESSING, TabularModel, read_class_names
 from ...privacy.analytics.dictionary import hash_dictionary
 from ..config import SiteConfig
@@ -77,6 +78,7 @@ def adapt_site_model(
     sensitivity: float | None = None,
     positive: str | None = None,
     progress: Progress = engine.no_progress,
+    max_trainings: int | None = None,
 ) -> SiteComparison:
     """Adapt a run's model to the site's records, and write it with a model card. **The result is not private.**
 
@@ -88,6 +90,7 @@ def adapt_site_model(
         sensitivity: Also find the threshold that detects this share of the cases of the class ``positive``.
         positive: The name of that class, or its number if the classes have no names.
         progress: Receives the completed share of the work.
+        max_trainings: The most models to train. If that is too few for a comparison, the model is only recalibrated.
 
     Raises:
         NotFound: The site keeps no model of such a run, or only an early one.
@@ -101,13 +104,20 @@ def adapt_site_model(
             raise ConfigError(f"{model} is already adapted", hint="adapt the federation's model")
         initial = ReceivedStore(site).load(subject.run, "initial")
         result = engine.adapt(
-            subject.task, subject.model, initial=initial, sensitivity=sensitivity, positive=positive, progress=progress
+            subject.task,
+            subject.model,
+            initial=initial,
+            sensitivity=sensitivity,
+            positive=positive,
+            progress=progress,
+            max_trainings=max_trainings,
         )
         chosen = result.model.with_adapted(True)
         digest = write_model(path, chosen).digest()
     comparison = replace(result.comparison, notes=subject.notes + result.comparison.notes)
     sections: Sections = {"Privacy": [NOT_PRIVATE], **describe_comparison(comparison)}
     sections["Class names"] = [tabulate_classes(read_class_names(chosen))]
+    sections |= describe_tabular_model(path)
     warning = write_card(path, ModelCard(name=path.stem, sections=sections, sha256=digest), mode=0o600)
     if subject.run:
         save_comparison(site, subject.run, comparison)

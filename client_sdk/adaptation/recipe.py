@@ -22,7 +22,8 @@ from .scores import Learner, Scores, deal_groups
 Progress = Callable[[float], None]  # receives the completed share of a piece of work
 
 MIN_PEOPLE = 16
-VALIDATION_SHARE = 0.25
+NUM_FOLDS = 4
+ENOUGH_SCORED_PEOPLE = 1000  # further folds are validated until they hold this many
 MAX_SCORED_PEOPLE = 2000
 NUM_GROUPS = 20
 BATCH_SIZE = 32
@@ -65,27 +66,35 @@ class Fit:
     setting: Setting | None = None
 
 
-def split_people(person_N: Integers, seed: int) -> Split:
+def list_folds(person_N: Integers, seed: int) -> list[Split]:
+    """Return the splits on which candidates are compared. A large site needs only one."""
+    first = split_people(person_N, seed)
+    num_folds = min(NUM_FOLDS, math.ceil(NUM_FOLDS * ENOUGH_SCORED_PEOPLE / len(np.unique(person_N))))
+    return [first, *(split_people(person_N, seed, fold) for fold in range(1, num_folds))]
+
+
+def split_people(person_N: Integers, seed: int, fold: int = 0) -> Split:
     """Set aside some people of the training set for validation; raise ConfigError if there are too few."""
     people = np.random.default_rng(seed).permutation(np.unique(person_N))
     if len(people) < MIN_PEOPLE:
         raise ConfigError(f"the training set has {len(people)} people, but comparing models needs {MIN_PEOPLE}")
-    is_aside_N = np.isin(person_N, people[: min(round(VALIDATION_SHARE * len(people)), MAX_SCORED_PEOPLE)])
+    is_aside_N = np.isin(person_N, np.array_split(people, NUM_FOLDS)[fold][:MAX_SCORED_PEOPLE])
     fitting = np.flatnonzero(~is_aside_N)
     validation = deal_groups(person_N, np.flatnonzero(is_aside_N), NUM_GROUPS)
     calibration = deal_groups(person_N, fitting, NUM_GROUPS, MAX_SCORED_PEOPLE)
     return Split(np.arange(len(person_N)), fitting, validation, calibration)
 
 
-def search(learner: Learner, start: Model, split: Split, seed: int, progress: Progress) -> Fit:
+def search(learner: Learner, start: Model, split: Split, seed: int, progress: Progress, limit: int = MAX_TRIALS) -> Fit:
     """Return the best fit from ``start``. Each setting in turn moves for as long as the validation loss falls."""
     best = Fit(start, learner.score(start, split.validation))
     losses: list[float] = []
+    limit = min(limit, MAX_TRIALS)
 
     def attempt(setting: Setting) -> float:
         nonlocal best
         loss = math.inf
-        model = _train(learner, start, split.fitting, setting, seed, lambda x: progress((len(losses) + x) / MAX_TRIALS))
+        model = _train(learner, start, split.fitting, setting, seed, lambda x: progress((len(losses) + x) / limit))
         if model is not None:
             scores = learner.score(model, split.validation)
             loss = scores.loss
@@ -101,7 +110,7 @@ def search(learner: Learner, start: Model, split: Split, seed: int, progress: Pr
     for name, factor in FACTORS.items():
         before = current
         for change in (1 / factor, factor):
-            for _ in range(min(MAX_MOVES[name], MAX_TRIALS - len(losses))):
+            for _ in range(min(MAX_MOVES[name], limit - len(losses))):
                 moved = replace(current, **{name: getattr(current, name) * change})
                 loss = attempt(moved)
                 if math.isfinite(lowest) and loss >= lowest - MIN_GAIN * abs(lowest):
@@ -113,19 +122,25 @@ def search(learner: Learner, start: Model, split: Split, seed: int, progress: Pr
     return best
 
 
-def fine_tune(learner: Learner, start: Model, initial: Model, split: Split, seed: int, progress: Progress) -> Fit:
+def fine_tune(
+    learner: Learner, start: Model, initial: Model, split: Split, seed: int, progress: Progress, limit: int = MAX_TRIALS
+) -> Fit:
     """Return the best fit from ``start``, or from halfway back to ``initial``, which halves its noise and poison."""
-    halfway = replace(start, trainable_D=(start.trainable_D + initial.trainable_D) / np.float32(2))
-    near = search(learner, start, split, seed, lambda done: progress(done / 2))
-    far = search(learner, halfway, split, seed, lambda done: progress((1 + done) / 2))
+    near = search(learner, start, split, seed, lambda done: progress(done / 2), limit)
+    far = search(learner, average_models(start, initial), split, seed, lambda done: progress((1 + done) / 2), limit)
     return min(near, far, key=lambda fit: fit.scores.loss)
 
 
-def refit(learner: Learner, fit: Fit, split: Split, seed: int, progress: Progress) -> Model:
-    """Repeat a fit on all training examples."""
+def average_models(first: Model, second: Model) -> Model:
+    """Return the first model with the mean of both models' trainable weights."""
+    return replace(first, trainable_D=(first.trainable_D + second.trainable_D) / np.float32(2))
+
+
+def refit(learner: Learner, fit: Fit, examples: Integers, seed: int, progress: Progress) -> Model | None:
+    """Repeat a fit on other training examples. Return None if it diverges."""
     if fit.start is None or fit.setting is None:
-        return fit.model
-    return _train(learner, fit.start, split.everything, fit.setting, seed, progress) or fit.model
+        return None
+    return _train(learner, fit.start, examples, fit.setting, seed, progress)
 
 
 def _train(

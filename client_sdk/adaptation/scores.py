@@ -6,9 +6,10 @@ Shape suffixes: N examples, G groups, P predictions, C classes, O outputs.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import pairwise
 from typing import Any, Literal, Protocol
 
 import numpy as np
@@ -48,6 +49,13 @@ class Classified:
             return self.logits_PO > 0
         return np.asarray(self.probabilities_PC.argmax(axis=1)[:, None] == np.arange(self.targets_PC.shape[1]))
 
+    def sum_log_loss(self) -> float:
+        """Return the negative log likelihood of the targets."""
+        likelihoods = self.probabilities_PC[self.targets_PC == 1]
+        if self.is_multilabel:
+            likelihoods = np.append(likelihoods, 1 - self.probabilities_PC[self.targets_PC == 0])
+        return -float(np.log(likelihoods.clip(min=1e-12)).sum())
+
 
 @dataclass(frozen=True, eq=False)
 class Scores:
@@ -62,6 +70,18 @@ class Scores:
     def loss(self) -> float:
         """The mean of the task's loss, or infinity if it is not a number."""
         return float(np.nan_to_num(self.loss_G.sum() / self.size_G.sum(), nan=np.inf, posinf=np.inf))
+
+    def join(self, other: Scores) -> Scores:
+        """Return the losses and the predictions of two folds together."""
+        classified = None
+        if self.classified is not None and other.classified is not None:
+            classified = Classified(
+                np.vstack([self.classified.logits_PO, other.classified.logits_PO]),
+                np.vstack([self.classified.targets_PC, other.classified.targets_PC]),
+                np.append(self.classified.group_P, other.classified.group_P + len(self.size_G)),
+                self.classified.is_multilabel,
+            )
+        return Scores(np.append(self.loss_G, other.loss_G), np.append(self.size_G, other.size_G), classified)
 
 
 class ScoreCollector:
@@ -135,3 +155,24 @@ def deal_groups(
     num_groups = max(1, min(max_groups, len(people) // 2))
     is_kept = places < (max_people or len(people))
     return [examples[is_kept & (places % num_groups == group)] for group in range(num_groups)]
+
+
+def pack_groups(groups: Sequence[Integers], batch_size: int) -> list[slice]:
+    """Return the runs of two or more groups that together fill about one batch."""
+    starts = [0]
+    size = 0
+    for index, group in enumerate(groups):
+        if size + len(group) > batch_size:
+            starts.append(index)
+            size = 0
+        size += len(group)
+    return [slice(start, end) for start, end in pairwise([*starts, len(groups)]) if end - start > 1]
+
+
+def divide_loss(groups: Sequence[Integers], sum_losses: Callable[[Integers], float]) -> Floats:
+    """Divide a loss that compares the examples of a batch, such as Cox's, among its groups by the jackknife."""
+    examples = np.concatenate(groups)
+    total = sum_losses(examples)
+    size_G = np.array([len(group) for group in groups])
+    parts_G = total - np.nan_to_num([sum_losses(examples[~np.isin(examples, group)]) for group in groups])
+    return np.asarray(parts_G + (total - parts_G.sum()) * size_G / len(examples))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
@@ -14,8 +15,10 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from ...core.counts.ranks import Integers
+from ...core.memory import is_out_of_memory
 from ...models.modelfile import Model
 from ..cluster.task import ClusterTask
+from ..devices.memory import free_bytes
 from ..dpsgd.checks.probe import Runner
 from ..dpsgd.checks.validation import ClippingPath
 from ..dpsgd.empty_means import skip_empty_means
@@ -23,6 +26,7 @@ from ..dpsgd.encoder_cache.runner import cache_encoders
 from ..dpsgd.encoder_cache.store import OutputStore
 from ..dpsgd.losses import Losses
 from ..dpsgd.model_state import frozen_statistics
+from ..dpsgd.physical_batch import MemoryMeter
 from ..losses import predict
 from ..people.copies import CopyFinder, choose_row_rule
 from ..people.split import _select
@@ -37,9 +41,13 @@ from ..training.datasets import distinct_examples, list_draws
 from ..training.precision import autocast
 from ..training.rng import isolated_randomness
 from ..training.trainer import Batches, module_mode
-from .scores import Optimizer, ScoreCollector, Scores
+from .scores import Optimizer, ScoreCollector, Scores, divide_loss, pack_groups
 
 BatchFunction = Callable[[Any, Any], Any]
+
+MEAN_TOLERANCE = 0.02  # a loss that changes more when a batch is divided depends on the other examples
+MEMORY_SHARE = 0.3  # of the spare memory, for a forward pass; the rest is for the backward pass and longer records
+NUM_WEIGHT_COPIES = 4  # the gradient, Adam's two moments and the start
 
 
 class TorchLearner:
@@ -52,6 +60,8 @@ class TorchLearner:
         self._task = task
         self._cluster = wrapper if isinstance(wrapper, ClusterTask) and task.train_function is None else None
         self._metrics: dict[bool, PooledMetrics | None] = {}
+        self._is_mean: dict[bool, bool] = {}
+        self._physical_batch = 0
         self._outputs = OutputStore(task.encoder_cache_bytes)
         self._runners: dict[nn.Module, Runner | None] = {}
 
@@ -89,6 +99,9 @@ class TorchLearner:
         if self._task.train_function is None:
             changes["loss"] = partial(self._call_cached, self._task.loss)
             size = job.training.batch_size
+            self._physical_batch = self._physical_batch or self._find_physical_batch(start)
+            if self._physical_batch < size:
+                changes["micro_batch_size"] = self._physical_batch
         else:  # a custom loop may count either epochs or steps, and read the attributes of its dataset
             size = batches.batch_size
             epochs = math.ceil((job.training.steps or 1) * job.training.batch_size / len(examples))
@@ -113,21 +126,57 @@ class TorchLearner:
         module = task.load_module(model)
         collector = ScoreCollector(groups)
         device = batches.device
+
+        def sum_losses(examples: Integers, group: int | None = None) -> float:
+            measure = partial(self._measure, collector, group, held_out=held_out)
+            total = 0.0
+            for part in np.array_split(examples, math.ceil(len(examples) / batches.batch_size)):
+                batch = batches.batch(part.tolist())
+                with autocast(task.precision, device):
+                    loss = measure(module, batch) if held_out else self._call_cached(measure, module, batch)
+                total += loss * len(part)
+            return total
+
         with module_mode(module, training=False), torch.no_grad(), isolated_randomness(0, device):
-            for group, examples in enumerate(groups):
-                for part in np.array_split(examples, math.ceil(len(examples) / batches.batch_size)):
-                    batch = batches.batch(part.tolist())
-                    measure = partial(self._measure, collector, group, held_out=held_out)
-                    with autocast(task.precision, device):
-                        loss = measure(module, batch) if held_out else self._call_cached(measure, module, batch)
-                    collector.loss_G[group] += loss * len(part)
+            collector.loss_G[:] = [sum_losses(examples, group) for group, examples in enumerate(groups)]
+            packs = pack_groups(groups, batches.batch_size)
+            if packs and held_out not in self._is_mean:
+                whole = sum_losses(np.concatenate(groups[packs[0]]))
+                self._is_mean[held_out] = math.isnan(whole) or math.isclose(
+                    whole, collector.loss_G[packs[0]].sum(), rel_tol=MEAN_TOLERANCE
+                )
+            if not self._is_mean.get(held_out, True):
+                for pack in packs:
+                    collector.loss_G[pack] = divide_loss(groups[pack], sum_losses)
         return collector.finish()
 
-    def _measure(self, collector: ScoreCollector, group: int, module: Any, batch: Any, *, held_out: bool) -> float:
-        """Collect the predictions of a batch, and return its loss."""
+    def _find_physical_batch(self, model: Model) -> int:
+        """Return the most examples per pass that the task allows and the device's free memory holds."""
+        task = self._task
+        device = self._training.device
+        module = task.load_module(model)
+        limit = task.micro_batch_size or task.examples_at_once or sys.maxsize
+        size = min(2, limit)
+        try:
+            with (
+                isolated_randomness(0, device),
+                module_mode(module, training=True),
+                MemoryMeter(device) as meter,
+                autocast(task.precision, device),
+            ):
+                task.loss(module, self._training.batch(list(range(size))))
+        except Exception as error:  # noqa: BLE001  (a loss may need a larger batch; training reports other errors)
+            return 1 if is_out_of_memory(error) else limit
+        spare = free_bytes(device) - NUM_WEIGHT_COPIES * model.trainable_D.nbytes
+        return min(limit, max(size, int(MEMORY_SHARE * spare * size / max(1, meter.peak_bytes))))
+
+    def _measure(
+        self, collector: ScoreCollector, group: int | None, module: Any, batch: Any, *, held_out: bool
+    ) -> float:
+        """Return the loss of a batch, and collect its predictions if it is part of a group."""
         task = self._task
         metrics = self._metrics[held_out]
-        if metrics is not None and metrics.kind != "regression":
+        if group is not None and metrics is not None and metrics.kind != "regression":
             collector.add(group, metrics, *(metrics.predict or predict)(module, copy_batch(batch)))
         loss = task.evaluation_loss if held_out and task.evaluation_loss else task.loss
         try:

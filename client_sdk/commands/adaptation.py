@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import sys
-from dataclasses import asdict
+import time
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,6 +17,7 @@ from .options import home_option
 if TYPE_CHECKING:
     from ..adaptation.report import Sections
 
+_FORECAST_SECONDS = 5.0
 _model_option = click.option("--model", type=click.Path(path_type=Path), help="Use this file, not the run's model.")
 _task_option = click.option("--task", default="", help="The name of the task, if the site has several.")
 
@@ -45,6 +48,7 @@ def evaluate(run: str, home: Path, as_json: bool, **options: Any) -> None:
 )
 @click.option("--sensitivity", type=float, help="Find the threshold that detects this share of cases, such as 0.9.")
 @click.option("--positive", metavar="CLASS", help="With --sensitivity: the class to detect.")
+@click.option("--max-trainings", type=click.IntRange(0), help="Train at most this many models; 0 only recalibrates.")
 @_model_option
 @_task_option
 @home_option
@@ -53,8 +57,8 @@ def adapt(run: str, out: str, home: Path, as_json: bool, **options: Any) -> None
     """Adapt a run's model to this site's own records.
 
     RUN is the run's name or ID; by default the site's latest run. This compares the federation's model, that model
-    recalibrated, that model fine-tuned and a model trained alone, and writes the best. Nothing is sent or charged.
-    The adapted model is not private.
+    recalibrated, that model fine-tuned and a model trained alone, and keeps the first unless another is clearly
+    better. Nothing is sent or charged. The adapted model is not private.
     """
     from ...models.modelfile import NOT_PRIVATE
     from ..adaptation.local import adapt_site_model
@@ -63,12 +67,35 @@ def adapt(run: str, out: str, home: Path, as_json: bool, **options: Any) -> None
     if options["positive"] is not None and options["sensitivity"] is None:
         raise click.UsageError("--positive needs --sensitivity")
     with click.progressbar(length=100, label="Adapting", file=sys.stderr) as bar:
-        result = adapt_site_model(
-            home, run, out, progress=lambda share: bar.update(max(0, int(100 * share) - bar.pos)), **options
-        )
+        forecast = _Forecast()
+
+        def report(share: float) -> None:
+            if line := forecast.describe(share, time.monotonic()):
+                click.echo(f"\n{line}", err=True)
+            bar.update(max(0, int(100 * share) - bar.pos))
+
+        result = adapt_site_model(home, run, out, progress=report, **options)
     sections = describe_comparison(result)
     sections[f"Wrote {out}"] = [NOT_PRIVATE]
     emit(asdict(result) | {"path": out}, _format_sections(sections), as_json=as_json)
+
+
+@dataclass
+class _Forecast:
+    """Estimates the duration once, from the first seconds of training."""
+
+    first: tuple[float, float] | None = None
+    is_shown: bool = False
+
+    def describe(self, share: float, now: float) -> str:
+        self.first = self.first or (share, now)
+        done = share - self.first[0]
+        seconds = now - self.first[1]
+        if self.is_shown or seconds < _FORECAST_SECONDS or done <= 0:
+            return ""
+        self.is_shown = True
+        minutes = math.ceil((1 - share) * seconds / done / 60)
+        return f"Expect about {minutes} min more. To shorten that, stop and pass --max-trainings."
 
 
 def _format_sections(sections: Sections) -> str:

@@ -120,13 +120,21 @@ class TabularModel:
         return np.vstack([network.forward(self.layers, inputs_RI[at : at + BLOCK_ROWS])[-1] for at in starts])
 
 
-def read_class_names(source: Model | Path) -> Sequence[str]:
-    """Return the class names of any model. A tabular model has them in its preprocessing."""
+def find_tabular_model(source: Model | Path) -> TabularModel | None:
+    """Unpack any model, or return None if it is not a tabular one."""
     model = source if isinstance(source, Model) else ModelFile.open(source)
     if all(tensor.name != PREPROCESSING for tensor in model.layout.tensors):
-        return model.layout.labels
+        return None
     try:
-        target = TabularModel.from_model(model if isinstance(model, Model) else model.view()).preprocessing.target
+        return TabularModel.from_model(model if isinstance(model, Model) else model.view())
     except ConfigError:  # another model's tensor has that name
-        return model.layout.labels
+        return None
+
+
+def read_class_names(source: Model | Path) -> Sequence[str]:
+    """Return the class names of any model. A tabular model has them in its preprocessing."""
+    tabular = find_tabular_model(source)
+    if tabular is None:
+        return (source if isinstance(source, Model) else ModelFile.open(source)).layout.labels
+    target = tabular.preprocessing.target
     return target.labels if isinstance(target, Classes) else ()

@@ -120,6 +120,47 @@ def test_training_alone_must_lead_by_a_standard_error(lead, expected):
     assert choose({name: Scores(loss, np.ones(16)) for name, loss in losses.items()}) == expected
 
 
+def test_a_small_site_without_a_case_keeps_the_federations_model():
+    task = make_task(train_data=lambda: draw(40, 0, 0.0))
+    federated = Model.of(task.layout(), {"weight": [[0] * 8, [0.6] * 8], "bias": [0, -4.4]})
+    assert adapt(task, federated, max_trainings=0).comparison.chosen == "federated"
+
+
+@pytest.mark.parametrize(("limit", "expected"), [(10, 0), (13, 11)])
+def test_trainings_are_limited_and_every_person_is_validated(monkeypatch, limit, expected):
+    fitted = []
+    monkeypatch.setattr(recipe, "_train", lambda _, start, examples, *rest: fitted.append(examples) or start)
+    task = make_task()
+    adapt(task, make_federated(task), max_trainings=limit)
+    assert len(fitted) == expected
+    assert not any(all(index in examples for examples in fitted) for index in range(200) if fitted)
+
+
+@pytest.mark.parametrize(("free", "options", "most"), [(0, {}, 2), (1e12, {"examples_at_once": 8}, 8), (1e12, {}, 32)])
+def test_training_uses_a_batch_that_fits(monkeypatch, free, options, most):
+    monkeypatch.setattr("foedus.client_sdk.adaptation.torch_learner.free_bytes", lambda _: free)
+    sizes = []
+    task = make_task(
+        loss=lambda net, batch: sizes.append(len(batch[0])) or cross_entropy(net(batch[0]), batch[1]), **options
+    )
+    model = task.initial(0)
+    recipe._train(open_learner(task, model), model, np.arange(64), recipe.Setting(0.01, 1, 1), 0, lambda _: None)
+    assert max(sizes) == most
+
+
+def test_a_loss_that_compares_patients_is_scored_on_whole_batches():
+    def cox(model, batch):
+        order = batch[0][:, 0].argsort(descending=True)
+        risks, events = model(batch[0])[order, 1], batch[1][order]
+        return ((risks.logcumsumexp(0) - risks) * events).sum() / events.sum()
+
+    task = make_task(loss=cox, metrics=None)
+    model = make_federated(task)
+    found = evaluate(task, model).metrics["loss"]
+    assert found.value == pytest.approx(cox(task.load_module(model), task.test_data().tensors).item(), rel=1e-4)
+    assert found.value / 2 < found.low < found.value < found.high < 2 * found.value
+
+
 def test_fine_tuning_discounts_weights_that_are_mostly_noise():
     task = make_task()
     initial = task.initial(0)
