@@ -12,11 +12,16 @@ import foedus
 import numpy as np
 import pandas as pd
 import torch
+from foedus.client_sdk.tables.options import ReadOptions
+from foedus.client_sdk.tabular.rows import read_file
+from foedus.client_sdk.tabular.task import TabularTask
+from foedus.planning.tabular.model import TabularModel
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import TensorDataset
 
 from .metrics import HORIZON_DAYS
+from .study import Study, name_sites
 from .tasks import Kind, Task
 
 PLAN_WITHOUT_DP = {"rounds": 31, "training": {"epochs": 1}}
@@ -56,40 +61,46 @@ def _log_cumulative_hazard(outputs: Tensor, log_days: Tensor | float) -> Tensor:
     return log_shape.exp() * (log_days - log_scale)
 
 
-def _make_site(kind: Kind, inputs: np.ndarray, rows: pd.DataFrame, scaler: str) -> foedus.TorchTask:
-    outcomes = ["y", "event"] if kind == "survival" else ["y"]
-    data = TensorDataset(torch.tensor(inputs), *(torch.tensor(rows[name].to_numpy(np.float32)) for name in outcomes))
+def _make_dataset(task: Task, rows: pd.DataFrame, scale_by: pd.DataFrame | None) -> TensorDataset:
+    outcomes = ["y", "event"] if task.kind == "survival" else ["y"]
+    columns = task.encode(rows, scale_by), *(rows[name].to_numpy(np.float32) for name in outcomes)
+    return TensorDataset(*map(torch.tensor, columns))
+
+
+def _make_site(kind: Kind, data: TensorDataset, held_out: TensorDataset, scaler: str) -> foedus.TorchTask:
     return foedus.TorchTask(
         name="study",
-        model=lambda: build_network(kind, inputs.shape[1], scaler),
+        model=lambda: build_network(kind, data.tensors[0].shape[1], scaler),
         loss=lambda model, batch: compute_losses(kind, model, batch).mean(),
         example_losses=partial(compute_losses, kind),
         train_data=lambda: data,
+        test_data=lambda: held_out,
     )
 
 
-def predict_network(
-    task: Task, train: pd.DataFrame, new: pd.DataFrame, epsilon: float, seed: int, *, scaler: str, aggregator: str
-) -> np.ndarray:
+def train_network(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *, scaler: str, aggregator: str) -> Study:
     """Train with the quickstart's plan, on raw columns for the scaler "layer"."""
     scale_by = train if scaler == "exact" else None
-    sites = {
-        f"site-{number}": _make_site(task.kind, task.encode(rows, scale_by), rows, scaler)
-        for number, (_, rows) in enumerate(train.groupby("site"))
-    }
+    held_out = task.select("validation")
+    sites = {}
+    for name, rows in train.groupby(name_sites(train)):
+        data = (_make_dataset(task, part, scale_by) for part in (rows, held_out[name_sites(held_out) == name]))
+        sites[name] = _make_site(task.kind, *data, scaler)
     plan: dict[str, Any] = PLAN_WITHOUT_DP
     if math.isfinite(epsilon):
         plan = {"rounds": "auto", "privacy": {"target_epsilon": epsilon}}
     history = foedus.simulate(sites, protection="auto", aggregator=aggregator, seed=seed, **plan)
-    model = sites["site-0"].load_module(history.model).eval()
-    with torch.no_grad():
-        outputs = model(torch.tensor(task.encode(new, scale_by)))
-    return convert_outputs(task.kind, outputs.double()).numpy()
+
+    def predict(model: foedus.Model, new: pd.DataFrame) -> np.ndarray:
+        module = next(iter(sites.values())).load_module(model).eval()
+        with torch.no_grad():
+            outputs = module(torch.tensor(task.encode(new, scale_by)))
+        return convert_outputs(task.kind, outputs.double()).numpy()
+
+    return Study(task.kind, history, sites, held_out, predict)
 
 
-def predict_no_code(
-    task: Task, train: pd.DataFrame, new: pd.DataFrame, epsilon: float, seed: int, *, is_linear: bool
-) -> np.ndarray:
+def train_no_code(task: Task, train: pd.DataFrame, epsilon: float, seed: int, *, is_linear: bool) -> Study:
     """Train with a tabular plan, which holds out a fifth of the rows for its own evaluation."""
     features = [*task.numbers, *task.categories]
     tabular = {"target": "y", "features": features, "model": "linear"}
@@ -102,12 +113,20 @@ def predict_no_code(
     plan = {"name": "study", "seed": seed, "tabular": tabular}
     if math.isfinite(epsilon):
         plan["privacy"] = {"target_epsilon": epsilon}
+    files, sites, held_out = [], {}, []
     with tempfile.TemporaryDirectory() as folder:
-        files = []
-        for number, (_, rows) in enumerate(train.groupby("site")):
-            files.append(Path(folder, f"site-{number}.csv"))
+        for name, rows in train.groupby(name_sites(train)):
+            files.append(Path(folder, f"{name}.csv"))
             rows[[*features, "y"]].to_csv(files[-1], index=False)
+            read = read_file(files[-1], ["y", *features], None, ReadOptions())
+            sites[name] = TabularTask(lambda _, read=read: read)
+            held_out.append(rows[read.held_out_R])
         history = foedus.simulate_tabular(plan, files)
-        new_file = Path(folder, "new.csv")
-        new[features].to_csv(new_file, index=False)
-        return foedus.predict(history.model, new_file).columns[output]
+
+    def predict(model: foedus.Model, new: pd.DataFrame) -> np.ndarray:
+        with tempfile.NamedTemporaryFile(suffix=".csv") as file:
+            new[features].to_csv(file.name, index=False)
+            return foedus.predict(model, file.name).columns[output]
+
+    used = list(TabularModel.from_model(history.model).preprocessing.feature_names)
+    return Study(task.kind, history, sites, pd.concat(held_out), predict, {"target": "y", "features": used})
