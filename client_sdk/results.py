@@ -25,6 +25,7 @@ from ..models.modelfile import Model, ModelFile, read_base_name, write_model
 from ..plan import Plan
 from ..planning.epsilon_meaning import explain_for_card
 from ..planning.summary import summarise_plan
+from ..planning.tabular.card import describe_tabular_model
 from ..planning.tabular.model import PREPROCESSING, read_class_names
 from ..privacy.homomorphic.files import read_encrypted_header
 from ..privacy.homomorphic.key_holder import decrypt_model
@@ -137,6 +138,7 @@ def _build_card(home: SiteHome, fetched: SiteModel, *, best: bool, personal: boo
             "Model": [f"This card describes one site's {subject} of run {fetched.run}."],
             "Purpose": [proposal.purpose if proposal else ""],
             "Classes": [tabulate_classes(read_class_names(fetched.path))],
+            **describe_tabular_model(fetched.path),
             "Evaluation": ["Sites do not receive the run's metrics or verdict. The operator's report has them."],
             "Privacy": privacy,
             "Warnings": fetched.warnings,

@@ -14,6 +14,7 @@ from ..aggregators.registry import aggregator_for
 from ..algorithms.validation import fit_algorithm
 from ..core.conflict import Conflict, raise_conflicts
 from ..core.notice import Notice
+from ..core.parameters import STATISTICS
 from ..errors import ConfigError, TooFewUpdates
 from ..plan import DEFAULT_MIN_SITES, MIN_MASKED_SITES, Plan
 from ..privacy.committee.planning import fit_cohort_to_committee
@@ -104,6 +105,8 @@ class Fitting:
 
     def _select_rule(self) -> None:
         lowest_version = 1 if self.plan.coordinator == "synchronous" else 2
+        if STATISTICS in self.plan.training.parameters:  # older sites match a tabular run with the trimmed mean
+            lowest_version = 3
         outdated = self._parties.outdated if self._parties.choices.rule_version < lowest_version else ()
         choice = choose_rule(add_default_f(self.plan), self._num_sites, outdated)
         self.plan = choice.plan

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from typing import Any
 
 from ..algorithms.compression.uploads import shrink_layout
 from ..algorithms.extras import build_update_layout
@@ -132,6 +134,14 @@ def choose_metrics_parameters(plan: Plan, num_sites: int) -> tuple[int, ModePara
 def outline_metrics_session(plan: Plan, num_sites: int) -> SessionDescriptor:
     """Return the session that sums the metrics of ``num_sites`` sites, or raise ConfigError if they are too few."""
     colluders, masking = choose_metrics_parameters(plan, num_sites)
+    fields = session_fields(plan.evaluation.pooled_metrics, bytes(DIGEST_BYTES).hex())
+    return outline_integer_sum(num_sites, colluders, masking, fields)
+
+
+def outline_integer_sum(
+    num_sites: int, colluders: int, masking: ModeParameters, fields: Mapping[str, Any]
+) -> SessionDescriptor:
+    """Return the session of an evaluation or a query among made-up sites. ``fields`` describe the vector."""
     return SessionDescriptor(
         suite=Suite.AES_256_CTR,
         federation="check",
@@ -147,7 +157,7 @@ def outline_metrics_session(plan: Plan, num_sites: int) -> SessionDescriptor:
         min_sites=masking.min_survivors,
         min_survivors=masking.min_survivors,
         deadlines_seconds=(1,) * NUM_DEADLINES,
-        **session_fields(plan.evaluation.pooled_metrics, bytes(DIGEST_BYTES).hex()),
+        **fields,
     )
 
 

@@ -279,6 +279,17 @@ class Requirements:
             return self.relax(limits, example_weights=True)
         return limits
 
+    def for_noisy_queries(self) -> SumPolicy:
+        """Return a strict site's limits for statistics whose noise the sites share, and which its budget bounds.
+
+        A fifth of the sites may still collude, so the charged ε rests on the same assumption as in a larger sum.
+        """
+        limits = self.for_sums()
+        if not self._accepts_small_sums(math.inf):
+            return limits
+        limits = self._relax_sizes(limits, noised=True)
+        return require_sites(limits, min(self.secure.min_survivors, limits.min_sites), "secure.min_sites")
+
     def _accepts_small_sums(self, epsilon: float) -> bool:
         """Return whether DP-SGD lifts the default sizes of a strict site's masked sums."""
         if not self.is_strict or not self.trusts_own_noise(epsilon):

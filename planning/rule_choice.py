@@ -10,7 +10,6 @@ from ..aggregators.rules.geometric_median import GeometricMedian
 from ..algorithms.tuning.algorithm import choose_units
 from ..core.conflict import Conflict, raise_conflicts
 from ..core.notice import Notice
-from ..core.parameters import STATISTICS
 from ..core.protections import Access
 from ..core.site_names import format_sites
 from ..plan import AGREEMENT, DEFAULT_MIN_SITES, ROBUST, Plan
@@ -83,8 +82,6 @@ def _select(plan: Plan, f: int, num_sites: int, outdated: Collection[str]) -> tu
 
 def _select_for_dp_sgd(plan: Plan, outdated: Collection[str]) -> tuple[dict[str, Any], str]:
     obstacle = find_agreement_obstacle(plan)
-    if STATISTICS in plan.training.parameters:  # sites of every release derive the rule, to match it with an approval
-        obstacle = "is not the default of a tabular plan"
     if outdated and not obstacle:
         obstacle = f"needs a newer foedus at {format_sites(sorted(outdated))}"
     if obstacle:

@@ -651,6 +651,8 @@ class ReviewRequest:
     plan_json: str
     num_sites: int
     model_sha256: str = ""
+    queries_json: tuple[str, ...] = ()
+    small_sums: bool = False
 
 
 @dataclass(frozen=True, slots=True)

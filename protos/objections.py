@@ -12,6 +12,7 @@ from .v1 import common_pb2
 
 _RANKED_NUMBERINGS = ("partial", "full", "matched")
 NUMBERINGS = ("", "unknown", *_RANKED_NUMBERINGS)
+STATISTICS_REFUSED = "policy/statistics"  # the rule of an objection to the queries before a tabular run
 AWAITS_APPROVAL = "study/approval"  # the rule of a review that another one follows once the study is approved
 LABELS_CONFLICT = "labels/conflict"  # the rule of a site whose class numbers are wrong or in question
 NEW_COHORT = "study/sites"  # the rule of an exact query whose set of sites needs the site's consent

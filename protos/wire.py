@@ -544,11 +544,14 @@ def _proposal_from_pb(message: session_pb2.StudyProposal) -> StudyProposal:
 
 def _review_request_from_pb(message: session_pb2.ReviewRequest) -> ReviewRequest:
     require_size(message.plan_json.encode(), MAX_PROPOSAL_BYTES, "the description of a study")
+    require_size(",".join(message.queries_json).encode(), MAX_PROPOSAL_BYTES, "the queries of a study")
     return ReviewRequest(
         require_identifier(message.id, "a review's id"),
         message.plan_json,
         min(message.num_sites, MAX_PROPOSED_SITES),
         message.model_sha256 and require_digest(message.model_sha256, "model_sha256"),
+        tuple(message.queries_json),
+        message.small_sums,
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -120,6 +120,10 @@ class Sessions:
         if self._live.get(session.site) is session:
             del self._live[session.site]
             self.announce_change()
+
+    def have_level(self, sites: Iterable[str], level: Level) -> bool:
+        """Return whether all of these sites that are connected have reached a level."""
+        return all(session.level >= level for session in map(self.get, sites) if session is not None)
 
     def get(self, site: str) -> LiveSession | None:
         return self._live.get(site)

@@ -25,6 +25,7 @@ from ..planning.tabular.statistics import build_convention_checks, build_event, 
 from ..privacy.analytics.answer import Answers, Integers
 from ..privacy.analytics.counters import decode, encode
 from ..privacy.analytics.query import Query
+from ..privacy.analytics.sessions import resolve_query_colluders
 from ..server.api.inputs import PlanSource, load_tabular_plan
 from ..server.api.privacy import PrivacyLoss
 from ..server.api.tabular import check_tabular_plan
@@ -78,7 +79,7 @@ def simulate_rows(plan: TabularPlan, sites: Mapping[str, Rows]) -> History:
     tables = [_prepare(plan, name, rows) for name, rows in admitted.items()]
     checks, check_rng = build_convention_checks(plan, list(admitted)), np.random.default_rng(0)  # they read no record
     conventions = compare_conventions(plan, [(one, _answer_query(one, tables, check_rng)) for one in checks])
-    survey = gather_statistics(plan, list(admitted))
+    survey = gather_statistics(plan, list(admitted), conventions.text)
     try:
         query = next(survey)
         while True:
@@ -117,6 +118,7 @@ def _count_records(query: Query, table: Table) -> Integers:
 def _answer_query(query: Query, sites: Sequence[Table], rng: np.random.Generator) -> Answers:
     """Sum the sites' counters, and add as much Skellam noise as all of them would."""
     sum_K = np.sum([_count_records(query, table) for table in sites], axis=0)
-    variance = build_event(query).variance * len(sites) / (len(sites) - (query.colluders or 0))
+    colluders = resolve_query_colluders(query, len(sites), small_sums=True)
+    variance = build_event(query).variance * len(sites) / (len(sites) - colluders)
     sum_K += draw_noise(rng, variance, len(sum_K))
     return Answers(decode(query, sum_K, deviation=math.sqrt(variance)), len(sites))

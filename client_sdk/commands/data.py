@@ -221,10 +221,11 @@ def draft(file: Path, listed: tuple[str, ...], person: str | None, options: Read
 @home_option
 @json_option
 def check(plan: Path | None, home: Path, as_json: bool) -> None:
-    """Check the registered tables against a data dictionary.
+    """Check the registered tables against a plan or a dictionary.
 
-    PLAN is a TOML file with a [dictionary] table. Without it, each column is checked against the definition that the
-    server last requested. Nothing leaves this machine. The exit status is 1 if a column does not fit.
+    PLAN is a tabular plan, or any TOML file with a [dictionary] table. Without it, each column is checked against the
+    definition that the server last requested. Nothing leaves this machine. The exit status is 1 if a column does not
+    fit.
     """
     from ..tables.dictionary.report import check_tables
 
@@ -316,7 +317,8 @@ def _describe(
 
     columns, allows = [summarise_column(table, one) for one in entry.columns], describe_consent(policy, entry)
     num_people = table.count_people()
-    notes = [*table.notes, *list_warnings(table), *describe_layout(entry)]
+    declared = [column for column, layout in (entry.layout or {}).items() if layout.declared_text]
+    notes = [*table.notes, *list_warnings(table, declared), *describe_layout(entry)]
     if repeated := describe_repeated_ids(entry, home):
         notes.append(f"{repeated}; if it identifies people, add the table again with it as --person")
     elif entry.person is None:

@@ -116,5 +116,7 @@ def predict(
         site = home if "home" in given or home.exists() else None
         predictions = score(model, file, options, home=site, warn=print_warning, person=person)
     predictions.to_csv(out)
-    data = {"path": str(out), "rows": len(predictions), "warnings": predictions.warnings}
+    data = {"path": str(out), "rows": len(predictions), "warnings": predictions.warnings, "filled": predictions.filled}
+    if predictions.filled:
+        print_warning(predictions.describe_filled())
     emit(data, escape(f"{out}: {len(predictions)} rows with {', '.join(predictions.columns)}"), as_json=as_json)

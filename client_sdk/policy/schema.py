@@ -393,7 +393,8 @@ class Policy(Settings):
         submitters: The operators who may submit, amend and extend studies, or "*" for all on the roster. If it is set,
             studies whose signatures the site cannot verify are refused.
         small_sums: Accept masked sums of three or four updates if the site's own DP-SGD noise is within
-            ``dp_sgd_epsilon``. Limits that are set in ``[secure]`` still apply. The profile "secure" sets this.
+            ``dp_sgd_epsilon``, and of noisy statistics if the budget of its tables is. Limits that are set in
+            ``[secure]`` still apply. The profile "secure" sets this.
         default_dataset: The entry of ``datasets`` that is charged for tasks without a dataset of
             their own. ``foedus site join --max-epsilon`` sets it.
     """
@@ -640,12 +641,13 @@ class Policy(Settings):
         """Return whether a task is the built-in one that reads the registered tables."""
         return task == TABULAR_TASK and bool(self.data.tables)
 
-    def for_queries(self, columns: Collection[str] = (), num_sites: int = 0) -> SumPolicy:
+    def for_queries(self, columns: Collection[str] = (), num_sites: int = 0, *, noisy: bool = False) -> SumPolicy:
         """Return the limits for a query on ``columns``: strict, except for the ``min_sites`` that the site has chosen.
 
         Args:
-            num_sites: The number of sites in the query. Three cannot tolerate a colluder, which a site accepts by
-                setting ``data.min_sites`` to 3.
+            num_sites: The number of sites in the query. Three may tolerate no colluder, which a lenient site
+                accepts by setting ``data.min_sites`` to 3.
+            noisy: Whether the query has noise. Only then does ``small_sums`` apply.
         """
         site = self.derive_requirements()
         limits = site.for_sums()
@@ -653,6 +655,11 @@ class Policy(Settings):
             if self.relaxed:
                 percent = 0 if num_sites == limits.min_honest else limits.colluding_percent
                 limits = site.relax(limits, min_sites=1, min_survivors=1, colluding_percent=percent)
+                if noisy and num_sites == limits.min_honest:  # tolerating a colluder among three only adds noise
+                    limits = site.relax(limits, min_honest=2)
+            elif noisy and num_sites < limits.count_needed():
+                budget = self.limits_of(self.data.dataset).max_epsilon or math.inf
+                limits = replace(site, max_epsilon=budget).for_noisy_queries()
             limits = require_sites(limits, self.for_columns(columns).analytics.min_sites, "data.min_sites")
             return require_sites(limits, self.smallest_cohort, "smallest_cohort")
         if not self.relaxed:

@@ -19,11 +19,12 @@ from ...planning.amendment import AMENDED_TABLES, LIMITS
 from ...planning.assignments import plan_assignment
 from ...planning.resolver import resolve
 from ...planning.tabular.plan import TabularPlan
-from ...planning.tabular.recipe import draft_plan
+from ...planning.tabular.recipe import TABULAR_LEVELS, draft_plan
 from ...privacy.analytics.query import Query
 from ...privacy.committee.limits import resolve_quorum
 from ...privacy.committee.protocol.descriptor import RoundDescriptor
 from ...privacy.secagg.planning.fallback import replace_mode
+from ...protos.levels import CURRENT, SERVER, Level
 from ...protos.messages import Assignment, CommitteeOffer, Peers, Phase
 from .entries import Proposal
 from .history import History
@@ -74,10 +75,10 @@ def find_first_rounds(history: History, run: str) -> int:
     return proposals[0].first_rounds or plan.rounds
 
 
-def outline_tabular(tabular: TabularPlan, num_sites: int) -> Plan:
+def outline_tabular(tabular: TabularPlan, num_sites: int, level: Level = CURRENT) -> Plan:
     """Return the run of a tabular plan as far as it is known before the statistics, or raise ``ConfigError``."""
-    draft = validate(Plan, draft_plan(tabular, num_sites), f"the plan {tabular.name!r}")
-    return resolve(draft, num_sites, calibrate=False).plan
+    draft = validate(Plan, draft_plan(tabular, num_sites, level), f"the plan {tabular.name!r}")
+    return resolve(draft, num_sites, calibrate=False, levels={SERVER: level}).plan
 
 
 def is_part_of(terms: Terms, tabular: TabularPlan, num_sites: int) -> bool:
@@ -91,12 +92,12 @@ def is_part_of(terms: Terms, tabular: TabularPlan, num_sites: int) -> bool:
     if (plan := terms.plan) is None:
         return False
     try:
-        draft = outline_tabular(tabular, num_sites)
+        drafts = [outline_tabular(tabular, num_sites, level) for level in TABULAR_LEVELS]
     except ConfigError:
         return False
     target, features = (plan.training.parameters.get(name) for name in ("target", "features"))
     has_columns = target == tabular.tabular.target and isinstance(features, list) and {*features} <= columns
-    return has_columns and _sketch(plan) == _sketch(draft) and not _find_weakening(draft, plan)
+    return has_columns and any(_sketch(plan) == _sketch(draft) and not _find_weakening(draft, plan) for draft in drafts)
 
 
 def _sketch(plan: Plan) -> tuple[object, ...]:

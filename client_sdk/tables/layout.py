@@ -24,11 +24,13 @@ class ColumnLayout(Settings):
         rows: Whether a person's rows "differ" in this column, or "repeat" one value.
         undecided: Words such as "none" whose meaning the site has not stated. "" stands for empty cells.
         codes: The lowest and the highest code, if the column holds one-digit numbers.
+        declared_text: Whether ``--type`` made it text. Tabular models then treat it as a category at all sites.
     """
 
     rows: Literal["differ", "repeat"] | None = None
     undecided: tuple[str, ...] = ()
     codes: tuple[Code, Code] | None = None
+    declared_text: bool = False
 
     def describe(self) -> str:
         """Describe the patterns in one line."""
@@ -39,4 +41,6 @@ class ColumnLayout(Settings):
             parts.append(f"a person's rows {self.rows}")
         if self.codes:
             parts.append(f"codes {self.codes[0]} to {self.codes[1]}")
+        if self.declared_text:
+            parts.append("declared as text")
         return ", ".join(parts)

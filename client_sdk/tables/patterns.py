@@ -12,7 +12,7 @@ from typing import Literal
 import numpy as np
 
 from .layout import MAX_CODE, MIN_PEOPLE, ColumnLayout
-from .options import fold_name
+from .options import fold_name, get_setting
 from .table import Table
 from .undecided import BLANK, list_words, marks_only_events
 
@@ -29,6 +29,7 @@ def find_layout(table: Table, columns: Sequence[str]) -> dict[str, ColumnLayout]
             rows=_compare_rows(table, name),
             undecided=_list_frequent_words(table, name),
             codes=_find_codes(table, name),
+            declared_text=get_setting(table.options.types, name) == "text",
         )
         for name in columns
     }

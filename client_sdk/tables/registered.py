@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -173,7 +173,18 @@ def describe_file(
     entry = validate(TableEntry, values, "the table")
     check_option_columns(options, [*columns, *filter(None, [person])])
     inputs = list_inputs(options, columns)
-    table = _read_columns(entry.model_copy(update={"columns": inputs}), path, spellings=False, isolated=False)
+
+    def read_some(names: Sequence[str]) -> Table:
+        return _read_columns(entry.model_copy(update={"columns": names}), path, spellings=False, isolated=False)
+
+    try:
+        table = read_some(inputs)
+    except ConfigError as error:
+        errors = list(find_unreadable(read_some, inputs, error).values())
+        if len(errors) < 2:
+            raise
+        hint = "\n".join(f"{one}: {one.hint}" for one in errors)
+        raise ConfigError(f"{len(errors)} columns cannot be read", hint=hint) from None
     read = {name: table.columns[name] for name in inputs}
     units = {name: table.find_unit(name) for name, one in read.items() if one.kind == "number"}
     fixed = {
@@ -192,12 +203,30 @@ def describe_file(
     return entry.model_copy(update={"options": options, "sha256": sha256, "layout": layout}), table
 
 
+def find_unreadable(
+    read: Callable[[Sequence[str]], Table], columns: Sequence[str], error: ConfigError
+) -> dict[str, ConfigError]:
+    """Return the error of each column, given that of all together. A reader stops at the first, so this repeats it."""
+    errors: dict[str, ConfigError] = {}
+    rest = list(columns)
+    while name := next((one for one in rest if f"column {one!r}" in str(error)), None):
+        errors[name] = error
+        rest.remove(name)
+        try:
+            read(rest or [name])
+        except ConfigError as further:
+            error = further
+    return errors
+
+
 def read_simulated(entry: TableEntry) -> Table:
     """Read a simulated site's file with its layout."""
     table = read_entry(entry, Path())
     from .patterns import find_layout  # needs pyarrow, whose absence ``read_entry`` explains
 
-    return replace(table, layout={fold_name(name): one for name, one in find_layout(table, entry.columns).items()})
+    layout = {fold_name(name): one for name, one in find_layout(table, entry.columns).items()}
+    types = {name: kind for name, kind in table.kinds.items() if kind == "text"} | table.options.types
+    return replace(table, layout=layout, options=table.options.model_copy(update={"types": types}))
 
 
 def read_unregistered(path: Path, columns: Sequence[str], person: str | None, options: ReadOptions) -> Table:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -69,21 +70,27 @@ def summarise_column(table: Table, name: str) -> ColumnSummary:
     return ColumnSummary(name, position, column.kind, missing, shown, describe_column(column))
 
 
-def list_warnings(table: Table) -> list[str]:
-    """Point out values that were read as written, but may not be meant so."""
+def list_warnings(table: Table, declared: Collection[str] = ()) -> list[str]:
+    """Point out values that were read as written, but may not be meant so. ``declared`` columns are text."""
     warnings = []
+    varying = [
+        f"{name} (people affected: {count:,})" for name in table.columns if (count := count_varying(table, name))
+    ]
+    if varying:
+        warnings.append(f"the rows of a person differ in {_abridge(varying)}")
+    undecided = {name: words for name in table.columns if (words := list_undecided(table, name))}
+    if undecided:
+        first, *others = undecided
+        warnings.append(f"{first} needs a decision before it is used as an outcome; {explain_all(undecided[first])}")
+        if others:
+            warnings[-1] += f"; likewise {_abridge(others)}"
     for name, column in table.columns.items():
-        if num_varying := count_varying(table, name):
-            warnings.append(f"{name} differs between the rows of a person (people affected: {num_varying:,})")
-        undecided = list_undecided(table, name)
-        if undecided:
-            warnings.append(f"{name} needs a decision before it is used as an outcome; {explain_all(undecided)}")
         if column.kind == "text" and column.text_D is not None:
             distinct = pc.unique(pc.drop_null(column.text_D))
             if len(pc.unique(pc.utf8_lower(distinct))) < len(distinct):
                 warnings.append(f"{name} has categories that differ only in case; join them with --replace")
             sample = distinct[:1000].to_pylist()
-            if any(map(_DECIMAL.fullmatch, sample)) and not all(map(looks_numeric, sample)):
+            if name not in declared and any(map(_DECIMAL.fullmatch, sample)) and not all(map(looks_numeric, sample)):
                 warnings.append(f"{name} was read as text; if it holds numbers, add --type '{name}:number'")
         elif column.kind == "number":
             values = table.numbers(name)
@@ -97,13 +104,18 @@ def list_warnings(table: Table) -> list[str]:
     return warnings
 
 
+def _abridge(texts: Sequence[str], separator: str = ", ") -> str:
+    rest = [f"and {len(texts) - _MAX_SHOWN} more"] if len(texts) > _MAX_SHOWN else []
+    return separator.join([*texts[:_MAX_SHOWN], *rest])
+
+
 def describe_layout(entry: TableEntry) -> list[str]:
     """Say what the server may learn from a table's registered layout."""
     if entry.layout is None:
         return ["add the table again, so that this site refuses noisy studies that would misread its outcomes"]
     if not entry.layout:
         return []
-    columns = "; ".join(f"{name}: {layout.describe()}" for name, layout in entry.layout.items())
+    columns = _abridge([f"{name}: {layout.describe()}" for name, layout in entry.layout.items()], "; ")
     return [f"the server may learn this layout without noise, unless you remove it from policy.toml; {columns}"]
 
 

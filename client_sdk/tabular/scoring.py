@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,11 +20,12 @@ from ...errors import ConfigError
 from ...models.modelfile import Model, ModelFile
 from ...planning.tabular.model import TabularModel
 from ...planning.tabular.preprocessing import MAX_DEVIATIONS, Categorical, Numeric
+from ...privacy.analytics.cells import find_present
 from ...privacy.analytics.dictionary import Variable
 from ..home import SiteHome
 from ..tables.dictionary.requests import apply_dictionary
 from ..tables.options import ReadOptions, get_setting
-from ..tables.registered import keep_first_records
+from ..tables.registered import find_unreadable, keep_first_records
 
 with explain_imports():
     from ..tables.reader import read_table
@@ -35,6 +38,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 ROW = "source_row"
+MAX_ROWS_NAMED = 5
 MIN_ROWS_FOR_EMPTY = 20  # in a smaller file, a column may be empty by chance
 
 
@@ -47,15 +51,25 @@ class Predictions:
         rows: The row number of each record, as a spreadsheet shows it.
         original: The file's own columns, as text.
         warnings: Values that the model does not know, which make predictions less reliable.
+        filled: The features whose missing values were filled in, by row number.
     """
 
     columns: Mapping[str, npt.NDArray[Any]] = field(repr=False)
     rows: npt.NDArray[Any] = field(repr=False)
     original: Mapping[str, list[str | None]] = field(repr=False)
     warnings: tuple[str, ...]
+    filled: Mapping[int, Sequence[str]] = field(default_factory=dict, repr=False)
 
     def __len__(self) -> int:
         return len(self.rows)
+
+    def describe_filled(self) -> str:
+        """Name the first rows in which missing values were filled in, or return ""."""
+        if not self.filled:
+            return ""
+        shown = [f"{row} ({', '.join(names)})" for row, names in islice(self.filled.items(), MAX_ROWS_NAMED)]
+        rest = "; --json lists all" * (len(self.filled) > MAX_ROWS_NAMED)
+        return f"missing values were filled in for {len(self.filled):,} of {len(self):,} rows: {', '.join(shown)}{rest}"
 
     def frame(self) -> pd.DataFrame:
         """Return the file's columns and the predictions as a pandas DataFrame, indexed by row number."""
@@ -105,21 +119,47 @@ def predict(
         raise ConfigError(f"{home} is not a site's home", hint="name the folder that you joined in, or no home")
     tabular = TabularModel.from_model(model if isinstance(model, Model) else ModelFile.open(Path(model)).read())
     features = tabular.preprocessing.features
-    names, options, changes = tabular.preprocessing.feature_names, options or ReadOptions(), list[str]()
+    options, changes = options or ReadOptions(), list[str]()
     if home is not None:
         options, changes = inherit_options(Path(home), tabular.preprocessing, file, options)
-    table = read_table(file, names, options, original=True, spellings=True, person=person)
+    table = _read_features(file, features, options, person)
     dictionary = tabular.preprocessing.dictionary or {}
     doubts = [_describe_doubt(table, feature, dictionary.get(feature.column)) for feature in features]
     table = _apply_dictionary(table, dictionary)
     columns = {feature.column: _read_feature(table, feature) for feature in features}
     unusual = (_describe_unusual(table, feature, columns[feature.column]) for feature in features)
+    filled = _list_filled(table, features)
     warnings = tuple(filter(None, (*changes, *doubts, *unusual)))
     for warning in warnings:
         warn(warning)
     predicted = tabular.predict(columns)
     original = {name: cells.to_pylist() for name, cells in table.original.items() if name not in (ROW, *predicted)}
-    return Predictions(predicted, table.rows, original, warnings)
+    return Predictions(predicted, table.rows, original, warnings, filled)
+
+
+def _read_features(
+    file: str | os.PathLike[str], features: Sequence[Numeric | Categorical], options: ReadOptions, person: str | None
+) -> Table:
+    """Read a file. Categories that are mostly numbers, such as 428 and V57, are text unless an option has a type."""
+    names = [feature.column for feature in features]
+    read = partial(read_table, file, options=options, original=True, spellings=True, person=person)
+    try:
+        return read(names)
+    except ConfigError as error:
+        unreadable = find_unreadable(read, names, error)
+        codes = [one.column for one in features if isinstance(one, Categorical) and one.column in unreadable]
+        types = {name: "text" for name in codes if get_setting(options.types, name) is None}
+        if not types:
+            raise
+    return read(names, options=options.model_copy(update={"types": types | options.types}))
+
+
+def _list_filled(table: Table, features: Sequence[Numeric | Categorical]) -> dict[int, list[str]]:
+    filled: dict[int, list[str]] = {}
+    for feature in features:
+        for row in table.rows[~find_present(_read_feature(table, feature))].tolist():
+            filled.setdefault(row, []).append(feature.column)
+    return dict(sorted(filled.items()))
 
 
 def _apply_dictionary(table: Table, dictionary: Mapping[str, Variable]) -> Table:

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from ...planning.tabular.conventions import CONVENTIONS, mark_column, mark_table, profile_conventions
+from ...planning.tabular.conventions import CONVENTIONS, mark_column, mark_table, mark_text, profile_conventions
 from ...planning.tabular.statistics import STATISTICS_NAME, profile_labels
 from ...privacy.analytics.answer import Integers
 from ...privacy.analytics.query import Profile, Query
+from ..tables.options import get_setting
 
 if TYPE_CHECKING:
     from ..tables.table import Table
@@ -49,5 +50,7 @@ def _mark_conventions(query: Query, table: Table) -> Integers:
         name = part.question.column
         if part.question == profile_conventions(name):
             buckets = [*shared, *mark_column(table.get_layout(name).codes, flow.units.get(name, ""))]
+            if get_setting(table.options.types, name) == "text":  # fixed at registration
+                buckets += mark_text(is_declared=table.get_layout(name).declared_text)
             counters_K[part.start + 1 + np.array(buckets)] = query.most_per_site
     return counters_K

@@ -23,17 +23,23 @@ from .plan import TabularPlan
 CONVENTIONS = "tabular conventions"  # starts the query's name
 _ANSWERED, _HAS_LAYOUT, _FILTERS, _ASSUMES, _FIRST_CODES = range(5)
 _FIRST_UNIT = _FIRST_CODES + 100
+# Earlier releases take these two for codes that run backwards, and so match no other site's.
+_READ_AS_TEXT, _DECLARED_TEXT = _FIRST_CODES + 10, _FIRST_CODES + 20
 NUM_BUCKETS = 1024
 _UNSPENT = "no statistics were gathered"
 
 
 @dataclass(frozen=True, slots=True)
 class Conventions:
-    """The numbers of sites that filter rows or assume a unit, or None if a site has not said, and warnings."""
+    """The numbers of sites that filter rows or assume a unit, or None if a site has not said, and warnings.
+
+    ``text`` has the features that one site has declared as text, or that all read as text, unless the plan types them.
+    """
 
     filtering_sites: int | None = None
     assuming_sites: int | None = None
     warnings: tuple[str, ...] = ()
+    text: tuple[str, ...] = ()
 
 
 def profile_conventions(column: str) -> Profile:
@@ -56,6 +62,11 @@ def mark_column(codes: tuple[int, int] | None, unit: str) -> list[int]:
         digest = hashlib.sha256(b"foedus/unit/" + unit.encode()).digest()
         buckets.append(_FIRST_UNIT + int.from_bytes(digest[:8]) % (NUM_BUCKETS - _FIRST_UNIT))
     return buckets
+
+
+def mark_text(*, is_declared: bool) -> list[int]:
+    """Return the buckets for a column that is registered as text."""
+    return [_READ_AS_TEXT, _DECLARED_TEXT] if is_declared else [_READ_AS_TEXT]
 
 
 def compare_conventions(plan: TabularPlan, answered: Sequence[tuple[Query, Answers]]) -> Conventions:
@@ -89,9 +100,13 @@ def compare_conventions(plan: TabularPlan, answered: Sequence[tuple[Query, Answe
             f"the codes and outcomes of {num_unchecked} of the sites were not checked, because an earlier release "
             "registered their tables; they can upgrade and run 'foedus site data add' again"
         )
+    untyped = [name for name in plan.tabular.features if name not in {*plan.dictionary, *plan.tabular.ranges}]
+    text = tuple(
+        name for name in untyped if _DECLARED_TEXT in marks[name] or marks[name].get(_READ_AS_TEXT) == num_sites
+    )
     if table.get(_ANSWERED, 0) < num_sites:
-        return Conventions(warnings=tuple(warnings))
-    return Conventions(table.get(_FILTERS, 0), table.get(_ASSUMES, 0), tuple(warnings))
+        return Conventions(warnings=tuple(warnings), text=text)
+    return Conventions(table.get(_FILTERS, 0), table.get(_ASSUMES, 0), tuple(warnings), text)
 
 
 def _count_marks(answered: Sequence[tuple[Query, Answers]]) -> dict[str, dict[int, int]]:
@@ -105,7 +120,8 @@ def _count_marks(answered: Sequence[tuple[Query, Answers]]) -> dict[str, dict[in
 
 
 def _list_codes(sites: Mapping[int, int]) -> list[tuple[int, int]]:
-    return sorted(divmod(bucket - _FIRST_CODES, 10) for bucket in sites if _FIRST_CODES <= bucket < _FIRST_UNIT)
+    pairs = (divmod(bucket - _FIRST_CODES, 10) for bucket in sites if _FIRST_CODES <= bucket < _FIRST_UNIT)
+    return sorted((low, high) for low, high in pairs if low <= high)
 
 
 def _describe_shift(plan: TabularPlan, name: str, sites: Mapping[int, int]) -> str:

@@ -13,7 +13,7 @@ import numpy as np
 from ...algorithms.interface import Feature
 from ...algorithms.registry import algorithm_for, count_trainings
 from ...core.configuration import validate
-from ...core.counts.layout import MAX_CURVES
+from ...core.counts.layout import MAX_CURVES, R2
 from ...core.parameters import DICTIONARY, STATISTICS, TOTAL_EPSILON
 from ...core.protections import MODES
 from ...errors import ConfigError
@@ -23,6 +23,7 @@ from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.dictionary import hash_dictionary
 from ...privacy.evaluation import calibrate
 from ...privacy.events import Event, Gaussian, PoissonSampledGaussian
+from ...protos.levels import CURRENT, Level
 from . import TASK_NAME, network
 from .budget import find_multiplier, find_total_multiplier
 from .model import MAX_WIDTH, PREPROCESSING, TabularModel
@@ -30,22 +31,27 @@ from .plan import TabularPlan
 from .preprocessing import Classes, Numeric, Preprocessing
 from .statistics import Statistics
 
+TABULAR_LEVELS = (Level.V0_6, Level.V0_5)  # one for each run that a tabular plan can lead to
 HELD_OUT_SHARE = 0.2
 FULL_BATCH = 1 << 20  # larger tables are sampled
 SPARE_ROUNDS = 2  # a site that crashes while it trains is charged again, and must still finish within the target ε
 
 
-def build_run(plan: TabularPlan, statistics: Statistics, query_ids: Sequence[str] = ()) -> tuple[Plan, Model]:
+def build_run(
+    plan: TabularPlan, statistics: Statistics, query_ids: Sequence[str] = (), level: Level = CURRENT
+) -> tuple[Plan, Model]:
     """Return the plan and the initial model. Sites add the queries with ``query_ids`` to the run's ε.
 
     Raises:
         ConfigError: A setting is invalid, or the model is too large.
     """
-    values, model = _build_values(plan, statistics, query_ids)
+    values, model = _build_values(plan, statistics, query_ids, level)
     return validate(Plan, values, f"the plan {plan.name!r}"), model
 
 
-def _build_values(plan: TabularPlan, statistics: Statistics, query_ids: Sequence[str]) -> tuple[dict[str, Any], Model]:
+def _build_values(
+    plan: TabularPlan, statistics: Statistics, query_ids: Sequence[str], level: Level
+) -> tuple[dict[str, Any], Model]:
     preprocessing = statistics.preprocessing
     if preprocessing.num_inputs > MAX_WIDTH:
         raise ConfigError(
@@ -79,7 +85,7 @@ def _build_values(plan: TabularPlan, statistics: Statistics, query_ids: Sequence
         "cohort": {"minimum": plan.cohort.get("count", statistics.num_sites)} | plan.cohort,
         "training": training | {"schedule": "linear", "schedule_span": "run", "parameters": parameters},
         "server_optimizer": plan.server_optimizer or optimizer,
-        "evaluation": _plan_evaluation(plan, statistics),
+        "evaluation": _plan_evaluation(plan, statistics, level),
     }
     if privacy := plan.privacy:
         rate, steps = min(1.0, training["batch_size"] / rows_per_site), training["steps"] * (plan.rounds + SPARE_ROUNDS)
@@ -98,13 +104,13 @@ def _build_values(plan: TabularPlan, statistics: Statistics, query_ids: Sequence
     return values, model
 
 
-def draft_plan(plan: TabularPlan, num_sites: int) -> dict[str, Any]:
+def draft_plan(plan: TabularPlan, num_sites: int, level: Level = CURRENT) -> dict[str, Any]:
     """Return the keys of the plan for made-up statistics, to check it before any budget is spent."""
     tabular = plan.tabular
     number, *features = (Numeric(column=name, centre=0, scale=1) for name in (tabular.target, *tabular.features))
     target = Classes(column=tabular.target, labels=tabular.labels) if tabular.labels else number
     preprocessing = Preprocessing(features=tuple(features), target=target, dictionary=plan.used_dictionary)
-    return _build_values(plan, Statistics(preprocessing, 1000, num_sites, (), ()), ())[0]
+    return _build_values(plan, Statistics(preprocessing, 1000, num_sites, (), ()), (), level)[0]
 
 
 def _choose_settings(
@@ -146,13 +152,16 @@ def _choose_settings(
     return training, optimizer, min(1.5, 0.4 * (signal / 100) ** 0.35) * math.sqrt(width)
 
 
-def _plan_evaluation(plan: TabularPlan, statistics: Statistics) -> dict[str, Any]:
+def _plan_evaluation(plan: TabularPlan, statistics: Statistics, level: Level) -> dict[str, Any]:
     """Evaluate five times, or under DP only the last model, with all the ε that the statistics have left."""
     target = statistics.preprocessing.target
     metric, high = ("accuracy", 1.0) if isinstance(target, Classes) else ("mae", 4 * target.scale)
     evaluation: dict[str, Any] = {"metric": metric, "protection": "none" if plan.protection == "none" else "masks"}
     num_classes = len(target.labels) if isinstance(target, Classes) else 0
+    has_r2 = not num_classes and level >= Level.V0_6
     if plan.privacy is None:
+        if has_r2 and plan.protection != "none":
+            evaluation["metrics"] = [R2]
         if num_classes and plan.protection != "none":
             evaluation["metrics"] = ["f1", "auc", "ece"] if num_classes <= MAX_CURVES else ["f1"]
         return evaluation | {"every": math.ceil(plan.rounds / 5)}
@@ -160,6 +169,8 @@ def _plan_evaluation(plan: TabularPlan, statistics: Statistics) -> dict[str, Any
     bounds = {metric: (0.0, high)}
     if num_classes:
         bounds["auc" if num_classes <= MAX_CURVES else "f1"] = (0.0, 1.0)
+    if has_r2:
+        bounds[R2] = (-1.0, 1.0)
     privacy = {"bounds": bounds, "noise_multiplier": multiplier, "delta": plan.privacy.delta}
     return evaluation | {"every": plan.rounds, "privacy": privacy}
 

@@ -8,7 +8,7 @@ on earlier answers, so a repeated submission asks the same queries and can reuse
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import starmap
 
@@ -159,8 +159,12 @@ class _Survey:
         return find_total_multiplier(self.plan.privacy) * math.sqrt(num_columns / STAGE_SHARES[stage])
 
 
-def gather_statistics(plan: TabularPlan, sites: Sequence[str]) -> Generator[Query, Answers, Statistics]:
+def gather_statistics(
+    plan: TabularPlan, sites: Sequence[str], registered_text: Collection[str] = ()
+) -> Generator[Query, Answers, Statistics]:
     """Yield each query and receive its answers, then return the statistics. All ``sites`` must answer.
+
+    The features in ``registered_text`` are categorical, even if their values look like numbers.
 
     Raises:
         ConfigError: The answers show that the target does not suit the plan, that a column often does not fit the
@@ -177,7 +181,11 @@ def gather_statistics(plan: TabularPlan, sites: Sequence[str]) -> Generator[Quer
     class_counts, num_rows, flow = _count_target(
         tabular, first[tabular.target], labels, bins.get(tabular.target), warnings
     )
-    declared = {*tabular.categorical, *(name for name, one in plan.dictionary.items() if one.categories)}
+    declared = {
+        *tabular.categorical,
+        *registered_text,
+        *(name for name, one in plan.dictionary.items() if one.categories),
+    }
     text = [
         name
         for name in tabular.features
@@ -235,6 +243,17 @@ def build_convention_checks(plan: TabularPlan, sites: Sequence[str]) -> list[Que
         multiplier = max(1000.0, 1000 * find_total_multiplier(plan.privacy))
         multiplier = min(multiplier, MAX_DEVIATION / math.sqrt(len(names)))
         queries.append(_build_query(plan, sites, tuple(map(profile_conventions, names)), multiplier, (), CONVENTIONS))
+    return queries
+
+
+def draft_queries(plan: TabularPlan, sites: Sequence[str]) -> list[Query]:
+    """Return a short query for each stage, with the least noise that the stage can have. The first has all columns."""
+    names = (plan.tabular.target, *plan.tabular.features)
+    profiles = tuple(Profile(kind="profile", column=name) for name in names)
+    queries: list[Query] = []
+    for share in STAGE_SHARES:
+        multiplier = max(MIN_QUERY_NOISE, find_total_multiplier(plan.privacy) / math.sqrt(share))
+        queries.append(_build_query(plan, sites, profiles[:1] if queries else profiles, multiplier, ()))
     return queries
 
 

@@ -16,6 +16,7 @@ from ..secagg.client.dp_events import make_sum_event
 from ..secagg.client.member import LocalContext
 from ..secagg.client.state import SiteState, Stage, Step
 from ..secagg.crypto.prg import Ring
+from ..secagg.parameters.colluders import MIN_HONEST, default_colluders
 from ..secagg.parameters.descriptor import INTEGER_SUM, Mode, Noise, SessionDescriptor
 from ..secagg.parameters.noise import site_variance
 from ..secagg.server.unmasking import UnmaskedSum
@@ -65,6 +66,23 @@ def session_fields(query: Query) -> dict[str, Any]:
         "noise": _KINDS[query.noise.kind] if query.noise else Noise.NONE,
         "noise_multiplier": z,
     }
+
+
+def resolve_query_colluders(query: Query, num_sites: int, assumed: int = 0, *, small_sums: bool = False) -> int:
+    """Return the number of sites that a sum over ``num_sites`` assumes to collude with the server.
+
+    Args:
+        assumed: Raises the default.
+        small_sums: Whether all sites know sums with two honest sites. The statistics before private training then
+            tolerate a colluder among three sites, as the training does.
+    """
+    if small_sums and query.noise and query.reserve and num_sites == MIN_HONEST:
+        return 1
+    if query.colluders is not None:
+        return query.colluders
+    if query.analyses and num_sites <= MIN_HONEST:  # a site's policy decides whether it accepts this
+        return 0
+    return max(default_colluders(num_sites), assumed)
 
 
 def describe_local_query(query: Query) -> LocalContext:

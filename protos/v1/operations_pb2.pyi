@@ -37,20 +37,22 @@ class SubmitHeader(_message.Message):
     def __init__(self, plan_json: _Optional[str] = ..., model_bytes: _Optional[int] = ..., model_sha256: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., tabular_json: _Optional[str] = ..., signature: _Optional[bytes] = ..., labels_json: _Optional[str] = ..., base_state: _Optional[str] = ..., level: _Optional[int] = ...) -> None: ...
 
 class ReviewRunRequest(_message.Message):
-    __slots__ = ("plan_json", "stated_keys", "layout_json", "model_sha256", "model_bytes", "needs_scale")
+    __slots__ = ("plan_json", "stated_keys", "layout_json", "model_sha256", "model_bytes", "needs_scale", "queries_json")
     PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
     STATED_KEYS_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_JSON_FIELD_NUMBER: _ClassVar[int]
     MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
     MODEL_BYTES_FIELD_NUMBER: _ClassVar[int]
     NEEDS_SCALE_FIELD_NUMBER: _ClassVar[int]
+    QUERIES_JSON_FIELD_NUMBER: _ClassVar[int]
     plan_json: str
     stated_keys: _containers.RepeatedScalarFieldContainer[str]
     layout_json: str
     model_sha256: str
     model_bytes: int
     needs_scale: bool
-    def __init__(self, plan_json: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., layout_json: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., needs_scale: bool = ...) -> None: ...
+    queries_json: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, plan_json: _Optional[str] = ..., stated_keys: _Optional[_Iterable[str]] = ..., layout_json: _Optional[str] = ..., model_sha256: _Optional[str] = ..., model_bytes: _Optional[int] = ..., needs_scale: bool = ..., queries_json: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class RunReview(_message.Message):
     __slots__ = ("state", "reason", "plan_json", "notices", "sites")

@@ -375,16 +375,20 @@ class StudyProposal(_message.Message):
     def __init__(self, run: _Optional[str] = ..., request_json: _Optional[str] = ..., is_query: bool = ..., num_sites: _Optional[int] = ..., tabular_json: _Optional[str] = ..., signatures: _Optional[bytes] = ..., asks_review: bool = ..., model_sha256: _Optional[str] = ..., rounds_done: _Optional[int] = ..., calibrated_rounds: _Optional[int] = ..., labels_json: _Optional[str] = ..., best_numbering: _Optional[str] = ..., base_state: _Optional[str] = ..., changes_sites: bool = ..., adds_site: bool = ..., seats_server: bool = ..., level: _Optional[int] = ..., must_upgrade: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReviewRequest(_message.Message):
-    __slots__ = ("id", "plan_json", "num_sites", "model_sha256")
+    __slots__ = ("id", "plan_json", "num_sites", "model_sha256", "queries_json", "small_sums")
     ID_FIELD_NUMBER: _ClassVar[int]
     PLAN_JSON_FIELD_NUMBER: _ClassVar[int]
     NUM_SITES_FIELD_NUMBER: _ClassVar[int]
     MODEL_SHA256_FIELD_NUMBER: _ClassVar[int]
+    QUERIES_JSON_FIELD_NUMBER: _ClassVar[int]
+    SMALL_SUMS_FIELD_NUMBER: _ClassVar[int]
     id: str
     plan_json: str
     num_sites: int
     model_sha256: str
-    def __init__(self, id: _Optional[str] = ..., plan_json: _Optional[str] = ..., num_sites: _Optional[int] = ..., model_sha256: _Optional[str] = ...) -> None: ...
+    queries_json: _containers.RepeatedScalarFieldContainer[str]
+    small_sums: bool
+    def __init__(self, id: _Optional[str] = ..., plan_json: _Optional[str] = ..., num_sites: _Optional[int] = ..., model_sha256: _Optional[str] = ..., queries_json: _Optional[_Iterable[str]] = ..., small_sums: bool = ...) -> None: ...
 
 class StudyReview(_message.Message):
     __slots__ = ("run", "sha256", "objections", "metrics", "has_budget", "sites_needed", "warnings", "notes", "numbering", "code", "structure")

@@ -158,12 +158,15 @@ class Client:
         """
         with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
             if (tabular := load_tabular_plan(plan)) is not None:
+                from .review import require_acceptance
                 from .tabular import submit_tabular  # imports the server's plan checks
 
                 _require_no_model(model, skip)
                 return read_run(
                     self.call(
-                        lambda stub: submit_tabular(stub, tabular, wait_seconds=wait_seconds, warn=warn, note=note)
+                        lambda stub: submit_tabular(
+                            stub, tabular, wait_seconds=wait_seconds, warn=warn, note=note, review=require_acceptance
+                        )
                     )
                 )
             assert not isinstance(plan, TabularPlan)  # noqa: S101

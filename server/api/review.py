@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import grpc
 
 from ...core.configuration import validate, validate_json
+from ...errors import PolicyRefused, VersionMismatch
 from ...models.layout import Layout
 from ...models.modelfile import ModelFile
 from ...plan import Plan
@@ -24,12 +26,12 @@ from ..compat.older_servers import require_dry_runs, require_known_plan
 from ..storage.bases import hash_as_stored
 from .results import Notice, RunReview, SiteReview, describe_notices
 from .submission_upload import serialise_plan
-from .tabular import find_tabular_sites
+from .tabular import find_tabular_level, find_tabular_sites, list_pending_queries
 
 _DRAFT_NOTICE = operations_pb2.Notice(
     code="tabular_draft",
     level="info",
-    text="The sites reviewed the run with placeholder statistics. They check the real ones before answering any query.",
+    text="The sites reviewed the run with placeholder statistics. 'foedus site data check' checks their tables.",
 )
 
 
@@ -47,10 +49,24 @@ async def review_plan(stub: OperationsStub, plan: Plan, model: Path) -> RunRevie
 async def review_tabular(
     stub: OperationsStub, plan: TabularPlan, *, wait_seconds: float, warn: Callable[[str], None]
 ) -> RunReview:
-    """Have the sites review the run of a tabular plan, as far as it is known without the statistics."""
-    sites = await find_tabular_sites(stub, plan, wait_seconds, warn)
-    draft = validate(Plan, await asyncio.to_thread(draft_plan, plan, len(sites)), f"the plan {plan.name!r}")
-    message = await _ask(stub, _build_request(draft, Dimensions.from_parameters(draft.training.parameters).layout))
+    """Have the sites review the queries and the run of a tabular plan, with placeholder statistics."""
+    return await _review_among(stub, plan, await find_tabular_sites(stub, plan, wait_seconds, warn))
+
+
+async def require_acceptance(stub: OperationsStub, plan: TabularPlan, sites: list[str]) -> None:
+    """Raise PolicyRefused if the sites would refuse a tabular plan, perhaps only after its statistics."""
+    with suppress(VersionMismatch):  # the server has no dry runs
+        review = await _review_among(stub, plan, sites)
+        if review.state == "refused":
+            raise PolicyRefused(review.reason, hint="nothing was spent; --dry-run shows each site's answer")
+
+
+async def _review_among(stub: OperationsStub, plan: TabularPlan, sites: list[str]) -> RunReview:
+    values = await asyncio.to_thread(draft_plan, plan, len(sites), await find_tabular_level(stub, sites))
+    draft = validate(Plan, values, f"the plan {plan.name!r}")
+    request = _build_request(draft, Dimensions.from_parameters(draft.training.parameters).layout)
+    request.queries_json.extend(query.model_dump_json() for query in await list_pending_queries(stub, plan, sites))
+    message = await _ask(stub, request)
     kept = [notice for notice in message.notices if notice.code != "evaluation_private"]  # its bounds are placeholders
     del message.notices[:]
     message.notices.extend([_DRAFT_NOTICE, *kept])

@@ -9,7 +9,8 @@ import asyncio
 import logging
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from itertools import product
 from pathlib import Path
 
 from ...core.configuration import validate
@@ -20,19 +21,23 @@ from ...models.modelfile import write_model
 from ...plan import MIN_MASKED_SITES, Cohort, Plan
 from ...planning.amendment import AMENDED_TABLES, NOTICE_PREFIX
 from ...planning.check.verdict import resolve_or_suggest
+from ...planning.resolver import resolve
 from ...planning.tabular import TASK_NAME
 from ...planning.tabular.conventions import Conventions, compare_conventions
 from ...planning.tabular.plan import TabularPlan
-from ...planning.tabular.recipe import build_run, describe_privacy, draft_plan
+from ...planning.tabular.recipe import TABULAR_LEVELS, build_run, describe_privacy, draft_plan
 from ...planning.tabular.statistics import (
     Statistics,
     build_budget_check,
     build_convention_checks,
     describe_flow,
+    draft_queries,
     gather_statistics,
 )
 from ...privacy.analytics.query import Query
+from ...protos.levels import SERVER, Level
 from ...protos.v1 import operations_pb2, operations_pb2_grpc
+from ..compat.older_servers import read_levels
 from . import operator
 from .initial_model import CONNECT_SECONDS, POLL_SECONDS
 
@@ -62,6 +67,7 @@ async def submit_tabular(
     wait_seconds: float = CONNECT_SECONDS,
     warn: Report = log.warning,
     note: Report = log.info,
+    review: Callable[[Stub, TabularPlan, list[str]], Awaitable[None]] | None = None,
 ) -> operations_pb2.Run:
     """Gather the plan's statistics from all sites with a registered table, then start its run and return it.
 
@@ -73,6 +79,7 @@ async def submit_tabular(
         wait_seconds: Longest wait for sites that are not connected.
         warn: Receives findings about the columns and the sites.
         note: Receives a line about each query and about the privacy loss.
+        review: Checks the plan among its sites before the first statistics are charged.
 
     Raises:
         ConfigError: The plan is invalid or does not suit the sites' columns.
@@ -80,19 +87,22 @@ async def submit_tabular(
         RoundFailed, TooFewSites: Sites are missing.
     """
     sites = await find_tabular_sites(stub, plan, wait_seconds, warn)
-    listed = (await stub.ListQueries(operations_pb2.ListQueriesRequest())).queries
-    reusable = [one for one in reversed(listed) if one.state != "failed" and plan.tabular.reuse_statistics]
+    level = await find_tabular_level(stub, sites)
+    reusable = await _list_reusable(stub, plan)
+    if review and await find_same_query(stub, next(gather_statistics(plan, sites)), reusable) is None:
+        await review(stub, plan, sites)
     conventions, check_ids = await _compare_sites(stub, plan, sites, reusable, note)
     for warning in conventions.warnings:
         warn(warning)
-    statistics, query_ids, reused = await _gather(stub, plan, sites, reusable, note)
+    statistics, query_ids, reused = await _gather(stub, plan, sites, conventions, reusable, note)
     note(describe_flow(statistics, conventions))
     for warning in statistics.warnings:
         warn(warning)
-    training, model = await asyncio.to_thread(build_run, plan, statistics, query_ids)
+    training, model = await asyncio.to_thread(build_run, plan, statistics, query_ids, level)
     if plan.privacy is not None:
         note(describe_privacy(training, statistics))
-        if earlier := await find_unfinished(stub, resolve_or_suggest(training, len(sites)).plan):
+        derived = await asyncio.to_thread(derive_plans, plan, statistics, query_ids)
+        if earlier := await find_unfinished(stub, *derived):
             warn(f"run {earlier.id} has the same plan and is {earlier.state}, so it continues in place of a new run")
             if earlier.state in ("failed", "paused"):
                 earlier = await stub.ChangeRun(operations_pb2.ChangeRunRequest(run=earlier.id, action="resume"))
@@ -101,7 +111,7 @@ async def submit_tabular(
             check = await _ask(stub, plan, build_budget_check(plan, sites, statistics), None, note)
             operator.read_answers(check)
             check_ids.append(check.id)
-    training, model = await asyncio.to_thread(build_run, plan, statistics, [*query_ids, *check_ids])
+    training, model = await asyncio.to_thread(build_run, plan, statistics, [*query_ids, *check_ids], level)
     with tempfile.TemporaryDirectory(prefix="foedus-") as scratch:
         initial = write_model(Path(scratch) / "initial", model, durable=False).path
         return await operator.submit(stub, training, initial, tabular_json=_dump(plan))
@@ -112,6 +122,40 @@ async def find_tabular_sites(stub: Stub, plan: TabularPlan, wait_seconds: float,
     sites = await _wait_for_sites(stub, _read_names(plan), wait_seconds, warn)
     await asyncio.to_thread(check_tabular_plan, plan, len(sites))
     return sites
+
+
+async def find_tabular_level(stub: Stub, sites: list[str]) -> Level:
+    """Return the lowest level among the server and these sites."""
+    listed = await stub.ListSites(operations_pb2.ListSitesRequest())
+    return min(read_levels(listed.level, [site for site in listed.sites if site.name in sites]).values())
+
+
+def derive_plans(plan: TabularPlan, statistics: Statistics, query_ids: list[str]) -> list[Plan]:
+    """Return every plan that an earlier submission may have stored. Parties may have upgraded since."""
+    built = [build_run(plan, statistics, query_ids, level)[0] for level in TABULAR_LEVELS]
+    pairs = product(built, TABULAR_LEVELS)  # a committee candidate can lower the level of the rule alone
+    return [resolve(one, statistics.num_sites, levels={SERVER: level}).plan for one, level in pairs]
+
+
+async def list_pending_queries(stub: Stub, plan: TabularPlan, sites: list[str]) -> list[Query]:
+    """Return what a submission would ask the sites, as far as that is known without asking them."""
+    earlier = [one for one in await _list_reusable(stub, plan) if one.state == "answered"]
+    if await find_same_query(stub, next(gather_statistics(plan, sites)), earlier) is None:
+        return await asyncio.to_thread(draft_queries, plan, sites)
+    conventions, _ = await _compare_sites(stub, plan, sites, earlier, log.info)  # it only reads earlier answers
+    survey = gather_statistics(plan, sites, conventions.text)
+    try:
+        query = next(survey)
+        while id := await find_same_query(stub, query, earlier):
+            query = survey.send(operator.read_answers(await operator.show_query(stub, id)))
+    except StopIteration as finished:
+        return [build_budget_check(plan, sites, finished.value)] if plan.privacy else []
+    return [query]
+
+
+async def _list_reusable(stub: Stub, plan: TabularPlan) -> list[operations_pb2.Query]:
+    listed = (await stub.ListQueries(operations_pb2.ListQueriesRequest())).queries
+    return [one for one in reversed(listed) if one.state != "failed" and plan.tabular.reuse_statistics]
 
 
 def _read_names(plan: TabularPlan) -> Cohort:
@@ -170,10 +214,15 @@ async def _compare_sites(
 
 
 async def _gather(
-    stub: Stub, plan: TabularPlan, sites: list[str], earlier: list[operations_pb2.Query], note: Report
+    stub: Stub,
+    plan: TabularPlan,
+    sites: list[str],
+    conventions: Conventions,
+    earlier: list[operations_pb2.Query],
+    note: Report,
 ) -> tuple[Statistics, list[str], bool]:
     """Return the statistics, the IDs of their queries, and whether all of those were asked earlier."""
-    survey, ids = gather_statistics(plan, sites), []
+    survey, ids = gather_statistics(plan, sites, conventions.text), []
     try:
         query = next(survey)
         while True:
@@ -211,18 +260,20 @@ def _dump(plan: TabularPlan) -> str:
     return plan.model_dump_json(exclude_defaults=True)
 
 
-async def find_unfinished(stub: Stub, plan: Plan) -> operations_pb2.Run | None:
-    """Return a run that was submitted with this plan and has neither finished nor been stopped, if there is one."""
+async def find_unfinished(stub: Stub, plan: Plan, *others: Plan) -> operations_pb2.Run | None:
+    """Return a run that was submitted with one of these plans and has neither finished nor been stopped, if any."""
     for run in reversed((await stub.ListRuns(operations_pb2.ListRunsRequest())).runs):
         if run.state not in ("finished", "stopped") and run.name == plan.name:
             shown: operations_pb2.Run = await stub.ShowRun(operations_pb2.RunRequest(run=run.id))
-            # An amended run is still the same run, and starting another would spend the privacy budget twice.
-            amended = any(notice.code.startswith(NOTICE_PREFIX) for notice in shown.notices)
-            ignored = set(AMENDED_TABLES) if amended else None
-            stored, wanted = (
-                one.model_dump(exclude=ignored) for one in (Plan.model_validate_json(shown.plan_json), plan)
-            )
-            asked, needed = (set(one["training"].get("parameters", {}).pop(STATISTICS, ())) for one in (stored, wanted))
-            if stored == wanted and asked >= needed:  # the run may also list checks
+            if any(_has_plan(shown, one) for one in (plan, *others)):
                 return shown
     return None
+
+
+def _has_plan(run: operations_pb2.Run, plan: Plan) -> bool:
+    # An amended run is still the same run, and starting another would spend the privacy budget twice.
+    amended = any(notice.code.startswith(NOTICE_PREFIX) for notice in run.notices)
+    ignored = set(AMENDED_TABLES) if amended else None
+    stored, wanted = (one.model_dump(exclude=ignored) for one in (Plan.model_validate_json(run.plan_json), plan))
+    asked, needed = (set(one["training"].get("parameters", {}).pop(STATISTICS, ())) for one in (stored, wanted))
+    return stored == wanted and asked >= needed  # the run may also list checks

@@ -133,7 +133,8 @@ class SecAggSteps:
         if session.shares_noise and (refusal := check_shared_noise(policy)):
             raise ConfigError(refusal.reason)
         if query:
-            return replace(member, policy=policy.for_queries(query.columns, session.num_sites))
+            limits = policy.for_queries(query.columns, session.num_sites, noisy=query.noise is not None)
+            return replace(member, policy=limits)
         if not summed.trains:
             return replace(member, policy=policy.for_metrics(summed.task, strict=summed.strict))
         if summed.privacy is not None and summed.privacy.noise == "shared":  # whatever the session says

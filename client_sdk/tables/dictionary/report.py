@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from pydantic import ConfigDict
+import numpy as np
+from pydantic import ConfigDict, Field
 
 from ....core.configuration import Settings, load, read_toml
 from ....errors import ConfigError
-from ....planning.tabular.plan import TabularPlan
+from ....planning.tabular.plan import Tabular, TabularPlan
 from ....privacy.analytics.dictionary import Dictionary, Variable
+from ....privacy.analytics.profile import find_categories, read_numbers
 from ....privacy.analytics.query import Query
 from ....privacy.analytics.roles import NO_ROLES, Roles
 from ..grid import flag
@@ -29,7 +31,7 @@ class _DictionaryFile(Settings):
 
     model_config = ConfigDict(extra="ignore")
 
-    dictionary: Dictionary
+    dictionary: Dictionary = Field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,20 +57,37 @@ def check_tables(home: Path, file: Path | None) -> list[Finding]:
         dictionary, roles = load(_DictionaryFile, file).dictionary, _read_roles(file)
     else:
         dictionary = {name: known[-1] for name, known in list_definitions(home).items() if name in registered}
-    if not dictionary:
+    plan = load(TabularPlan, file).tabular if file and "tabular" in read_toml(file) else None
+    undefined = [name for name in (plan.target, *plan.features) if name not in dictionary] if plan else []
+    if not dictionary and not undefined:
         raise ConfigError("there is no data dictionary to check against", hint="name a plan that has one")
+    definitions = {name: one.describe() for name, one in dictionary.items()} | dict.fromkeys(undefined, "not defined")
     findings = [
-        Finding(None, name, variable.describe(), False, "no registered table allows this column")
-        for name, variable in dictionary.items()
+        Finding(None, name, definition, False, "no registered table allows this column")
+        for name, definition in definitions.items()
         if fold_name(name) not in registered
     ]
     for name, entry in tables.items():
         defined = match_definitions(dictionary, entry.columns)
-        if defined:
+        others = [column for column in undefined if entry.has_columns([column])]
+        if defined or others:
             table = read_entry(entry, home)
             findings += [_check_column(name, table, column, one, roles) for column, one in defined.items()]
+            findings += [_check_undefined(name, table, column, plan) for column in others if plan]
             findings += _check_outcomes(name, entry, table, dictionary, roles)
     return findings
+
+
+def _check_undefined(table_name: str, table: Table, name: str, plan: Tabular) -> Finding:
+    """Check a column against what a tabular plan expects of it without a dictionary."""
+    values_V = table.values(name)[table.find_present(name)]
+    definition, wrong = f"read as {table.get_kind(name)}", values_V[:0]
+    if name == plan.target and plan.labels:
+        definition, wrong = f"one of {', '.join(plan.labels)}", values_V[find_categories(values_V, plan.labels) < 0]
+    elif name == plan.target or name in plan.ranges:
+        definition, wrong = "number", values_V[np.isnan(read_numbers(values_V))]
+    detail = f"{len(wrong):,} rows have another value, such as {str(wrong[0])!r}" if len(wrong) else ""
+    return Finding(table_name, name, definition, not detail, detail)
 
 
 def _read_roles(file: Path) -> Roles:

@@ -15,6 +15,7 @@ from ....privacy.analytics.steps import add_units_step
 from ....privacy.secagg.crypto.signing import site_id
 from ....privacy.secagg.server.state_machine import MaskingServer
 from ....privacy.secagg.server.unmasking import UnmaskedSum, recover_masks, unmask_sum
+from ....protos.levels import Level
 from ....protos.messages import Outcome, Release, Work
 from ....protos.objections import NEW_COHORT
 from ...compat.analytics import asks_site_without_flow, describe_rules
@@ -131,7 +132,14 @@ def _open_session(fed: Federation, stored: StoredQuery, query: Query) -> SecAggS
     participants = tuple(site_id(keys[site]) for site in cohort)
     assumed = count_assumed_colluders(fed, cohort, roster, len(cohort))
     descriptor = build_query_descriptor(
-        query, stored.work, stored.attempt, roster, participants, assumed, needs_all=bool(stored.cohort)
+        query,
+        stored.work,
+        stored.attempt,
+        roster,
+        participants,
+        assumed,
+        needs_all=bool(stored.cohort),
+        small_sums=fed.sessions.have_level(cohort, Level.V0_6),
     )
     return fed.secagg.open(stored.work, stored.attempt, descriptor, roster)
 

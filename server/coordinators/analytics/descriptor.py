@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 from ....privacy.analytics.query import Query
-from ....privacy.analytics.sessions import session_fields
+from ....privacy.analytics.sessions import resolve_query_colluders, session_fields
 from ....privacy.secagg.crypto.roster import Roster
-from ....privacy.secagg.parameters.colluders import MIN_HONEST, default_colluders
+from ....privacy.secagg.parameters.colluders import MIN_HONEST
 from ....privacy.secagg.parameters.descriptor import SessionDescriptor
+from ....privacy.secagg.parameters.thresholds import share_threshold
 from ....privacy.secagg.planning.session import choose_masking_parameters
 from ....protos.messages import Work
 from ...protection.session.descriptor import build_integer_descriptor
@@ -28,11 +30,13 @@ def build_query_descriptor(
     assumed: int = 0,
     *,
     needs_all: bool = False,
+    small_sums: bool = False,
 ) -> SessionDescriptor:
     """Build the descriptor of one attempt at a query. ``participants`` are site ids, in any order.
 
     ``assumed`` colluders raise the default. The query itself must not change, because sites compare its digest.
-    With ``needs_all``, no sum over fewer than all participants can be unmasked.
+    With ``needs_all``, no sum over fewer than all participants can be unmasked. ``small_sums`` can raise the
+    colluders without requiring more sites.
 
     Raises:
         ConfigError: A session parameter is out of range.
@@ -41,15 +45,8 @@ def build_query_descriptor(
     least = len(participants) if needs_all else query.min_sites
     masking = choose_masking_parameters(len(participants), colluders, least)
     min_sites, fields = max(least, colluders + MIN_HONEST), session_fields(query)
+    colluders = resolve_query_colluders(query, len(participants), assumed, small_sums=small_sums)
+    masking = replace(masking, threshold=share_threshold(len(participants), colluders, masking.degree))
     return build_integer_descriptor(
         work, attempt, roster, participants, masking, colluders, min_sites, query.deadline_seconds, fields
     )
-
-
-def resolve_query_colluders(query: Query, num_sites: int, assumed: int = 0) -> int:
-    """Return the number of sites that a sum over ``num_sites`` assumes to collude with the server."""
-    if query.colluders is not None:
-        return query.colluders
-    if query.analyses and num_sites <= MIN_HONEST:  # a site's policy decides whether it accepts this
-        return 0
-    return max(default_colluders(num_sites), assumed)

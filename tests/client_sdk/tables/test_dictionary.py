@@ -254,7 +254,7 @@ def test_site_is_told_when_the_first_of_different_values_is_used(home):
     age, sex = check_tables(home, home / "plan.toml")
     assert (age.detail, sex.detail) == ("the first value is used where a person's rows differ (people affected: 1)", "")
     warnings = list_warnings(read_entry(find_table(home, ["age"]), home))
-    assert "age differs between the rows of a person (people affected: 1)" in warnings
+    assert "age (people affected: 1)" in warnings[0]
 
 
 def make_query(**dictionary):
