@@ -1,6 +1,7 @@
-"""Names that a site and the server share for the wait before a run's first round."""
+"""Names that a site and the server share for a run's wait for its sites."""
 
 TASK_CRASHED = "review/crashed"  # the rule of a task that has raised an exception while it read its data
+NOT_READY = "site/not-ready"  # its data, device or disk has failed a check, and asking again costs no budget
 BUDGET_EXCEEDED = "budget/total"
 BUDGET_RESERVED = "budget/reserved"  # the run would fit if other runs gave up their reservations
 POSTPONED = "postponed"  # the outcome of a ``StudyEnd`` that only frees the reservation of a run that has not started

@@ -68,7 +68,7 @@ groups:
         labels: {severity: info}
         annotations:
           summary: "Rounds spent more than half of the last hour waiting for site {{ $labels.site }}."
-          action: Check its link and timeline. Train for a fixed number of steps, or lower cohort.quorum.
+          action: See 'foedus run show'. For a slow site, train for a fixed number of steps or lower cohort.quorum.
 
       - alert: FoedusSiteMissesRounds
         expr: >-

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -291,7 +291,7 @@ class Collector:
     def __init__(self, clock: Clock, on_straggling: Callable[[str, float], None] = lambda _site, _time: None) -> None:
         self._clock = clock
         self._on_straggling = on_straggling
-        self._timers: dict[Work, StragglerTimer] = {}
+        self._timers: dict[Work | str, StragglerTimer] = {}
         self._open: dict[Work, Collection | GossipCollection] = {}
         self._wakeups: dict[Work, asyncio.Event] = {}
         self._progress: dict[str, int] = {}
@@ -338,6 +338,16 @@ class Collector:
                 del self._open[each], self._wakeups[each]
             if timer := self._timers.pop(work, None):
                 self._report_pending(timer)
+
+    @contextmanager
+    def time_wait(self, run: str, sites: Iterable[str]) -> Iterator[None]:
+        """Time the sites for which a run waits between its collections as stragglers."""
+        self._timers[run] = timer = StragglerTimer({*sites}, since=self._clock.monotonic())
+        try:
+            yield
+        finally:
+            self._timers.pop(run, None)
+            self._report_pending(timer)
 
     def report_stragglers(self) -> None:
         """Report the waits that are still going on, so that a long one shows before it ends."""

@@ -28,6 +28,7 @@ from .rounds.evaluation_gaps import conclude_evaluation_only, describe_missing_m
 from .rounds.membership import describe_missed, record_round, warn_of_exclusions
 from .rounds.pausing import pause_if_futile, warn_of_divergence
 from .rounds.peers import describe_unmerged
+from .rounds.shortening import KEEPS_MODEL
 from .rounds.stopping import check_privacy_budget, is_last_round
 from .run_files import fetch_models, fetch_received
 from .storage.records import ALIVE, Round, RoundState, Run, RunState, Verdict
@@ -186,7 +187,8 @@ class RunManager:
         while run.state is RunState.RUNNING:
             last = self._fed.rounds.last(run.id)
             if run.plan.trains and last is not None and last.state in (RoundState.COMMITTED, RoundState.EVALUATED):
-                record_round(self._fed, run, last)
+                if last.reason != KEEPS_MODEL:
+                    record_round(self._fed, run, last)
                 warn_of_divergence(self._fed, run, last)
                 if not is_last_round(run, last) and pause_if_futile(self._fed, run, last):
                     return

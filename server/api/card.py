@@ -54,7 +54,7 @@ def build_card(run: Json, model_sha256: str, file_sha256: str = "") -> ModelCard
             "Warnings": [
                 one["text"]
                 for one in run.get("notices", ())
-                if one["level"] == "warning" or one["code"] == "global_model_incomplete"
+                if one["level"] == "warning" or one["code"] in ("global_model_incomplete", "committee_failed")
             ],
             "Methods": [" ".join(_describe_methods(run))],
             "Sites": [Table(("Site", "Rounds counted in the run"), sites)],

@@ -17,6 +17,7 @@ from ..monitoring.notice_sources.metrics import format_choices
 from ..protection.interface import Attempt
 from ..rounds.membership import describe_revoked, drop_backing_off, list_optional
 from ..rounds.peers import find_cyclic_holder
+from ..rounds.required_sites import list_required
 from ..rounds.shortfall import describe_attestation_refusals, describe_silence, format_reasons
 from ..rounds.site_sizes import fit_size
 from ..storage.records import Run
@@ -96,7 +97,8 @@ def sample_cohort(fed: Federation, run: Run, attempt: Attempt, pool: Pool) -> Sa
     if pool.obstacle:
         return None
     if failed is not None and plan.gossip is None:
-        reliable = [site for site in sites if site not in attempt.culprits or site == pool.reference]
+        avoided = {*attempt.culprits} - list_required(fed, run) - {pool.reference}
+        reliable = [site for site in sites if site not in avoided]
         if len(reliable) >= max(failed.target, pool.settings[0].sites_needed):
             sites = reliable
     for cohort in pool.settings:

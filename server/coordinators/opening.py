@@ -128,8 +128,9 @@ async def _wait_for_cohort(
             text, seconds = review
             if text:
                 announce_wait(fed, run, attempt.number, text)
-            if await _wait_skippably(fed, run_id, seconds, 0):
-                reviews.blocked.retry_at = now
+            with fed.collector.time_wait(run_id, reviews.blocked.awaited):
+                if await _wait_skippably(fed, run_id, seconds, 0):
+                    reviews.blocked.retry_at = now
             began += fed.clock.monotonic() - now
             continue
         pool, cohort = find_pool(fed, run, attempt), run.plan.cohort

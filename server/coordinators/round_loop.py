@@ -14,6 +14,7 @@ from typing import TypeAlias
 
 from ..federation import Federation
 from ..rounds.evaluation import evaluate_model, evaluates_in_background
+from ..rounds.shortening import keep_model
 from ..storage.records import Round, RoundState, Run, with_opening_count, with_protection
 from .asynchronous import evaluate_last, fill_buffer
 from .evaluation_only import evaluate_submitted_model
@@ -78,7 +79,7 @@ async def run_round(fed: Federation, run: Run) -> Round:
     ):
         round = await open_round(fed, run, round)
     elif round.state is RoundState.COLLECTING and round.reason:  # the last attempt failed
-        round = await reopen_round(fed, run, round)
+        round = keep_model(fed, run, round) or await reopen_round(fed, run, round)
     run = with_protection(fed.runs.find(run.id), round.protection)  # it may have been amended during the wait
     coordinator = select_coordinator(run)
     for state, phase, step in (

@@ -94,6 +94,10 @@ class ServerProtection(ABC):
         """Return those of these sites whose updates round ``number`` can use, or could if they were connected."""
         return sorted(sites)
 
+    def describe_replacement(self, run: Run) -> str:
+        """Return a sentence about the absent sites that must be replaced instead of removed, or ""."""
+        return ""
+
     def filter_evaluators(self, run: Run, sites: set[str]) -> set[str]:
         """Return those of these sites that can read this mode's assignments and models."""
         return sites

@@ -14,6 +14,7 @@ from ..studies.review import list_reviews
 from ..studies.verdict import format_objections
 from .attendance import expects_all
 from .membership import is_starting, list_sites
+from .required_sites import list_replaced_suspects
 from .shortfall import format_reasons
 
 
@@ -29,6 +30,7 @@ def describe_awaited_approvals(fed: Federation, run: Run) -> str:
     sites = list_sites(fed, run).keys() - fed.registry.barred_sites().keys()
     if not is_starting(fed, run):
         sites = {site for site in sites & missing.keys() if fed.participations.has_participated(run.id, site)}
+        sites -= list_replaced_suspects(fed, run)
     too_old = {site for site in sites if missing.get(site) == TOO_OLD}
     if not run.waits_for_all:
         sites -= too_old

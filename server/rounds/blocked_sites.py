@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from ...core.review_rules import NOTHING_SPENT
 from ...errors import PolicyRefused
-from ...planning.byzantine import count_outvoting
-from ...planning.outline import count_sites_needed
-from ...protos.features import mixes_by_agreement
+from ...plan import DEFAULT_RETRY_SECONDS
 from ...protos.messages import STUDY_APPROVAL, StudyReview
 from ...protos.objections import list_refusing
 from ..federation import Federation
@@ -19,9 +17,10 @@ from ..studies.consent import list_unapproved
 from ..studies.proposals import RECENT_STUDIES, repeat_review
 from ..studies.reservations import postpone_runs
 from ..studies.review import awaits_blocked_sites, list_reviewing, list_reviews
-from ..studies.verdict import describe_objections, is_blocked, judge_reviews, refuses, select_holders
+from ..studies.verdict import describe_objections, is_blocked, judge_reviews, select_holders
 from .membership import list_sites
-from .shortfall import format_reasons
+from .required_sites import describe_removal, describe_required, list_required
+from .shortfall import describe_silence, format_reasons
 
 FIRST_RETRY_SECONDS = 10.0
 MAX_RETRY_SECONDS = 300.0  # a review may read all records
@@ -34,11 +33,13 @@ class BlockedWait:
 
     since: float | None = None
     retry_at: float = math.inf
+    awaited: set[str] = field(default_factory=set)
 
     def find(self, fed: Federation, run: Run) -> tuple[str, float] | None:
         """Return the explanation and the seconds to wait, or None. Raise PolicyRefused if the run gives up."""
+        self.awaited = set()
         if not awaits_blocked_sites(fed, run):
-            return None
+            return self._find_required(fed, run)
         sites = list_sites(fed, run).keys() - fed.registry.barred_sites().keys() - list_unapproved(fed, run.id).keys()
         reviews = {site: review for site, review in list_reviews(fed, run.id).items() if site in sites}
         blocked = {site: review for site, review in reviews.items() if is_blocked(review)}
@@ -51,13 +52,30 @@ class BlockedWait:
         later = [one for one in fed.runs.recent(RECENT_STUDIES) if (one.created, one.id) > (run.created, run.id)]
         postponable = [one.id for one in later if one.waits_for_all and not fed.run_sites.has_started(one.id)]
         postpone_runs(fed, run.id, postponable)
-        patience = math.inf
+        patience = max(DEFAULT_RETRY_SECONDS, run.plan.retry_seconds)
         if not _is_attended(fed, run, sites):
             is_next = bool(select_holders(blocked.values(), postponable))
             if not is_next and judge_reviews(run.plan, reviews, sites).state != "accepted":
                 return None  # the run fails, or waits anyway
             patience = UNATTENDED_SECONDS
-        text, now = _explain(fed, run, reasons, reviews, sites), fed.clock.monotonic()
+        return self._wait(fed, run, reasons, _explain(fed, run, reasons, reviews, sites), patience)
+
+    def _find_required(self, fed: Federation, run: Run) -> tuple[str, float] | None:
+        """Like ``find``, for a run that has started."""
+        required, reasons = list_required(fed, run), {}
+        if required:
+            reasons = describe_silence(fed, required - {*fed.available(run.plan.task)})
+            for site, review in list_reviews(fed, run.id).items():
+                if site in required and is_blocked(review):
+                    reasons[site] = describe_objections(list_refusing(review.objections))
+        if not reasons:
+            self.since = None
+            return None
+        text = f"waiting for {format_reasons(reasons)}. {describe_required(fed, run, reasons)}"
+        return self._wait(fed, run, reasons, text, run.plan.retry_seconds)
+
+    def _wait(self, fed: Federation, run: Run, sites: Collection[str], text: str, patience: float) -> tuple[str, float]:
+        self.awaited, now = {*sites}, fed.clock.monotonic()
         if self.since is None:
             self.since, self.retry_at = now, now + FIRST_RETRY_SECONDS
         until = self.since + (run.plan.cohort.patience_seconds or patience)
@@ -65,7 +83,7 @@ class BlockedWait:
             raise PolicyRefused(f"the run has given up {text}. Then use 'foedus run resume {run.id}'")
         if now >= self.retry_at:
             self.retry_at = now + min(FIRST_RETRY_SECONDS + now - self.since, MAX_RETRY_SECONDS)
-            repeat_review(fed, run.id, blocked.keys() - list_reviewing(fed, run.id))
+            repeat_review(fed, run.id, self.awaited - list_reviewing(fed, run.id))
         return text, min(until, self.retry_at) - now
 
 
@@ -92,13 +110,4 @@ def _explain(
             sentences.append(f"Run {holder} has started, so stopping it frees only what it has not spent")
         else:
             sentences.append(f"Run {holder} has not started, so 'foedus run stop {holder}' frees all that it reserves")
-    remaining = sites - reasons.keys() - {site for site, review in reviews.items() if refuses(review)}
-    needed = max([count_sites_needed(run.plan), *(reviews[site].sites_needed for site in remaining & reviews.keys())])
-    if mixes_by_agreement(run.plan):
-        needed = max(needed, count_outvoting(run.plan))
-    if len(remaining) < needed:
-        sentences.append(f"Only {len(remaining)} of the {needed} sites that the run needs can take part now")
-    else:
-        options = " ".join(f"--remove-site {site}" for site in sorted(reasons))
-        sentences.append(f"To go on with the other sites, use 'foedus run amend {run.id} {options}'")
-    return ". ".join(sentences)
+    return ". ".join([*sentences, describe_removal(fed, run, reasons, sites)])

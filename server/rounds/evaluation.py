@@ -18,9 +18,10 @@ from ..notices import record_notice
 from ..storage.records import Round, RoundState, Run, Verdict
 from ..studies.review import list_not_evaluating
 from .buffer import list_aggregated, list_busy
-from .evaluation_retries import retry_failures
+from .evaluation_retries import is_awaited, retry_failures
 from .metrics import combine_answers
 from .pooling.outcome import EvaluationOutcome
+from .required_sites import list_required
 from .responses import send_assignments
 from .selection_state import drop_departed, judge_evaluation
 from .stopping import is_last_round
@@ -164,6 +165,8 @@ def _list_evaluators(fed: Federation, run: Run, round: Round) -> set[str]:
     contributed = {p.site for p in asked if p.verdict is Verdict.ACCEPTED}
     contributed -= {site for site, record in fed.run_sites.all(run.id).items() if record.offline}
     contributed |= {p.site for _, p in list_aggregated(fed, run, round)}  # including those assigned in earlier rounds
+    if is_awaited(run, round):
+        contributed |= list_required(fed, run, Phase.EVALUATE)
     sites = {*fed.available_to(run), *drop_departed(fed, run, contributed)} - list_not_evaluating(fed, run.id)
     return fed.protection(round.protection).filter_evaluators(run, sites)
 

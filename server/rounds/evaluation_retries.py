@@ -8,17 +8,32 @@ from ...protos.messages import Work
 from ..federation import Federation
 from ..storage.records import Participation, Round, Run, Verdict
 from ..storage.retries import count_refusals
+from .required_sites import list_required
 from .responses import collect_responses
+from .retries import wait_for_required
 from .selection_state import load_selection, will_refuse
+from .stopping import is_last_round
 
 DELAYS_SECONDS = (1.0, 5.0)  # before each retry
+
+
+def is_awaited(run: Run, round: Round) -> bool:
+    """Return whether a round's evaluation waits for the required sites."""
+    return run.plan.buffer is None or is_last_round(run, round)
 
 
 async def retry_failures(fed: Federation, run: Run, round: Round, work: Work) -> None:
     """Ask the sites whose evaluation failed again, and wait for them. Call this before masked metrics are summed.
 
-    A private evaluation is not retried, because a site charges its ledger for each one that it starts.
+    A private evaluation that has crashed is not retried, because the site would charge its ledger again.
     """
+    while is_awaited(run, round):
+        silent = [part.site for part in _list_parts(fed, work) if part.verdict is Verdict.ASKED]
+        if not await wait_for_required(fed, run, round, work, silent):
+            break
+        required = list_required(fed, run, work.phase)
+        parts = [part for part in _list_parts(fed, work) if part.site in required]
+        await collect_responses(fed, run, round, work, parts, target=len(parts), quorum=0)
     if run.plan.evaluation.privacy is not None:
         return
     while failures := _count_failures(fed, run, work):

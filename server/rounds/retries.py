@@ -12,24 +12,27 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import NoReturn
 
+from ...core.review_rules import NOT_READY
 from ...errors import QuorumNotMet, RunStateError, TaskFailed
 from ...plan import Plan
 from ...privacy.secagg.parameters.descriptor import FIXED_POINT_VERSION
-from ...protos.messages import STUDY_REVIEW
+from ...protos.messages import STUDY_REVIEW, Phase, Work
 from ..federation import Federation
 from ..notices import record_notice
 from ..storage.privacy_reports import load_reports
-from ..storage.records import Notice, Round, Run, Verdict
+from ..storage.records import Notice, Round, RoundState, Run, Verdict
 from ..storage.retries import RetryState, load_retry_state, save_retry_state
 from ..studies.review import REVIEWED
 from .membership import describe_revoked, record_failures
+from .required_sites import describe_required, find_awaited, list_required
+from .shortening import list_exhausted
 from .shortfall import Shortfall, format_reasons, list_training_parts
 from .site_sizes import await_more_sites, describe_unreachable
 
 FIRST_DELAY_SECONDS = 0.5
 MAX_DELAY_SECONDS = 120.0
 CHARGED_DELAYS_SECONDS = (2.0, 120.0, 7200.0)  # few retries may cost privacy budget, so they are spread over hours
-_UNANSWERED = (Verdict.ASKED, Verdict.ABSENT)
+_NOT_FAILED = (Verdict.ASKED, Verdict.ABSENT, Verdict.ACCEPTED)
 WAKING_EVENTS = ("site_connected", "site_revoked", "roster_published", "retry_requested", "run_amended")
 
 
@@ -64,12 +67,31 @@ async def retry_attempt(
         QuorumNotMet: No retry is left.
     """
     fed.metrics.record_round("failed", max(0.0, fed.clock.now() - round.started))
+    if list_exhausted(fed, run, round):
+        return replace(round, reason=reason)
     shortfall = await_more_sites(fed, run, round, shortfall)
     if record_failures(fed, run, round, shortfall) and not charged:
         return replace(round, reason=reason)
     if not await wait_to_retry(fed, run, round, shortfall, charged, fallback=reason):
         raise QuorumNotMet(reason + describe_unreachable(fed, run, round, shortfall))
     return replace(round, reason=reason)
+
+
+def lacks_required(fed: Federation, run: Run, round: Round, silent: Collection[str]) -> bool:
+    """Return whether an attempt must fail for the lack of a required site's update, even if it has its quorum."""
+    awaited = find_awaited(fed, run, Work(run.id, round.number, Phase.TRAIN), silent)
+    return awaited is not None or bool(list_exhausted(fed, run, round))
+
+
+async def wait_for_required(fed: Federation, run: Run, round: Round, work: Work, silent: Collection[str]) -> bool:
+    """Wait until the required sites that lack ``work`` should be asked again. Return False if none should."""
+    awaited = find_awaited(fed, run, work, silent)
+    if awaited is None or not await wait_to_retry(fed, run, round, awaited):
+        return False
+    for part in fed.participations.in_phase(run.id, work.round, work.phase):
+        if part.verdict is Verdict.REFUSED and part.site in awaited.sites:
+            fed.participations.settle(work, part.site, Verdict.ASKED)
+    return True
 
 
 async def wait_to_retry(
@@ -80,6 +102,8 @@ async def wait_to_retry(
     charged: Collection[str] = (),
     fallback: str = "",
     advice: str = "",
+    *,
+    has_updates: bool = False,
 ) -> bool:
     """Record a failure, report whom the run waits for, and wait until a retry is due or a site connects.
 
@@ -87,6 +111,7 @@ async def wait_to_retry(
         charged: Sites that a retry would charge again for distributed DP.
         fallback: The explanation if no site is known to be the cause.
         advice: A clause that follows the explanation.
+        has_updates: The round's updates are fixed, so no site trains again.
 
     Returns:
         False at once if no retry is left.
@@ -96,7 +121,9 @@ async def wait_to_retry(
     """
     now, plan = fed.clock.now(), run.plan
     before = load_retry_state(fed.runs.store, run.id, round.number) or RetryState(now)
-    epsilons = _find_new_charges(fed, run, round, shortfall, before)
+    phase, epsilons = Phase.EVALUATE, {}
+    if round.state is RoundState.COLLECTING and not has_updates:
+        phase, epsilons = Phase.TRAIN, _find_new_charges(fed, run, round, shortfall, before)
     lost = {site for site in epsilons if not _keeps_charge(fed, run, round, site, before)}
     paying = ", ".join(sorted({*charged, *lost}))
     state = RetryState(
@@ -124,9 +151,13 @@ async def wait_to_retry(
         )
     delay = compute_delay(state, recoverable=shortfall.recoverable, charged=bool(paying))
     delay = min(delay, state.since + plan.retry_seconds - now)
-    announce_wait(fed, run, round.number, f"{cause}; retry {state.count} after {delay:.4g} s")
-    await _sleep(fed, run, delay)
-    fed.runs.set_reason(run.id, f"{cause}; retry {state.count} is under way")
+    required, command = list_required(fed, run, phase) & shortfall.temporary.keys() - shortfall.waiting, ""
+    if required and not advice:
+        command = f". {describe_required(fed, run, required)}"
+    announce_wait(fed, run, round.number, f"{cause}; retry {state.count} after {delay:.4g} s{command}")
+    with fed.collector.time_wait(run.id, required):
+        await _sleep(fed, run, delay)
+    fed.runs.set_reason(run.id, f"{cause}; retry {state.count} is under way{command}")
     return True
 
 
@@ -194,7 +225,10 @@ def _keeps_charge(fed: Federation, run: Run, round: Round, site: str, before: Re
     session = fed.sessions.get(site)
     if session is not None and STUDY_REVIEW not in session.hello.features:  # release 0.3.0 and earlier
         return False
-    return all(part.verdict in _UNANSWERED for part in list_training_parts(fed, round) if part.site == site)
+    parts = [part for part in list_training_parts(fed, round) if part.site == site]
+    if any(one.rule == NOT_READY for part in parts for one in part.objections):
+        return True
+    return all(part.verdict in _NOT_FAILED for part in parts)
 
 
 def _find_new_charges(

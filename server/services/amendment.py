@@ -66,6 +66,7 @@ async def amend_run(
         changes=amended.changes,
         operator=operator,
         notice=notice,
+        sets_quorum=amendment.quorum is not None,
     )
     run = save_amendment(fed.runs, run.id, record)
     record_signature(fed, run, signed)

@@ -50,6 +50,7 @@ class AmendmentRecord:
         changes: The old and new value of each changed key, for the audit log.
         operator: The name of the operator who acted.
         notice: The description of the amendment.
+        sets_quorum: Whether the operator has stated a quorum, so that the run no longer waits for all sites.
     """
 
     plan: Plan
@@ -61,6 +62,7 @@ class AmendmentRecord:
     changes: Mapping[str, object]
     operator: str
     notice: Notice
+    sets_quorum: bool = False
 
 
 def save_amendment(runs: RunRecords, id: str, record: AmendmentRecord) -> Run:
@@ -73,6 +75,8 @@ def save_amendment(runs: RunRecords, id: str, record: AmendmentRecord) -> Run:
         ).rowcount
         if not changed:
             raise RunStateError(f"run {id} has ended")
+        if record.sets_quorum:
+            db.execute("UPDATE runs SET waits_for_all = 0 WHERE id = ?", (id,))
         for site in record.added:
             add_site(db, id, site, record.first_round)
         for site in record.removed:

@@ -205,6 +205,13 @@ class CommitteeRecords:
             fields = {**_describe_stage(descriptor), "members": members, "suspects": suspects or ()}
             append_event(db, self.clock.now(), name, fields)
 
+    def list_suspects(self, run: str) -> list[set[str]]:
+        """Return the suspects of each of a run's failed jobs, from the audit log."""
+        rows = self.store.query(
+            "SELECT fields FROM events WHERE name = 'committee_job_failed' AND json_extract(fields, '$.run') = ?", run
+        )
+        return [set(json.loads(row["fields"])["suspects"]) for row in rows]
+
     def _request_contributions(self, db: Connection, descriptor: RoundDescriptor) -> None:
         key = (descriptor.run, descriptor.round)
         sites = db.execute("SELECT site FROM participations WHERE run = ? AND round = ? AND phase = 'train'", key)

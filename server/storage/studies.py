@@ -41,7 +41,10 @@ class StudyRecords:
         self._decisions.pop(decision.run, None)
 
     def list_readiness(self, run: str) -> dict[str, str]:
-        """Return "ready", "blocked" or "" for each site, as of its last review before the run's start."""
+        """Return "ready", "blocked" or "" for each site, as of its last review before the run's start.
+
+        A site whose administrator has approved the run later, or without a budget, has "approved".
+        """
         rows = self.store.query("SELECT site, readiness FROM study_decisions WHERE study = ?", run)
         return {row["site"]: row["readiness"] for row in rows}
 

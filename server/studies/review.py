@@ -105,6 +105,10 @@ def record_review(fed: Federation, session: LiveSession, review: StudyReview) ->
 
 def _record_readiness(fed: Federation, session: LiveSession, review: StudyReview) -> StudyReview:
     """Store whether the run must wait for the site while it is offline, and return the review as the run counts it."""
+    has_approved = STUDY_APPROVAL in session.hello.features and not refuses(review)
+    if has_approved and fed.run_sites.has_started(review.run):
+        known = fed.studies.list_readiness(review.run).get(session.site)
+        fed.studies.save_readiness(review.run, session.site, known or "approved")
     if not fed.runs.find(review.run).waits_for_all or fed.run_sites.has_started(review.run):
         # The site refuses its jobs instead, and the plan's quorum decides.
         return replace(review, objections=tuple(one for one in review.objections if one.rule != TASK_CRASHED))
@@ -112,8 +116,10 @@ def _record_readiness(fed: Federation, session: LiveSession, review: StudyReview
     readiness = ""
     if is_blocked(review):
         readiness = "blocked"
-    elif review.has_budget and STUDY_APPROVAL in session.hello.features and not refuses(review):
+    elif has_approved and review.has_budget:
         readiness = "ready"
+    elif has_approved:
+        readiness = "approved"
     fed.studies.save_readiness(review.run, session.site, readiness)
     return review
 

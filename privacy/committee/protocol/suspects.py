@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
@@ -44,6 +45,8 @@ def blame(job: CommitteeJob, positions: Iterable[int], cause: str) -> JobFailed:
     """Build the error for a job whose failure one of the members at these positions caused."""
     ordered = sorted(positions)
     names = ", ".join(job.records[position].site for position in ordered)
+    # The computation knows the members only by their positions.
+    cause = re.sub(r"\bmember ([0-3])\b", lambda match: job.records[int(match[1])].site, cause)
     failure = Failure(job.members, frozenset(job.members[position] for position in ordered))
     return JobFailed(f"the committee failed ({cause}); suspected: {names}", failure=failure)
 

@@ -24,7 +24,7 @@ from ...rounds.model_selection import SelectionStep, has_reached_target
 from ...rounds.peers import list_assigned, list_departed, list_leader_candidates
 from ...rounds.pooling.outcome import EvaluationOutcome
 from ...rounds.responses import collect_responses, find_start
-from ...rounds.retries import fail_attempt, pause_run, retry_attempt, wait_to_retry
+from ...rounds.retries import fail_attempt, lacks_required, pause_run, retry_attempt, wait_for_required, wait_to_retry
 from ...rounds.selection_state import judge_evaluation, load_selection
 from ...rounds.shortfall import diagnose, list_training_parts
 from ...rounds.summaries import describe_absent, describe_timeout, format_list
@@ -59,7 +59,9 @@ async def exchange_models(fed: Federation, run: Run, round: Round) -> Round:
     for site in asked:
         fed.sessions.send(site, assignment)
     decision = await fed.collector.collect(work, exchange)
-    if decision.state is CollectionState.MISSED:
+    if await wait_for_required(fed, run, round, work, exchange.open_sites):
+        return round  # the attempt goes on, because a site contributes to only one masked sum per round
+    if decision.state is CollectionState.MISSED or lacks_required(fed, run, round, exchange.open_sites):
         reason = f"round {round.number}: {len(exchange.trained)} sites have trained, the quorum is {round.quorum}"
         return await _retry_exchange(fed, run, round, exchange, reason, spare=len(parts) - round.quorum)
     measured = await choose_settings(fed, run, round, dict(exchange.trained))
@@ -111,6 +113,8 @@ async def mix_models(fed: Federation, run: Run, round: Round) -> Round:
     work = Work(run.id, round.number, Phase.MIX)
     parts = fed.participations.in_phase(run.id, round.number, Phase.MIX)
     collection, _ = await collect_responses(fed, run, round, work, parts, target=len(parts), quorum=0)
+    if await wait_for_required(fed, run, round, work, collection.open_sites):
+        return round
     mixed = [
         part
         for part in fed.participations.in_phase(run.id, round.number, Phase.MIX)
@@ -186,6 +190,8 @@ async def merge_models(fed: Federation, run: Run, round: Round) -> Round:
         for site in sorted(members):
             fed.sessions.send(site, assignment)
         decision = await fed.collector.collect(work, merge, turn=partial(_request_resends, fed, run, work, merge))
+        if await wait_for_required(fed, run, round, work, decision.silent):
+            continue
         if decision.state is CollectionState.MET:
             break
         remaining = merge.remaining(fed.clock.monotonic())

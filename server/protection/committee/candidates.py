@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable
 
 from ....errors import AccessDenied, ProtocolError
@@ -107,3 +108,21 @@ def describe_replacement(fed: Federation) -> str:
     # Other absent sites are named too, so that the seat does not go to one of them.
     options = " ".join(f"--replace {site}" for site in sorted(lost | (sites - serving)))
     return f"; if the loss is permanent, the holder of the roster key runs 'foedus roster sign {options}'"
+
+
+def describe_suspects(fed: Federation, run: str, suspects: Collection[str]) -> str:
+    """Return a clause like that of ``describe_replacement``, for connected members of which one is faulty."""
+    committee = fed.rosters.latest_committee()
+    if committee is None or not suspects or not all(find_record(fed, one) for one in committee.candidates):
+        return describe_replacement(fed)
+    if len(fed.registry.signing_keys()) < NUM_MEMBERS:
+        return "; a replacement needs another site, or a host without data"
+    counts = Counter(name for names in fed.committee.list_suspects(run) for name in names)
+    first, *others = sorted(suspects, key=lambda name: (-counts[name], name))
+    text = f"; if this lasts, the holder of the roster key runs 'foedus roster sign --replace {first}'"
+    if not others:
+        return text
+    return (
+        f"{text}. The server cannot tell which suspect is faulty. If the next committee fails too, {first} was not "
+        f"the cause: repeat the command with {' or '.join(others)}"
+    )

@@ -30,7 +30,7 @@ from ...monitoring.notice_sources.ranges import check_ranges
 from ...notices import record_notice
 from ...rounds.closing import close_round, explain_pending
 from ...rounds.responses import send_assignments
-from ...rounds.retries import fail_attempt, retry_attempt, wait_for_sites
+from ...rounds.retries import fail_attempt, lacks_required, retry_attempt, wait_for_sites
 from ...rounds.shortfall import Shortfall, diagnose, format_reasons, list_training_parts
 from ...rounds.summaries import describe_shortfall
 from ...storage.committee import CommitteeStage
@@ -127,7 +127,10 @@ async def _collect_stage(
     if reopened is not None:
         return reopened
     absent = explain_pending(fed, run, collection, decision)
-    if decision.state is CollectionState.MET:  # after a restart, the candidates may still be reconnecting
+    is_complete = not lacks_required(fed, run, round, decision.silent)
+    if (
+        is_complete and decision.state is CollectionState.MET
+    ):  # after a restart, the candidates may still be reconnecting
         await wait_for_sites(fed, run, round.number, lambda: _describe_awaited(fed, stage))
         if (renewed := renew_exchange_keys(fed, stage)) is not None:
             return renewed
@@ -146,7 +149,7 @@ async def _collect_stage(
     uploads, excluded = {site: header for site, header in uploads.items() if site not in unmet}, excluded | unmet
     tolerated = count_tolerated(run.plan.aggregator, max(round.quorum, len(uploads) + num_rejected))
     num_rejected = num_rejected if tolerated else 0  # as in plain runs, a rule with f = 0 drops invalid updates
-    if len(uploads) >= collection.quorum and num_rejected <= tolerated:
+    if is_complete and len(uploads) >= collection.quorum and num_rejected <= tolerated:
         if descriptor.stage is Stage.UPDATE:
             require_no_strict_site_exposed(fed, round, frozenset(uploads))
             warn_of_changed_cohort(fed, round, uploads)

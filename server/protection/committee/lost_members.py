@@ -136,7 +136,7 @@ def abort_round(fed: Federation, run: Run, round: Round, loss: CommitteeLost) ->
         state = RoundState.COMMITTED if is_due else RoundState.EVALUATED
     if is_final:
         text = f"Round {round.number} keeps the previous model, because the run's ε allows no further round: {reason}."
-    record_notice(fed, run.id, Notice("committee_lost", f"{text} Check the members' connections."), round.number)
+    record_notice(fed, run.id, Notice("committee_lost", f"{text} Check the members' logs."), round.number)
     memory = fed.config.reputation.memory
     round = fed.rounds.abort_unmasked(
         run.id,

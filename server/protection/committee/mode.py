@@ -55,6 +55,10 @@ class CommitteeProtection(ServerProtection):
                     eligible = others
         return eligible
 
+    def describe_replacement(self, run: Run) -> str:
+        text = describe_missing_committee(self.fed, run.plan.aggregator)
+        return text[:1].upper() + text[1:]
+
     def filter_evaluators(self, run: Run, sites: set[str]) -> set[str]:
         return {site for site in sites if not is_outdated(self.fed, site)}
 

@@ -29,7 +29,7 @@ from ...rounds.retries import announce_wait, wait_to_retry
 from ...rounds.shortfall import Shortfall, format_reasons
 from ...storage.committee import CommitteeStage, FailedJob
 from ...storage.records import Notice, Round, Run
-from .candidates import describe_replacement, explain_absence, find_record, list_allowed
+from .candidates import describe_replacement, describe_suspects, explain_absence, find_record, list_allowed
 from .jobs import run_job
 from .key_rotation import rotate_used_keys
 from .lost_members import CommitteeLost, describe_loss
@@ -213,5 +213,6 @@ def _diagnose(
 
 
 async def _wait_for_suspects(fed: Federation, run: Run, round: Round, shortfall: Shortfall) -> None:
-    if not await wait_to_retry(fed, run, round, shortfall, advice=describe_replacement(fed)):
+    advice = describe_suspects(fed, run.id, shortfall.sites)
+    if not await wait_to_retry(fed, run, round, shortfall, advice=advice, has_updates=True):
         raise QuorumNotMet(f"round {round.number}: no committee could finish: {format_reasons(shortfall.sites)}")

@@ -10,7 +10,7 @@ from ...rounds.admission import Upload
 from ...rounds.closed_round import ClosedRound
 from ...rounds.closing import close_round, explain_pending
 from ...rounds.responses import collect_responses
-from ...rounds.retries import fail_attempt, retry_attempt
+from ...rounds.retries import fail_attempt, lacks_required, retry_attempt
 from ...rounds.shortfall import diagnose, list_training_parts
 from ...rounds.summaries import describe_shortfall
 from ...storage.amendments import RoundChange
@@ -30,7 +30,7 @@ class PlainCollection(ServerProtection):
         collection, decision = await collect_responses(
             fed, run, round, work, parts, target=round.target, quorum=round.quorum, indispensable=reference
         )
-        if decision.state is not CollectionState.MISSED:
+        if decision.state is not CollectionState.MISSED and not lacks_required(fed, run, round, decision.silent):
             return close_round(fed, run, round, explain_pending(fed, run, collection, decision))
         reason = describe_shortfall(fed, round, collection, decision)
         fail_attempt(fed, round, reason)

@@ -28,7 +28,7 @@ from ...rounds.compression.choices import adapt_words
 from ...rounds.dp_step import account_secagg_release, new_noise_secret
 from ...rounds.membership import drop_backing_off
 from ...rounds.responses import find_start
-from ...rounds.retries import fail_attempt, retry_attempt
+from ...rounds.retries import fail_attempt, lacks_required, retry_attempt
 from ...rounds.shortfall import diagnose
 from ...rounds.summaries import describe_absent
 from ...rounds.suspension import suspend_distrusted
@@ -112,6 +112,8 @@ async def _run_session(fed: Federation, run: Run, round: Round, silent: set[str]
             raise abort(AbortCode.POLICY, "a site refuses unequal weights")
         if decision.state is CollectionState.MISSED and fed.secagg.current(work).waiting:
             raise abort(AbortCode.TOO_FEW, f"fewer than {count_required_sites(session)} sites can send a masked update")
+        if not is_past_upload(session) and lacks_required(fed, run, round, silent):
+            raise abort(AbortCode.TOO_FEW, "a site that has approved the run is missing")
         if is_upload_phase(session):
             require_no_strict_site_exposed(fed, round, fed.secagg.current(work).masked)
 

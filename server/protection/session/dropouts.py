@@ -16,6 +16,7 @@ from ....privacy.secagg.server.state_machine import MaskingPhase
 from ....protos.messages import Phase, Work
 from ...federation import Federation
 from ...rounds.membership import are_dispensable
+from ...rounds.required_sites import list_required
 from ...rounds.retries import wait_to_retry
 from ...rounds.shortfall import Shortfall, diagnose
 from ...storage.records import Participation, Round, Run, Verdict
@@ -112,6 +113,8 @@ def _can_replace(
 ) -> bool:
     """Return whether a new attempt is allowed and can start at once without the missing sites."""
     if not allows_new_attempt(round, session) or run.plan.aggregator.reference in shortfall.sites:
+        return False
+    if list_required(fed, run) & shortfall.temporary.keys():
         return False
     others, cohort = {*eligible} - shortfall.sites.keys(), run.plan.cohort
     if round.opened_with is not None and round.opened_with.quorum != cohort.quorum:  # the quorum was amended

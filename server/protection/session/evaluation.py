@@ -29,9 +29,13 @@ from ...federation import Federation
 from ...monitoring.notice_sources.private_metrics import describe_mixed
 from ...notices import record_notice
 from ...rounds.assignments import build_assignment
+from ...rounds.evaluation_retries import is_awaited
 from ...rounds.pooling.counts import choose_layout
 from ...rounds.pooling.outcome import EvaluationOutcome, combine_sum
 from ...rounds.pooling.private import apply_choices, estimate_sum_errors, label_private, read_choices
+from ...rounds.required_sites import list_required
+from ...rounds.retries import wait_to_retry
+from ...rounds.shortfall import diagnose
 from ...storage.records import ALIVE, Notice, Participation, Round, Run, Verdict
 from .descriptor import build_integer_descriptor
 from .phases import collect_phase, run_phases
@@ -77,7 +81,7 @@ async def _aggregate(fed: Federation, run: Run, round: Round) -> EvaluationOutco
     while True:
         silent: set[str] = set()
         try:
-            session = await _run_phases(fed, run, evaluation, session, silent)
+            session = await _run_phases(fed, run, round, session, silent)
             break
         except SecureSumFailed as error:  # nothing was unmasked, so the remaining sites may try again
             if session.attempt >= MAX_ATTEMPTS:
@@ -112,16 +116,23 @@ def _decode_sum(
 
 
 async def _run_phases(
-    fed: Federation, run: Run, evaluation: Work, session: SecAggSession, silent: set[str]
+    fed: Federation, run: Run, round: Round, session: SecAggSession, silent: set[str]
 ) -> SecAggSession:
     """Run one attempt through its last phase, adding the sites that miss a phase to ``silent``."""
-    work, seconds = evaluation.pooling, run.plan.cohort.deadline_seconds
+    work, seconds = Work(run.id, round.number, Phase.EVALUATE).pooling, run.plan.cohort.deadline_seconds
     for site in session.names.values():
         fed.sessions.send(site, _build_request(work, session))
 
     async def wait(session: SecAggSession) -> None:
-        asked = fed.participations.in_phase(run.id, evaluation.round, Phase.EVALUATE)
-        await collect_phase(fed, work, session, asked, silence_seconds=seconds, seconds=seconds)
+        while True:
+            asked = fed.participations.in_phase(run.id, round.number, Phase.EVALUATE)
+            decision = await collect_phase(fed, work, session, asked, silence_seconds=seconds, seconds=seconds)
+            awaited = decision.silent & list_required(fed, run, Phase.EVALUATE)
+            if not awaited or not is_awaited(run, round):
+                break
+            if not await wait_to_retry(fed, run, round, diagnose(fed, (), awaited, spare=0)):
+                break
+            session = fed.secagg.current(work)
         silent.update(fed.secagg.current(work).waiting)
 
     return await run_phases(fed, work, let_go=lambda _: None, answers=wait)

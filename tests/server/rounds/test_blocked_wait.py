@@ -6,8 +6,9 @@ import time
 import pytest
 from committee_federation import SkippingClock
 from foedus import __version__
+from foedus.core.clock import ManualClock
 from foedus.errors import Objection
-from foedus.plan import Cohort
+from foedus.plan import Cohort, Plan
 from foedus.planning.effects import list_stated_keys
 from foedus.protos.messages import (
     STUDIES,
@@ -21,6 +22,8 @@ from foedus.protos.messages import (
 )
 from foedus.protos.objections import hash_review
 from foedus.protos.wire import site_message_to_pb
+from foedus.server.collection import Collector
+from foedus.server.rounds.required_sites import list_required
 from loopback import CODE, TASK, loopback, plan, until
 
 SHORT_ROUNDS = "short-rounds"  # by which a site of release 0.5.0 is known
@@ -173,3 +176,35 @@ async def test_a_run_with_a_quorum_waits_one_deadline_after_the_latest_review(si
         fed.clock.skipped += 1001
         fed.feed.publish("roster_published")
     assert ("cleo" in (await until(lambda: fed.rounds.last(run))).available) == cleo_answers
+
+
+@pytest.mark.parametrize(
+    ("cohort", "options", "waits"),
+    [
+        ({}, {}, True),
+        ({"deadline_seconds": 900}, {}, True),
+        ({"deadline_seconds": 60}, {}, False),
+        ({"reconnect_seconds": 600}, {}, False),
+        ({"quorum": 2}, {}, False),
+        ({"minimum": 2}, {}, False),
+        ({}, {"has_budget": False}, False),
+        ({}, {"lacks": STUDY_APPROVAL}, False),
+    ],
+)
+async def test_which_runs_wait_for_all_sites_after_the_start(sites, cohort, options, waits):
+    await sites.connect(**options)
+    defaults = Plan(name="toy", task=TASK, rounds=1, training={"steps": 1}, cohort=cohort)
+    fed, run = sites.local.fed, await sites.local.submit(defaults)
+    await until(lambda: fed.rounds.last(run))
+    assert list_required(fed, fed.runs.find(run)) == ({"anna", "bert", "cleo"} if waits else set())
+
+
+def test_a_wait_between_collections_counts_towards_the_straggler_alert():
+    clock, reported = ManualClock(), []
+    collector = Collector(clock, lambda *report: reported.append(report))
+    with collector.time_wait("run", ["cleo"]):
+        clock.advance(60)
+        collector.report_stragglers()
+        clock.advance(5)
+    collector.report_stragglers()
+    assert reported == [("cleo", 60), ("cleo", 5)]
