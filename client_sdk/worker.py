@@ -17,7 +17,7 @@ from functools import partial
 from ..core.clock import SystemClock
 from ..core.counts.layout import CountLayout
 from ..core.logs import log_event
-from ..errors import FoedusError, NotFound, SiteVeto, StaleRound
+from ..errors import FoedusError, NotFound, SiteVeto, StaleRound, StoreError
 from ..models.layout import Layout
 from ..models.modelfile import Model, round_sha256
 from ..plan import Evaluation as EvaluationPlan
@@ -51,6 +51,7 @@ from .rounds.budget import PrivacyBudgets
 from .rounds.code_report import CodeReporter
 from .rounds.download import BaseFetcher
 from .rounds.executor import JobExecutor
+from .rounds.health import is_fault
 from .rounds.job import Job, Refused, build_refusal, build_training_job
 from .rounds.policy_check import check_assignment, get_protection
 from .rounds.privacy_report import PrivacyReporter
@@ -185,6 +186,11 @@ class SiteWorker(BaseWorker):
             await super().run()
         finally:
             await self._end_ranks()
+
+    @property
+    def faults(self) -> Mapping[str, str]:
+        """The cause and the fix for each task whose data, device or disk has failed a check."""
+        return self._budgets.faults
 
     def describe(self, task: str) -> None:
         """Send a description of a task's model. Requests that arrive meanwhile share the reply."""
@@ -354,7 +360,8 @@ class SiteWorker(BaseWorker):
                     assignment.task, applied, assignment.rounds, has_counts=bool(result.counts), charged=charged
                 ),
             )
-            await asyncio.to_thread(store.put, key, stored)
+            store.put(key, stored)  # not in a thread, which could outlast a cancellation and miss the next job's check
+        await asyncio.to_thread(self._budgets.release_evaluation, job.work)
         result = Measurement(
             num_examples=0,
             metrics={},
@@ -390,26 +397,28 @@ class SiteWorker(BaseWorker):
             if (failure := self._failed_evaluations.get(job.work)) is not None:
                 raise Refused(failure.code, failure.reason)
             call = DescribeEvaluation(assignment.training, assignment.evaluation_settings)
-            support = await run_task_code(call_task, task, call, job.control)
+            async with executor.diagnose():
+                support = await run_task_code(call_task, task, call, job.control)
             if not support.has_held_out:
                 return Measurement(num_examples=0, metrics={})
             if support.obstacle:
                 raise SiteVeto(f"the site's privacy budget forbids exact metrics, and {support.obstacle}")
-        if own is not None:
+        settings = default or assignment.evaluation_settings
+        is_paid = await asyncio.to_thread(self._budgets.can_repeat_evaluation, job.work)
+        if own is not None and not is_paid:
             charged = await asyncio.to_thread(self._budgets.list_evaluations, job.work.run)
-            settings = default or assignment.evaluation_settings
             repeated = await asyncio.to_thread(self._budgets.list_evaluations, job.work.run, job.work.round)
             if not has_evaluation_left(settings, job.work.round, assignment.rounds, len(charged), bool(repeated)):
                 raise SiteVeto("the site has made all the private evaluations that the plan allows so far")
-        elif not assignment.is_final:
+        elif not assignment.is_final and not is_paid:
             await asyncio.to_thread(self._budgets.require_first_evaluation, assignment)
         use = await executor.plan_use()
         model = own or await self._get_protection(assignment).fetch_model(executor)
         try:
-            return await executor.evaluate(use, model)
+            return await executor.evaluate(use, model, repeatable=settings.privacy is not None)
         except Exception as error:
             # The server retries what it takes for an exact evaluation, but the budget covers only one attempt.
-            if default is not None and not isinstance(error, Interrupted):
+            if default is not None and not isinstance(error, Interrupted | StoreError) and not is_fault(error):
                 self._failed_evaluations[job.work] = build_refusal(job.work, error)
             raise
 

@@ -178,6 +178,22 @@ def allow_task(home: SiteHome, task: str, code_sha256: str, dataset: str) -> Pol
     return _edit_policy(home, edit, pin=(task, code_sha256))
 
 
+def move_task(home: SiteHome, task: str, dataset: str) -> Policy:
+    """Give a task a new dataset with the limits of its current one. A policy may not list a dataset that is unused."""
+
+    def edit(document: Document, policy: Policy) -> None:
+        current = policy.dataset_of(task)
+        _get_table(document, "datasets", dataset).update(policy.limits_of(current).model_dump(exclude_defaults=True))
+        _get_table(document, "tasks", task).update(dataset=dataset)
+        used = {policy.default_dataset, policy.analytics.dataset, *map(policy.dataset_of, policy.tasks.keys() - {task})}
+        if "data" in policy.model_fields_set:
+            used.add(policy.data.dataset)
+        if current not in used:
+            del _get_table(document, "datasets")[current]
+
+    return _edit_policy(home, edit)
+
+
 def allow_exact(
     home: SiteHome, methods: Collection[str], limits: Mapping[str, float], *, loosen: bool = False
 ) -> Policy:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -135,14 +137,21 @@ def _add_task(home: SiteHome, review: Review, dataset: str | None, *, asks: bool
 
 
 def read_data_notes(home: SiteHome, task: str) -> DataNotes:
-    """Survey a task's data in a worker. Whatever the task prints goes to standard error, to keep ``--json`` valid."""
+    """Survey a task's data in a worker."""
     from ..diagnostics.example_trial import TryExamples
     from ..review.data_survey import survey_again
 
+    with divert_output():
+        return survey_again(home, task, TryExamples())
+
+
+@contextmanager
+def divert_output() -> Iterator[None]:
+    """Send whatever a task's worker prints to standard error, to keep ``--json`` valid."""
     stdout = os.dup(1)
     os.dup2(2, 1)
     try:
-        return survey_again(home, task, TryExamples())
+        yield
     finally:
         os.dup2(stdout, 1)
         os.close(stdout)

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Literal
 
 import click
 
-from ...core.output import emit, json_option
+from ...core.output import echo, emit, json_option
+from .approve import divert_output
 from .options import home_option
 
 if TYPE_CHECKING:
@@ -158,6 +159,33 @@ def recover(
     if count is None:
         text = "the privacy ledger has no known gap; nothing was charged"
     emit({"changed": count is not None or splits is not None, "recovered": count or 0}, text, as_json=as_json)
+
+
+@ledger.command("new-dataset")
+@click.argument("task")
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Confirm that the patients are new where the site cannot check it.")
+@home_option
+@json_option
+def new_dataset(task: str, name: str, yes: bool, home: Path, as_json: bool) -> None:
+    """Start a new privacy budget for a task's new patients.
+
+    Reads the data of TASK, and refuses if an earlier budget has paid for any of it. The dataset NAME gets the limits
+    of the task's current one.
+    """
+    from ..home import SiteHome
+    from ..review.new_dataset import check_new_dataset, start_dataset
+
+    site_home, opened = SiteHome(home), _open_ledger(home)
+    with divert_output():
+        checked = check_new_dataset(site_home, opened, task, name)
+    for gap in checked.unchecked:
+        echo(f"cannot check: {gap}", err=True)
+    if checked.unchecked and not yes:
+        click.confirm("Are all of the task's patients new to this site's studies?", abort=True, err=True)
+    limit = start_dataset(site_home, opened, checked).limits_of(name).max_epsilon
+    text = f"{task} now spends the budget of dataset {name}; {checked.num_compared:,} record keys were compared"
+    emit(asdict(checked) | {"max_epsilon": limit}, text, as_json=as_json)
 
 
 def _open_ledger(home: Path) -> Ledger:

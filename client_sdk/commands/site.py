@@ -316,6 +316,7 @@ def status(home: Path, as_json: bool) -> None:
         f"running: {'yes' if data['running'] else 'no'}, last updated {format_time(data['unix_seconds'])}",
         f"connected: {'yes' if data['running'] and data['connected'] else 'no'}",
         f"working on: {data.get('working_on') or 'nothing'}",
+        *(f"task {task} is not ready: {fault}" for task, fault in data.get("faults", {}).items()),
         f"updates not delivered: {data.get('waiting_updates', 0)}",
         f"last excluded by the server: {data.get('last_rejected') or 'never since the site started'}",
         f"certificate {'expires' if expiry > time.time() else 'expired'}: {format_time(expiry)}",

@@ -13,6 +13,7 @@ import click
 from click.core import ParameterSource
 
 from ...core.output import echo, emit, escape, format_time, json_option, table
+from .approve import divert_output
 from .options import home_option
 
 if TYPE_CHECKING:
@@ -92,11 +93,19 @@ def approve(
     """Approve a study's plan, its code and a share of the budget.
 
     Shows the study, and approves exactly that version once you confirm. Approve it again to change its ε.
+    Before a run spends a budget, this tries the task's loss on real examples again.
     """
     from ..studies.decisions import approve_study, choose_epsilon
     from ..studies.display import format_decision, format_epsilon
 
     site_home, found = _find(home, study)
+    if found.max_epsilon is not None and found.task:
+        known = found.questions
+        _try_examples(site_home, found.task)
+        found = _find(home, found.id)[1]
+        for question in found.questions:
+            if digest is not None and question not in known:
+                echo(f"warning: {escape(question)}", err=True)
     if digest is None:
         share = choose_epsilon(found, epsilon)
         limit = "" if share is None else f" with {format_epsilon(share, found.max_epsilon)}"
@@ -139,6 +148,14 @@ def withdraw(study: str, reason: str, home: Path, as_json: bool) -> None:
     site_home, found = _find(home, study, prefer="running")
     decision = withdraw_study(site_home, found.id, reason)
     emit(asdict(decision), f"study {found.id}: {format_decision(decision)}", as_json=as_json)
+
+
+def _try_examples(home: SiteHome, task: str) -> None:
+    from ..diagnostics.example_trial import TryExamples
+    from ..review.data_survey import try_again
+
+    with divert_output():
+        try_again(home, task, TryExamples())
 
 
 def _find(home: Path, key: str, prefer: State = "waiting") -> tuple[SiteHome, Study]:

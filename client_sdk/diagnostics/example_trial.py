@@ -1,4 +1,4 @@
-"""The trial of a task's loss on real examples, when an administrator approves its code."""
+"""The trial of a task's loss on real examples, when an administrator approves its code or a study."""
 
 from __future__ import annotations
 

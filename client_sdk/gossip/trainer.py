@@ -18,9 +18,11 @@ from ..algorithm.initial_model import prepare_initial
 from ..home import SiteHome
 from ..rounds.download import fetch_broadcast, fetch_model
 from ..rounds.executor import JobExecutor
+from ..rounds.health import is_fault
 from ..rounds.job import Interrupted
 from ..rounds.policy_check import check_assignment
 from ..task import LocalResult, Measurement
+from ..transport.backoff import Backoff
 from ..transport.transfer import Connect, ProgressCallback
 
 log = logging.getLogger(__name__)
@@ -78,9 +80,7 @@ class SiteTrainer:
         """
         for is_retry in (False, True):
             try:
-                async with self.turn():
-                    self._require_permitted(0, trains=False)
-                    return await self._evaluate_once(model)
+                return await self._evaluate_when_ready(model)
             except Interrupted:
                 raise
             except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
@@ -89,6 +89,22 @@ class SiteTrainer:
                     break
             await asyncio.sleep(RETRY_SECONDS)
         return Measurement(num_examples=0, metrics={})
+
+    async def _evaluate_when_ready(self, model: Model) -> Measurement:
+        """Evaluate the model. The final evaluation of an approved study outlasts a fault of the site."""
+        job, backoff = self.executor.job, Backoff()
+        while True:
+            try:
+                async with self.turn():
+                    self._require_permitted(0, trains=False)
+                    return await self._evaluate_once(model)
+            except FoedusError as error:
+                if not is_fault(error) or not job.assignment.is_final:
+                    raise
+                if not self.executor.accounts.policy.approve_studies:
+                    raise
+            await job.pause(backoff)
+            job.check()
 
     async def _evaluate_once(self, model: Model) -> Measurement:
         if self.evaluate_privately is not None:

@@ -116,7 +116,9 @@ def find_overrun(budget: BudgetState, planned: Sequence[PlannedUse], setting: st
         f"the privacy budget of dataset {use.dataset} does not allow this: {state}, and the run's {what} costs "
         f"up to {round_up(epsilon(events, limits.delta)):g} (at δ = {limits.delta:g})"
     )
-    fixes = [f"stop {holders}"] * bool(holders) + ["the site raises max_epsilon in its policy.toml"]
+    fixes = [f"stop {holders}"] * bool(holders) + ["for new patients, the site runs 'foedus ledger new-dataset'"]
+    if not taken:
+        fixes = ["the site raises max_epsilon in its policy.toml"]
     room = find_remainder(before, limits.max_epsilon, limits.delta) if setting else 0.0
     if room >= MIN_EPSILON:
         fixes.insert(0, f"set {setting} = {room:g} or less in the plan")

@@ -70,8 +70,8 @@ class Ledger:
         """Charge a use irrevocably, before the data are read. A session or an exact analysis is charged only once.
 
         Args:
-            repeatable: for a training that has no effect until it ends. Its charge stays open until ``close_charge``,
-                and covers up to ``MAX_REPEATS`` further starts of the same training.
+            repeatable: for a training or an evaluation that has no effect until it ends. Its charge stays open until
+                ``close_charge``, and covers up to ``MAX_REPEATS`` further starts of the same job.
 
         Raises:
             BudgetExhausted, ConfigError, Corrupt, StoreError: see ``require``; the data must not be read.
@@ -123,13 +123,13 @@ class Ledger:
             return start
 
     def find_open_charge(self, entries: Sequence[Entry], use: Use) -> int | None:
-        """Return the position of the charge that covers another start of this training, if there is one.
+        """Return the position of the charge that covers another start of this job, if there is one.
 
         The split is not compared, because a planned use has none yet.
         """
-        if use.purpose != "training":
+        if use.purpose not in ("training", "evaluation"):
             return None
-        index = _find_last_training_entry(entries, use.work)
+        index = _find_last_entry(entries, use)
         if index is None:
             return None
         charged = _get_use(entries[index])
@@ -137,17 +137,22 @@ class Ledger:
             return None
         if replace(charged, split=use.split) != use:  # the charge was for other noise, data or code
             return None
-        if self._read_repeats().get(index, MAX_REPEATS) >= MAX_REPEATS:  # the training has ended, or started too often
+        if self._read_repeats().get(index, MAX_REPEATS) >= MAX_REPEATS:  # the job has ended, or started too often
             return None
         return index
 
-    def close_charge(self, use: Use) -> None:
-        """Record that a training has finished or failed, so that another one is charged again.
+    def is_open(self, use: Use) -> bool:
+        """Return whether the latest charge with a use's purpose and round covers another start."""
+        index = _find_last_entry(self.chain.entries(), use)
+        return index is not None and self._read_repeats().get(index, MAX_REPEATS) < MAX_REPEATS
 
-        Call this before the result is stored or the failure is reported. Both depend on the data.
+    def close_charge(self, use: Use) -> None:
+        """Record that a job has finished or failed, so that another one is charged again.
+
+        Call this before the result has any effect, or the failure is reported. Both depend on the data.
         """
         with self.chain.held() as entries:
-            index, repeats = _find_last_training_entry(entries, use.work), self._read_repeats()
+            index, repeats = _find_last_entry(entries, use), self._read_repeats()
             if index is not None and index in repeats:
                 del repeats[index]
                 self._write_repeats(repeats)
@@ -298,9 +303,15 @@ def _find_start(entries: Sequence[Entry]) -> int:
     return max((number for number, entry in enumerate(entries, 1) if isinstance(entry, Recovered)), default=0)
 
 
-def _find_last_training_entry(entries: Sequence[Entry], work: tuple[str, str, int]) -> int | None:
-    positions = reversed(range(_find_start(entries), len(entries)))
-    return next((index for index in positions if _is_training_entry(entries[index], work)), None)
+def _find_last_entry(entries: Sequence[Entry], use: Use) -> int | None:
+    """Return the position of the latest entry about the same training or evaluation."""
+    for index in reversed(range(_find_start(entries), len(entries))):
+        entry = entries[index]
+        if isinstance(entry, Charge) and (entry.use.purpose, entry.use.work) == (use.purpose, use.work):
+            return index
+        if use.purpose == "training" and _is_training_entry(entry, use.work):
+            return index
+    return None
 
 
 def _is_training_entry(entry: Entry, work: tuple[str, str, int]) -> bool:

@@ -19,8 +19,9 @@ from zipfile import BadZipFile
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from ...core.files import atomic_write, private_folder, storage_errors
+from ...core.files import atomic_write, private_folder, storage_errors, write_private
 from ...core.recency import mark_newest, sort_oldest_first
+from ...errors import BudgetExhausted
 from ..held_out.keys import Keys, SplitDigest
 from .record_key import open_record_key
 
@@ -70,10 +71,12 @@ def name_split(ledger_folder: Path, dataset: str, split: SplitDigest, charged: C
 
     Raises:
         Corrupt, StoreError: The members cannot be recorded.
+        BudgetExhausted: A dataset that ``exclude_datasets`` has named has some of the records.
     """
+    _require_new(ledger_folder, dataset, split)
     key = open_record_key(ledger_folder).hash_key
     training, held_out = _hash_keys(key, split.training), _hash_keys(key, split.held_out)
-    folder = private_folder(private_folder(ledger_folder / "members") / hashlib.sha256(dataset.encode()).hexdigest())
+    folder = _open_folder(ledger_folder, dataset)
     with storage_errors(f"updating {folder}"), _lock(folder):
         paths = sort_oldest_first(folder.glob("*.npz"))
         for path in reversed(paths):
@@ -93,6 +96,49 @@ def name_split(ledger_folder: Path, dataset: str, split: SplitDigest, charged: C
         for path in paths[: max(0, len(paths) + 1 - MAX_KEPT)]:
             path.unlink()
         return members.name
+
+
+def count_known(ledger_folder: Path, dataset: str, split: SplitDigest) -> int:
+    """Return how many records of ``split`` have been in either set of a dataset."""
+    keys = _hash_keys(open_record_key(ledger_folder).hash_key, np.concatenate([split.training, split.held_out]))
+    is_known = np.zeros(len(keys), bool)
+    for members in _read_all(ledger_folder, dataset):
+        is_known |= np.isin(keys, members.training) | np.isin(keys, members.held_out)
+    return int(is_known.sum())
+
+
+def knows_members(ledger_folder: Path, dataset: str, charged: Collection[str]) -> bool:
+    """Return whether all members of a dataset's ``charged`` splits are stored."""
+    origins = {members.origin for members in _read_all(ledger_folder, dataset) if members.knows(charged)}
+    return all("+" in name and name.partition("+")[0] in origins for name in charged)
+
+
+def exclude_datasets(ledger_folder: Path, dataset: str, earlier: Collection[str]) -> None:
+    """Record that a dataset must have no member of the ``earlier`` ones."""
+    write_private(_open_folder(ledger_folder, dataset) / "excluded", "\n".join(earlier))
+
+
+def _require_new(ledger_folder: Path, dataset: str, split: SplitDigest) -> None:
+    path = _open_folder(ledger_folder, dataset) / "excluded"
+    with storage_errors(f"reading {path}"):
+        excluded = path.read_text().splitlines() if path.exists() else []
+    for earlier in excluded:
+        if count_known(ledger_folder, earlier, split):
+            raise BudgetExhausted(
+                f"dataset {dataset} has records for which the budget of dataset {earlier} has already paid: the site "
+                "must remove them from the task's data"
+            )
+
+
+def _open_folder(ledger_folder: Path, dataset: str) -> Path:
+    open_record_key(ledger_folder)  # first, because a new key's split mode depends on whether this folder exists
+    return private_folder(private_folder(ledger_folder / "members") / hashlib.sha256(dataset.encode()).hexdigest())
+
+
+def _read_all(ledger_folder: Path, dataset: str) -> list[Members]:
+    folder = _open_folder(ledger_folder, dataset)
+    with storage_errors(f"reading {folder}"), _lock(folder):
+        return list(filter(None, map(_read, folder.glob("*.npz"))))
 
 
 def _choose_origin(digest: str, paths: Collection[Path], charged: Collection[str]) -> str:

@@ -19,6 +19,7 @@ from .measurements import guess_copies
 
 log = logging.getLogger(__name__)
 
+NO_RECORDS = hashlib.sha256().hexdigest()  # the digest of a held-out set that is empty or unreadable
 _MAX_CHANCE_BYTES = 256  # larger records that are equal may be one record, unless they are declared to be patients
 
 

@@ -16,7 +16,7 @@ from ...core.class_names import parse_names
 from ...core.configuration import validate_json
 from ...core.logs import log_event
 from ...core.review_rules import TASK_CRASHED
-from ...errors import ConfigError, NotFound, Objection, TaskFailed
+from ...errors import BudgetExhausted, ConfigError, NotFound, Objection, TaskFailed
 from ...plan import Plan
 from ...planning.outline import count_sites_needed
 from ...planning.ported_training import TrainingChanges, list_changes
@@ -108,6 +108,8 @@ class Assessor:
             save_notes(self.budgets.home, run, notes)
         numbering = ""
         if not any(one.scope == "study" for one in objections):
+            if request.rounds_trained and policy.approve_studies and plan.buffer is None:
+                self._require_data(task, policy, request, control)  # or else missing classes would look like a conflict
             task = self._survey_data(task, policy, request, control)
             self.budgets.studies.admit_code(run, task.code_sha256)
             task = replace(task, labels=parse_names(message.labels_json))
@@ -171,8 +173,9 @@ class Assessor:
         work = outline_work(policy, request, budget, traits)
         if budget.is_limited or not request.rounds_trained:
             try:
+                self._require_data(task, policy, request, control)
                 work = self._read_work(task, request, work, budget, control)
-            except (Interrupted, ConfigError):
+            except (Interrupted, ConfigError, BudgetExhausted):
                 raise
             except Exception as error:  # noqa: BLE001  (a task's own code may raise anything)
                 failure = error if isinstance(error, TaskFailed) else redact_error(error)  # a worker has redacted it
@@ -210,6 +213,17 @@ class Assessor:
         control.check()
         ledger.reserve(request.federation, request.run, decide)
         return reviews[0]
+
+    def _require_data(self, task: SiteTask, policy: Policy, request: RunRequest, control: Control) -> None:
+        """Check the sets on which the run would spend a budget."""
+        plan = request.plan
+        if not policy.has_budget(plan.task):
+            return
+        health = self.budgets.open_health_check(task, request.run, plan.training, control)
+        if plan.trains and plan.example_privacy is not None:
+            health.require_data(held_out=False)
+        if plan.evaluation.every:
+            health.require_data(held_out=True)
 
     def _read_work(
         self, task: SiteTask, request: RunRequest, work: RunWork, budget: BudgetState, control: Control

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 
 from ...core.inputs import read_text
 from ...core.logs import log_event
+from ...errors import ConfigError
 from ...plan import LocalTraining
 from ...planning.tabular import TASK_NAME
 from ..approval import load_policy
@@ -36,24 +39,41 @@ def survey_now(
 def survey_again(home: SiteHome, name: str, trial: Call[str]) -> DataNotes:
     """Store a task's survey and the warning of ``trial``, for a command of the administrator, and return the notes."""
     policy = load_policy(home)
+    with open_task(home, policy, name) as task:
+        if task is None:
+            return DataNotes()
+        if not _survey(home, policy, task, NO_CONTROL, None):
+            return DataNotes(facts=("The data could not be read; 'foedus site doctor' says why.",))
+        _try_examples(home, policy, task, trial)
+    return SurveyStore(home).describe(policy, name, task.code_sha256)
+
+
+def try_again(home: SiteHome, name: str, trial: Call[str]) -> None:
+    """Replace only the warning of ``trial``, if the site's own code for a task may run."""
+    policy = load_policy(home)
+    with suppress(ConfigError), open_task(home, policy, name) as task:
+        if task is not None:
+            _try_examples(home, policy, task, trial)
+
+
+@contextmanager
+def open_task(home: SiteHome, policy: Policy, name: str) -> Iterator[SiteTask | None]:
+    """Yield a task of ``site.toml`` with a worker of its own, or None if it needs no survey or must not run."""
     file = SiteFile(home.path.absolute(), read_text(home.config))
     config = file.parse()
+    if name not in config.tasks:
+        raise ConfigError(f"{home.config} has no task {name!r}")
     entry = config.tasks[name].entry
     pool = WorkerPool(name, 0, config.hang_seconds)
     task = IsolatedTask(LoadTask(file, name, code_sha256(entry, home.path)), entry, pool)
     if config.split_worker or not _may_survey(policy, task):
-        return DataNotes()
+        yield None
+        return
     try:
-        loaded = refresh_task(task)
-        is_stored = _survey(home, policy, loaded, NO_CONTROL, None)
-        if is_stored:
-            _try_examples(home, policy, loaded, trial)
+        yield refresh_task(task)
     finally:
         pool.cancel()
         pool.join()
-    if not is_stored:
-        return DataNotes(facts=("The data could not be read; 'foedus site doctor' says why.",))
-    return SurveyStore(home).describe(policy, name, task.code_sha256)
 
 
 def _try_examples(home: SiteHome, policy: Policy, task: SiteTask, trial: Call[str]) -> None:

@@ -43,12 +43,15 @@ from ..ledger.ledger import open_ledger as open_ledger
 from ..ledger.settings import DatasetSettings
 from ..ledger.split_mode import read_current_key, require_mode
 from ..ledger.units import convert_uses, find_unit
+from ..people.disjoint import NO_RECORDS
 from ..policy import Policy
+from ..storage.evaluations import EvaluationStore
 from ..studies.cost import EXACT_BUFFERS
 from ..studies.entries import DisclosureKind
 from ..studies.gate import APPROVAL, StudyGate
 from ..studies.size import state_run
 from ..task import TrainingJob
+from .health import RESTORE, HealthCheck, report_fault
 from .task_calls import FingerprintSample, FingerprintSplit, JobSettings, PlanDpSgd, RequirePerExample
 
 log = logging.getLogger(__name__)
@@ -70,6 +73,7 @@ class PrivacyBudgets:
 
     Attributes:
         studies: admits the work of each study, and knows its share of the budget.
+        faults: the cause and the fix for each task whose latest job has failed a ``HealthCheck``.
     """
 
     home: SiteHome
@@ -77,6 +81,7 @@ class PrivacyBudgets:
     ledger: Ledger
     _splits: dict[tuple[str, ...], tuple[str, str]] = field(default_factory=dict, init=False, compare=False)
     studies: StudyGate = field(init=False, compare=False)
+    faults: dict[str, str] = field(default_factory=dict, init=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "studies", StudyGate(self.home))
@@ -145,6 +150,10 @@ class PrivacyBudgets:
             retire_workers({get_name(task): task})  # a worker may have cached the listing of an empty folder
             raise TaskFailed(str(error), hint="the task has trained before, so check its data and mounts") from error
 
+    def open_health_check(self, task: SiteTask, run: str, training: LocalTraining, control: Control) -> HealthCheck:
+        """Return the checks that precede a run's charges."""
+        return HealthCheck(self.home, task, run, training, control, self.policy.approve_studies)
+
     def require_split(self, task: SiteTask) -> None:
         """Check that the site knows its split mode, and that the task was loaded under it."""
         key = read_current_key(self.ledger.chain)
@@ -173,6 +182,7 @@ class PrivacyBudgets:
 
         Raises:
             ConfigError: the use is a private evaluation per person, which invalid IDs would fail after its charge.
+            TaskFailed: the sets were compared before, but cannot be read now.
         """
         key = (use.run, get_name(task), task.code_sha256, repr(training.parameters))
         if self.policy.limits_of(use.dataset).split != "check":
@@ -184,18 +194,39 @@ class PrivacyBudgets:
                 charged = {one.split for one in list_uses(self.ledger.chain.entries(), use.dataset)}
                 call = FingerprintSplit(training, self.ledger.chain.path.parent, use.dataset, tuple(sorted(charged)))
                 self._splits[key] = sample, call_task(task, call, control)
-        except Interrupted:
+        except (Interrupted, StoreError, BudgetExhausted):
             raise
         except Exception as error:
             is_invalid = use.unit == "person" and isinstance(error, ConfigError)
             if is_invalid and use.purpose == "evaluation":
                 raise
+            compared = self._list_compared(use, task)
+            if isinstance(error, ConfigError):  # a new plan's parameters may be at fault
+                compared &= {use.run}
+            if compared and not is_invalid:  # "" would void the split for good
+                log_event(log, "split_not_checked", logging.WARNING, error, dataset=use.dataset)
+                raise report_fault(task, "the site's data cannot be read", RESTORE) from error
             if known is None or known[1]:
                 log_event(log, "split_not_checked", logging.WARNING, error, dataset=use.dataset)
             if is_invalid:  # the evaluation must find this too, so nothing is cached
                 return replace(use, split="")
             self._splits[key] = sample, ""
-        return replace(use, split=self._splits[key][1])
+        split = self._splits[key][1]
+        if split == NO_RECORDS and use.run in self._list_compared(use, task):
+            del self._splits[key]
+            raise report_fault(task, "the site's held-out set cannot be read", RESTORE)
+        return replace(use, split=split)
+
+    def _list_compared(self, use: Use, task: SiteTask) -> set[str]:
+        """Return the runs for which this code has found held-out records that are not trained on."""
+        if not self.policy.limits_of(use.dataset).limited:
+            return set()
+        uses = list_uses(self.ledger.chain.entries(), use.dataset)
+        splits = {(one.run, one.split) for one in uses if one.code_sha256 == task.code_sha256}
+        reservation = self.ledger.find_reservation(use.federation, use.run)
+        if reservation is not None:  # "+" tells a split with known members from a forecast
+            splits |= {(use.run, one.use.split) for one in reservation.planned if "+" in one.use.split}
+        return {run for run, split in splits if split not in ("", NO_RECORDS)}
 
     def summarise_runs(self, run: str | None, limit: int, *, per_example: bool = False) -> list[RunStatement]:
         """Return what the server may know of one of its runs, or of its last ``limit`` runs that used noise."""
@@ -214,6 +245,27 @@ class PrivacyBudgets:
         uses = (entry.use for entry in self.ledger.chain.entries() if isinstance(entry, Charge))
         uses = (use for use in uses if round in (None, use.round))
         return list_events(use for use in uses if (use.purpose, *use.work[:2]) == ("evaluation", self.federation, run))
+
+    def can_repeat_evaluation(self, work: Work) -> bool:
+        """Return whether an open charge covers an evaluation. Call this before each one.
+
+        A crash can leave a stored result with an open charge. That charge must not pay for a second request.
+        """
+        use = self._name_evaluation(work)
+        if self.ledger.is_open(use) and EvaluationStore(self.home).has_round(work.run, work.round):
+            self.ledger.close_charge(use)
+        return self.ledger.is_open(use)
+
+    def release_evaluation(self, work: Work) -> None:
+        """Close the charge of a stored evaluation before it leaves, so that no copy of the site can use it again."""
+        if all(event == NoiselessRelease() for event in self.list_evaluations(work.run, work.round)):
+            return
+        self.ledger.close_charge(self._name_evaluation(work))
+        self.ledger.witness.confirm()
+
+    def _name_evaluation(self, work: Work) -> Use:
+        federation, run, round = self.federation, work.run, work.round
+        return Use(dataset="", purpose="evaluation", federation=federation, run=run, round=round, events=())
 
     def require_first_evaluation(self, assignment: Assignment) -> None:
         """Raise SiteVeto if a budget has paid for this evaluation. A repeat would spend the share of the last one."""
@@ -301,7 +353,7 @@ class PrivacyBudgets:
 
         See ``Ledger.charge`` for ``repeatable``.
         """
-        events, unit = _plan_training(task, job, protection, control)
+        events, unit = self._plan_round(task, job, protection, control)
         self.charge(replace(use, events=events, unit=unit), repeatable=repeatable)
         self.require_split(task)  # the charge may have waited for a recovery
         return tuple(event for event in events if isinstance(event, PoissonSampledGaussian))

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -13,7 +14,7 @@ from typing import TypeVar
 
 from ...algorithms.extras import decode_extras, list_uploads, split_extras
 from ...core.logs import log_event
-from ...errors import BaseUnavailable
+from ...errors import BaseUnavailable, FoedusError, PolicyRefused, TaskFailed
 from ...models.modelfile import Model, ModelFile, write_round_model
 from ...plan import Evaluation, Protection
 from ...protos.messages import ActivityKind
@@ -25,10 +26,11 @@ from ..task import JobOrigin, LocalResult, Measurement, TrainingJob
 from .budget import PrivacyBudgets
 from .download import BaseFetcher
 from .encoding import find_compressor, needs_dither
+from .health import is_fault
 from .job import Interrupted, Job
 from .policy_check import get_protection
 from .privacy_report import PrivacyReporter
-from .task_calls import Evaluate, JobSettings, LocalBuffers, StoredModel, Summary, TrainModel, TrainUpdate
+from .task_calls import Evaluate, JobSettings, LocalBuffers, PlanDpSgd, StoredModel, Summary, TrainModel, TrainUpdate
 from .task_thread import run_task_code
 
 log = logging.getLogger(__name__)
@@ -60,9 +62,21 @@ class JobExecutor:
     async def plan_use(self) -> Use:
         """Check the job against the privacy budget and return its data use (see ``PrivacyBudgets.plan_use``)."""
         phase, evaluation = self.job.work.phase, self._evaluation
-        return await run_task_code(
-            self.accounts.plan_use, self.task, self.training, phase, self._protection, evaluation, self.job.control
-        )
+        async with self.diagnose():
+            return await run_task_code(
+                self.accounts.plan_use, self.task, self.training, phase, self._protection, evaluation, self.job.control
+            )
+
+    @asynccontextmanager
+    async def diagnose(self) -> AsyncIterator[None]:
+        """Replace an error of uncharged task code with that of a failed check, so that the server asks again."""
+        try:
+            yield
+        except (Interrupted, PolicyRefused):
+            raise
+        except Exception:
+            await self._check_health(is_thorough=True)
+            raise
 
     async def train_update(
         self, use: Use, received: StoredModel, output: Path, buffers: LocalBuffers | None
@@ -96,23 +110,27 @@ class JobExecutor:
 
     async def run_step(self, use: Use, received: StoredModel, build_call: Callable[[JobSettings], Call[R]]) -> R:
         """Charge ``use``, and make a call that trains for a single step. Its progress counts seconds."""
+        await self._check_health()
         call = build_call(await self._charge(use))
         with self.job.timer.measure(ActivityKind.TRAIN):
             return await self._call(call, received, self._control_pass())
 
-    async def evaluate(self, use: Use, model: Model | StoredModel) -> Measurement:
+    async def evaluate(self, use: Use, model: Model | StoredModel, *, repeatable: bool = False) -> Measurement:
         """Charge ``use`` and evaluate a model on the site's held-out data.
+
+        A ``repeatable`` charge stays open. The caller stores the result, and then calls ``release_evaluation``.
 
         Raises:
             FoedusError: the budget is exhausted, or the metrics are invalid or cover too few examples.
         """
         if isinstance(model, Model):
             with self.accounts.home.open_scratch() as folder:
-                return await self.evaluate(use, await _store(model, folder))
+                return await self.evaluate(use, await _store(model, folder), repeatable=repeatable)
         assignment = self.job.assignment
         if model.buffers is not None:
             await asyncio.to_thread(self.accounts.require_private_buffers, use)
-        await asyncio.to_thread(self.accounts.charge, await self._attach_split(use))
+        await self._check_health()
+        await asyncio.to_thread(self.accounts.charge, await self._attach_split(use), repeatable=repeatable)
         await self.reporter.report(use.run)
         state, policy = self._states.select(assignment), self.accounts.policy
         # The server can omit DP-SGD from an evaluation's assignment, after which a cluster may read training records.
@@ -130,9 +148,10 @@ class JobExecutor:
             is_default=self.default_evaluation is not None,
             is_final=assignment.is_final,
         )
-        with self.job.timer.measure(ActivityKind.EVALUATE):
-            result = await self._call(call, call.model, self._control_pass())
-        self.accounts.require_examples(use, result.num_examples)
+        async with self._use_charge(use, repeatable=repeatable):
+            with self.job.timer.measure(ActivityKind.EVALUATE):
+                result = await self._call(call, call.model, self._control_pass())
+            self.accounts.require_examples(use, result.num_examples)
         overlaps = result.overlaps and self.accounts.policy.allows_overlap_report(assignment.task)
         return Measurement(
             num_examples=result.num_examples,
@@ -147,17 +166,73 @@ class JobExecutor:
         assignment = self.job.assignment
         # Local buffers are stored before the call ends, so an interruption may leave a part of the result behind.
         repeatable = assignment.privacy is not None and not assignment.local_buffers
+        await self._check_health()
         call = replace(call, job=await self._charge(use, repeatable=repeatable))
-        try:
+        async with self._use_charge(use, repeatable=repeatable):
             with self.job.timer.measure(ActivityKind.TRAIN):
                 result = await self._call(call, call.model, replace(self.job.control, report=self.training.report))
-        except Interrupted:
-            raise  # nothing has come of the training, so its charge stays open
-        except Exception:
-            await self._close_charge(use, repeatable=repeatable)
-            raise
         await self._close_charge(use, repeatable=repeatable)
         return result
+
+    @asynccontextmanager
+    async def _use_charge(self, use: Use, *, repeatable: bool) -> AsyncIterator[None]:
+        """Close the charge if the job fails, unless the site also fails a check that does not depend on the job.
+
+        Such a fault replaces the job's result or error. As after an interruption, nothing has then come of the job.
+        """
+        try:
+            yield
+        except Interrupted:
+            raise
+        except Exception:
+            is_explained = False
+            try:
+                await self._check_health(use, is_thorough=True)
+            except FoedusError as fault:
+                is_explained = is_fault(fault)
+                raise
+            finally:
+                if not is_explained:
+                    await self._close_charge(use, repeatable=repeatable)
+            raise
+        if repeatable:  # examples that went missing during the job have counted as zero
+            await self._check_health(has_result=True)
+
+    async def _check_health(
+        self, failed: Use | None = None, *, is_thorough: bool = False, has_result: bool = False
+    ) -> None:
+        """Run the checks of a job that spends a budget, and keep a fault for ``foedus site status``.
+
+        Args:
+            failed: The use of a job that has just failed, whose preparation is then repeated too.
+            is_thorough: Build the model. That is also done after a fault, and for the final evaluation.
+            has_result: The update is on the disk already.
+        """
+        assignment, trains = self.job.assignment, self.job.work.phase.trains
+        privacy = assignment.privacy if trains else self._evaluation.privacy
+        if privacy is None or not self.accounts.policy.has_budget(assignment.task):
+            return
+        is_thorough |= assignment.task in self.accounts.faults
+        is_thorough |= assignment.is_final and not trains
+        control = self._control_pass()
+        health = self.accounts.open_health_check(self.task, self.job.work.run, assignment.training, control)
+
+        def check() -> None:
+            health.require_disk(2 * assignment.model_bytes if trains and not has_result else 0)
+            health.require_data(held_out=not trains)
+            health.require_device(evaluates=not trains, builds=is_thorough)
+            if failed is not None:
+                self.accounts.attach_split(failed, self.task, control, assignment.training)
+            if failed is not None and trains:
+                with health.guard("the site's rehearsal fails"):
+                    call_task(self.task, PlanDpSgd(JobSettings.from_job(self.training)), control)
+
+        try:
+            await run_task_code(check)
+        except TaskFailed as fault:
+            self.accounts.faults[assignment.task] = f"{fault}: {fault.hint}"
+            raise
+        self.accounts.faults.pop(assignment.task, None)
 
     async def _close_charge(self, use: Use, *, repeatable: bool) -> None:
         if repeatable:

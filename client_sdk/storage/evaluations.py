@@ -58,6 +58,11 @@ class EvaluationStore:
         except (ValueError, TypeError) as error:
             raise Corrupt(f"{path} is not an evaluation result", hint="delete it to evaluate again") from error
 
+    def has_round(self, run: str, round: int) -> bool:
+        """Return whether any request of a round has a result."""
+        results = filter(None, (self.find(path.stem) for path in self._folder.glob("[!.]*.json")))
+        return any((result.run, result.round) == (run, round) for result in results)
+
     def put(self, request_sha256: str, result: StoredEvaluation) -> None:
         """Store a result durably. Call this before any part of it leaves the site."""
         with storage_errors(f"pruning {self._folder}"):

@@ -15,6 +15,7 @@ from ...errors import ConfigError, NotFound
 from ...protos.bounds import printable
 from ..approval import load_policy
 from ..home import SiteHome
+from ..storage.data_samples import SampleStore
 from .entries import Decision, Verdict
 from .overview import Study, find_study, list_studies
 from .record import StudyRecord
@@ -54,6 +55,7 @@ def approve_study(
             f"study {study.id} exposes the site's update at ε = {share or math.inf:.3g}, which exceeds dp_sgd_epsilon",
             hint="approve less with --epsilon, or raise that key under [secure] and [committee] in policy.toml",
         )
+    SampleStore(home, study.id).clear()
     return _decide(home, study.id, "approved", study.sha256, share, exposures=" ".join(study.exposures))
 
 
