@@ -777,7 +777,7 @@ MUTATIONS = {
     "failed-evaluation-charged-again": Mutation(
         "SiteWorker._compute_metrics",
         "test_a_retry_of_a_failed_evaluation_is_not_charged",
-        "not isinstance(error, Interrupted)",
+        "not is_fault(error)",
         "False",
     ),
     "evaluation-only-trains": Mutation(
@@ -865,6 +865,14 @@ MUTATIONS = {
     "failed-training-is-free": Mutation(
         "JobExecutor._close_charge", "test_dp_sgd_retries_that_are_charged_pause_the_run"
     ),
+    "two-evaluations-under-one-charge": Mutation(
+        "EvaluationStore.has_round", "test_a_charge_pays_for_one_stored_evaluation"
+    ),
+    "evaluation-charge-stays-open": Mutation(
+        "PrivacyBudgets.release_evaluation", "test_a_charge_pays_for_one_stored_evaluation"
+    ),
+    "missing-data-is-charged": Mutation("HealthCheck.require_data", "test_a_set_that_is_mostly_unreadable_fails"),
+    "new-budget-for-earlier-patients": Mutation("members._require_new", "test_only_new_people_get_a_new_budget"),
     "unlimited-repeats": Mutation(
         "Ledger._append_charge",
         "test_a_charge_covers_three_more_starts_of_an_interrupted_training",
