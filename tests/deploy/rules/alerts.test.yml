@@ -129,7 +129,7 @@ tests:
           - exp_labels: {severity: info, site: anna}
             exp_annotations:
               summary: Rounds spent more than half of the last hour waiting for site anna.
-              action: Check its link and timeline. Train for a fixed number of steps, or lower cohort.quorum.
+              action: See 'foedus run show'. For a slow site, train for a fixed number of steps or lower cohort.quorum.
       - {alertname: FoedusSiteStraggles, eval_time: 3h, exp_alerts: []}
 
   - name: the server restarts during a mild delay
