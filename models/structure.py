@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby, pairwise, permutations
 
 from .layout import Layout, Role, names
@@ -15,6 +15,9 @@ MAX_PADDING_ROWS = 256
 _PADDING = r",pad=([0-9]{1,6}):([0-9]{1,9})"
 ENCODING = r"head=([0-9]{0,6}),first=([0-9]{0,6})(,lora)?" + f"(?:{_PADDING}){{0,{MAX_PADDING_ROWS}}}"
 UNCLEAR = "head=,first="
+DEBIASED = ",debiased"  # the suffix with which the server selects debiased clipping
+SMALL_NETWORK_VALUES = 50_000
+SMALL_NETWORK_OUTPUTS = 2  # a logit, two classes, or a location and a scale
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +45,8 @@ class Structure:
         has_frozen_part: Whether the model has frozen tensors, which marks it as pretrained.
         is_observed: Whether the sites have observed the structure. Runs of release 0.4.0 and earlier guess it.
         has_only_adapters: Whether they have observed that all trainable tensors are low-rank adapters.
+        is_debiased: Whether the run removes the bias of clipping, which needs a head.
+        is_small_network: Whether such a run trains all of a small network that predicts one outcome.
     """
 
     head: Layer | None
@@ -50,6 +55,8 @@ class Structure:
     has_frozen_part: bool
     is_observed: bool = False
     has_only_adapters: bool = False
+    is_debiased: bool = False
+    is_small_network: bool = False
 
     @property
     def layers(self) -> tuple[Layer, ...]:
@@ -79,7 +86,7 @@ def find_structure(layout: Layout) -> Structure:
     """
     tensors, layers = names(layout.of(Role.TRAINABLE)), list_linear_layers(layout)
     is_lora = False
-    if match := re.fullmatch(ENCODING, layout.structure):
+    if match := re.fullmatch(ENCODING, layout.structure.removesuffix(DEBIASED)):
         head = layers.pop(int(match[1] or -1), None)
         first = layers.get(int(match[2] or -1))
         is_lora = bool(match[3])
@@ -87,7 +94,13 @@ def find_structure(layout: Layout) -> Structure:
         head = layers.pop(len(tensors) - 2, None)
         first = next(iter(layers.values()), None)
     body = tuple(name for name in tensors if head is None or name not in (head.weight, head.bias))
-    return Structure(head, body, first, bool(layout.of(Role.FROZEN)), match is not None, is_lora)
+    structure = Structure(head, body, first, bool(layout.of(Role.FROZEN)), match is not None, is_lora)
+    if match is None or head is None or not layout.structure.endswith(DEBIASED):
+        return structure
+    num_outputs = next(tensor.size for tensor in layout.tensors if tensor.name == head.bias)
+    is_small = layout.num_trainable <= SMALL_NETWORK_VALUES and num_outputs <= SMALL_NETWORK_OUTPUTS
+    is_network = bool(body) and not structure.has_frozen_part
+    return replace(structure, is_debiased=True, is_small_network=is_small and is_network)
 
 
 def encode_structure(layout: Layout, head: Layer | None, first: Layer | None, *, is_lora: bool = False) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ..models.structure import DEBIASED
 from ..plan import AGREEMENT, AggregatorPlan, Plan
 from .levels import Level, find_first_level, find_level
 from .messages import SHARED_NOISE, SPLIT_LEARNING, Assignment, Hello
@@ -45,6 +46,8 @@ def list_required_levels(settings: Plan | Assignment) -> dict[str, Level]:
         required[PRIVATE_COORDINATORS] = Level.V0_4
     if isinstance(settings, Plan) and needs_short_rounds(settings):
         required["support for the schedule of this run"] = max(Level.V0_5, find_rule_level(settings.aggregator))
+    if _is_debiased(settings):
+        required["support for the clipping of this run"] = Level.V0_6
     return required
 
 
@@ -67,6 +70,13 @@ def has_noise_units(settings: Plan | Assignment) -> bool:
     """Return whether the sites upload their updates in units of their noise."""
     algorithm = settings.algorithm
     return algorithm is not None and algorithm.name == "auto-tune" and "units" in algorithm.options
+
+
+def _is_debiased(settings: Plan | Assignment) -> bool:
+    algorithm = settings.algorithm
+    if algorithm is None or algorithm.name != "auto-tune":
+        return False
+    return str(algorithm.options.get("structure", "")).endswith(DEBIASED)
 
 
 def needs_short_rounds(plan: Plan) -> bool:

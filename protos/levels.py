@@ -33,7 +33,8 @@ class Choices:
 
     Attributes:
         recipe: Version of the automatic DP-SGD settings. Version 2 adds unequal steps and updates in units of the
-            noise. Version 3 adds the observed model structure and a scaled proximal term.
+            noise. Version 3 adds the observed model structure and a scaled proximal term. Version 4 removes the bias
+            of clipping.
         short_rounds: Whether the automatic schedule has many short rounds instead of six long ones.
         rule_version: Version of the rule "agreement", or 0 without that rule.
         favours_last: Whether the last evaluation gets the largest share of the metrics' privacy budget.
@@ -62,6 +63,10 @@ class Choices:
     def scales_proximal_term(self) -> bool:
         return self.recipe >= 3
 
+    @property
+    def is_debiased(self) -> bool:
+        return self.recipe >= 4
+
 
 LEVELS: Final = {
     Level.V0_1: Choices(recipe=1, short_rounds=False, rule_version=0, favours_last=False, committee_version=0),
@@ -69,7 +74,7 @@ LEVELS: Final = {
     Level.V0_3: Choices(recipe=1, short_rounds=False, rule_version=0, favours_last=False, committee_version=2),
     Level.V0_4: Choices(recipe=2, short_rounds=False, rule_version=1, favours_last=False, committee_version=3),
     Level.V0_5: Choices(recipe=3, short_rounds=True, rule_version=2, favours_last=True, committee_version=4),
-    Level.V0_6: Choices(recipe=3, short_rounds=True, rule_version=3, favours_last=True, committee_version=4),
+    Level.V0_6: Choices(recipe=4, short_rounds=True, rule_version=3, favours_last=True, committee_version=4),
 }
 CURRENT: Final = max(LEVELS)
 SERVER: Final = "the server"  # its name as a party

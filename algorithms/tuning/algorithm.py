@@ -20,6 +20,7 @@ from ...models.modelfile import Model
 from ...models.structure import Layer, Structure, count_learning_values, find_structure
 from ...plan import AGREEMENT, MAX_CLIP_NORM, MIN_CLIP_NORM, AlgorithmPlan, LocalTraining, Plan
 from ..interface import Algorithm, Contribution, Extra, ServerRound, SiteRound, Tensors, Vector
+from .debiasing import MAX_GROUP_CLIP_NORM, clips_proportionally, debias
 from .direction import Tuning as Tuning
 from .direction import precondition, undo_precondition
 from .distance import Distance, accelerate, choose_distance
@@ -28,11 +29,12 @@ from .length import GAIN_EXPONENT, MAX_DOUBLINGS, allows_momentum, decode_gain, 
 from .loss_scale import LossScale
 from .recipe import FROZEN_A_GROWTH, Body, GroupSettings, choose_settings, divide_sensitivity
 from .statistics import Floats, Scales, count_statistics, estimate_scales, lacks_signal, list_norms
+from .weight_decay import choose_decay, compute_decay
 
 STATISTICS, NOISE, SETTINGS = "statistics", "noise", "settings"
 GAIN = "gain"  # from the task to the site's half, if the plan lets the site choose its steps
 SIZE, DISTANCE = "size", "distance"  # to the server and back, if all sites cover the same distance
-VELOCITY = "velocity"  # in the server's state
+VELOCITY, DECAY = "velocity", "decay"  # in the server's state
 DROWNED = 1.0  # norm of the noise in the run's mean gradient, in clip norms, above which little is learned
 # A robust mean has more noise than a mean, and an attacker's part of it does not average out.
 ROBUST_MEASUREMENT_NOISE, ROBUST_TRAINING_NOISE = 1.5, 1.25
@@ -115,7 +117,7 @@ class AutoTune(Algorithm):
 
     def downloads(self, layout: Layout) -> tuple[Extra, ...]:
         structure = find_structure(layout.with_structure(self.structure))
-        size = 2 * len(structure.groups) + sum(layer.width for layer in structure.layers)
+        size = count_settings(structure)
         settings = Extra(SETTINGS, size, "the clip norms, the step lengths and the mean inputs of up to two layers")
         if not self.common_distance:
             return (settings,)
@@ -204,7 +206,22 @@ class AutoTune(Algorithm):
         if state and distance.server > 1 and not self._is_warming_up(round):
             velocity_D = state.get(VELOCITY, np.zeros_like(update_D))
             update_D, after[VELOCITY] = accelerate(update_D, velocity_D, distance.server)
+        if round.layout is not None and distance.server > 1 and find_structure(round.layout).is_small_network:
+            return self._add_decay(state, round, round.layout, update_D, after)
         return update_D, after
+
+    def _add_decay(
+        self, state: Tensors, round: ServerRound, layout: Layout, update_D: Vector, after: Tensors
+    ) -> tuple[Vector, Tensors]:
+        """Return the update with its weight decay, and the next state with the rates that round 1 has chosen."""
+        if not state:
+            scale = LossScale(*after["loss_scale"].tolist())
+            noise = _read_noise(round.extras)[0] / math.sqrt(len(round.sites))
+            return update_D, {**after, DECAY: choose_decay(layout, round.received_D, scale, noise, self.rounds - 1)}
+        if round.number <= list_measured_rounds(self.rounds)[-1] and not self._is_warming_up(round):
+            tuning = read_tuning(find_structure(layout), state)
+            update_D = update_D + compute_decay(layout, round.received_D, state[DECAY], tuning)
+        return update_D, {**after, DECAY: state[DECAY]}
 
     def _is_warming_up(self, round: ServerRound) -> bool:
         """Return whether a network still learns the mean output. Momentum would overshoot, and lose a rare class."""
@@ -244,9 +261,16 @@ class AutoTune(Algorithm):
         body = Body(body.size, float(state["body"][0])) if state else body
         noise = distance.server * training_noise / math.sqrt(len(round.sites))
         chosen = choose_settings(structure, scales.norms, caution * noise, body, scales.share)
+        is_proportional = False
+        if structure.is_debiased and state:  # ``choose_start`` reads the inputs' spread from the first settings
+            num_later = sum(number > round.number for number in list_measured_rounds(self.rounds))
+            is_proportional = clips_proportionally(structure, num_later)
+            chosen = debias(chosen, scales.tail, is_proportional=is_proportional)
         groups = self._apply_plan(structure, chosen, round.training)
         pairs = [value for one in groups.values() for value in (one.clip_norm, one.step)]
         settings = np.concatenate([pairs, *scales.centres.values()]).astype(np.float32)
+        if structure.is_debiased:
+            settings = np.append(settings, np.float32(is_proportional))
         if not state:
             statement = _describe_settings(groups)
             start_D = self._choose_start(round.layout, round.received_D, {SETTINGS: settings})
@@ -297,7 +321,7 @@ class AutoTune(Algorithm):
         """Replace the chosen values by those that the plan sets."""
         groups = {}
         for group, fraction in divide_sensitivity(structure).items():
-            clip_norm = _bound_clip_norm(fraction * self.clip_norm or chosen[group].clip_norm)
+            clip_norm = _bound_clip_norm(structure, fraction * self.clip_norm or chosen[group].clip_norm)
             step = self.learning_rate * clip_norm or chosen[group].step * (1 - training.momentum)
             groups[group] = GroupSettings(clip_norm, step)
         return groups
@@ -400,15 +424,20 @@ def read_tuning(structure: Structure, broadcast: Tensors) -> Tuning:
         raise ConfigError('the server sent no settings for privacy.tune = "auto"', hint="submit the plan again")
     pairs, centres = _split_settings(structure, broadcast[SETTINGS])
     groups = {
-        group: GroupSettings(_bound_clip_norm(float(clip_norm)), float(step))
+        group: GroupSettings(_bound_clip_norm(structure, float(clip_norm)), float(step))
         for group, (clip_norm, step) in zip(structure.groups, pairs, strict=True)
     }
-    return Tuning(groups, centres)
+    return Tuning(groups, centres, structure.is_debiased and bool(broadcast[SETTINGS][-1] > 0))
+
+
+def count_settings(structure: Structure) -> int:
+    """Return the length of the settings: two values per group, the centres, and a flag for proportional clipping."""
+    return 2 * len(structure.groups) + sum(layer.width for layer in structure.layers) + structure.is_debiased
 
 
 def _split_settings(structure: Structure, values: Vector) -> tuple[Vector, dict[Layer, Vector]]:
     sizes = [2 * len(structure.groups), *(layer.width for layer in structure.layers)]
-    pairs, *centres = np.split(values, np.cumsum(sizes)[:-1])
+    pairs, *centres, _ = np.split(values, np.cumsum(sizes))
     return pairs.reshape(-1, 2), dict(zip(structure.layers, centres, strict=True))
 
 
@@ -416,6 +445,8 @@ def _write_scales(structure: Structure, scales: Scales) -> Tensors:
     values = {"norms": [scales.norms[name] for name in list_norms(structure)], "share": [scales.share]}
     if scales.loss_scale is not None:
         values["loss_scale"] = list(astuple(scales.loss_scale))
+    if structure.is_debiased:
+        values["tail"] = [scales.tail]
     if scales.least_body:
         values["least_body"] = [scales.least_body]
     return {name: np.array(one, np.float32) for name, one in values.items()}
@@ -426,12 +457,14 @@ def _read_scales(structure: Structure, state: Tensors) -> Scales:
     norms = dict(zip(list_norms(structure), state["norms"].tolist(), strict=True))
     share = float(state.get("share", np.ones(1))[0])  # older releases stored no share
     if "loss_scale" in state:
-        return Scales(centres, norms, share, LossScale(*state["loss_scale"].tolist()))
+        tail = float(state.get("tail", np.ones(1))[0])
+        return Scales(centres, norms, share, LossScale(*state["loss_scale"].tolist()), tail=tail)
     return Scales(centres, norms, share, least_body=float(state.get("least_body", np.zeros(1))[0]))
 
 
-def _bound_clip_norm(clip_norm: float) -> float:
-    return min(max(clip_norm, MIN_CLIP_NORM), MAX_CLIP_NORM)
+def _bound_clip_norm(structure: Structure, clip_norm: float) -> float:
+    largest = MAX_GROUP_CLIP_NORM if structure.is_debiased else MAX_CLIP_NORM
+    return min(max(clip_norm, MIN_CLIP_NORM), largest)
 
 
 def _measure_body(structure: Structure, layout: Layout, weights_D: Vector) -> Body:

@@ -22,10 +22,11 @@ from .statistics import Floats
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Tuning:
-    """The settings of a round: those of each group, and the mean input of each centred layer."""
+    """The settings of a round: those of each group, the mean input of each centred layer, and the kind of clipping."""
 
     groups: Mapping[str, GroupSettings]
     centres: Mapping[Layer, Vector]
+    is_proportional: bool = False
 
 
 def choose_rate(tuning: Tuning, training: LocalTraining, privacy: ExamplePrivacy) -> float:

@@ -17,6 +17,7 @@ from ...models.structure import find_structure
 from ..interface import Vector
 from .direction import Tuning
 from .recipe import BIAS_CLIP_FACTOR, CLIP_FACTOR
+from .statistics import Floats
 
 LARGE_OUTPUT = 2.0  # standardised inputs give 0.58
 # Not zero: strict sites train from a model only once, so two runs must not arrive at the same weights.
@@ -30,8 +31,13 @@ def has_untrained_head(layout: Layout, weights_D: Vector) -> bool:
     structure = find_structure(layout)
     if structure.head is None or structure.body:
         return False
+    return looks_untrained(weights_D, structure.head.width)
+
+
+def looks_untrained(values: Vector | Floats, width: int) -> bool:
+    """Return whether values are distributed like those of a new ``nn.Linear`` with ``width`` inputs."""
     # These are uniform between 0 and 1 in a new layer.
-    sizes_D = np.abs(weights_D, dtype=np.float64) * math.sqrt(structure.head.width)
+    sizes_D = np.abs(values, dtype=np.float64) * math.sqrt(width)
     if sizes_D.max() > _ROUNDING:
         return False
     return bool(abs(sizes_D.mean() - 0.5) <= _STANDARD_ERRORS / math.sqrt(12 * sizes_D.size))

@@ -35,6 +35,11 @@ class LossScale:
     was_uniform: bool = False
     has_outliers: bool = False
 
+    @property
+    def was_steep(self) -> bool:
+        """Whether an exponential term dominated the first errors."""
+        return self.first_reach < STEEP_REACH and self.first_error > STEEP_ERROR
+
 
 def choose_loss_units(scale: LossScale) -> tuple[float, float]:
     """Return the error and the loss for the recipe. Neither exceeds its first value, so noise cannot feed on itself."""
@@ -61,6 +66,6 @@ def _choose_error(scale: LossScale, reach: float) -> float:
         error = max(error, scale.first_error * reach / scale.first_reach)
     if scale.was_uniform and 1 / SAME_REACH < change < SAME_REACH:  # as for a scaled log loss, or scaled logits
         error = scale.first_error
-    elif scale.first_reach < STEEP_REACH and scale.first_error > STEEP_ERROR:
+    elif scale.was_steep:
         error = UNIT
     return min(error, scale.first_error)

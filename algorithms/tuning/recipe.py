@@ -16,6 +16,7 @@ from ...models.structure import Structure
 # Shares of the squared sensitivity. The head's weight has the rest.
 BIAS_SHARE = 0.11
 BODY_SHARE, ADAPTER_SHARE = 0.4, 0.1
+SMALL_NETWORK_SHARES = {"body": 0.76, "head": 0.19, "bias": 0.05}  # its head has only a few values to learn
 
 CLIP_FACTOR = 0.7  # of the typical initial gradient norm
 BIAS_CLIP_FACTOR = 2.2  # of the typical initial error: a binary log loss is then never clipped
@@ -62,6 +63,8 @@ def divide_sensitivity(structure: Structure) -> dict[str, float]:
     """Return each group's bound as a fraction of the total one. The squares add up to 1."""
     if structure.head is None:
         return {"body": 1.0}
+    if structure.is_small_network:
+        return {group: math.sqrt(share) for group, share in SMALL_NETWORK_SHARES.items()}
     body = 0.0 if not structure.body else ADAPTER_SHARE if structure.has_frozen_part else BODY_SHARE
     squares = {"body": (1 - BIAS_SHARE) * body, "head": (1 - BIAS_SHARE) * (1 - body), "bias": BIAS_SHARE}
     return {group: math.sqrt(squares[group]) for group in structure.groups}

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from ...errors import ConfigError
 from ...models.layout import Layout
-from ...models.structure import UNCLEAR, find_structure
+from ...models.structure import DEBIASED, UNCLEAR, find_structure
 from ...plan import AlgorithmPlan, Plan
 
 _ALGORITHM, _OPTION = "auto-tune", "structure"
@@ -57,6 +57,16 @@ def choose_structure(reports: Sequence[str]) -> str:
         return ""
     structure, count = Counter(filter(None, reports)).most_common(1)[0]
     return structure if 2 * count > len(reports) else UNCLEAR
+
+
+def select_debiasing(plan: Plan, structure: str) -> str:
+    """Add the suffix for debiased clipping to a structure, unless the plan states a clip norm or a learning rate."""
+    privacy = plan.example_privacy
+    if not structure or privacy is None:
+        return structure
+    if privacy.tunes("clip_norm") and privacy.tunes("learning_rate"):
+        return structure + DEBIASED
+    return structure
 
 
 def require_right_guess(layout: Layout, observed: str) -> None:

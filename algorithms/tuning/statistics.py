@@ -31,6 +31,9 @@ _LOSS_SPREAD = 2.0  # the same for the later errors and reaches, which change fa
 _UNIFORM_HEIGHT = 0.85  # of a histogram whose records lie within about an octave
 _OUTLIER_GAPS = np.arange(4.0, 24.0, 0.25)  # in octaves above the typical record
 _OUTLIER_DEVIATIONS, _FEWEST_OUTLIERS = 4.0, 0.05  # their peak must exceed both
+_TAIL_GAPS = np.arange(0.0, 8.0, 1 / 16)  # in octaves above the typical record
+_TAIL_DEVIATIONS = 2.0  # a histogram's tail ends where it sinks into the noise
+_TAIL_HEIGHT = 0.02  # or below this height
 _FITTED_LOSS = 0.5  # a log loss counts as at least log 2
 _SHIFT_SHARE = 0.5  # of a record's squared norm; the histograms share the rest
 _CLIP_SHARE_WEIGHT = math.sqrt(0.5)  # of the share of the clip norm, within the histogram of the loss
@@ -58,7 +61,7 @@ class Scales:
 
     ``share`` is an upper estimate of the records' mean share of the clip norm, which only class weights bring below 1.
     With an observed head, ``loss_scale`` yields the error and the loss. Without one, the norm of the body stays
-    above ``least_body``.
+    above ``least_body``. ``tail`` is the ratio of the largest errors of round 1 to the typical one.
     """
 
     centres: Mapping[Layer, Floats]
@@ -66,6 +69,7 @@ class Scales:
     share: float = 1.0
     loss_scale: LossScale | None = None
     least_body: float = 0.0
+    tail: float = 1.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -167,7 +171,8 @@ def estimate_scales(structure: Structure, before: Scales | None, mean_S: Floats,
     if _follows_loss(structure):
         loss_scale = _estimate_loss_scale(before, norms, histograms["error"], histograms["loss"], noise)
         norms["error"], norms["loss"] = choose_loss_units(loss_scale)
-        return Scales(centres, norms, share, loss_scale)
+        tail = before.tail if before else _estimate_tail(loss_scale, histograms["error"], noise)
+        return Scales(centres, norms, share, loss_scale, tail=tail)
     if structure.head:
         return Scales(centres, norms, share)
     least = before.least_body if before else 0.0
@@ -199,6 +204,18 @@ def _estimate_loss_scale(
         error *= factor
         reach *= factor
     return LossScale(error, reach, error, reach, was_uniform, has_outliers)
+
+
+def _estimate_tail(scale: LossScale, errors_H: Floats, deviation: float) -> float:
+    """Return the ratio of the largest errors of round 1 to the typical one. Outliers beyond a gap do not count."""
+    heights = _measure_heights(errors_H, math.log2(scale.first_error) + _TAIL_GAPS)
+    lowest = max(_TAIL_HEIGHT, _TAIL_DEVIATIONS * deviation)
+    gaps = _TAIL_GAPS[np.logical_and.accumulate(heights > lowest)]
+    if scale.was_steep or not len(gaps):
+        return 1.0
+    # Even equal errors spread over several bins. The squares of that width and of the errors' own width add up.
+    squared_blur = 4 * _BIN_WIDTH**2 * math.log(heights[0] / lowest)
+    return math.exp2(math.sqrt(max(0.0, gaps[-1] ** 2 - squared_blur)))
 
 
 def _measure_heights(histogram_H: Floats, octaves: Floats) -> Floats:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...algorithms.tuning.run_structure import choose_structure
+from ...algorithms.tuning.run_structure import choose_structure, select_debiasing
 from ...plan import Plan
 from ..task import Task, TrainingJob, job_seed
 from .runner import dp_sgd_parameters
@@ -35,4 +35,4 @@ def poll_structure(plan: Plan, tasks: Mapping[str, Task], run: str) -> str:
             reports.append(read_structure(task, job))
         except Exception:  # noqa: BLE001, S112  (the site's first round raises it again)
             continue
-    return choose_structure(reports)
+    return select_debiasing(plan, choose_structure(reports))

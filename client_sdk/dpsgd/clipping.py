@@ -74,11 +74,15 @@ def no_reduction(squared: Tensor) -> Tensor:
 
 @dataclass(frozen=True, slots=True)
 class ClipGroup:
-    """Tensors that are clipped together to ``limit`` clip norms, and then scaled so that this becomes ``fraction``."""
+    """Tensors that are clipped together to ``limit`` clip norms, and then scaled so that this becomes ``fraction``.
+
+    With ``limits_others``, an example may use only as much of the other groups' limits as it uses of this one's.
+    """
 
     names: frozenset[str]
     limit: float
     fraction: float
+    limits_others: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,10 +156,20 @@ def clip_factors(norms_KB: Tensor, bound: ClipBound) -> tuple[Tensor, Tensor]:
     """Return the factors for K groups of tensors that share the bound, [K, B], and which examples are finite, [B]."""
     finite_B = norms_KB.isfinite().all(0)
     if bound.groups:
+        allowed_B = _find_allowed_parts(norms_KB, bound)
         rows = [
-            (group.limit * bound.clip_norm / norms_B).clamp(max=1) * (group.fraction / group.limit)
+            (group.limit * bound.clip_norm / norms_B * allowed_B).clamp(max=1) * (group.fraction / group.limit)
             for group, norms_B in zip(bound.groups, norms_KB, strict=True)
         ]
         return torch.where(finite_B, torch.stack(rows), 0), finite_B
     limit = bound.clip_norm / math.sqrt(len(norms_KB))
     return torch.where(finite_B, (limit / norms_KB).clamp(max=1), 0), finite_B
+
+
+def _find_allowed_parts(norms_KB: Tensor, bound: ClipBound) -> Tensor | float:
+    """Return the part of the groups' limits that each example may use. It is above 0, and at most 1."""
+    for group, norms_B in zip(bound.groups, norms_KB, strict=True):
+        if group.limits_others:
+            used_B = (norms_B / (group.limit * bound.clip_norm)).clamp(max=1)
+            return torch.where(used_B > 0, used_B, 1)  # an example without a label can still train the body
+    return 1.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from ...algorithms.tuning.run_structure import choose_structure, get_structure, require_right_guess
+from ...algorithms.tuning.run_structure import choose_structure, get_structure, require_right_guess, select_debiasing
 from ...core.notice import Notice
 from ...core.site_names import format_sites
 from ...protos.features import find_required_level
@@ -30,7 +30,10 @@ def settle_structure(fed: Federation, run: Run, sites: Collection[str]) -> None:
         require_right_guess(fed.layout(run.initial_sha256), choose_structure([*filter(None, reports.values())]))
         return
     structure = choose_structure([reports.get(site, "") for site in sites])
-    fed.runs.set_structure(run.id, structure)
+    stored = structure
+    if run.level and LEVELS[min(level, run.level)].is_debiased:  # earlier releases stored no level
+        stored = select_debiasing(run.plan, structure)
+    fed.runs.set_structure(run.id, stored)
     if others := sorted(site for site, report in reports.items() if report not in ("", structure)):
         text = (
             f"The model's head or first layer at {format_sites(others)} differs from what the run uses. The automatic "

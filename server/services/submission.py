@@ -30,7 +30,7 @@ from ...privacy.submitters.statements import SignedStatement
 from ...protos.bounds import require_digest
 from ...protos.chunks import ChunkView
 from ...protos.incoming import Admit, receive_next
-from ...protos.levels import CURRENT, Parties, describe_fallback
+from ...protos.levels import CURRENT, LEVELS, Parties, describe_fallback
 from ...protos.v1 import operations_pb2
 from ..compat.plans import find_submitter_level, require_approvable, require_private_coordinator
 from ..federation import Federation
@@ -175,7 +175,8 @@ async def fit_to_model(
     spec = await asyncio.to_thread(fit, levels=levels)
     if spec.level < CURRENT:
         with suppress(ConfigError):  # an upgrade would not help such a plan
-            if (await asyncio.to_thread(fit)).plan != spec.plan:
+            has_older_recipe = spec.plan.is_tuned and LEVELS[spec.level].recipe < LEVELS[CURRENT].recipe
+            if has_older_recipe or (await asyncio.to_thread(fit)).plan != spec.plan:
                 spec = replace(spec, must_upgrade=Parties(levels).outdated)
     if submission.plan.example_privacy is not None or layout.needs_scale:  # without central DP, nothing is calibrated
         return spec

@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from ...algorithms.registry import algorithm_for
-from ...algorithms.tuning.run_structure import with_structure
+from ...algorithms.tuning.run_structure import select_debiasing, with_structure
 from ...client_sdk.dpsgd.tuning.step import RoundTuning
 from ...client_sdk.losses import ClassificationLoss
 from ...client_sdk.task import DpSgdParameters, TrainingJob
@@ -64,9 +64,9 @@ def _measure_norms(plan: Plan, task: TorchTask) -> Iterator[float]:
     """Yield the norms of the record's gradient and statistics, relative to the sensitivity that their noise assumes."""
     model = task.initial(0)
     structure = task.private_terms(_make_job(plan, model.layout, 1.0)).observed_structure
-    plan = with_structure(plan, structure)
-    for round, setting in product((1, 2), SERVER_SETTINGS):
-        job = replace(_make_job(plan, model.layout, setting), round=round)
+    plans = [with_structure(plan, one) for one in {structure, select_debiasing(plan, structure)}]
+    for variant, round, setting in product(plans, (1, 2), SERVER_SETTINGS):
+        job = replace(_make_job(variant, model.layout, setting), round=round)
         gradient = task.sum_clipped_gradients(model, job)
         for one in filter(None, (gradient, gradient.statistics)):
             yield float(np.linalg.norm(one.sum_D)) / one.clip_norm

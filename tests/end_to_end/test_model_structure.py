@@ -48,7 +48,7 @@ async def test_majority_settles_the_structure_of_a_run_with_shared_noise(tmp_pat
         assert "structure_differs" in world.notices(run)
         await world.server.aclose()
         await world.start_server()
-        assert get_structure(world.fed.runs.find(run).plan.algorithm) == "head=2,first=4"
+        assert get_structure(world.fed.runs.find(run).plan.algorithm) == "head=2,first=4,debiased"
 
 
 async def test_plan_cannot_state_a_structure(tmp_path):

@@ -51,7 +51,8 @@ class RoundTuning:
         self._gains: dict[str, float] = {}
         for group, settings in tuning.groups.items():
             names = self._structure.groups[group]
-            groups.append(ClipGroup(frozenset(names), settings.clip_norm / unit, fractions[group]))
+            limits_others = tuning.is_proportional and group == "bias"
+            groups.append(ClipGroup(frozenset(names), settings.clip_norm / unit, fractions[group], limits_others))
             self._gains |= dict.fromkeys(names, self._stride.scale * settings.step / (rate * fractions[group] * unit))
         self.groups, self._centres = tuple(groups), tuning.centres
         self._centred: dict[Layer, CentredLayer] = {}

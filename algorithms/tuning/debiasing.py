@@ -1,0 +1,50 @@
+"""Settings that remove the bias of clipping from predicted risks and means.
+
+Clipping shortens the gradients of the records whose outcome was a surprise. That makes a classifier overconfident, and
+lowers a rare risk or a skewed cost, however many records there are. With *proportional clipping*, a record's clip norm
+is proportional to its error, so its weight no longer depends on its outcome. That leaves less signal above the noise.
+A run therefore learns with ordinary clipping, and ends with proportional clipping.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from ...models.structure import Structure
+from .recipe import GroupSettings
+
+STEP_GAIN = 1.5  # makes up for a part of the signal that proportional clipping loses
+USUAL_TAIL = 3.0  # the largest errors of a target that is not skewed, in typical errors
+SKEWED_TAIL, LONGEST_TAIL = 5.0, 24.0
+# A body's gradient grows with the square of the targets, and reaches 1e10 for costs in dollars. The squares of much
+# larger norms than this overflow in float32, and such examples count as zero.
+MAX_GROUP_CLIP_NORM = 1e18
+
+
+def clips_proportionally(structure: Structure, num_later_measurements: int) -> bool:
+    """Return whether the rounds after a measurement use proportional clipping."""
+    if structure.is_small_network:  # its hidden layers carry the bias too, and take longer to lose it
+        return num_later_measurements <= 1
+    return num_later_measurements == 0
+
+
+def debias(groups: Mapping[str, GroupSettings], tail: float, *, is_proportional: bool) -> dict[str, GroupSettings]:
+    """Return the settings with clip norms that cover skewed errors, and with steps that suit the clipping.
+
+    Args:
+        tail: The ratio of the largest errors to the typical one.
+    """
+    widening = 1.0
+    if tail > SKEWED_TAIL:
+        widening = min(tail, LONGEST_TAIL) / USUAL_TAIL
+    main = "body" if "body" in groups else "head"
+    debiased = {}
+    for group, settings in groups.items():
+        step = settings.step
+        if group == main:
+            step *= math.sqrt(widening)
+        if group == main and is_proportional:
+            step *= STEP_GAIN
+        debiased[group] = GroupSettings(widening * settings.clip_norm, step)
+    return debiased
