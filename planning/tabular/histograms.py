@@ -136,6 +136,15 @@ def compute_moments(bins: Sequence[Bin]) -> tuple[float, float]:
     return mean, math.sqrt(np.average(squares_B, weights=count_B))
 
 
+def compute_skewness(bins: Sequence[Bin]) -> float:
+    """Return the third standardised moment of the bins' centres, or 0 if the values do not vary."""
+    if len(bins) < 2:
+        return 0.0
+    mean, spread = compute_moments(bins)
+    cubes = [(((one.low + one.high) / 2 - mean) / spread) ** 3 for one in bins]
+    return float(np.average(cubes, weights=[one.count for one in bins]))
+
+
 def is_resolved(bins: Sequence[Bin]) -> bool:
     """Return whether the fullest bin is narrow compared with the spread. Years and pH values need more zoom."""
     fullest = max(bins, key=lambda one: one.count)

@@ -15,7 +15,7 @@ import numpy.typing as npt
 Floats = npt.NDArray[np.float64]
 Inputs = npt.NDArray[np.float32] | Floats
 
-_BIAS_FRACTION = 0.7  # the most of the clip norm that a classifier's output bias takes
+_BIAS_FRACTION = 0.7  # the most of the clip norm that the output bias takes
 
 
 def list_shapes(widths: Sequence[int]) -> list[tuple[int, int]]:
@@ -56,8 +56,9 @@ def sum_gradients(
     product of the layer's input and error, so its norm is the product of theirs. A row whose target is NaN or whose
     gradient is not finite counts as zero.
 
-    Clipping shortens the gradients of a rare class most, which would lower its predicted risk. The gradient of a
-    classifier's output bias is bounded anyway, so it is scaled by a constant instead, and the rest is clipped to fit.
+    Clipping shortens the gradients of a rare class or a high cost most, which would lower the mean prediction. So the
+    output bias comes first, and the rest is clipped to fit. The gradient of a classifier's bias is bounded anyway, and
+    is only scaled by a constant.
     """
     with np.errstate(all="ignore"):
         *values, outputs_RO = forward(layers, inputs_RI)
@@ -73,14 +74,14 @@ def sum_gradients(
         squares = [(_square_rows(value) + 1) * _square_rows(error) for value, error in pairs]
         valid_R = np.isfinite(sum(squares)) & ~np.isnan(targets_R)
         factors_R, bias_factors_R = np.ones(len(targets_R)), np.ones(len(targets_R))
-        if clip_norm is not None and classifies:
-            largest_error = 1.0 if outputs_RO.shape[1] == 1 else math.sqrt(2)
-            bias_factors_R *= min(1.0, _BIAS_FRACTION * clip_norm / largest_error)
+        if clip_norm is not None:
+            largest_R = np.sqrt(_square_rows(errors[-1]))
+            if classifies:
+                largest_R[:] = 1.0 if outputs_RO.shape[1] == 1 else math.sqrt(2)
+            bias_factors_R = np.fmin(1, _BIAS_FRACTION * clip_norm / largest_R)
             squares[-1] = _square_rows(values[-1]) * _square_rows(errors[-1])
-            room_R = clip_norm**2 - bias_factors_R**2 * _square_rows(errors[-1])
+            room_R = clip_norm**2 - _square_rows(bias_factors_R[:, None] * errors[-1])
             factors_R = np.fmin(1, np.sqrt(room_R / sum(squares)))
-        elif clip_norm is not None:
-            factors_R = bias_factors_R = np.minimum(1, clip_norm / np.sqrt(sum(squares)))
     if not valid_R.all():
         pairs = [(value[valid_R], error[valid_R]) for value, error in pairs]
         factors_R, bias_factors_R = factors_R[valid_R], bias_factors_R[valid_R]

@@ -23,8 +23,8 @@ from ...privacy.accounting.renyi import epsilon
 from ...privacy.analytics.dictionary import hash_dictionary
 from ...privacy.evaluation import calibrate
 from ...privacy.events import Event, Gaussian, PoissonSampledGaussian
-from ...protos.levels import CURRENT, Level
-from . import TASK_NAME, network
+from ...protos.levels import CURRENT, LEVELS, Level
+from . import TASK_NAME, debiasing, network
 from .budget import find_multiplier, find_total_multiplier
 from .model import MAX_WIDTH, PREPROCESSING, TabularModel
 from .plan import TabularPlan
@@ -60,6 +60,9 @@ def _build_values(
         )
     widths = (preprocessing.num_inputs, *plan.tabular.widths, preprocessing.num_outputs)
     layers = network.initialise(widths, plan.seed)
+    is_debiased = LEVELS[level].is_debiased and plan.privacy is not None and widths[-1] == 1
+    if is_debiased:
+        debiasing.shrink_random_features(layers)
     if statistics.class_counts:  # the bias of a rare class would take many rounds to learn
         logits_C = np.log(statistics.class_counts)
         layers[-1][-1] = (logits_C - logits_C[0])[-widths[-1] :]
@@ -76,7 +79,7 @@ def _build_values(
     } | ({TOTAL_EPSILON: plan.privacy.target_epsilon} if plan.privacy else {})
     if digest := hash_dictionary(preprocessing.dictionary):
         parameters[DICTIONARY] = digest
-    training, optimizer, clip_norm = _choose_settings(plan, statistics, num_rows)
+    training, optimizer, clip_norm = _choose_settings(plan, statistics, num_rows, is_debiased=is_debiased)
     training |= plan.training.model_dump(exclude_none=True)
     values = {
         **plan.model_dump(include={"name", "rounds", "seed", "protection", "secure", "aggregator", "algorithm"}),
@@ -114,7 +117,7 @@ def draft_plan(plan: TabularPlan, num_sites: int, level: Level = CURRENT) -> dic
 
 
 def _choose_settings(
-    plan: TabularPlan, statistics: Statistics, num_rows: float
+    plan: TabularPlan, statistics: Statistics, num_rows: float, *, is_debiased: bool
 ) -> tuple[dict[str, Any], dict[str, Any], float]:
     """Return the default local training, server optimizer and clip norm.
 
@@ -145,11 +148,21 @@ def _choose_settings(
         return training, adam, math.inf
     # The better the ratio of signal to noise, the further the weights may move and the less gradients are clipped.
     width = statistics.preprocessing.num_inputs + 1
-    signal = num_rows / (find_total_multiplier(plan.privacy) * math.sqrt(statistics.num_sites * width))
-    rate = min(0.1, max(0.015, 0.0035 * math.sqrt(signal))) * math.sqrt(50 / plan.rounds)
+    multiplier = find_total_multiplier(plan.privacy)
+    signal = num_rows / (multiplier * math.sqrt(statistics.num_sites * width))
+    rate = min(0.1, max(0.015, 0.0035 * math.sqrt(signal)))
+    clip_norm = min(1.5, 0.4 * (signal / 100) ** 0.35) * math.sqrt(width)
+    if is_debiased:
+        clip_norm *= debiasing.choose_clip_factor(statistics, is_network=bool(plan.tabular.widths))
+        if plan.tabular.widths and plan.tabular.labels:
+            rate = min(rate, debiasing.MAX_RISK_NETWORK_RATE)
+    if is_debiased and not plan.privacy.clip_norm:  # the decay would outweigh gradients that are clipped much more
+        noise = clip_norm * multiplier * math.sqrt(statistics.num_sites)
+        training["weight_decay"] = debiasing.choose_weight_decay(statistics, num_rows, noise)
+    rate *= math.sqrt(50 / plan.rounds)
     rate *= 0.3 if plan.tabular.widths else 1
     optimizer = {"name": "fedavg"} if is_encrypted else adam | {"learning_rate": rate}
-    return training, optimizer, min(1.5, 0.4 * (signal / 100) ** 0.35) * math.sqrt(width)
+    return training, optimizer, clip_norm
 
 
 def _plan_evaluation(plan: TabularPlan, statistics: Statistics, level: Level) -> dict[str, Any]:

@@ -42,6 +42,7 @@ from .histograms import (
     Bin,
     Floats,
     compute_moments,
+    compute_skewness,
     find_gap,
     find_magnitudes,
     find_modes,
@@ -83,6 +84,7 @@ class Statistics:
         warnings: Findings about the columns, for the operator. They follow from the noisy answers alone.
         class_counts: The noisy, positive number of rows of each class.
         flow: The noisy numbers of people who are filtered out, lack a usable target, or are used.
+        target_skewness: The estimated skewness of a numeric target.
     """
 
     preprocessing: Preprocessing
@@ -92,6 +94,7 @@ class Statistics:
     warnings: tuple[str, ...]
     class_counts: tuple[float, ...] = ()
     flow: Flow | None = None
+    target_skewness: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,7 +219,9 @@ def gather_statistics(
     preprocessing = Preprocessing.model_validate(
         {"features": features, "target": target, "dictionary": plan.used_dictionary}
     )
-    return Statistics(preprocessing, num_rows, len(sites), tuple(survey.events), tuple(warnings), class_counts, flow)
+    skewness = compute_skewness(bins.get(tabular.target, ()))
+    events = tuple(survey.events)
+    return Statistics(preprocessing, num_rows, len(sites), events, tuple(warnings), class_counts, flow, skewness)
 
 
 def describe_flow(statistics: Statistics, conventions: Conventions) -> str:

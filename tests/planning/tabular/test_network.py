@@ -19,12 +19,13 @@ def reference(layers, inputs, targets, classifies, clip_norm):
             loss = torch.nn.functional.cross_entropy(row, target.long())
         gradients = torch.autograd.grad(loss, weights)
         room, bias = clip_norm or np.inf, gradients[-1][-1].clone()
-        if classifies and clip_norm:  # the output bias is scaled, and the rest is clipped
-            bias *= min(1, 0.7 * clip_norm / (1 if len(row) == 1 else 2**0.5))
+        if clip_norm:  # the output bias comes first, and the rest is clipped to fit
+            largest = (1 if len(row) == 1 else 2**0.5) if classifies else float(bias.norm())
+            bias *= min(1, 0.7 * clip_norm / largest)
             room, gradients[-1][-1] = (clip_norm**2 - float(bias.square().sum())) ** 0.5, 0
         factor = min(1, room / max(1e-300, float(torch.cat([one.flatten() for one in gradients]).norm())))
         total = [so_far + factor * one.numpy() for so_far, one in zip(total, gradients, strict=True)]
-        if classifies and clip_norm:
+        if clip_norm:
             total[-1][-1] += bias.numpy()
     return total
 

@@ -1,0 +1,45 @@
+"""Settings that keep the risks or the mean of a private model with one output true."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from .network import Floats
+from .statistics import Statistics
+
+CLIP_PER_SKEWNESS, MAX_SKEW_FACTOR = 1.5, 4.0
+NETWORK_CLIP_FACTOR = 1.2  # a network's gradients grow while it trains
+MAX_RISK_NETWORK_RATE = 0.055  # with longer steps, a network fits the noise of a rare outcome
+PRIOR_VARIANCE = 2.5  # of the output, which all coefficients share
+MAX_WEIGHT_DECAY = 0.2
+HIDDEN_SCALE = 0.1
+
+
+def choose_clip_factor(statistics: Statistics, *, is_network: bool) -> float:
+    """Return the factor for the clip norm. Clipping does not move the mean of symmetric errors."""
+    factor = min(max(1.0, CLIP_PER_SKEWNESS * abs(statistics.target_skewness)), MAX_SKEW_FACTOR)
+    return factor * NETWORK_CLIP_FACTOR if is_network else factor
+
+
+def choose_weight_decay(statistics: Statistics, num_rows: float, noise: float) -> float:
+    """Return the weight decay of a Gaussian prior, without which noise makes the predictions too extreme.
+
+    Args:
+        noise: The standard deviation in the sum of the rows' gradients, averaged over the run.
+    """
+    counts = statistics.class_counts
+    information = num_rows * math.prod(count / sum(counts) for count in counts)  # about one coefficient
+    precision = (statistics.preprocessing.num_inputs + 1) / PRIOR_VARIANCE
+    return min(precision * (1 + noise**2 / information) / num_rows, MAX_WEIGHT_DECAY)
+
+
+def shrink_random_features(layers: Sequence[Floats]) -> None:
+    """Change new layers in place, so that the first one learns features instead of keeping its random ones."""
+    if len(layers) == 1:
+        return
+    layers[0][:] *= HIDDEN_SCALE
+    width = len(layers[-1]) - 1
+    layers[-1][:-1, 0] = np.resize([1.0, -1.0], width) / math.sqrt(width)
