@@ -46,6 +46,7 @@ from ..surveys import SurveyStore, needs_survey
 from .base_state import review_base
 from .class_names import review_classes
 from .data_survey import survey_now
+from .statistics import review_statistics
 from .task_facts import observe_model, plan_noised_sums, plan_training, read_doubts, read_traits
 
 log = logging.getLogger(__name__)
@@ -83,6 +84,7 @@ class Assessor:
         task = self._find_task(policy, plan.task)
         request = self._build_request(task, plan, message.id, message.num_sites, message.model_sha256)
         objections = _list_policy_objections(policy, request) + [_APPROVAL] * policy.approve_studies
+        objections += review_statistics(self.budgets, policy, message)
         traits = self._read_traits(task, policy, plan, control)
         review = self._estimate(policy, request, objections, traits)
         changes = _read_changes(task, policy, plan, control)

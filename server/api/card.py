@@ -17,7 +17,7 @@ from .performance import SELF_REPORTED, describe_intervals, list_details, list_e
 from .verdict import decide_verdict, has_model_metrics
 
 
-def build_card(run: Json, model_sha256: str, file_sha256: str = "") -> ModelCard:
+def build_card(run: Json, model_sha256: str, file_sha256: str = "", own_sections: Json | None = None) -> ModelCard:
     """Return the card of the model that the run knows as ``model_sha256``, or of a gossip run's last models for ""."""
     plan, verdict = run["plan"], decide_verdict(run)
     rounds = [one for one in run["rounds"] if one["model_sha256"] == model_sha256]
@@ -49,6 +49,7 @@ def build_card(run: Json, model_sha256: str, file_sha256: str = "") -> ModelCard
             "Purpose": [plan.get("purpose", "")],
             "Verdict": result,
             "Classes": [tabulate_classes(run.get("labels", ()))],
+            **(own_sections or {}),
             "Evaluation": evaluation,
             "Privacy": list(_describe_privacy(run)),
             "Warnings": [

@@ -478,6 +478,7 @@ async def fetch_with_card(
     stub: operations_pb2_grpc.OperationsStub, run: str, which: str, path: Path
 ) -> tuple[str, str]:
     """Like ``fetch``, but also write the model's card. Return the file's SHA-256, and a warning or ""."""
+    from ...planning.tabular.card import describe_tabular_model
     from ...planning.tabular.model import read_class_names
     from .card import build_card
 
@@ -485,7 +486,8 @@ async def fetch_with_card(
     sha256 = await _fetch_file(stub, status, which, path)
     record = read_run(await show(stub, status.id)).to_json() | {"labels": read_class_names(path)}
     # The run may have advanced during the download, so the model's digest comes from the earlier status.
-    return sha256, write_card(path, build_card(record, getattr(status, f"{which}_sha256"), sha256))
+    card = build_card(record, getattr(status, f"{which}_sha256"), sha256, describe_tabular_model(path))
+    return sha256, write_card(path, card)
 
 
 async def _fetch_file(

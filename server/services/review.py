@@ -10,9 +10,9 @@ from ...plan import Plan
 from ...planning.notices.evaluation import check_exact_metrics
 from ...planning.notices.sources import list_plan_notices
 from ...planning.sampling import count_sites_to_answer
-from ...protos.bounds import require_digest
+from ...protos.bounds import MAX_PROPOSAL_BYTES, require_digest, require_size
 from ...protos.messages import StudyReview
-from ...protos.objections import objections_to_pb
+from ...protos.objections import STATISTICS_REFUSED, objections_to_pb
 from ...protos.v1 import operations_pb2
 from ..federation import Federation
 from ..monitoring.notice_sources.code import check_code
@@ -39,13 +39,20 @@ async def review_run(fed: Federation, request: operations_pb2.ReviewRunRequest) 
     spec = await fit_to_model(fed, submission, layout)
     sha256 = request.model_sha256 and require_digest(request.model_sha256, "model_sha256")
     notices = [*list_plan_notices(spec.plan), *list_submission_notices(fed, spec, trace_lineage(fed, sha256))]
-    answers = await ask_sites(fed, spec.plan, sha256)
-    notices += _describe_unknown_cost(spec.plan, answers)
+    queries = tuple(request.queries_json)
+    require_size(",".join(queries).encode(), MAX_PROPOSAL_BYTES, "the queries of a study")
+    answers = await ask_sites(fed, spec.plan, sha256, queries)
+    if not queries:  # they state the whole cost
+        notices += _describe_unknown_cost(spec.plan, answers)
     notices += list_training_notices({site: one for site, one in answers.items() if isinstance(one, StudyReview)})
     willing = {site: one for site, one in answers.items() if isinstance(one, StudyReview) and not refuses(one)}
     for warning in check_exact_metrics(spec.plan, willing.values()):
         notices = [*(one for one in notices if one.code != warning.code), warning]
     state, reason = _judge(fed, spec.plan, sha256, answers)
+    reviews = {site: one for site, one in answers.items() if isinstance(one, StudyReview)}
+    vetoes = {site: str(one) for site in reviews for one in reviews[site].objections if one.rule == STATISTICS_REFUSED}
+    if vetoes:
+        state, reason = "refused", f"the statistics need every site; {format_reasons(vetoes)}"
     if spec.plan.cohort.same_code and state != "refused" and (conflict := find_code_conflict(willing)):
         state, reason = "refused", conflict
     notices += check_code({site: [CodePeriod(1, one.code)] for site, one in willing.items() if one.code})

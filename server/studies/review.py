@@ -133,10 +133,14 @@ def awaits_blocked_sites(fed: Federation, run: Run) -> bool:
     return "ready" in fed.studies.list_readiness(run.id).values()
 
 
-async def ask_sites(fed: Federation, plan: Plan, model_sha256: str) -> dict[str, StudyReview | str]:
+async def ask_sites(
+    fed: Federation, plan: Plan, model_sha256: str, queries: tuple[str, ...] = ()
+) -> dict[str, StudyReview | str]:
     """Return each invited site's review of a fitted plan that is not submitted, or why there is none."""
     sites = list_invited(fed, plan)
-    answers = await _ask_each(fed, plan, model_sha256, dict.fromkeys(sites, len(sites)))
+    answers = await _ask_each(fed, plan, model_sha256, dict.fromkeys(sites, len(sites)), queries)
+    if queries:  # they need every site
+        return answers
     # As in a real run, the sites review the plan again for the number of those that remain.
     reviews = {site: one for site, one in answers.items() if isinstance(one, StudyReview)}
     size = len(list_possible(sites, reviews))
@@ -146,10 +150,13 @@ async def ask_sites(fed: Federation, plan: Plan, model_sha256: str) -> dict[str,
 
 
 async def _ask_each(
-    fed: Federation, plan: Plan, model_sha256: str, sizes: dict[str, int]
+    fed: Federation, plan: Plan, model_sha256: str, sizes: dict[str, int], queries: tuple[str, ...] = ()
 ) -> dict[str, StudyReview | str]:
     id, text, sites = f"dry-run-{secrets.token_hex(6)}", plan.model_dump_json(), sorted(sizes)
-    asked = [_ask(fed, site, plan, ReviewRequest(id, text, sizes[site], model_sha256)) for site in sites]
+    small_sums = bool(queries) and fed.sessions.have_level(sites, Level.V0_6)
+    asked = [
+        _ask(fed, site, plan, ReviewRequest(id, text, sizes[site], model_sha256, queries, small_sums)) for site in sites
+    ]
     return dict(zip(sites, await asyncio.gather(*asked), strict=True))
 
 

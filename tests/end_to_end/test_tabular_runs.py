@@ -2,13 +2,15 @@
 
 import asyncio
 import json
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from functools import reduce
 from importlib.util import find_spec
 from types import SimpleNamespace
 
 import foedus
 import pandas as pd
 import pytest
+import tomlkit
 from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from foedus.cli import root
@@ -22,9 +24,11 @@ from foedus.planning.tabular.recipe import build_run
 from foedus.privacy import epsilon
 from foedus.privacy.analytics.query import Query
 from foedus.privacy.events import event_from_dict
+from foedus.protos.levels import Level
 from foedus.protos.v1 import operations_pb2
 from foedus.server.api.messages import read_run
 from foedus.server.api.operator import ask_query, extend, run_query
+from foedus.server.api.review import require_acceptance, review_tabular
 from foedus.server.api.tabular import submit_tabular
 from foedus.server.dashboard.pages.budgets import list_spending
 from loopback import loopback, typed
@@ -36,7 +40,7 @@ pytestmark = pytest.mark.slow
 
 
 @asynccontextmanager
-async def federation(folder, budget="8", bystanders=0, policy=""):
+async def federation(folder, budget="8", bystanders=0, policy="", profile=()):
     shares = (0.05, 0.1, 0.15, 0.2, 0.5) if budget == "none" else (0.05, 0.25, 0.7)  # only a budget allows three sites
     async with loopback(folder) as local:
         key = Ed25519PrivateKey.generate()
@@ -46,7 +50,7 @@ async def federation(folder, budget="8", bystanders=0, policy=""):
         ]
         sign_roster(local, key)
         for home, file in zip(homes, write_sites(folder, make_patients(3000), shares), strict=False):
-            options = ["--columns", ",".join([*FEATURES, "cost", "outcome"]), "--max-epsilon", budget]
+            options = ["--columns", ",".join([*FEATURES, "cost", "outcome"]), "--max-epsilon", budget, *profile]
             added = CliRunner().invoke(root, ["site", "data", "add", str(file), "--home", str(home.path), *options])
             assert added.exit_code == 0, added.output
 
@@ -279,3 +283,59 @@ async def test_excluded_site_gives_no_statistics_and_a_misspelt_name_spends_noth
         with pytest.raises(FoedusError, match="2 connected sites have a table"):
             await trial.submit(make_plan(epsilon=6, rounds=2) | {"cohort": {"exclude": ["site-2"]}})
         assert [list_uses(home) for home in trial.homes] == [[], [], []]
+
+
+async def test_a_dry_run_refuses_exactly_what_a_secure_site_would(tmp_path):
+    limits = [
+        {},
+        {"small_sums": False},
+        {"smallest_cohort": 4},
+        {"max_rounds": 1},
+        {"protections": ["committee"]},
+        {"data.min_sites": 4},
+        {"secure.min_honest": 3},
+        {"secure.colluding_percent": 50},
+        {"secure.dp_sgd_epsilon": 4},
+        {"analytics.kinds": ["count"]},
+        {"analytics.columns": ["cost", "year"]},
+        {"analytics.min_sites": 4},
+        {"analytics.min_noise_multiplier": 50},
+        {"analytics.max_epsilon": 0.1},
+        {"datasets.tables.max_epsilon": 1},
+        {"datasets.tables.max_epsilon_per_study": 1},
+        {"analytics.min_noise_multiplier": 2, "secure.min_sites": 3, "max_rounds": 2},
+    ]
+    plan = TabularPlan.model_validate(make_plan(epsilon=2, rounds=2, tabular={"reuse_statistics": False}))
+    async with federation(tmp_path, profile=["--profile", "secure"]) as trial:
+        policy, stub = trial.homes[0].policy, trial.local.operator()
+        original, finished = policy.read_text(), []
+        for limit in limits:
+            document = tomlkit.parse(original).unwrap()
+            for key, value in limit.items():
+                *tables, name = key.split(".")
+                reduce(lambda table, part: table.setdefault(part, {}), tables, document)[name] = value
+            policy.write_text(tomlkit.dumps(document))
+            spent = list_uses(trial.homes[0])
+            review = await review_tabular(stub, plan, wait_seconds=0, warn=print)
+            if "max_rounds" in limit and review.state == "refused":  # the statistics alone would be answered
+                with pytest.raises(PolicyRefused, match="max_rounds"):
+                    await submit_tabular(stub, plan, review=require_acceptance)
+            assert list_uses(trial.homes[0]) == spent
+            with suppress(FoedusError):
+                if (await trial.local.ended((await trial.submit(plan)).id)).state == "finished":
+                    finished.append(limit)
+            assert review.state == ("accepted" if limit in finished else "refused"), (limit, review.reason)
+    assert finished == [limits[0], limits[-1]]
+
+
+async def test_a_run_from_before_an_upgrade_continues(tmp_path, monkeypatch):
+    async with federation(tmp_path) as trial:
+        plan = make_plan(epsilon=3, rounds=40)
+        with monkeypatch.context() as patch:
+            patch.setattr("foedus.server.api.tabular.read_levels", lambda *_: {"site-0": Level.V0_5})
+            run = await trial.submit(plan)
+        assert "clipped_r2" not in (await trial.local.show(run.id)).plan_json
+        await trial.local.operator().ChangeRun(operations_pb2.ChangeRunRequest(run=run.id, action="pause"))
+        review = await review_tabular(trial.local.operator(), TabularPlan(**plan), wait_seconds=0, warn=print)
+        assert review.state == "accepted"
+        assert (await trial.submit(plan)).id == run.id
